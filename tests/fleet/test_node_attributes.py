@@ -156,7 +156,10 @@ def test_a_disconnected_zone_without_autonomy_postpones_new_nodes(
     fleet.advance(seconds=RECONNECT_TIME_S)
     assert "does not have the autonomy" in zone.ctl("create token --tag kiosk", code=None).err
     token = zone.create_token()
-    assert "has no autonomy" in enroll(fleet, zone, "till", token, code=1).err
+    assert (
+        "is not allowed to create nodes while disconnected"
+        in enroll(fleet, zone, "till", token, code=1).err
+    )
 
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S)

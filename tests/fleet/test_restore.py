@@ -209,7 +209,7 @@ def test_a_backup_of_another_controller_is_rejected(fleet: Fleet, tmp_path: Path
     root.stop()
 
     options = ("--config", root.settings_file, "--key-file", fleet.offline_dir / "backup-key.txt")
-    assert "take the other backup" in root.run("restore", backup, *options, code=1).err
+    assert "use a matching backup" in root.run("restore", backup, *options, code=1).err
 
 
 def test_an_outage_that_returns_from_a_peer_does_not_mark_a_working_link_as_down(

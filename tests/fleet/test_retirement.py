@@ -22,7 +22,7 @@ def test_a_retired_zone_is_locked_out_and_continues_within_its_autonomy(fleet: F
     assert "site closed" in root.ctl("get domains --retired").out
     assert "nodes" not in root.ctl("get nodes -o json").json
     assert "was retired" in root.ctl("auth whoami", user="bob", code=5).err
-    assert "zone-control goes on calling" in root.ctl("get attention -o json").out
+    assert "zone-control is still sending requests" in root.ctl("get attention -o json").out
     assert "site closed" in zone.ctl("get attention -o json").out
     zone.ctl("create policy zone/local --config app:level=debug")
     deployment = zone.ctl("set desired-state edge-1 --version app=2.0", code=4)

@@ -113,7 +113,7 @@ def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(
         shutil.rmtree(federation.data_dir("global"))
         federation.start_all()
         federation.stop()
-        assert "there is another log already" in run_controller(*command, code=1).err
+        assert "a different event log with" in run_controller(*command, code=1).err
 
 
 @pytest.mark.usefixtures("etcd_binary")

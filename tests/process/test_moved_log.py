@@ -198,7 +198,7 @@ async def test_an_old_log_does_not_move_a_second_time(
     with pytest.raises(LogRequestRejected, match="restore a backup"):
         await move(new)
     (data_dir / "log-moved.json").unlink()
-    with pytest.raises(LogRequestRejected, match="not the log that this replica has served last"):
+    with pytest.raises(LogRequestRejected, match="not the log that this replica last used"):
         await move(new)
 
 

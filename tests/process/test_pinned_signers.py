@@ -86,7 +86,7 @@ class Site:
         return [each["state"] for each in state["components"][0].get("updates", [])]
 
     def await_refusal(self, version: str, cause: str) -> None:
-        item = f"was told to install app {version}, and refused: {cause}"
+        item = f"the node rejected app {version}: {cause}"
         wait_until(lambda: item in self.top("get", "attention", "-o", "json").out, item)
 
     def await_release(self, version: str, **verified: object) -> None:

@@ -247,4 +247,4 @@ def test_a_plaintext_controller_explains_why_it_cannot_add_a_node(tmp_path: Path
         federation.start_all()
         with console_of(Ctl.at(federation, TOP)) as person:
             shown = person.ask("add-node", domain=TOP)
-    assert f"The controller of {TOP} has no certificate authority" in shown
+    assert f"The controller for domain {TOP} has no CA" in shown

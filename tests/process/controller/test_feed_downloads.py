@@ -62,7 +62,7 @@ async def test_a_url_is_imported_on_a_schedule_and_the_age_is_that_of_its_conten
 
         mirror.body = archive(1, 1)
         await until(lambda: mirror.unchanged_count, "a download that is spared")
-        await items_say(top, "PyPI ends on 2024-01-01")
+        await items_say(top, "PyPI has no data after 2024-01-01")
         request = audit_pb2.ListAuditEntriesRequest(action="advisories.imported")
         (entry,) = (await top.stub.ListAuditEntries(request)).entries
         assert entry.record.resource == f"advisories/{sha256_digest(mirror.body)}"

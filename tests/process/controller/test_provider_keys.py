@@ -125,7 +125,7 @@ async def test_a_site_that_starts_cut_off_uses_its_copy_and_says_so(tmp_path: Pa
         assert site.accepts()
         [(severity, message)] = await until(site.items, "the item")
         assert severity is Severity.LOW
-        assert "cannot be fetched, and the known keys stay in use" in message
+        assert "cannot be fetched, and the cached keys remain in use" in message
         add_key(provider, "k2")
         assert site.answer("k2") is grpc.StatusCode.UNAUTHENTICATED
         assert site.items()[0][0] is Severity.HIGH

@@ -429,7 +429,9 @@ async def test_logs_are_bounded_and_open_again_only_on_request(
 
 
 def test_a_token_that_cannot_be_made_here_says_where(stage: Stage) -> None:
-    assert f"Only the controller of {MINE} enrolls" in stage.person().ask("add-node", domain=MINE)
+    assert f"Only the controller for domain {MINE} can enroll" in stage.person().ask(
+        "add-node", domain=MINE
+    )
     stage.run(f"create domain shed --parent {HARBOUR}", HARBOUR)
     page = stage.person(HARBOUR_ADMIN).ask("add-node", domain="shed")
     stage.run("delete domain shed", HARBOUR)

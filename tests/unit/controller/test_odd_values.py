@@ -161,7 +161,7 @@ async def test_operators_see_how_many_reports_were_dropped(
     assert node["node"]["droppedReports"]["overBudget"] == "7"
     async with asyncio.timeout(DEADLINE_S):
         items = ""
-        while "7 dropped over its budget" not in items:
+        while "7 dropped by the rate limit" not in items:
             items = (await operated.run("get", "attention", "-o", "json")).out
 
 

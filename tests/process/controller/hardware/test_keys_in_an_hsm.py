@@ -35,13 +35,15 @@ async def test_a_key_moves_in_and_a_rotation_waits_for_the_hsm(
         def stored() -> list[bytes]:
             return [entry for name, entry in store.shared.entries.items() if "authority" in name]
 
-        await until(lambda: "ca-key.pem still holds a key" in signals(), "the move")
+        await until(lambda: "ca-key.pem still contains a CA key" in signals(), "the move")
         assert issuer.uses_pkcs11
         assert issuer.authority().certificates == before
 
         with hsm.removed():
             await asyncio.to_thread(tree.operator.start, REGION)
-            await until(lambda: "a rotation waits" in str(issuer.key_problems), "the problem")
+            await until(
+                lambda: "a CA rotation is blocked" in str(issuer.key_problems), "the problem"
+            )
             assert len(stored()) == 1
         for step in (SWITCH, FINISH):
             await asyncio.to_thread(tree.operator.advance, REGION, step)

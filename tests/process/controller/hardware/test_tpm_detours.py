@@ -152,5 +152,5 @@ async def test_with_closed_enrollment_a_list_creates_nodes_at_a_bounded_rate_and
         node, other = await site.bound(), await site.machine("n2")
         assert not await node.enroll()
         await node.make_keys()
-        await refused(node.enroll(), "times in a row")
+        await refused(node.enroll(), "too many enrollments from this TPM")
         assert "is not listed" in await other.enroll(await site.zone.token())

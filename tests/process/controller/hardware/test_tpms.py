@@ -66,7 +66,7 @@ async def next_second() -> None:
 async def test_a_token_sets_the_attributes_of_an_approved_tpm(site: Site) -> None:
     machine = await site.machine("n1")
     token = await site.zone.token(needs_approval=True, node_spec={"tags": ["kiosk"]})
-    assert "waits for approval" in await machine.enroll(token)
+    assert "is awaiting approval" in await machine.enroll(token)
     await machine.approve()
     assert not await machine.enroll()
     assert NODE_SPEC.require(site.state, DOMAIN, "nodes/n1").tags == ["kiosk"]
@@ -110,7 +110,7 @@ async def test_a_list_gives_name_and_place_by_any_endorsement_key(site: Site) ->
     assert not await machine.enroll()
     assert machine.own == first
     assert len(site.zone.audited("node.tpm_bound")) == 1
-    await refused(machine.recover(new_tls_key()), "only for the same key")
+    await refused(machine.recover(new_tls_key()), "only be renewed for the same key")
     await site.list(machine, "n2", 0)
     await refused(machine.enroll(), "a TPM can belong to only one node")
 
@@ -131,14 +131,14 @@ async def test_forged_proofs_are_refused(site: Site, monkeypatch: pytest.MonkeyP
     claim.endorsement_keys.extend(foreign.endorsement_keys)
     proof = await machine.proof(claim)
     proof.activated.append(proof.activated[0])
-    await refused(send(proof), "has not activated")
+    await refused(send(proof), "did not activate")
     for field in ("tls_key", "secrets_key"):
         claim = await machine.claim()
         setattr(claim, field, getattr(foreign, field))
-        await refused(machine.enroll(claim=claim), "has not certified")
+        await refused(machine.enroll(claim=claim), "did not certify")
     earlier, proof = [await machine.proof(await machine.claim()) for _ in range(2)]
     proof.tls_certification.CopyFrom(earlier.tls_certification)
-    await refused(send(proof), "has not certified")
+    await refused(send(proof), "did not certify")
     proof.tls_certification.CopyFrom((await victim.proof(foreign)).tls_certification)
     await refused(send(proof), "not that of the attestation key")
 
@@ -158,11 +158,11 @@ async def test_forged_proofs_are_refused(site: Site, monkeypatch: pytest.MonkeyP
     await refused(machine.enroll(), "can exist outside its TPM")
     claim = await machine.claim()
     claim.tls_key = claim.tls_key[:4] + foreign.tls_key[4:8] + claim.tls_key[8:]
-    await refused(machine.enroll(claim=claim), "has not certified")
+    await refused(machine.enroll(claim=claim), "did not certify")
     assert not site.zone.audited("node.tpm_bound")
 
     assert (await send(earlier)).HasField("issued")
-    await refused(send(earlier), "was used")
+    await refused(send(earlier), "already used")
 
 
 async def test_another_process_has_the_binding_and_not_the_challenge(
@@ -312,7 +312,7 @@ async def test_another_tpm_is_a_clone_once_the_node_is_heard(site: Site) -> None
     assert copy.items() == [kinds.TPM_REPLACED]
     await next_second()
     assert not await node.link()
-    await refused(copy.enroll(), "runs elsewhere")
+    await refused(copy.enroll(), "is running elsewhere")
     assert copy.items() == [kinds.NODE_CLONED]
     assert site.zone.audited("enrollment.clone_detected")
     await refused(copy.approve(), "would lock out")
@@ -339,7 +339,7 @@ async def test_an_early_approval_of_a_copy_does_not_lock_the_node_out(site: Site
     assert not await node.link()
     await copy.approve()
     for _ in range(2):
-        await refused(copy.enroll(), "runs elsewhere")
+        await refused(copy.enroll(), "is running elsewhere")
     assert copy.items() == [kinds.NODE_CLONED]
     assert not await node.link()
 
@@ -389,7 +389,10 @@ async def test_a_controller_that_may_not_create_nodes_alone_still_repairs_them(
     node, new = await site.bound(), await site.machine()
     await site.list(new, "n2")
     monkeypatch.setattr(postponing, "is_autonomy_restricted", lambda *_: True)
-    assert await refused(new.enroll(), "no autonomy") == grpc.StatusCode.UNAVAILABLE
+    assert (
+        await refused(new.enroll(), "not allowed to create nodes while disconnected")
+        == grpc.StatusCode.UNAVAILABLE
+    )
     await node.clear()
     assert not await node.enroll()
 

@@ -101,7 +101,9 @@ async def test_a_full_replica_stops_no_upload_and_is_named(
         assert (await upload(stub, b"large")).pending_replicas == {"r2": "the disk is full"}
         listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
         assert [each.missing_content for each in listed.replicas] == ["", "the disk is full"]
-        assert messages() == ["replica r2 may lack blobs or payloads that r1 has: the disk is full"]
+        assert messages() == [
+            "replica r2 may be missing blobs or payloads that are stored on r1: the disk is full"
+        ]
     await until(lambda: not messages(), "the copy")
     assert list(second.payloads.store.kept()) == [sha256_digest(b"large")]
 

@@ -36,7 +36,7 @@ def test_a_backup_that_was_put_back_is_repaired_at_once() -> None:
     root = root_controller()
     go_on(root, 2)
     assert set_back.pause_s(root.state, set_back.rollback_record_key(ROOT, root.name)) == 0
-    assert "takes back what its peers hold" in item_of(root).message
+    assert "recovers missing events from its peers" in item_of(root).message
     assert item_of(root).severity is Severity.LOW
 
 
@@ -49,7 +49,7 @@ def test_two_copies_that_set_each_other_back_are_slowed_down_and_told_of() -> No
         pauses.append(set_back.pause_s(root.state, key))
     assert pauses == sorted(pauses)
     assert pauses[-1] == set_back.MAX_PAUSE_S
-    assert "a copy of it seems to run elsewhere" in item_of(root).message
+    assert "a clone of the controller may be running" in item_of(root).message
     assert item_of(root).severity is Severity.HIGH
 
 

@@ -111,7 +111,7 @@ async def test_a_second_domain_with_an_id_is_declined_alone_and_the_way_out_ends
     for place, domain in ((root, "b"), (b, "staging")):
         [item] = await items(place, 1)
         assert (item.domain, item.resource) == (domain, "domains/staging")
-        assert "create a domain with a new id, move the nodes" in item.cause
+        assert "create a domain with a new ID, move the nodes" in item.cause
     await items(a, 0)
 
     await create_domain(b, "staging-b", "b")

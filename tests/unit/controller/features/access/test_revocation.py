@@ -261,7 +261,7 @@ async def test_who_goes_on_calling_is_raised(controller: Controller) -> None:
             pass
     item = frame.changed if frame.HasField("changed") else frame.existing
     assert (item.resource, item.domain) == ("controllers/region-a-control", ROOT)
-    assert "controller:region-a-control goes on calling" in item.cause
+    assert "controller:region-a-control is still sending requests" in item.cause
 
 
 @pytest.mark.parametrize(

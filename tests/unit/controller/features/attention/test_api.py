@@ -417,4 +417,4 @@ async def test_a_measured_date_that_leaves_its_limit_appears_without_a_new_repor
     item = await the_item(root)
     assert utc_now() >= outside_from
     assert item.kind == attention_pb2.ATTENTION_KIND_NODE_DRIFT
-    assert "limit of policy global/gateways: at least 1h ahead" in item.cause
+    assert "policy global/gateways requires at least 1h ahead" in item.cause

@@ -92,7 +92,7 @@ def test_a_conflict_with_a_deletion_says_whether_the_resource_exists() -> None:
     record_conflicts(zone)
     (found,) = check_conflict(zone.state, key).conditions
     assert found.message.endswith(
-        f"was deleted at {zone.name}, and changed or created concurrently; it exists"
+        f"was concurrently deleted by {zone.name} and modified or created; it still exists"
     )
 
 
@@ -126,7 +126,7 @@ def test_a_planned_transfer_hangs_after_a_while() -> None:
     assert check_transfer.evaluate(context(root, due_ms - 1), ZONE) == CheckResult((), due_ms)
     (found,) = check_transfer.evaluate(context(root, due_ms), ZONE).conditions
     assert (found.kind, found.since_ms) == (AUTHORITY_TRANSFER_PENDING, root.now_ms)
-    assert "edge-a1-control has not handed over to global-control" in found.message
+    assert "edge-a1-control has not transferred authority to global-control" in found.message
 
 
 def test_late_writes_of_a_superseded_master_are_shown_for_a_time() -> None:

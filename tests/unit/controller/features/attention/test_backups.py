@@ -16,7 +16,7 @@ NOW_S = 1_800_000_000.0
     [
         (BackupSignal(None, DAY_S), ""),
         (BackupSignal(NOW_S - DAY_S - 60, DAY_S), ""),
-        (BackupSignal(NOW_S - 1.5 * DAY_S, DAY_S), "due for hours"),
+        (BackupSignal(NOW_S - 1.5 * DAY_S, DAY_S), "several hours overdue"),
         (BackupSignal(None, DAY_S, "the disk is full"), "failed: the disk is full"),
         (BackupSignal(NOW_S, DAY_S, "the disk is full"), "failed: the disk is full"),
     ],

@@ -36,7 +36,7 @@ def test_a_certificate_is_told_of_in_the_last_sixth_of_its_life_and_at_most_a_mo
     [found] = judged(life, life - notice + timedelta(minutes=1))
     assert (found.kind, found.severity, found.nodes) == (CERTIFICATE_EXPIRING, Severity.HIGH, 1)
     assert found.since_ms == int((BEGIN + life - notice).timestamp() * 1000)
-    assert f"ends at {BEGIN + life:%Y-%m-%dT%H:%M:%SZ}" in found.message
+    assert f"expires at {BEGIN + life:%Y-%m-%dT%H:%M:%SZ}" in found.message
     [over] = judged(life, life + timedelta(minutes=1))
     assert over.severity == Severity.CRITICAL
     assert "ended at" in over.message

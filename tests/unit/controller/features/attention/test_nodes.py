@@ -253,7 +253,7 @@ def test_health_by_report_and_by_lifecycle(node: Node) -> None:
 
 def test_a_low_battery_is_shown_until_it_is_charged_and_no_battery_is_not_low(node: Node) -> None:
     node.report(runtime={"battery_pct": 0})
-    assert node.only(NODE_BATTERY_LOW).message == "its battery has 0 %"
+    assert node.only(NODE_BATTERY_LOW).message == "battery level is 0%"
     node.report(runtime={"battery_pct": 15})
     assert node.kinds() == set()
     node.report(runtime={})
@@ -280,7 +280,7 @@ def test_drift_is_dated_by_the_declaration_however_often_the_node_reports(node: 
     node.report(components=running_app("1.0.0"), report_time=timestamp(START_MS))
     found = node.only(NODE_DRIFT)
     assert (found.since_ms, found.severity) == (START_MS, Severity.HIGH)
-    assert "desired in components.app.target_version; drift" in found.message
+    assert "drifted fields: components.app.target_version; drift" in found.message
     # What the node applied later dates it, but never beyond the report: its clock may be wrong.
     node.report(
         components=running_app("1.0.0"), last_applied_time=timestamp(START_MS + HOUR_MS * 9)
@@ -295,7 +295,7 @@ def test_a_measured_value_is_named_with_its_limit_and_dated_by_when_it_left_it(n
     assert node.check() == CheckResult((), START_MS + HOUR_MS)
     found = node.only(NODE_DRIFT, START_MS + 5 * HOUR_MS)
     assert found.since_ms == START_MS + HOUR_MS
-    limit = f"limit of policy {ROOT}/gateways: at least 1d ahead"
+    limit = f"policy {ROOT}/gateways requires at least 1d ahead"
     assert f"in measured.gateway.certificate_end ({end}; {limit});" in found.message
 
 
@@ -341,7 +341,7 @@ def test_a_refused_release_is_shown_once_whatever_is_desired(node: Node) -> None
     component = {"name": "gateway", "updates": [update], "verification": refused}
     node.report(components=[*running_app("2.0.0"), component])
     (found,) = node.check().conditions
-    assert found.message == "was told to install gateway 6.6, and refused: it is not signed"
+    assert found.message == "the node rejected gateway 6.6: it is not signed"
     node.desire("6.6")
     assert node.kinds() == {found.kind, NODE_DRIFT}
 

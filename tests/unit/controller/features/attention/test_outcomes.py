@@ -51,7 +51,7 @@ def test_a_command_that_failed_at_some_nodes_is_one_condition() -> None:
     (found,) = result.conditions
     assert (found.subject, found.nodes, found.severity) == ("commands/c1", 5, Severity.HIGH)
     assert found.since_ms == NOW_MS - 3
-    assert found.message == "INDETERMINATE at 1, FAILED at 4 of its nodes: n0, n1, n2 and 2 more"
+    assert found.message == "1 INDETERMINATE, 4 FAILED; affected nodes: n0, n1, n2 and 2 more"
     assert result.requeue_at_ms == END_MS
 
 

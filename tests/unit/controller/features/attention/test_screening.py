@@ -119,7 +119,7 @@ def without_first_seen(items: set[QueueItem]) -> set[QueueItem]:
         item
         if item.kind.dated
         else replace(
-            item, since_ms=0, examples=(), message=item.message.partition(", the first")[0]
+            item, since_ms=0, examples=(), message=item.message.partition(", starting at")[0]
         )
         for item in items
     }

@@ -332,7 +332,7 @@ async def test_a_forged_history_with_hashes_made_right_is_found_by_its_seals(
         connection.execute("UPDATE log SET head = ?", (encode_head(head),))
     found = faults(await verified(top))
     assert set(found) == {AUDIT}
-    assert "the seal is not good" in found[AUDIT]
+    assert "invalid signature" in found[AUDIT]
 
 
 async def hash_of_stream_before(top: Controller, run: Any) -> bytes:
@@ -352,7 +352,7 @@ async def test_commits_taken_out_are_missed(top: Controller) -> None:
         gone = top.state.next_offset - 2
         connection.execute("DELETE FROM commits WHERE log_offset = ?", (gone,))
     found = faults(await verified(top))
-    assert f"commit {gone} cannot be read" in found[LOG]
+    assert f"failed to read commit {gone}" in found[LOG]
     assert "could not be read from the log" in found[AUDIT]
 
 
@@ -363,6 +363,6 @@ async def test_verifications_are_bounded_in_number(
     request = audit_pb2.VerifyAuditRequest()
     async with aclosing(top.api.verify_audit(request, as_caller())) as running:
         await anext(running)
-        with pytest.raises(ServiceError, match="run already"):
+        with pytest.raises(ServiceError, match="too many concurrent audit verifications"):
             await verified(top)
     assert (await verified(top))[-1].HasField("summary")

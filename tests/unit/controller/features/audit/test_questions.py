@@ -163,7 +163,7 @@ async def test_a_period_is_read_from_the_log_in_pages(
     period = {"start_time": timestamp(end.ToMilliseconds() - 2500), "end_time": end}
     assert [each.resource for each in await asked(top, **period)] == ["bundles/c", "bundles/b"]
     assert len(await asked(top, resource="bundle/c")) == 1
-    assert "is not after" in await refusal(top, "ListAuditEntries", start_time=end, end_time=end)
+    assert "must be after" in await refusal(top, "ListAuditEntries", start_time=end, end_time=end)
 
 
 async def test_a_watch_has_the_filters_of_a_list(top: Controller) -> None:

@@ -137,7 +137,7 @@ async def test_the_id_of_a_retired_child_is_refused_to_everybody(parent: Enrolli
     await parent.stub.RetireDomain(retire)
     assert not children(parent)
     for token in (used, spare):
-        with pytest.raises(JoinRefused, match="is retired"):
+        with pytest.raises(JoinRefused, match="has since been retired"):
             await child.join(token)
     _, _, text = await refusal(parent.stub.CreateJoinToken(request_for(CONTROLLER, name="zone-1")))
     assert "is retired" in text
@@ -276,7 +276,7 @@ async def test_without_roles_nobody_gets_a_token_for_the_keys(parent: Enrolling)
     parent.replica.authorizer.enforced = False
     request = request_for(enrollment_pb2.ENROLLMENT_KIND_REPLICA, name="r2")
     _, _, text = await refusal(parent.stub.CreateJoinToken(request))
-    assert "roles are not enforced" in text
+    assert "replica tokens require RBAC" in text
 
 
 async def test_a_person_gets_one_certificate_for_a_token(parent: Enrolling) -> None:

@@ -192,7 +192,7 @@ async def test_nobody_renews_for_another_but_a_relay_that_passes_it_on(zone: Enr
     relay = read(leaf(zone, "relay-1", DAY / 2, Kind.RELAY))
     code, info, text = await refusal(asked(zone, other, due))
     assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "IDENTITY_MISMATCH")
-    assert "node:edge-8 asks for a certificate of node:edge-7" in text
+    assert "node:edge-8 is not allowed to renew the certificate of node:edge-7" in text
     _, info, _ = await refusal(asked(zone, relay, due, signer=relay.key))
     assert info.reason == "RENEWAL_PROOF_INVALID"
     _, info, _ = await refusal(asked(zone, None, due))
@@ -203,7 +203,7 @@ async def test_nobody_renews_for_another_but_a_relay_that_passes_it_on(zone: Enr
 
 async def test_that_no_authority_is_held_is_no_refusal_for_the_audit_log() -> None:
     service = RenewalService(DOMAIN, None, None, None)
-    with pytest.raises(ServiceError, match="holds no certificate authority") as caught:
+    with pytest.raises(ServiceError, match="has no CA") as caught:
         await service.renew_certificate(
             renewal_pb2.RenewCertificateRequest(), Caller("node:n1", "here")
         )

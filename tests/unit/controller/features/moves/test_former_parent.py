@@ -76,9 +76,7 @@ async def assert_shut_out(tree: Tree) -> None:
     await until(lambda: root.body(*OWN).version == "forged", "the writes at the root")
     await root.clock.advance(seconds=1)
     assert is_copied(root, "forged") == [False] * 3
-    assert "a-control has written" in await causes(
-        root, attention_pb2.ATTENTION_KIND_WRITES_NOT_MOVED
-    )
+    assert "a-control wrote to" in await causes(root, attention_pb2.ATTENTION_KIND_WRITES_NOT_MOVED)
 
 
 def writers_in(root: Controller, action: str) -> set[str]:
@@ -149,5 +147,5 @@ async def test_a_theft_that_the_former_parent_declares_late_reaches_the_successo
 
     await until(lambda: withdrawn() == [1000], "the theft at the successor")
     request = rotation_pb2.StartRotationRequest(domain="zone", compromise_time={"seconds": 1})
-    with pytest.raises(grpc.aio.AioRpcError, match="zone-b has kept the key"):
+    with pytest.raises(grpc.aio.AioRpcError, match="zone-b, which now uses its CA key"):
         await root.stub.StartRotation(request, metadata=PRINCIPAL)

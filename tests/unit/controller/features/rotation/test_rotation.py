@@ -252,7 +252,7 @@ async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree, clock:
     for domain in (ZONE, REGION):
         await until_refused(thief, domain)
     back = AdvanceRotationRequest(domain=ZONE, step=ROLL_BACK)
-    assert "no way back" in (await refusal(operator.call, back)).message
+    assert "cannot roll back" in (await refusal(operator.call, back)).message
     await to_thread(operator.advance, ZONE, SWITCH)
     await tree.until_stragglers(
         ZONE, {"node:honest": OFFLINE, "node:planted": MANUAL, "user:operator": MANUAL}
@@ -261,7 +261,7 @@ async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree, clock:
     await until_refused(thief, ZONE)
     await to_thread(operator.advance, ZONE, FINISH)
 
-    with pytest.raises(JoinRefused, match="pinned after the authority was stolen"):
+    with pytest.raises(JoinRefused, match="pinned after the CA was compromised"):
         await recovered(tree, planted, planted_key)
     key, stolen = new_tls_key(), tree.federation.certificates.issuer(ZONE)
     relay = stolen.issue(key.public_key(), Kind.RELAY, "honest", datetime.now(UTC))
@@ -292,7 +292,7 @@ async def test_a_thief_does_not_return_by_an_authority_that_was_replaced_before(
     await to_thread(operator.start, ZONE, compromise_time=since)
     await to_thread(operator.advance, ZONE, SWITCH)
     await tree.until_stragglers(ZONE, {"node:honest": OFFLINE, "node:planted": MANUAL})
-    with pytest.raises(JoinRefused, match="pinned after the authority was stolen"):
+    with pytest.raises(JoinRefused, match="pinned after the CA was compromised"):
         await recovered(tree, planted, planted_key)
     await recovered(tree, honest, honest_key)
 
