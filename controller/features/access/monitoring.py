@@ -39,7 +39,7 @@ class RevokedCallerMonitor:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self.callers = RevokedCallers(now_ms)
 
-    def record(self, client: ClientIdentity, refusal: ClientRejected) -> None:
+    def record(self, client: ClientIdentity, rejection: ClientRejected) -> None:
         """Records a rejected request if the client's certificate was revoked or its domain was retired."""
-        if refusal.reason in (Reason.REVOKED.value, Reason.DOMAIN_RETIRED.value):
-            self.callers.take(client.domain, client.principal, str(refusal))
+        if rejection.reason in (Reason.REVOKED.value, Reason.DOMAIN_RETIRED.value):
+            self.callers.take(client.domain, client.principal, str(rejection))

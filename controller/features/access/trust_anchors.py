@@ -23,12 +23,12 @@ async def publish_root_ca_if_missing(replica: Replica, journal: Journal) -> None
     if file := unpublished_file(replica.config, replica.state):
         certificates = await asyncio.to_thread(read_ca_file, file, replica.credentials)
         ca_record = CertificateAuthority(domain=file.domain, certificates=certificates)
-        await journal.submit(partial(_write_initial_ca, fact=ca_record))
+        await journal.submit(partial(_write_initial_ca, ca_record=ca_record))
 
 
-def _write_initial_ca(proposal: Proposal, fact: CertificateAuthority) -> None:
-    if read_domain_trust(proposal, fact.domain) is None:
+def _write_initial_ca(proposal: Proposal, ca_record: CertificateAuthority) -> None:
+    if read_domain_trust(proposal, ca_record.domain) is None:
         principal = f"controller:{proposal.identity.controller}"
-        proposal.write(*trust_key(fact.domain), fact, principal=principal)
-        record = audit_record(fact, principal, "configuration")
+        proposal.write(*trust_key(ca_record.domain), ca_record, principal=principal)
+        record = audit_record(ca_record, principal, "configuration")
         write_audit(proposal, record, domain=proposal.identity.domain)

@@ -42,7 +42,7 @@ class SupervisedExport:
         while True:
             try:
                 await self._export.run(journal)
-            except Exception:  # noqa: BLE001 whatever it is
+            except Exception:  # noqa: BLE001 restart after any error
                 _log.exception("export failed; restarting it", extra={"to": self._export.name})
                 self._errors(1, self._export.name)
             await asyncio.sleep(RESTART_DELAY_S)

@@ -63,7 +63,7 @@ REJECTION_STATUSES = frozenset(range(400, 500)) - {408, 425, 429}
 #: Minimum secret length required by the specification, in bytes.
 MIN_SECRET_BYTES = 24
 
-_SECRET_PREFIX = "whsec_"  # noqa: S105 what all secrets begin with
+_SECRET_PREFIX = "whsec_"  # noqa: S105 only a prefix
 
 
 def read_secrets(path: Path) -> list[bytes]:

@@ -413,12 +413,13 @@ def _resolve_start_ms(cause: Cause, since_ms: int, bucket: _Bucket) -> int:
 
 
 def _build_single_item(condition: Condition, relayed_severities: Sequence[int]) -> QueueItem:
-    """Builds the item for one condition. For a relay, `relayed_severities` lists the severities of its offline nodes."""
+    """Builds the item for one condition. For a relay, `relayed_severities` has one entry per offline node."""
     if relayed_severities:
         relay = condition.subject.partition("/")[2]
         condition = replace(
             condition,
-            message=f"{condition.message}; {counted(len(relayed_severities), 'node')} behind this relay cannot be reached",
+            message=f"{condition.message}; {counted(len(relayed_severities), 'node')} "
+            "behind this relay cannot be reached",
             next_step=f"souverixctl get nodes --domain {condition.domain} --filter relay={relay}",
             nodes=condition.nodes + len(relayed_severities),
             severity=Severity(max(condition.severity, *relayed_severities)),

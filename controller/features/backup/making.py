@@ -41,7 +41,7 @@ _log = logging.getLogger(__name__)
 MAX_FILE_BYTES = 4 * 1024 * 1024
 
 #: Prefixes of the settings whose files are not sent to a new replica, which uses its key store instead.
-_NOT_FOR_REPLICAS = ("tls.", "authority.", "trust.signing_key", "keys.identity")
+_NOT_FOR_REPLICAS = ("tls.", "ca.", "trust.signing_key", "keys.identity")
 
 
 @dataclass(frozen=True, slots=True)

@@ -112,7 +112,7 @@ async def restore(
         files: Destinations for keys and certificates. Defaults to the paths in `config`.
 
     Raises:
-        RestoreRefused: If the backup is for another controller, the data directory is in use, or a different log
+        RestoreRejected: If the backup is for another controller, the data directory is in use, or a different log
             exists.
         LogError: If the log cannot be written or is corrupt.
         ConfigError: If the configuration is unusable.

@@ -144,7 +144,7 @@ class BackupSchedule:
         except (BackupFailed, LogError, TrustError, OSError) as error:
             series.problem = str(error)
             _log.error("scheduled backup failed", extra={"error": series.problem})
-        except Exception as error:  # noqa: BLE001 no backup may end the controller
+        except Exception as error:  # noqa: BLE001 must not crash the controller
             series.problem = repr(error)
             _log.exception("scheduled backup failed", extra={"error": series.problem})
         else:

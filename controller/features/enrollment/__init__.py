@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from controller.features.backup.making import BackupSources
-from controller.features.enrollment.api import EnrollmentMethods, JoinTokenMethods
+from controller.features.enrollment.api import (
+    EnrollmentMethods,
+    JoinTokenMethods,
+    LazyEnrollmentIndex,
+)
 from controller.features.enrollment.children import ChildAdmission
 from controller.features.enrollment.issued_users import IssuedUserAudit
 from controller.features.enrollment.join import JoinService
 from controller.features.enrollment.listener import EnrollmentListener
-from controller.features.enrollment.renewal import CertificateRenewals, RenewalService
+from controller.features.enrollment.renewal import CertificateRenewals, RenewalService, UserRenewal
 from controller.features.enrollment.replicas import ReplicaAdmission
 from controller.features.enrollment.tpms import TpmEnrollments
-from controller.features.enrollment.user_renewal import UserRenewal
 from controller.features.enrollment.users import UserAdmission
-from controller.features.enrollment.waiting import LazyEnrollmentIndex
 from controller.rpc.host import Host
 from souverix.agent.v1 import renewal_pb2
 from souverix.v1 import enrollment_pb2

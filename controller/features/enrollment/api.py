@@ -5,6 +5,7 @@ The RPCs that joining machines call are in `controller/features/enrollment/join.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import os
 import shlex
@@ -452,3 +453,23 @@ def _expiry_ms(spec: enrollment_pb2.JoinTokenSpec, now_ms: int) -> int:
     if not now_ms < expiry_ms <= now_ms + tokens.MAX_LIFETIME_MS:
         raise InvalidField("spec.expire_time", "must be in the future and within 30 days")
     return expiry_ms
+
+
+class LazyEnrollmentIndex:
+    """Builds the index of open join tokens and pending enrollments on first use."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self._counts: EnrollmentIndex | None = None
+        self._listening = contextlib.ExitStack()
+
+    def get(self) -> EnrollmentIndex:
+        """Returns the index, which is built on the first call and then updated with every commit."""
+        if self._counts is None:
+            self._counts = EnrollmentIndex(self._replica.state)
+            self._listening.enter_context(self._replica.changes.listen(self._counts.note))
+        return self._counts
+
+    async def stop(self) -> None:
+        """Stops updating the index."""
+        self._listening.close()

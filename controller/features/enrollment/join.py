@@ -21,10 +21,11 @@ from controller.auth.active_calls import ClientRejected
 from controller.auth.bound_keys import KeyNotBound
 from controller.auth.caller import Caller
 from controller.auth.client_identity import CertificateAuthenticator
+from controller.auth.former_domains import FormerDomains
+from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, AttemptLimiter, NonceIssuer
 from controller.features.enrollment.children import ChildAdmission
-from controller.features.enrollment.pinned_key import check_pinned_key
 from controller.features.enrollment.postponing import check_can_create_nodes
 from controller.features.enrollment.renewal import CertificateRenewals, parse_csr_key
 from controller.features.enrollment.replicas import ReplicaAdmission
@@ -42,9 +43,14 @@ from controller.fleet.enrollment.enrollments import (
 )
 from controller.fleet.enrollment.errors import EnrollmentRejected
 from controller.fleet.enrollment.stages import EnrollmentStage
-from controller.fleet.facts import find_node_home, resource_name, subject_domains
+from controller.fleet.facts import exists, find_node_home, resource_name, subject_domains
+from controller.fleet.trust import WithdrawnCa
 from controller.fleet.twin.fields import check_id
-from controller.nodelink.agent_keys import draft_tpm_release
+from controller.nodelink.agent_keys import (
+    draft_tpm_release,
+    is_bound_to_certificate,
+    is_pinned_before,
+)
 from controller.pki.issuing import Issuer
 from controller.replica.node_rules import draft_enrolled_node
 from controller.replica.replica import Replica
@@ -52,7 +58,7 @@ from controller.replica.writes import WriteContext
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite
-from federation.events.aspects import ENROLLMENT, JOIN_TOKEN, TPM_BINDING
+from federation.events.aspects import AGENT_KEY, ENROLLMENT, JOIN_TOKEN, TPM_BINDING
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
@@ -60,8 +66,8 @@ from souverix.trust.authority import BACKDATED
 from souverix.trust.certificates import check_time, parse_der, to_der
 from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.identity import Kind
-from souverix.trust.keys import public_key_hash
-from souverix.trust.renewal import NONCE_BYTES
+from souverix.trust.keys import Ed25519Verifier, public_key_hash
+from souverix.trust.renewal import NONCE_BYTES, pinned_key_message
 from souverix.v1 import audit_pb2
 
 #: Burst size and rate of failed attempts allowed per host. The 256-bit secrets cannot be guessed, so the limit only
@@ -127,12 +133,12 @@ class JoinService(ServicePart):
             token = tokens.parse_token(request.token)
             node = check_id(request.node, "node")
             key = parse_csr_key(request.request)
-            newcomer = TokenApplicant(
+            applicant = TokenApplicant(
                 node, token, public_key_hash(key), caller.source, request.is_relay
             )
             journal = self._replica.journal()
             committed = await self._issuer.submit(
-                journal.submit, partial(self._admit, newcomer=newcomer, key=key)
+                journal.submit, partial(self._admit, applicant=applicant, key=key)
             )
             outcome = committed.value
             if outcome.stage is EnrollmentStage.PENDING:
@@ -143,7 +149,7 @@ class JoinService(ServicePart):
                     )
                 )
             leaf = parse_der(outcome.record.certificate)
-            self._check_not_expired(leaf, newcomer)
+            self._check_not_expired(leaf, applicant)
             return join_pb2.EnrollResponse(issued=self._issuer.answer(leaf))
 
     async def begin_tpm_enrollment(
@@ -259,12 +265,12 @@ class JoinService(ServicePart):
             return join_pb2.ConfirmWipeResponse()
 
     def _admit(
-        self, proposal: Proposal, newcomer: TokenApplicant, key: EllipticCurvePublicKey
+        self, proposal: Proposal, applicant: TokenApplicant, key: EllipticCurvePublicKey
     ) -> EnrollmentDecision:
         """Decides an enrollment, and writes the token, enrollment, node and audit entries in a single commit."""
 
         def issue_certificate(kind: Kind) -> bytes:
-            leaf = self._issuer.issue(key, kind, newcomer.node)
+            leaf = self._issuer.issue(key, kind, applicant.node)
             # Validate the new certificate so that the machine never receives one that would be rejected. Ignore the
             # node's TPM binding, which this commit releases.
             with contextlib.suppress(KeyNotBound):
@@ -275,11 +281,11 @@ class JoinService(ServicePart):
         pending_count = self._open_counts().pending(domain, now_ms)
         is_open = self._replica.config.agents.enrollment == "open"
         outcome = admit(
-            proposal, newcomer, domain, now_ms, pending_count, issue_certificate, is_open=is_open
+            proposal, applicant, domain, now_ms, pending_count, issue_certificate, is_open=is_open
         )
         is_generic_token = outcome.token is not None and not outcome.token.spec.node
-        if is_generic_token and self._open_counts().is_listed(domain, newcomer.node):
-            raise enrollments.name_taken_error(newcomer.node)
+        if is_generic_token and self._open_counts().is_listed(domain, applicant.node):
+            raise enrollments.name_taken_error(applicant.node)
         if outcome.stage is EnrollmentStage.ISSUED and self._is_not_yet_valid(
             outcome.record.certificate
         ):
@@ -287,44 +293,44 @@ class JoinService(ServicePart):
             reissued_record.CopyFrom(outcome.record)
             reissued_record.certificate = issue_certificate(enrollments.KINDS[reissued_record.kind])
             outcome = outcome._replace(record=reissued_record)
-        principal = f"token:{newcomer.token.id}"
+        principal = f"token:{applicant.token.id}"
         if outcome.token is not None:
             proposal.write(
-                domain, newcomer.token.subject, JOIN_TOKEN, outcome.token, principal=principal
+                domain, applicant.token.subject, JOIN_TOKEN, outcome.token, principal=principal
             )
-        write = proposal.winner(Key(domain, newcomer.subject, ENROLLMENT))
+        write = proposal.winner(Key(domain, applicant.subject, ENROLLMENT))
         if write is None or write.body() != outcome.record:
             proposal.write(
-                domain, newcomer.subject, ENROLLMENT, outcome.record, principal=principal
+                domain, applicant.subject, ENROLLMENT, outcome.record, principal=principal
             )
-            write_audit(proposal, _build_audit_record(newcomer, outcome), domain=domain)
+            write_audit(proposal, _build_audit_record(applicant, outcome), domain=domain)
             if outcome.record.certificate:
-                _release_tpm(proposal, newcomer, parse_der(outcome.record.certificate))
-                self._ensure_node(proposal, newcomer, outcome.record)
+                _release_tpm(proposal, applicant, parse_der(outcome.record.certificate))
+                self._ensure_node(proposal, applicant, outcome.record)
         return outcome
 
     def _ensure_node(
-        self, proposal: Proposal, newcomer: TokenApplicant, record: enrollments.Record
+        self, proposal: Proposal, applicant: TokenApplicant, record: enrollments.Record
     ) -> None:
         """Creates the node with the token's spec, unless it is already known.
 
         This must not wait for the agent's first connection. Otherwise a machine could get a certificate for an unused
         name, wait until an operator declares that node, and then receive its secrets.
         """
-        domain, subject = self._own_domain, f"nodes/{newcomer.node}"
+        domain, subject = self._own_domain, f"nodes/{applicant.node}"
         if subject_domains(proposal, subject):
             return
         check_can_create_nodes(self._replica)
-        principal, mark = f"token:{newcomer.token.id}", proposal.mark()
+        principal, mark = f"token:{applicant.token.id}", proposal.mark()
         is_relay = enrollments.KINDS[record.kind] is Kind.RELAY
         draft_enrolled_node(
-            proposal, principal, domain, newcomer.node, record.node_spec, is_relay=is_relay
+            proposal, principal, domain, applicant.node, record.node_spec, is_relay=is_relay
         )
         entry = audit_pb2.AuditRecord(
             principal=principal,
             action="node.enrolled",
             resource=resource_name(domain, subject),
-            source=newcomer.source,
+            source=applicant.source,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
         )
         write_audit(proposal, entry, domain=domain, since=mark)
@@ -333,14 +339,14 @@ class JoinService(ServicePart):
         """Returns whether a certificate is not valid yet, which happens if it was issued while the clock was ahead."""
         return parse_der(certificate).not_valid_before_utc > self._issuer.now()
 
-    def _check_not_expired(self, leaf: x509.Certificate, newcomer: TokenApplicant) -> None:
+    def _check_not_expired(self, leaf: x509.Certificate, applicant: TokenApplicant) -> None:
         """Raises `EnrollmentRejected` if a retried enrollment's certificate has expired. Retries never renew it."""
         try:
             check_time(leaf, self._issuer.now())
         except CertificateRefused as error:
             raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
-                f"the token was already used to enroll {newcomer.node}, whose certificate must now be "
+                f"the token was already used to enroll {applicant.node}, whose certificate must now be "
                 f"recovered with `souverix-node recover`: {error}",
             ) from error
 
@@ -363,10 +369,10 @@ class JoinService(ServicePart):
             raise
 
 
-def _release_tpm(proposal: Proposal, newcomer: TokenApplicant, leaf: x509.Certificate) -> None:
+def _release_tpm(proposal: Proposal, applicant: TokenApplicant, leaf: x509.Certificate) -> None:
     """Releases the TPM binding of a node that has re-enrolled with a token and a file-based key."""
-    subject, principal = f"nodes/{newcomer.node}", f"token:{newcomer.token.id}"
-    home = find_node_home(proposal, subject, newcomer.token.domain)
+    subject, principal = f"nodes/{applicant.node}", f"token:{applicant.token.id}"
+    home = find_node_home(proposal, subject, applicant.token.domain)
     binding = None if home is None else TPM_BINDING.read(proposal, home.domain, subject)
     if home is None or binding is None:
         return
@@ -378,7 +384,7 @@ def _release_tpm(proposal: Proposal, newcomer: TokenApplicant, leaf: x509.Certif
             principal=principal,
             action="node.tpm_released",
             resource=resource_name(home.domain, subject),
-            source=newcomer.source,
+            source=applicant.source,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
             details={"endorsement_key": binding.endorsement_key},
         )
@@ -386,18 +392,73 @@ def _release_tpm(proposal: Proposal, newcomer: TokenApplicant, leaf: x509.Certif
 
 
 def _build_audit_record(
-    newcomer: TokenApplicant, outcome: EnrollmentDecision
+    applicant: TokenApplicant, outcome: EnrollmentDecision
 ) -> audit_pb2.AuditRecord:
-    details = {"token": newcomer.token.id, "key": newcomer.key_hash.hex()}
+    details = {"token": applicant.token.id, "key": applicant.key_hash.hex()}
     if outcome.record.certificate:
-        details["bearer"] = f"{enrollments.KINDS[outcome.record.kind]}:{newcomer.node}"
+        details["bearer"] = f"{enrollments.KINDS[outcome.record.kind]}:{applicant.node}"
         details["fingerprint"] = hashlib.sha256(outcome.record.certificate).hexdigest()
     issued = outcome.stage is EnrollmentStage.ISSUED
     return audit_pb2.AuditRecord(
-        principal=f"token:{newcomer.token.id}",
+        principal=f"token:{applicant.token.id}",
         action="certificate.enrolled" if issued else "enrollment.requested",
-        resource=resource_name(newcomer.token.domain, newcomer.subject),
-        source=newcomer.source,
+        resource=resource_name(applicant.token.domain, applicant.subject),
+        source=applicant.source,
         outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
         details=details,
+    )
+
+
+def check_pinned_key(
+    replica: Replica,
+    client: ClientIdentity,
+    request: join_pb2.RecoverCertificateRequest,
+    withdrawn: WithdrawnCa,
+    former_domains: FormerDomains,
+) -> None:
+    """Raises `EnrollmentRejected` unless the recovery request is signed with the node's pinned key.
+
+    Args:
+        replica: Provides the pinned keys and revocations.
+        client: The identity claimed by the certificate, which is not trusted because its CA was withdrawn.
+        request: The recovery request, including the agent's signature.
+        withdrawn: The CA that issued the certificate. If it was compromised, the key must have been pinned before the
+            compromise.
+        former_domains: The domain's identities and withdrawn CAs from before any domain moves.
+    """
+    state, node = replica.state, client.identity.name
+    subject = f"nodes/{node}"
+    home = find_node_home(state, subject)
+    agent_key = None if home is None else AGENT_KEY.read(state, home.domain, subject)
+    if (
+        home is None
+        or agent_key is None
+        or not agent_key.public_key
+        or not exists(state, home.domain, subject)
+    ):
+        raise _recovery_error(node, "the node has no pinned key")
+    message = pinned_key_message(request.nonce, request.request)
+    if not Ed25519Verifier().verify(agent_key.public_key, message, request.agent_signature):
+        raise _recovery_error(node, "the request is not signed with the node's pinned key")
+    # An attacker with the CA key could forge a certificate for a different identity type, or one that evades
+    # revocation.
+    if agent_key.certificate_identity not in former_domains.identities_of(client.identity):
+        raise _recovery_error(
+            node, f"the node's key was not pinned for {client.principal} in domain {client.domain}"
+        )
+    if not is_bound_to_certificate(state, replica.revocations, home.domain, node):
+        raise _recovery_error(node, "the node's key was pinned for a certificate that is revoked")
+    compromised_ms = withdrawn.first_theft_ms(former_domains.withdrawn_keys().values())
+    if compromised_ms is not None and not is_pinned_before(
+        state, home.domain, node, compromised_ms
+    ):
+        raise _recovery_error(node, "the node's key was pinned after the CA was compromised")
+
+
+def _recovery_error(node: str, reason: str) -> EnrollmentRejected:
+    return EnrollmentRejected(
+        "RECOVERY_NEEDS_PINNED_KEY",
+        f"cannot recover the certificate of {node}: its CA has been withdrawn, and {reason}; enroll the "
+        f"node again (souverixctl create token --node {node})",
+        subject=f"nodes/{node}",
     )

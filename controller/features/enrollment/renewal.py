@@ -1,11 +1,12 @@
-"""RenewalService, which renews unexpired machine certificates, and the issuing logic shared with recovery."""
+"""Renews machine and user certificates. Certificate recovery uses the same issuing logic."""
 
 from __future__ import annotations
 
 import time
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import grpc
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
 from controller.auth.active_calls import ClientRejected
@@ -27,11 +28,18 @@ from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
 from souverix.agent.v1 import join_pb2, renewal_pb2
-from souverix.trust.authority import RENEWABLE_AT, renewal_time, verify_csr
+from souverix.trust.authority import (
+    LEAF_LIFETIMES,
+    RENEWABLE_AT,
+    issue_time,
+    renewal_time,
+    verify_csr,
+)
 from souverix.trust.certificates import fingerprint, parse_der, parse_pem, to_der
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Kind
 from souverix.trust.renewal import is_proven
+from souverix.v1 import enrollment_pb2
 
 #: Burst size and rate (one per ten minutes) of certificates issued to one identity. The burst allows for responses lost
 #: on a poor link, and the rate keeps a faulty machine from flooding the audit log.
@@ -262,3 +270,57 @@ def _check_requester(client: ClientIdentity, requester: ClientIdentity | None) -
             "IDENTITY_MISMATCH",
             f"{requester_name} is not allowed to renew the certificate of {subject.principal}",
         )
+
+
+class UserRenewal(ServicePart):
+    """Implements the RenewUserCertificate RPC. All requests are rejected if `renewals` is None.
+
+    Revoked certificates and users without a role are rejected before the handler runs.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        authenticator: CertificateAuthenticator | None,
+        renewals: CertificateRenewals | None,
+    ) -> None:
+        super().__init__(replica)
+        self._authenticator = authenticator
+        self._renewals = renewals
+
+    async def renew_user_certificate(
+        self, request: enrollment_pb2.RenewUserCertificateRequest, caller: Caller
+    ) -> enrollment_pb2.RenewUserCertificateResponse:
+        """Renews the caller's user certificate with a new key.
+
+        Raises `EnrollmentRejected` if the renewal is not allowed, or `ServiceError` if this controller has no CA.
+        """
+        if self._authenticator is None or self._renewals is None:
+            raise no_ca_error(self._own_domain)
+        client = current_client()
+        if client is None or client.identity.kind is not Kind.USER:
+            raise EnrollmentRejected(
+                "RENEWAL_NOT_A_USER", f"{caller.principal} did not present a user certificate"
+            )
+        self._renewals.check_due(client)
+        ca_certificates = self._authenticator.authorities_of(client.domain)
+        lifetime = _renewal_lifetime(
+            parse_pem(client.leaf)[0], [ca.not_valid_after_utc for ca in ca_certificates]
+        )
+        issued = await self._renewals.issue(
+            client,
+            b"",
+            request.request,
+            request.signature,
+            "certificate.renewed",
+            caller,
+            lifetime,
+        )
+        return enrollment_pb2.RenewUserCertificateResponse(certificates=issued.certificates)
+
+
+def _renewal_lifetime(leaf: x509.Certificate, ca_expiry_times: list[datetime]) -> timedelta:
+    """Returns a certificate's original lifetime, or the default lifetime if its CA's expiry shortened it."""
+    if leaf.not_valid_after_utc in ca_expiry_times:
+        return LEAF_LIFETIMES[Kind.USER]
+    return leaf.not_valid_after_utc - issue_time(leaf)

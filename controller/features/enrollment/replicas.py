@@ -185,8 +185,7 @@ class ReplicaAdmission:
         if len({port for port in ports if 0 < port < 65536}) < len(ports):
             raise InvalidField(
                 "port",
-                "must differ from enrollment_port and member_port, and all three must be distinct "
-                "numbers from 1 to 65535",
+                "must be from 1 to 65535, as must enrollment_port and member_port, and all three must differ",
             )
         address, enrollment, member = (join_host_port(request.host, port) for port in ports)
         return replica_pb2.Replica(
@@ -256,7 +255,7 @@ class ReplicaAdmission:
     async def _add_member(self, etcd: EtcdReplicas, address: str) -> bytes:
         """Adds an etcd learner at `address`, and returns the contents of its membership file."""
         membership = await asyncio.to_thread(read_membership, self._replica.config)
-        assert membership is not None  # noqa: S101 this replica's etcd runs by it
+        assert membership is not None  # noqa: S101 required to run this replica's etcd
         await etcd.add_learner(address)
         peers = [peer for peer in await etcd.members() if peer != address]
         return Membership(membership.authority, peers).to_json()

@@ -1,4 +1,4 @@
-"""Verifies that a machine has a TPM, and that its keys are in it (docs/design/node-protocol.md)."""
+"""Verifies that a machine's keys reside in its TPM (docs/design/node-protocol.md)."""
 
 from __future__ import annotations
 

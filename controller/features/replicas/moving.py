@@ -54,7 +54,7 @@ async def move_log(config: ControllerConfig, progress: Callable[[int], None]) ->
         if marker is None:
             bootstrap_cluster(config)
         async with open_store(config) as target:
-            assert isinstance(target, EtcdLog)  # noqa: S101 the settings name a shared store
+            assert isinstance(target, EtcdLog)  # noqa: S101 shared stores are always etcd
             if marker is None:
                 marker = await _copy_log(config, source, target, progress)
                 marker.write(data_dir)

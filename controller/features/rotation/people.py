@@ -46,18 +46,18 @@ class UserTracker:
         #: Whether the persisted record has been loaded and is being maintained.
         self.is_complete = False
 
-    def note(self, client: ClientIdentity, held: InstalledTrust | None = None) -> None:
+    def note(self, client: ClientIdentity, installed_trust: InstalledTrust | None = None) -> None:
         """Records a user's certificate and, if the client reported them, its installed roots and CAs."""
         if client.identity.kind is not Kind.USER or client.domain != self._domain:
             return
         name = client.principal
-        if held is None and self._last_seen.get(name) == client.fingerprint:
+        if installed_trust is None and self._last_seen.get(name) == client.fingerprint:
             return
         user = KnownUser(issuer_key=client.issuer_key)
         user.issue_time.FromDatetime(client.issue_time)
         user.expire_time.FromDatetime(client.not_after)
-        if held is not None:
-            user.held.CopyFrom(bounded(held))
+        if installed_trust is not None:
+            user.held.CopyFrom(bounded(installed_trust))
         self._keep(name, user)
         self._last_seen[name] = client.fingerprint
 

@@ -69,7 +69,7 @@ TRANSITIONS: Final[Transitions[RotationPhase, RotationStep]] = {
 
 
 def start_ca_rotation(
-    trust: DomainTrust, rotation_id: str, now_ms: int, stolen_ms: int | None
+    trust: DomainTrust, rotation_id: str, now_ms: int, compromised_ms: int | None
 ) -> CertificateAuthority:
     """Returns the CA record that starts a rotation of a domain's CA.
 
@@ -77,15 +77,15 @@ def start_ca_rotation(
         trust: The domain's current CAs.
         rotation_id: The ID of the new rotation.
         now_ms: The start time, in milliseconds since the epoch.
-        stolen_ms: When the CA key was compromised, or None for a planned rotation. A compromise withdraws the current
-            CAs immediately and supersedes any rotation in progress.
+        compromised_ms: When the CA key was compromised, or None for a planned rotation. A compromise withdraws
+            the current CAs immediately and supersedes any rotation in progress.
 
     Raises:
         WrongState: If a planned rotation is requested while another rotation is in progress.
     """
-    record = _init_rotation(trust, rotation_id, now_ms, stolen_ms)
-    if stolen_ms is not None:
-        _withdraw_compromised(record, trust, trust.certificates, stolen_ms)
+    record = _init_rotation(trust, rotation_id, now_ms, compromised_ms)
+    if compromised_ms is not None:
+        _withdraw_compromised(record, trust, trust.certificates, compromised_ms)
     return record
 
 
@@ -93,7 +93,7 @@ def start_root_rotation(
     trust: DomainTrust,
     rotation_id: str,
     now_ms: int,
-    stolen_ms: int | None,
+    compromised_ms: int | None,
     roots: Sequence[x509.Certificate],
     new_root: rotation_pb2.NewRoot,
 ) -> CertificateAuthority:
@@ -107,18 +107,18 @@ def start_root_rotation(
             f"rotate the compromised CA of {trust.fact.domain} first; otherwise the new root would "
             "certify its key"
         )
-    record = _init_rotation(trust, rotation_id, now_ms, stolen_ms)
+    record = _init_rotation(trust, rotation_id, now_ms, compromised_ms)
     record.rotation.replaces_root = record.rotation.signed = True
     record.certificates.append(new_root.ca_certificate)
     record.roots[:] = [*map(to_der, roots[: MAX_ROOTS - 1]), new_root.succession.next]
-    if stolen_ms is None:
+    if compromised_ms is None:
         record.successions.append(new_root.succession)
         del record.successions[:-MAX_SUCCESSIONS]
     else:
         # The attacker could also sign a succession with the old root, so publish none. The new root must be distributed
         # out of band.
         del record.successions[:]
-        _withdraw_compromised(record, trust, roots, stolen_ms)
+        _withdraw_compromised(record, trust, roots, compromised_ms)
     return record
 
 
@@ -191,10 +191,10 @@ def _format_enum(member: enum.Enum) -> str:
 
 
 def _init_rotation(
-    trust: DomainTrust, rotation_id: str, now_ms: int, stolen_ms: int | None
+    trust: DomainTrust, rotation_id: str, now_ms: int, compromised_ms: int | None
 ) -> CertificateAuthority:
     domain = trust.fact.domain
-    if trust.is_rotating and stolen_ms is None:
+    if trust.is_rotating and compromised_ms is None:
         raise WrongState(
             f"a CA rotation is already in progress for {domain}; finish it or roll it back first (see "
             f"`souverixctl get rotation {domain}`)"
@@ -208,8 +208,8 @@ def _init_rotation(
             start_time=timestamp(now_ms),
         )
     )
-    if stolen_ms is not None:
-        record.rotation.compromise_time.FromMilliseconds(stolen_ms)
+    if compromised_ms is not None:
+        record.rotation.compromise_time.FromMilliseconds(compromised_ms)
     return record
 
 
@@ -217,15 +217,15 @@ def _withdraw_compromised(
     record: CertificateAuthority,
     trust: DomainTrust,
     certificates: Sequence[x509.Certificate],
-    stolen_ms: int,
+    compromised_ms: int,
 ) -> None:
     for certificate in certificates:
         if not trust.is_withdrawn(certificate):
             record.withdrawn.add(certificate=to_der(certificate))
     for withdrawal in record.withdrawn:
         if not withdrawal.HasField("withdraw_time"):
-            earlier_ms = withdrawal.compromise_time.ToMilliseconds() or stolen_ms
-            withdrawal.compromise_time.FromMilliseconds(min(earlier_ms, stolen_ms))
+            earlier_ms = withdrawal.compromise_time.ToMilliseconds() or compromised_ms
+            withdrawal.compromise_time.FromMilliseconds(min(earlier_ms, compromised_ms))
     del record.withdrawn[:-MAX_WITHDRAWN]
 
 

@@ -252,7 +252,7 @@ class RotationReconciler(Reconciler[str]):
         return (
             None
             if ca_record == trust.fact
-            else partial(self._publish, before=trust, fact=ca_record)
+            else partial(self._publish, expected=trust, ca_record=ca_record)
         )
 
     def _is_refused(self, trust: DomainTrust, certificate: x509.Certificate) -> bool:
@@ -262,12 +262,14 @@ class RotationReconciler(Reconciler[str]):
         revocation = self.replica.revocations.find([reference], self._domain, "", 0)
         return revocation is not None or trust.is_withdrawn(certificate)
 
-    def _publish(self, proposal: Proposal, before: DomainTrust, fact: CertificateAuthority) -> None:
-        current = read_domain_trust(proposal, fact.domain)
-        if current is not None and current.fact == before.fact:
-            proposal.write(*trust_key(fact.domain), fact, principal=self.principal)
+    def _publish(
+        self, proposal: Proposal, expected: DomainTrust, ca_record: CertificateAuthority
+    ) -> None:
+        current = read_domain_trust(proposal, ca_record.domain)
+        if current is not None and current.fact == expected.fact:
+            proposal.write(*trust_key(ca_record.domain), ca_record, principal=self.principal)
             write_audit(
-                proposal, audit_record(fact, self.principal, "rotation"), domain=self._domain
+                proposal, audit_record(ca_record, self.principal, "rotation"), domain=self._domain
             )
 
     # Progress reporting.
@@ -291,7 +293,9 @@ class RotationReconciler(Reconciler[str]):
             if not (trust.is_rotating and trust.certificates):
                 continue
             is_own = trust.fact.domain == self._domain
-            stragglers = await self._search.find(trust, lacks_key=is_own and self._lacks_key(trust))
+            stragglers = await self._search.find(
+                trust, is_key_missing=is_own and self._lacks_key(trust)
+            )
             progress.stragglers.CopyFrom(stragglers)
             if is_own and trust.awaits_signature:
                 progress.request = read_pending_csr(self.state, trust) or await self._request(trust)

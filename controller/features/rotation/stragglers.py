@@ -138,13 +138,13 @@ class StragglerSearch:
         self._links = links
         self.people = users
 
-    async def find(self, trust: DomainTrust, *, lacks_key: bool) -> Stragglers:
+    async def find(self, trust: DomainTrust, *, is_key_missing: bool) -> Stragglers:
         """Returns the stragglers for an active rotation of the local domain or an ancestor.
 
-        `lacks_key` is true if this controller does not have the private key of its new CA.
+        `is_key_missing` is true if this controller does not have the private key of its new CA.
         """
         requirements = PhaseRequirements(trust)
-        own_stragglers = list(self._controller(requirements, lacks_key))
+        own_stragglers = list(self._controller(requirements, is_key_missing))
         entries = [
             *self._people(requirements),
             *[entry async for entry in self._machines(requirements)],
@@ -162,14 +162,16 @@ class StragglerSearch:
             offline_count=offline_count,
         )
 
-    def _controller(self, requirements: PhaseRequirements, lacks_key: bool) -> Iterator[Straggler]:
+    def _controller(
+        self, requirements: PhaseRequirements, is_key_missing: bool
+    ) -> Iterator[Straggler]:
         config, credentials = self._replica.config, self._credentials.current
         issuer_key, installed_trust = key_hash_of(credentials.authorities[0]), held_by(credentials)
         state, reason = WAITING, requirements.lacks(issuer_key, installed_trust)
         renews_automatically = self._issuer is not None and not (
             config.tls and config.tls.certificate
         )
-        if lacks_key:
+        if is_key_missing:
             state, reason = MANUAL, "does not have the key of its new CA; roll back the rotation"
         elif issuer_key in requirements.outgoing_keys and not renews_automatically:
             state, reason = (

@@ -33,8 +33,8 @@ class CompromisePropagator(Reconciler[str]):
         trust = read_domain_trust(self.state, key)
         for move in coordinated_moves(self.state):
             shares_key = move.successor == key and MovePhase(move.phase) in COPYING_PHASES
-            if shares_key and trust and (theft := self._undeclared(move, trust)):
-                return partial(self._declare, before=trust, theft=theft)
+            if shares_key and trust and (compromise := self._undeclared(move, trust)):
+                return partial(self._declare, expected=trust, compromise=compromise)
         return None
 
     def _undeclared(self, move: DomainMove, successor: DomainTrust) -> tuple[str, int] | None:
@@ -46,12 +46,14 @@ class CompromisePropagator(Reconciler[str]):
                     return source.rotation.id, withdrawn.stolen_ms
         return None
 
-    def _declare(self, proposal: Proposal, before: DomainTrust, theft: tuple[str, int]) -> None:
-        current = read_domain_trust(proposal, before.fact.domain)
-        if current is not None and current.fact == before.fact:
-            rotation_id, compromised_ms = theft
+    def _declare(
+        self, proposal: Proposal, expected: DomainTrust, compromise: tuple[str, int]
+    ) -> None:
+        current = read_domain_trust(proposal, expected.fact.domain)
+        if current is not None and current.fact == expected.fact:
+            rotation_id, compromised_ms = compromise
             ca_record = phases.start_ca_rotation(
-                before, rotation_id, proposal.wall_ms, compromised_ms
+                expected, rotation_id, proposal.wall_ms, compromised_ms
             )
             proposal.write(*trust_key(ca_record.domain), ca_record, principal=self.principal)
             write_audit(

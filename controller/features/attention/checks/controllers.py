@@ -129,7 +129,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     severity, consequence = Severity.LOW, "The controller recovers missing events from its peers"
     if rollback.repeats > MAX_REPEATS_PER_RESTORE:
         severity = Severity.HIGH
-        consequence = "This has happened repeatedly, so a clone of the controller may be running; stop one of the instances"
+        consequence = "This has happened repeatedly, so a clone of the controller may be running; stop the clone"
     condition = Condition(
         LOG_ROLLED_BACK,
         domain,

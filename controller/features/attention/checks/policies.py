@@ -125,7 +125,8 @@ def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
     if restored := find_replaced_secrets(history, set(iter_spec_secrets(history.target.spec))):
         since_ms = max(restored.values())
         message = (
-            f"revision {history.target.id} delivers an earlier value of {summarize_names(sorted(restored), MAX_LISTED_SECRETS)}; "
+            f"revision {history.target.id} delivers an earlier value of "
+            f"{summarize_names(sorted(restored), MAX_LISTED_SECRETS)}; "
             "set a new value if the earlier one must no longer be used"
         )
         yield _policy_condition(

@@ -175,7 +175,7 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     ] * bool(desired)
     if parts:
         message, severity = (
-            f"what it {'; '.join(parts)}",
+            "; ".join(parts),
             Severity.HIGH if running else Severity.MEDIUM,
         )
         yield node.condition(

@@ -55,7 +55,7 @@ def check_certificates(
         due_ms = int(expiry_ms - notice_ms)
         if now_ms < due_ms and not certificate.problem:
             continue
-        verb = "ended" if now_ms >= expiry_ms else "ends"
+        verb = "expired" if now_ms >= expiry_ms else "expires"
         message = f"the certificate {verb} at {certificate.not_after:%Y-%m-%dT%H:%M:%SZ}"
         yield Condition(
             CERTIFICATE_EXPIRING,
