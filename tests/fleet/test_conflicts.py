@@ -161,7 +161,7 @@ def test_three_sides_merge_without_losing_a_revert(fleet: Fleet) -> None:
         two_sided = conflict_id(zone)
     fleet.advance(seconds=30)
 
-    assert "has more values" in merge_error(zone, two_sided)
+    assert "see the newer conflicts/" in merge_error(zone, two_sided)
     zone.ctl("set conflict --keep-both", conflict_id(zone))
     assert config_of(zone, "zone/sip") == {"port": 1, "a": 1, "b": 1, "c": 1}
 
@@ -308,7 +308,7 @@ def test_a_write_that_closes_a_conflict_says_so(
     assert f"would close conflict {conflict}" in root.ctl("label node n1 a=1 --dry-run").err
     assert f"closed conflict {conflict}" in root.ctl("label node n1 a=1").err
     assert "conflict" not in root.ctl("label node n1 a=2").err
-    assert "was written since" in merge_error(root, conflict)
+    assert "already resolved by a later write" in merge_error(root, conflict)
     assert "node_spec.labels.owner" in root.ctl("describe conflict", conflict).out
 
 

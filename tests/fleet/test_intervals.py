@@ -40,7 +40,7 @@ def test_a_node_renews_before_a_long_pause_and_announces_its_return(fleet: Fleet
     waited = root.ctl(
         f"wait command {command['id']} --for done=true --wait-timeout 1s", code=ExitCode.TIMEOUT
     )
-    assert "connecting only at intervals" in waited.err
+    assert "scheduled connections, up to" in waited.err
 
     zone.restart()
     fleet.advance(seconds=3)

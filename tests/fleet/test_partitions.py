@@ -162,14 +162,14 @@ def test_both_sides_report_the_decisions_of_an_outage_despite_clock_skew(fleet: 
     root.ctl("create policy global/base --version app=3.0")
     assert "zone-control and downstream: none known" in root.ctl("describe outage zone").out
     page = "/domains/zone/outages"
-    assert "Incomplete: the outage has not ended" in text_of(console_page(fleet, page))
+    assert "Incomplete: the outage is ongoing" in text_of(console_page(fleet, page))
 
     fleet.heal(zone)
     fleet.advance(seconds=RECONNECT_TIME_S + 10)
     assert (
         "odd traffic" in text_of(console_page(fleet, page)).partition("quarantine node edge-1")[2]
     )
-    assert "no outage of zone" in text_of(console_page(fleet, f"{page}?by=1"))
+    assert "no outage found for zone" in text_of(console_page(fleet, f"{page}?by=1"))
 
     for controller in (root, zone):
         report = controller.ctl("describe outage zone").out

@@ -219,9 +219,11 @@ def test_the_mode_is_visible_and_lasts_until_an_administrator_confirms(fleet: Fl
         root.ctl(confirm, "--yes", user=user, code=ExitCode.DENIED)
         root.ctl(confirm, "--dry-run", "--exclude=guessed", user=user, code=ExitCode.DENIED)
     assert "--yes" in root.ctl(confirm, code=2).err
-    assert "none is excluded" in root.confirm_membership("--void-writes", code=2).err
     assert (
-        "no controller zome"
+        "at least one excluded controller" in root.confirm_membership("--void-writes", code=2).err
+    )
+    assert (
+        "controller zome not found"
         in root.confirm_membership("--exclude=zone", "--exclude=zome", code=3).err
     )
     root.confirm_membership("--exclude=zone", "--dry-run")

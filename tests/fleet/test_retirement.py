@@ -15,7 +15,7 @@ def test_a_retired_zone_is_locked_out_and_continues_within_its_autonomy(fleet: F
     assert "versions" not in zone.ctl("get authority zone").out
 
     retire = ("federation", "retire", "zone", "--reason", "site closed", "--yes")
-    assert "zone-control is linked" in root.ctl(*retire, code=4).err
+    assert "zone-control is connected" in root.ctl(*retire, code=4).err
     root.ctl(*retire, "--force")
     fleet.advance(seconds=10)
 

@@ -69,7 +69,11 @@ def test_the_controllers_check_refuses_what_its_start_refuses(federation: LocalF
     hook = f'[[webhooks]]\nname = "a"\nurl = "https://a.example"\nsecret_file = "{missing}"\n[log]'
     for old, new, cause in (
         (federation.signing_key(ROOT), missing, "trust.signing_key"),
-        (federation.signing_key(ROOT), federation.signing_key(ZONE), "made for another key"),
+        (
+            federation.signing_key(ROOT),
+            federation.signing_key(ZONE),
+            "does not match trust.signing_key",
+        ),
         (own, other, "this is controller global-control"),
         (certificates.authority(ROOT), certificates.authority(ZONE), "ca: "),
         (federation.directory / "genesis.bin", missing, "trust.genesis"),

@@ -206,7 +206,7 @@ def test_a_port_answers_after_a_half_close_and_both_ends_audit_it(site: Site) ->
     for at in (ROOT, ZONE):
         (end,) = wait_until(partial(ends, at), f"the audit entry at {at}")
         assert (end.verb, end.resource, end.details["port"]) == ("port-forward", "nodes/n1", "echo")
-        assert end.message.endswith(f"to the node, {len(content) + 3} from it: complete")
+        assert end.message.endswith(f"sent to the node, {len(content) + 3} received: complete")
         assert float(end.details["duration_s"]) > 0
         assert (
             int(end.details["to_node_bytes"])
@@ -277,7 +277,10 @@ def test_one_caller_cannot_take_all_tunnels_of_a_node(site: Site) -> None:
     with ExitStack() as tunnels:
         for _ in range(MAX_TUNNELS_PER_CALLER_AND_NODE):
             next(tunnels.enter_context(site.following("n1", "dave")))
-        assert "close one" in site.ctl("logs n1 app", ExitCode.UNAVAILABLE, "dave", at=REGION).err
+        assert (
+            "close a tunnel and retry"
+            in site.ctl("logs n1 app", ExitCode.UNAVAILABLE, "dave", at=REGION).err
+        )
         site.ctl("logs n1 app")
     wait_until(
         lambda: (
@@ -287,7 +290,7 @@ def test_one_caller_cannot_take_all_tunnels_of_a_node(site: Site) -> None:
         ),
         "the ends",
     )
-    assert all(each.message.endswith("the caller has left") for each in site.ends(ROOT, "dave"))
+    assert all(each.message.endswith("the caller disconnected") for each in site.ends(ROOT, "dave"))
     site.ctl("logs n1 app", user="dave")
 
 
@@ -385,7 +388,7 @@ def test_a_crash_on_the_way_is_an_error_that_names_the_hop(site: Site) -> None:
     @eventually
     def _() -> None:
         printed = site.ctl("logs n1 app", ExitCode.UNAVAILABLE)
-        assert f"{REGION}-control has no standing link to {ZONE}-control" in printed.err
+        assert f"{REGION}-control has no continuous link to {ZONE}-control" in printed.err
 
     site.federation.start_controller(ZONE)
     eventually(lambda: site.ctl("logs n1 app"))

@@ -304,7 +304,7 @@ def test_a_site_that_is_cut_off_reads_what_it_has_decided_alone(stage: Stage) ->
     stage.run(f"create policy {MINE}/alone --node-tag none --config app:a=b --reason storm", MINE)
     stage.run(f"delete policy {MINE}/alone --yes", MINE)
     text = stage.person(MINE_ADMIN).read(f"/domains/{MINE}/outages")
-    assert "Incomplete: the outage has not ended" in text
+    assert "Incomplete: the outage is ongoing" in text
     assert re.search("create policy alone .* storm", text)
 
 

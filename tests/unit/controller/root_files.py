@@ -29,4 +29,4 @@ def edit(federation: LocalFederation, old: str, new: str) -> None:
 
 def genesis_that_is_none(federation: LocalFederation) -> str:
     (federation.directory / "genesis.bin").write_bytes(b"\xff\xff")
-    return "holds no genesis"
+    return "does not contain a valid genesis record"

@@ -60,7 +60,7 @@ def genesis_of_another_key(federation: LocalFederation) -> str:
     path = federation.directory / "global-control.pem"
     path.unlink()
     Ed25519Signer.generate().save(path)
-    return "another key"
+    return "does not match trust.signing_key"
 
 
 def genesis_of_another_root(federation: LocalFederation) -> str:

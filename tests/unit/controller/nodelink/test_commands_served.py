@@ -355,7 +355,7 @@ async def test_a_cancel_stops_what_waits_and_asks_for_what_was_sent(served: Cont
     code, _, message = await refusal(
         served.stub.CancelCommand(command_pb2.CancelCommandRequest(name=command.name))
     )
-    assert (code, "is done" in message) == (grpc.StatusCode.FAILED_PRECONDITION, True)
+    assert (code, "has already finished" in message) == (grpc.StatusCode.FAILED_PRECONDITION, True)
 
 
 async def test_a_cancel_checks_etag_name_and_request_id(served: Controller) -> None:

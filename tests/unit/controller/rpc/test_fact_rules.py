@@ -254,7 +254,7 @@ async def test_a_conflict_that_a_node_left_behind_is_no_way_to_change_it(
     await zone.top.receive_from(zone.here)
     await zone.top.write(Key(ZONE, NODE, PLACEMENT), facts_pb2.Placement(domain=target, epoch=2))
     await zone.here.receive_from(zone.top)
-    with pytest.raises(AccessDenied, match="has left"):
+    with pytest.raises(AccessDenied, match="has moved out of"):
         await restore(zone, request, ADMIN)
 
 

@@ -76,7 +76,7 @@ async def test_a_loser_is_restored_by_a_write_that_saw_all_and_the_conflict_is_o
         restore(conflict, pair.top.name, request_id="r1"), as_caller()
     )
     assert again.receipt.repeated_request
-    with pytest.raises(WrongState, match="is resolved"):
+    with pytest.raises(WrongState, match="was already resolved"):
         await pair.zone.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
 
 

@@ -102,7 +102,7 @@ async def test_a_setting_that_differs_from_the_log_is_reported(
     await zone.clock.advance(seconds=3)
     items = (await zone.stub.ListAttentionItems(attention_pb2.ListAttentionItemsRequest())).items
     assert {item.kind for item in items} == {attention_pb2.ATTENTION_KIND_CONFIG_MISMATCH}
-    assert caplog.messages.count("a setting differs from the log") == 1
+    assert caplog.messages.count("configured value differs from the replicated state") == 1
 
     await update(tree["global"], sync={"batch_size": 7})
     await until(

@@ -266,9 +266,9 @@ async def test_a_zone_that_comes_back_is_told_why_and_keeps_what_it_wrote(tree: 
 
 async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tree: Tree) -> None:
     top, region = tree["global"], tree["region"]
-    with pytest.raises(WrongState, match="has domains below it: zone"):
+    with pytest.raises(WrongState, match="has subdomains: zone"):
         await retire(top, "region", force=True)
-    with pytest.raises(WrongState, match="region-control is linked"):
+    with pytest.raises(WrongState, match="region-control is connected"):
         await retire(top, "region", include_subtree=True)
     with pytest.raises(WrongState, match="is the root"):
         await retire(top, "global", include_subtree=True, force=True)
@@ -293,7 +293,7 @@ async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tre
 async def test_a_deleted_site_is_retired_and_a_new_one_with_its_name_is_refused(tree: Tree) -> None:
     region, deletion = tree["region"], domain_pb2.DeleteDomainRequest(name="domains/zone")
     await region.api.delete_node(node_pb2.DeleteNodeRequest(name="nodes/n1"), ALICE)
-    with pytest.raises(WrongState, match="zone-control is linked"):
+    with pytest.raises(WrongState, match="zone-control is connected"):
         await region.api.delete_domain(deletion, ALICE)
     await close_zone(tree)
     await region.api.delete_domain(deletion, ALICE)
@@ -334,7 +334,7 @@ async def test_a_domain_with_nodes_of_another_controller_needs_force(tmp_path: P
     async with root_served(tmp_path) as root:
         await root.declare("cluster")
         await root.create_node("n1", "cluster")
-        with pytest.raises(WrongState, match="nodes live in cluster"):
+        with pytest.raises(WrongState, match="cluster still has nodes"):
             await retire(root, "cluster")
         await retire(root, "cluster", force=True)
         assert await nodes(root) == []

@@ -201,7 +201,7 @@ async def test_a_move_does_not_release_revisions_that_await_approval(
 
 async def test_a_move_that_would_lose_something_is_refused_with_all_reasons(tree: Tree) -> None:
     root, zone = tree["global"], tree["zone"]
-    assert "a controller above both" in await refusal(tree["a"], "StartMove", **MOVE)
+    assert "a controller upstream of both" in await refusal(tree["a"], "StartMove", **MOVE)
     assert "ALREADY_EXISTS" in await refusal(root, "StartMove", **MOVE | {"successor": "a"})
     assert "parent of zone already" in await refusal(root, "StartMove", **MOVE | {"parent": "a"})
     await call(zone, "IssueCommand", request_id="1", targets={"nodes": ["n1"]}, action={"ping": {}})
@@ -213,7 +213,7 @@ async def test_a_move_that_would_lose_something_is_refused_with_all_reasons(tree
     await until(lambda: not tree["a"].links.link_up(zone.name), "the end of the link")
     await tree["a"].create_policy("a", "later", durable_at="global")
     said = await refusal(root, "StartMove", **MOVE)
-    for reason in ("the domains rack", "commands are not", "zone/r have not ended"):
+    for reason in ("child domains rack", "unfinished commands", "zone/r would be lost"):
         assert reason in said
 
 
@@ -236,7 +236,7 @@ async def test_a_zone_that_cannot_reach_the_new_parent_works_on_and_the_move_can
         await move_when(root, "but it cannot reach b-control")
     await tree["zone"].create_policy("zone", "meanwhile", durable_at="global")
     other = MOVE | {"successor": "zone-x"}
-    assert "wait for that, or cancel it" in await refusal(root, "StartMove", **other)
+    assert "wait for that move to finish, or cancel it" in await refusal(root, "StartMove", **other)
     await call(root, "CancelMove", domain="zone")
 
     # The zone holds a certificate for the path of the successor. So nobody else gets that id.
@@ -272,7 +272,9 @@ async def test_rights_in_both_regions_are_not_enough(tree: Tree) -> None:
         )
         await root.stub.CreateRoleBinding(request, metadata=PRINCIPAL, timeout=DEADLINE_S)
     root.replica.authorizer.enforced = True
-    assert "or you may not read it" in await refusal(root, "StartMove", "user:ann", **MOVE)
+    assert "or you do not have permission to read it" in await refusal(
+        root, "StartMove", "user:ann", **MOVE
+    )
     assert "PERMISSION_DENIED" in await refusal(root, "StartMove", "user:bea", **MOVE)
 
 
@@ -312,7 +314,7 @@ async def test_a_zone_does_not_leave_while_a_site_moves_below_it(tree: Tree) -> 
     await region.write(move_key("zone", arriving), arriving)
     await until(lambda: read_reply(zone.state, arriving, "zone").HasField("offer"), "the offer")
     await call(root, "StartMove", **MOVE)
-    await move_when(root, "but x is moving below zone")
+    await move_when(root, "but x is being moved under zone")
 
 
 async def test_a_long_problem_of_another_controller_is_cut(tree: Tree) -> None:

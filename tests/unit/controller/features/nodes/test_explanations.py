@@ -137,7 +137,7 @@ async def test_of_policies_of_one_domain_it_is_said_why_one_decides(upgraded: Co
         (OVERRIDDEN, "z"),
         (OVERRIDDEN, "a"),
     ]
-    assert all("its priority is higher, 1 over 0" in step.note for step in chain)
+    assert all("it has a higher priority (1 > 0)" in step.note for step in chain)
     change = policy_pb2.UpdatePolicyRequest(
         policy=policy_pb2.Policy(name="domains/global/policies/b")
     )
@@ -268,4 +268,4 @@ async def test_a_field_that_is_none_is_refused_with_those_there_are(upgraded: Co
         request = node_pb2.ExplainNodeRequest(name=NODE, field=field)
         code, info, text = await refusal(upgraded.stub.ExplainNode(request))
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "field")
-        assert "is not among" in text
+        assert "is not a node field" in text

@@ -151,7 +151,7 @@ async def test_update_changes_what_the_mask_names(root: Controller) -> None:
         ("spec.nope", "unknown field 'spec.nope'; the fields of spec are: kind,"),
         ("spec.tags.x", "unknown field 'spec.tags.x'; the fields of tags are: none"),
         ("domain", "'domain' cannot be changed"),
-        ("desired_state.target_version", "which is read-only"),
+        ("desired_state.target_version", "the read-only field"),
     ],
 )
 async def test_a_mask_that_names_what_cannot_be_changed_is_refused_with_its_path(

@@ -114,7 +114,7 @@ async def test_what_is_open_is_listed_until_it_is_settled(fleet: Fleet) -> None:
         issued = (await fleet.as_root("region", "IssueCommand", **command)).command
         report = await fleet.report("region")
         assert decided(report) == {"^n1", f"^{issued.id}"}
-        assert "what the side of zone-a-control decided is unknown" in report.gaps[0]
+        assert "changes made at or beyond zone-a-control may be missing" in report.gaps[0]
         assert report.consequences.unconfirmed_resources == ["nodes/n1"]
         assert report.consequences.backlog.version_updates == 1
     for at in ENDS:
@@ -199,7 +199,7 @@ async def test_a_bundle_brings_decisions_and_ends_no_outage(fleet: Fleet) -> Non
     for at in ("region", "global"):
         report = await fleet.report(at)
         assert decided(report) & {"carried", "left"} == {"carried"}
-        assert "has not ended" in report.gaps[0]
+        assert "is ongoing" in report.gaps[0]
 
 
 async def test_the_operator_of_a_zone_is_told_that_domains_above_are_left_out(fleet: Fleet) -> None:
@@ -213,7 +213,7 @@ async def test_the_operator_of_a_zone_is_told_that_domains_above_are_left_out(fl
         request = request_for("ExplainOutage", {"name": NAME})
         (report,) = (await fleet.call("olga", at, "ExplainOutage", request)).replies
         assert decided(report) == {"^n1"}
-        assert "decisions in global, region can apply" in report.gaps[0]
+        assert "inherited changes from global, region are not shown" in report.gaps[0]
         request.page_token = encode_token(query_digest(request), "1/99/x")
         assert (
             "INVALID_ARGUMENT" in (await fleet.call("olga", at, "ExplainOutage", request)).refusal
@@ -243,7 +243,7 @@ async def test_pages_stay_with_their_outage_and_limits_are_told(
     monkeypatch.setattr(past, "MAX_COMMITS_READ", 2)
     listed = await fleet.as_root(ZONE, "ListOutages", name=NAME)
     assert len(listed.outages) == 1
-    assert "earlier outages are unknown" in listed.gaps[0]
+    assert "earlier outages are not shown" in listed.gaps[0]
 
 
 async def test_a_controller_that_is_lost_meanwhile_leaves_a_gap(fleet: Fleet) -> None:
@@ -252,7 +252,7 @@ async def test_a_controller_that_is_lost_meanwhile_leaves_a_gap(fleet: Fleet) ->
         await fleet.tree["global"].stop()
     for at in ENDS:
         (gap,) = (await fleet.report(at)).gaps
-        assert "what was decided in global is not known" in gap
+        assert "changes in global may be missing" in gap
 
 
 async def test_both_ends_list_the_tokens_and_rules_from_above(fleet: Fleet) -> None:
@@ -280,4 +280,6 @@ async def test_what_another_outage_has_delayed_stays_a_gap(fleet: Fleet) -> None
     for at in ENDS:
         report = await fleet.report(at)
         assert not decided(report)
-        assert "events of global-control from this time arrived later" in "".join(report.gaps)
+        assert "events that global-control wrote during the outage arrived after it" in "".join(
+            report.gaps
+        )

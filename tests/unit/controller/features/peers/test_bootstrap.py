@@ -89,4 +89,4 @@ async def test_what_configuration_says_of_roles_and_authorities_is_on_record(
             )
             assert record.source == "configuration"
             assert record.outcome == audit_pb2.AUDIT_OUTCOME_OBSERVED
-            assert "no role is asked for" in record.message
+            assert "RBAC is disabled" in record.message

@@ -114,7 +114,7 @@ async def test_what_would_be_held_everywhere_is_refused_here(federation: Federat
     fork = sign_succession([], good[0].genesis_hash, federation.root, thief)
     error = await refused(top, [fork])
     assert isinstance(error, WrongState)
-    assert "not taken back" in str(error)
+    assert "cannot be replaced" in str(error)
     assert (await shown(top)).current_public_key == new.public_key
 
 

@@ -44,7 +44,7 @@ async def open_tunnel(top: Controller) -> Any:
 
 async def test_a_periodic_child_is_named(top: Controller) -> None:
     child = await linked(top, sync_interval_ms=60_000)
-    with pytest.raises(grpc.aio.AioRpcError, match="no standing link to zone-control"):
+    with pytest.raises(grpc.aio.AioRpcError, match="no continuous link to zone-control"):
         await (await open_tunnel(top)).read()
     child.call.cancel()
 
@@ -74,12 +74,12 @@ async def test_only_the_child_that_was_asked_attaches_and_only_once(top: Control
             await anext(responses)
 
     for wrong in (attach("other"), attach(of="other"), attach(node="n2"), attach(id=bytes(16))):
-        with pytest.raises(ServiceError, match="no such tunnel"):
+        with pytest.raises(ServiceError, match="no pending tunnel"):
             await wrong
     await attach()
-    with pytest.raises(ServiceError, match="no such tunnel"):
+    with pytest.raises(ServiceError, match="no pending tunnel"):
         await attach()
-    with pytest.raises(grpc.aio.AioRpcError, match="lost the connection of zone-control"):
+    with pytest.raises(grpc.aio.AioRpcError, match="lost its connection to zone-control"):
         await call.read()
 
 
@@ -90,9 +90,9 @@ async def test_one_caller_has_a_limited_number_and_they_end_when_the_node_moves(
     for _ in range(MAX_TUNNELS_PER_CALLER):
         calls.append(await open_tunnel(top))
         await child.receive("tunnel")
-    with pytest.raises(grpc.aio.AioRpcError, match="close one"):
+    with pytest.raises(grpc.aio.AioRpcError, match="close a tunnel and retry"):
         await (await open_tunnel(top)).read()
     await top.stub.MoveNode(node_pb2.MoveNodeRequest(name="nodes/n1", domain="global"))
     for call in calls:
-        with pytest.raises(grpc.aio.AioRpcError, match="n1 is not a node of zone now"):
+        with pytest.raises(grpc.aio.AioRpcError, match="n1 is not in domain zone"):
             await call.read()
