@@ -91,7 +91,7 @@ def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(
         ctl("create", "policy", "global/before", "--config", "app:a=1")
         omission = f"omitted: trust.signing_key ({federation.signing_key('global')} is secret"
         assert omission in ctl("backup", "create", "--out", backup).out
-        assert "stop its controller first" in run_controller(*command, code=1).err
+        assert "stop the controller first" in run_controller(*command, code=1).err
 
         federation.stop()
         shutil.rmtree(federation.data_dir("global"))

@@ -179,7 +179,7 @@ class TpmEnrollments(ServicePart):
             if binding_if_active(read_binding_record(self._state, claim.node, self._own_domain)):
                 client = error.client
         except (ClientRejected, EnrollmentRejected):
-            return False  # An endorsement list or a join token may still admit the machine.
+            return False  # A listed endorsement key or a join token may still admit the machine.
         return (
             client is not None
             and (client.principal, client.domain) == (f"node:{claim.node}", self._own_domain)
@@ -219,7 +219,7 @@ class TpmEnrollments(ServicePart):
                 raise QueueFull(
                     f"{queue.limit} {queue.members} are already awaiting approval in domain "
                     f"{self._own_domain}; approve or reject them, or add endorsement key "
-                    f"{record.tpm.endorsement_key} to an endorsement list",
+                    f"{record.tpm.endorsement_key} to the list of trusted keys",
                     domain=self._own_domain,
                 )
         elif not exists(facts, verdict.domain, f"nodes/{record.tpm.node}"):

@@ -71,7 +71,7 @@ async def test_a_used_token_gives_no_keys_once_its_creator_has_lost_the_role(
     request = request_with(await token_for(replicas, "r2"), "127.0.0.2")
     assert await drained(join(replicas, request))
     monkeypatch.setattr(replicas.hosts["r1"].replica.authorizer, "allows", lambda *_: False)
-    with pytest.raises(EnrollmentRejected, match="is no fleet-admin any more"):
+    with pytest.raises(EnrollmentRejected, match="no longer has the fleet-admin role"):
         await drained(join(replicas, request))
 
 

@@ -153,8 +153,8 @@ async def test_many_nodes_of_one_cause_are_one_item(root: Controller) -> None:
         await link(root, node, DISCONNECTED, ago_s=100 + number)
     (group,) = await items_when(root, lambda found: [e.node_count for e in found] == [25])
     assert group.resource == f"domains/{ROOT}"
-    assert "25 nodes of global are disconnected" in group.cause
-    assert group.title == "25 nodes of global are disconnected"
+    assert "25 nodes in global are disconnected" in group.cause
+    assert group.title == "25 nodes in global are disconnected"
     assert list(group.examples) == [f"nodes/n{number:02}" for number in range(24, 19, -1)]
     for node in nodes[:10]:
         await link(root, node, LIVE)

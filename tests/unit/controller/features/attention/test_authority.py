@@ -73,7 +73,10 @@ def test_a_conflict_is_one_once_it_is_recorded_and_until_it_is_over() -> None:
         Severity.MEDIUM,
         ZONE,
     )
-    assert "edge-a1-control and global-control wrote policy of policies/p1" in found.message
+    assert (
+        "edge-a1-control and global-control concurrently changed the policy of policies/p1"
+        in found.message
+    )
     conflict_id = found.subject.partition("/")[2]
     assert found.next_step == f"souverixctl describe conflict {conflict_id}"
     zone.write_policy(ZONE, "v3")
@@ -110,7 +113,7 @@ def test_rival_records_of_authority_are_who_thinks_they_are_master() -> None:
     (found,) = check_conflict(zone.state, Key(cell, f"domains/{cell}", AUTHORITY)).conditions
     assert (found.kind, found.severity) == (AUTHORITY_MISMATCH, Severity.CRITICAL)
     assert "one-control and two-control were each declared master-of-record" in found.message
-    assert found.message.endswith("one-control rules")
+    assert found.message.endswith("one-control takes precedence")
 
 
 def test_a_planned_transfer_hangs_after_a_while() -> None:

@@ -39,7 +39,7 @@ def test_a_certificate_is_told_of_in_the_last_sixth_of_its_life_and_at_most_a_mo
     assert f"expires at {BEGIN + life:%Y-%m-%dT%H:%M:%SZ}" in found.message
     [over] = judged(life, life + timedelta(minutes=1))
     assert over.severity == Severity.CRITICAL
-    assert "ended at" in over.message
+    assert "expired at" in over.message
 
 
 def test_a_renewal_that_fails_is_told_of_at_once() -> None:

@@ -167,7 +167,7 @@ def test_a_stream_that_waits_for_its_key_is_told_of_after_a_while() -> None:
     found = list(check_streams(lonely.state, "region-b", LIMITS, late_ms))
     assert {each.kind for each in found} == {STREAM_WAITING}
     assert {each.domain for each in found} == {"region-b"}
-    assert "waits" in found[0].message
+    assert "cannot be applied yet" in found[0].message
 
 
 def test_refused_runs_are_told_of() -> None:

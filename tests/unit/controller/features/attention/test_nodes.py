@@ -296,7 +296,7 @@ def test_a_measured_value_is_named_with_its_limit_and_dated_by_when_it_left_it(n
     found = node.only(NODE_DRIFT, START_MS + 5 * HOUR_MS)
     assert found.since_ms == START_MS + HOUR_MS
     limit = f"policy {ROOT}/gateways requires at least 1d ahead"
-    assert f"in measured.gateway.certificate_end ({end}; {limit});" in found.message
+    assert f"drifted fields: measured.gateway.certificate_end ({end}; {limit});" in found.message
 
 
 def test_drift_is_dated_by_what_decides_it_whatever_else_is_declared(node: Node) -> None:
@@ -331,7 +331,7 @@ def test_the_first_waiver_that_ends_and_still_accepts_something_is_announced(nod
     assert node.check(notice_ms - 1) == CheckResult((), notice_ms)
     found = node.only(WAIVER_EXPIRING, notice_ms)
     assert (found.since_ms, node.check(notice_ms).requeue_at_ms) == (notice_ms, end_ms)
-    assert "waiver of components.app.target_version" in found.message
+    assert "waiver for components.app.target_version" in found.message
     assert node.only(NODE_DRIFT, end_ms)
 
 

@@ -93,7 +93,7 @@ def test_many_are_one_item_dated_by_the_oldest_and_as_bad_as_the_worst() -> None
     )
     assert group.since_ms == 93
     assert group.examples == tuple(f"nodes/n{n:03}" for n in (7, 6, 5, 4, 3))
-    assert "9 nodes of edge-a1 drift" in group.message
+    assert "9 nodes in edge-a1 have drifted" in group.message
     assert queue.is_active(condition(4).cause)
 
 

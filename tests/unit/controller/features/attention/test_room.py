@@ -22,8 +22,8 @@ TOTAL = 100 * GIB
     [
         (DiskSignal(0, TOTAL, "make room"), Severity.CRITICAL, "make room"),
         (DiskSignal(50 * GIB, TOTAL, "read-only"), Severity.CRITICAL, "read-only"),
-        (DiskSignal(GIB // 2, TOTAL), Severity.HIGH, "less than 1 % left"),
-        (DiskSignal(GIB // 20, GIB), Severity.HIGH, "less than 5 % left"),
+        (DiskSignal(GIB // 2, TOTAL), Severity.HIGH, "less than 1% free space"),
+        (DiskSignal(GIB // 20, GIB), Severity.HIGH, "less than 5% free space"),
     ],
 )
 def test_disk_that_is_full_or_soon_will_be_is_told_of(
@@ -42,7 +42,7 @@ def test_disk_with_room_is_not_told_of(disk: DiskSignal) -> None:
 def test_etcd_quota_warning_counts_free_pages() -> None:
     [found] = check_quota("zone-control", "zone", StoreUsage(7 * GIB, 6 * GIB, "", 8 * GIB), 2, 7)
     assert (found.kind, found.severity) == (DISK_FULL, Severity.HIGH)
-    assert "80 % of the quota" in found.message
+    assert "80% of its quota" in found.message
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_no_etcd_quota_warning(store: StoreUsage) -> None:
 def test_an_unreported_quota_is_assumed() -> None:
     store = StoreUsage(int(1.7 * GIB), 0, is_quota_unknown=True)
     [found] = check_quota("zone-control", "zone", store, 2.0, 7)
-    assert "80 % of an assumed quota of 2 GiB (set log.assumed_quota_gib" in found.message
+    assert "80% of an assumed quota of 2 GiB (set log.assumed_quota_gib" in found.message
     assert not list(check_quota("zone-control", "zone", store, 8.0, 7))
 
 

@@ -102,7 +102,7 @@ async def test_one_command_tells_who_changed_a_policy_from_what_to_what_and_why(
         assert part in ran.out.splitlines()[1]
     mistyped = await ctl("get", "audit", "--resource", "north/radoi", *at)
     assert mistyped.exit_code
-    assert "is called 'north/radoi'" in mistyped.err
+    assert "visible to you matches 'north/radoi'" in mistyped.err
 
 
 async def test_a_mistyped_person_or_action_differs_from_a_quiet_day(top: Controller) -> None:

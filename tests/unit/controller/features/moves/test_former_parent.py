@@ -102,7 +102,7 @@ async def test_a_former_parent_that_does_not_confirm_is_shown_and_copied_until_t
     await until(lambda: all(is_copied(root, "late")), "the late copies")
     assert writers_in(root, "move.late_writes_carried") == {"a-control"}
     assert (await move_when(root, "DONE")).open_writers == ["a-control"]
-    assert "a-control writes in zone" in await causes(root, kind)
+    assert "writes by a-control in zone" in await causes(root, kind)
     again = {"domain": "zone-b", "parent": "global", "successor": "zone-c"}
     assert "a-control may still write" in await refusal(root, "StartMove", **again)
     assert "global-control coordinates" in await refusal(
