@@ -137,7 +137,7 @@ async def test_the_id_of_a_retired_child_is_refused_to_everybody(parent: Enrolli
     await parent.stub.RetireDomain(retire)
     assert not children(parent)
     for token in (used, spare):
-        with pytest.raises(JoinRefused, match="has since been retired"):
+        with pytest.raises(JoinRefused, match="is retired"):
             await child.join(token)
     _, _, text = await refusal(parent.stub.CreateJoinToken(request_for(CONTROLLER, name="zone-1")))
     assert "is retired" in text
