@@ -149,7 +149,7 @@ class CommandService(ServicePart):
             )
         return reply
 
-    def _add_waits(self, command: command_pb2.Command, sees: DomainVisibility) -> None:
+    def _add_waits(self, command: command_pb2.Command, is_visible: DomainVisibility) -> None:
         """Fills in `command.waits` with the reasons why deliveries of a committed command are still pending."""
         if not command.deliveries.pending:
             return
@@ -157,7 +157,7 @@ class CommandService(ServicePart):
         for domain, part in command_facts(self._state, command.id):
             pending_nodes = [
                 node
-                for node in (part.body().nodes if sees(domain) else ())
+                for node in (part.body().nodes if is_visible(domain) else ())
                 if get_delivery_state(
                     self._state, delivery_key(DeliveryTarget(domain, command.id, node))
                 )
@@ -318,17 +318,24 @@ class CommandService(ServicePart):
                 await self._reads.note(caller, request, "read-logs", domain, subject)
 
     def _listed(
-        self, request: command_pb2.ListCommandsRequest, command_id: str, sees: DomainVisibility
+        self,
+        request: command_pb2.ListCommandsRequest,
+        command_id: str,
+        is_visible: DomainVisibility,
     ) -> command_pb2.Command | None:
         """Returns the command if it matches the list's filters, otherwise None."""
         targets = list_targets(self._state, command_id) if request.node else []
         node_target = next(
-            (target for target in targets if target.node == request.node and sees(target.domain)),
+            (
+                target
+                for target in targets
+                if target.node == request.node and is_visible(target.domain)
+            ),
             None,
         )
         if request.node and node_target is None:
             return None
-        command = _require_command(self._state, command_id, sees=sees)
+        command = _require_command(self._state, command_id, is_visible=is_visible)
         if node_target is not None:
             command.delivery.CopyFrom(get_delivery(self._state, node_target))
         # The field number of each count equals the enum value of its delivery state.
@@ -420,9 +427,9 @@ def _require_command(
     facts: Facts,
     command_id: str,
     also_in: Iterable[str] = (),
-    sees: DomainVisibility = is_always_visible,
+    is_visible: DomainVisibility = is_always_visible,
 ) -> command_pb2.Command:
-    command = build_command_view(facts, command_id, also_in, sees)
+    command = build_command_view(facts, command_id, also_in, is_visible)
     if command is None:
         raise _not_found_error(command_id)
     return command

@@ -6,18 +6,28 @@ first observed it in the read model.
 
 from __future__ import annotations
 
+import math
 import time
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
-from controller.features.lifecycle.rule_breaches import RuleBreaches
+import numpy as np
+import numpy.typing as npt
+
 from controller.fleet.domain_rules import effective_quarantine_rules
 from controller.fleet.facts import Facts, find_conflicted_aspects
-from controller.fleet.lifecycle.evidence import read_lifecycle_evidence
-from controller.fleet.lifecycle.quarantine import Breach, quarantine_for_breach
+from controller.fleet.lifecycle.evidence import CURRENT_REPORT_MODES, read_lifecycle_evidence
+from controller.fleet.lifecycle.quarantine import (
+    SERVING_STAGES,
+    Breach,
+    grace_period_s,
+    quarantine_for_breach,
+)
 from controller.fleet.lifecycle.transitions import TransitionRequest, apply_transition
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import find_node
+from controller.readmodel.columns import NodeColumns
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
@@ -26,13 +36,61 @@ from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.state.scan import StateScan
 from federation.writes.proposal import Proposal
-from souverix.v1 import audit_pb2, domain_pb2
+from souverix.v1 import audit_pb2, domain_pb2, node_pb2
 
 #: Seconds between scans of all nodes. Rules tolerate a breach for minutes or hours.
 POLL_INTERVAL_S = 10.0
 
 #: The queue key that triggers a scan of all nodes. Other keys are the nodes to quarantine ("nodes/{id}").
 _ALL_NODES = "nodes"
+
+
+RulesByDomain = Mapping[str, domain_pb2.QuarantineRules]
+
+
+class RuleBreaches:
+    """The start time of each kind of breach per node row, in monotonic seconds. Infinity means no breach."""
+
+    def __init__(self) -> None:
+        self._since_s = {breach: np.empty(0) for breach in Breach}
+
+    def due(
+        self, columns: NodeColumns, rules: RulesByDomain, now_s: float
+    ) -> Iterator[tuple[str, Breach]]:
+        """Updates the timers, and yields the subject and breach of each node whose grace period has expired."""
+        is_serving = columns.column("present") & (
+            np.isin(columns.column("recorded_phase"), [stage.phase for stage in SERVING_STAGES])
+            & np.isin(columns.column("mode"), list(CURRENT_REPORT_MODES))
+        )
+        score_limit = _rule_values_by_row(columns, rules, lambda rule: rule.drift_score or math.inf)
+        in_breach = {
+            Breach.DRIFT_TOO_HIGH: is_serving & (columns.column("drift_score") >= score_limit),
+            Breach.HEALTH_FAILED: is_serving
+            & (columns.column("health") == node_pb2.RUNTIME_HEALTH_FAILED),
+        }
+        for breach, mask in in_breach.items():
+            since_s = np.full(len(mask), math.inf)
+            previous_s = self._since_s[breach]
+            since_s[: len(previous_s)] = previous_s
+            since_s = np.where(mask, np.minimum(since_s, now_s), math.inf)
+            self._since_s[breach] = since_s
+            grace_s = _rule_values_by_row(columns, rules, partial(grace_period_s, breach=breach))
+            for subject in columns.subjects(np.flatnonzero(since_s + grace_s <= now_s)):
+                yield subject, breach
+
+
+def _rule_values_by_row(
+    columns: NodeColumns, rules: RulesByDomain, value: Callable[[domain_pb2.QuarantineRules], float]
+) -> npt.NDArray[np.float64]:
+    """Maps each node row to a value from its domain's rules, or to infinity if the domain has no rules."""
+    domains = columns.values["domain"]
+    by_code = np.full(len(domains), math.inf)
+    for domain, domain_rules in rules.items():
+        code = domains.existing_code(domain)
+        if code is not None:
+            by_code[code] = value(domain_rules)
+    values: npt.NDArray[np.float64] = by_code[columns.column("domain")]
+    return values
 
 
 class QuarantineReconciler(Reconciler[str]):

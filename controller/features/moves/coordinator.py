@@ -61,19 +61,22 @@ class MoveCoordinator(Reconciler[int]):
             if pending_nodes:
                 can_move = is_fully_processed(self.state, move.source)
                 return (
-                    partial(self._move_nodes, move=move, left=pending_nodes)
+                    partial(self._move_nodes, move=move, pending_nodes=pending_nodes)
                     if can_move
                     else RETRY_S
                 )
         return partial(self._lead, move=move) if moves.has_pending_work(self.state, move) else None
 
     def _move_nodes(
-        self, proposal: Proposal, move: DomainMove, left: Sequence[str]
+        self, proposal: Proposal, move: DomainMove, pending_nodes: Sequence[str]
     ) -> PendingWrite | None:
-        rest = move_nodes(
-            proposal, moves.reload_move(self.state, move), left, assignment_after_reparenting
+        remaining = move_nodes(
+            proposal,
+            moves.reload_move(self.state, move),
+            pending_nodes,
+            assignment_after_reparenting,
         )
-        return partial(self._move_nodes, move=move, left=rest) if rest else None
+        return partial(self._move_nodes, move=move, pending_nodes=remaining) if remaining else None
 
     def _exempt_revisions(self, proposal: Proposal, move: DomainMove) -> None:
         """Keeps the moved domain's own policies in effect under the approval requirement of its new parent."""

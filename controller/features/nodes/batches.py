@@ -137,7 +137,7 @@ class NodeBatches(ServicePart):
     async def _submit(
         self, batch: Any, caller: Caller, items: list[_BatchItem], rejections: _Rejections
     ) -> None:
-        """Writes items that belong to one domain, fills in their results, and appends rejected items to `rejections`."""
+        """Writes one domain's items, fills in their results, and appends rejected items to `rejections`."""
         domain = items[0].change.domain
         request = batch
         if len(items) < len(batch.items):

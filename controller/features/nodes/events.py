@@ -74,7 +74,7 @@ class _EventCursor(NamedTuple):
 
     time_ms: int
     subject: str = ""
-    given: int = 0
+    returned_count: int = 0
     #: `incomplete_until_time` of the pages so far; 0 if there is none.
     incomplete_ms: int = 0
     #: The number of steps taken so far to rewind to this position, or 0 once the search has reached it.
@@ -249,7 +249,9 @@ class _EventSearch:
                 await (self._open_next() if self._unopened else self._take_next())
             elif len(reply.events) < size and budget.try_add(self._found[0]):
                 reply.events.append(self._found.popleft())
-                self.cursor = self.cursor._replace(given=self.cursor.given + 1, steps=0)
+                self.cursor = self.cursor._replace(
+                    returned_count=self.cursor.returned_count + 1, steps=0
+                )
             else:
                 return
             if time.monotonic() > end_s:
@@ -268,7 +270,7 @@ class _EventSearch:
             self.note_gap(time_ms)
             return
         if self.cursor[:2] == (time_ms, subject):
-            self._found.extend(events[self.cursor.given :])
+            self._found.extend(events[self.cursor.returned_count :])
         self._push(subject, timeline, time_ms)
 
     async def _open_next(self) -> None:

@@ -175,7 +175,10 @@ class OutageService(ServicePart):
             for stream, sequences in events.items()
             if sequences and sequences[-1] > self._state.streams[stream].applied
         }:
-            yield f"events from {_format_names(unapplied_origins)} have not been applied; see souverixctl get unapplied-batches"
+            yield (
+                f"events from {_format_names(unapplied_origins)} have not been applied; "
+                "see souverixctl get unapplied-batches"
+            )
         if delayed_origins := {
             stream.origin.controller
             for stream, sequences in events.items()
@@ -183,8 +186,8 @@ class OutageService(ServicePart):
             and has_delayed_events(period, self._state.streams[stream], sequences)
         }:
             yield (
-                f"some events that {_format_names(delayed_origins)} wrote during the outage arrived after it and are not "
-                "shown; check the outages of the links to those controllers"
+                f"some events that {_format_names(delayed_origins)} wrote during the outage arrived after it "
+                "and are not shown; check the outages of the links to those controllers"
             )
         if hidden_ancestors:
             yield (

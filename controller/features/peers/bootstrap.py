@@ -56,24 +56,24 @@ async def _write_initial_records(replica: Replica, journal: Journal) -> None:
     await _wait_for_own_authority(replica)
     if config.tls is not None and not config.access_enforced:
         await journal.submit(
-            partial(_audit_rbac_disabled, own=config.controller.domain, principal=principal)
+            partial(_audit_rbac_disabled, own_domain=config.controller.domain, principal=principal)
         )
     await publish_root_ca_if_missing(replica, journal)
 
 
-def _audit_rbac_disabled(proposal: Proposal, own: str, principal: str) -> None:
+def _audit_rbac_disabled(proposal: Proposal, own_domain: str, principal: str) -> None:
     """Records in the audit log that RBAC is disabled, which gives every certificate holder full access to this
     controller.
     """
     record = audit_pb2.AuditRecord(
         principal=principal,
         action="access.not_enforced",
-        resource=f"domains/{own}",
+        resource=f"domains/{own_domain}",
         source="configuration",
         outcome=audit_pb2.AUDIT_OUTCOME_OBSERVED,
         message='RBAC is disabled (access.mode is "off")',
     )
-    write_audit(proposal, record, domain=own)
+    write_audit(proposal, record, domain=own_domain)
 
 
 def load_genesis(replica: Replica) -> facts_pb2.Genesis:

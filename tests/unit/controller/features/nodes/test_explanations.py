@@ -107,7 +107,7 @@ async def test_the_version_that_governs_is_explained_level_by_level(upgraded: Co
         (DECIDES, NODE),
         (OVERRIDDEN, "domains/global/policies/base"),
     ]
-    assert "nearer" in near.chain[1].note
+    assert "more specific" in near.chain[1].note
 
     change = policy_pb2.UpdatePolicyRequest(
         policy=policy_pb2.Policy(name="domains/global/policies/base")
