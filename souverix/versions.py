@@ -1,7 +1,7 @@
-"""Parses the versions of components and rates the difference between two versions.
+"""Parses component versions and rates the severity of version drift.
 
-The format is "[component-][v]major[.minor[.patch]][-prerelease][+build]": Semantic Versioning 2.0 with optional parts.
-Any other text is compared as it is.
+The format is "[component-][v]major[.minor[.patch]][-prerelease][+build]", which is Semantic Versioning 2.0 with
+optional parts. Other strings are compared for equality.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from souverix.v1 import drift_pb2
 
-#: Most digits of one number. Real versions have fewer, and converting long numbers takes time.
+#: Maximum digits per version number. Real versions have fewer, and long numbers are slow to convert.
 MAX_DIGITS = 18
 
 _VERSION = re.compile(
@@ -23,7 +23,7 @@ _VERSION = re.compile(
     re.ASCII,
 )
 
-#: Versions that dpkg orders and Semantic Versioning does not: with an epoch, a tilde or a distribution's revision.
+#: Matches versions that need dpkg ordering because they have an epoch, a tilde or a distribution revision.
 _PACKAGE_VERSION = re.compile(r"\d+:.+|\d.*(~|\+deb\d|ubuntu\d).*")
 
 #: Firmware versions often have more than three numbers. dpkg orders these too.
@@ -42,7 +42,7 @@ class Version(NamedTuple):
 
 
 class VersionDifference(NamedTuple):
-    """How severe it is that a node runs another version than the desired one."""
+    """The severity and kind of a mismatch between the desired and the actual version."""
 
     severity: drift_pb2.DriftSeverity
     #: A short, stable word (docs/concepts/twins.md).
@@ -50,7 +50,7 @@ class VersionDifference(NamedTuple):
 
 
 def read_version(text: str) -> Version | None:
-    """Parses a version. Returns None if the text has another format and so cannot be ordered."""
+    """Parses a version. Returns None if the format is not recognized."""
     match = _VERSION.fullmatch(text.strip())
     if match is None:
         return None
@@ -61,8 +61,9 @@ def read_version(text: str) -> Version | None:
 
 
 def version_difference(desired: str, actual: str) -> VersionDifference | None:
-    """Returns how the actual version differs from the desired one, or None if they are equal. Components are compared
-    only if both versions name one. Builds are compared only if the desired version names one.
+    """Returns how the actual version differs from the desired version, or None if they match.
+
+    Component names are compared only if both versions have one, and build metadata only if the desired version has it.
     """
     if desired.strip() == actual.strip():
         return None
@@ -78,10 +79,10 @@ def version_difference(desired: str, actual: str) -> VersionDifference | None:
     if desired_version.release != actual_version.release:
         return _release_difference(desired_version.release, actual_version.release)
     if desired_version.prerelease != actual_version.prerelease:
-        newer = prerelease_key(actual_version.prerelease) > prerelease_key(
+        is_newer = prerelease_key(actual_version.prerelease) > prerelease_key(
             desired_version.prerelease
         )
-        impact = "ahead_of_desired" if newer else "prerelease"
+        impact = "ahead_of_desired" if is_newer else "prerelease"
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_LOW, impact)
     if desired_version.build and desired_version.build != actual_version.build:
         return VersionDifference(drift_pb2.DRIFT_SEVERITY_LOW, "other_build")
@@ -93,9 +94,11 @@ def is_downgrade(running: str, wanted: str) -> bool:
 
     "7.2-1" may be a pre-release of 7.2 or a distribution's first revision of it, so it is not known to be older.
     """
-    both = (running, wanted)
-    if any(map(_PACKAGE_VERSION.fullmatch, both)) or all(map(_LONG_VERSION.fullmatch, both)):
-        from univers.debian import Version  # Imported here, because it would slow down every start.
+    versions = (running, wanted)
+    if any(map(_PACKAGE_VERSION.fullmatch, versions)) or all(
+        map(_LONG_VERSION.fullmatch, versions)
+    ):
+        from univers.debian import Version  # Imported lazily to keep startup fast.
 
         try:
             return bool(Version.from_string(wanted) < Version.from_string(running))
@@ -108,7 +111,7 @@ def is_downgrade(running: str, wanted: str) -> bool:
     return old.release != new.release or bool(old.prerelease) or not new.prerelease[:1].isdecimal()
 
 
-def why_irreversible(
+def explain_irreversible(
     running: str,
     wanted: str,
     irreversible: Mapping[str, str],

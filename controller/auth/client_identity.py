@@ -42,11 +42,11 @@ from federation.state.applied import AppliedCommit
 from federation.state.retirement import retirement_message
 from federation.state.state import FederationState
 from souverix.trust.certificates import (
+    certificate_identity,
+    certificate_key_hash,
     check_issued,
+    find_issuer,
     fingerprint,
-    identity_of,
-    issuer_among,
-    key_hash_of,
     parse_der,
     parse_pem,
     to_der,
@@ -55,7 +55,7 @@ from souverix.trust.certificates import (
 from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
-from souverix.trust.lineage import lineage_of
+from souverix.trust.lineage import get_lineage
 from souverix.trust.succession import MAX_WITHDRAWN_KEYS
 from souverix.v1.trust_pb2 import TrustBundle
 
@@ -287,7 +287,7 @@ class CertificateAuthenticator:
         except CertificateRefused as error:
             # A new site that reuses a retired domain's ID has a different CA. Report the actual cause.
             if error.reason is Reason.UNKNOWN_ISSUER:
-                domain = identity_of(parse_pem(leaf)[0]).domain
+                domain = certificate_identity(parse_pem(leaf)[0]).domain
                 if domain in self._state.authority.retired:
                     raise ClientRejected(
                         grpc.StatusCode.UNAUTHENTICATED,
@@ -307,23 +307,25 @@ class CertificateAuthenticator:
     def authorities_of(self, domain: str) -> list[x509.Certificate]:
         """Returns the CAs that may issue certificates to members of a domain."""
         local_cas = [
-            c for c in self.credentials.current.authorities if identity_of(c).domain == domain
+            c
+            for c in self.credentials.current.authorities
+            if certificate_identity(c).domain == domain
         ]
         trust = read_domain_trust(self._state, domain)
         if trust is None:
             return local_cas
         # While a rebuilt controller refills its log, the log still lists the CA of the replaced host.
         is_refilling = domain == self._own_domain and self._awaits_own_grant()
-        if is_refilling and local_cas and trust.never_had(key_hash_of(local_cas[0])):
+        if is_refilling and local_cas and trust.never_had(certificate_key_hash(local_cas[0])):
             return local_cas
-        roots = trust.roots or [ca for ca in local_cas if identity_of(ca).is_root]
+        roots = trust.roots or [ca for ca in local_cas if certificate_identity(ca).is_root]
         return [ca for ca in (*trust.certificates, *roots) if not trust.is_withdrawn(ca)]
 
     def withdrawn_issuer(self, der: bytes) -> WithdrawnCa | None:
         """Returns the withdrawn CA that issued a certificate, or None if there is none or `der` is malformed."""
         with contextlib.suppress(CertificateRefused):
             certificate = parse_der(der)
-            domain = identity_of(certificate).domain
+            domain = certificate_identity(certificate).domain
             trust, former = (
                 read_domain_trust(self._state, domain),
                 self.former_domains.withdrawn(domain),
@@ -331,7 +333,7 @@ class CertificateAuthenticator:
             for withdrawn_ca in former + (
                 list(trust.withdrawn.values()) if trust is not None else []
             ):
-                if issuer_among(certificate, [withdrawn_ca.certificate]):
+                if find_issuer(certificate, [withdrawn_ca.certificate]):
                     return withdrawn_ca
         return None
 
@@ -351,7 +353,7 @@ class CertificateAuthenticator:
         withdrawn: x509.Certificate | None = None,
     ) -> ClientIdentity:
         """Verifies a certificate as of time `at` and returns its identity. Raises `CertificateRefused`."""
-        identity = identity_of(certificate)
+        identity = certificate_identity(certificate)
         issuer = self._issuer_of(certificate, at, withdrawn)
         chain = (certificate, *self._authorities_above(issuer))
         return ClientIdentity(
@@ -362,15 +364,15 @@ class CertificateAuthenticator:
             certificate.not_valid_after_utc,
             # A withdrawn CA may also be revoked. Omit it from the chain, so that its nodes can still recover.
             tuple(certificate_refs(chain))[: None if withdrawn is None else 1],
-            lineage_of(certificate),
-            key_hash_of(issuer),
+            get_lineage(certificate),
+            certificate_key_hash(issuer),
         )
 
     def _issuer_of(
         self, certificate: x509.Certificate, at: datetime, withdrawn: x509.Certificate | None
     ) -> x509.Certificate:
         """Returns the trusted CA that issued a certificate. Raises `CertificateRefused`."""
-        identity = identity_of(certificate)
+        identity = certificate_identity(certificate)
         trusted_cas = self.authorities_of(identity.domain) if withdrawn is None else [withdrawn]
         record = self._state.authority.records.get(identity.domain)
         if identity.kind is Kind.CONTROLLER and record and record.parent == self._own_domain:
@@ -394,7 +396,7 @@ class CertificateAuthenticator:
     def chain_of(self, client: ClientIdentity) -> list[x509.Certificate]:
         """Returns the client's certificate chain, up to the root or the last CA known to this controller."""
         leaf = parse_pem(client.leaf)[0]
-        issuer = issuer_among(leaf, self.authorities_of(client.domain))
+        issuer = find_issuer(leaf, self.authorities_of(client.domain))
         return [leaf, *self._authorities_above(issuer)]
 
     def _authorities_above(self, issuer: x509.Certificate | None) -> Iterator[x509.Certificate]:
@@ -450,10 +452,12 @@ def build_trust_bundle(facts: Facts, credentials: Credentials) -> TrustBundle | 
     if not has_rotated(facts, domain):
         return None
     bundle, trust = TrustBundle(), read_domain_trust(facts, domain)
-    own_keys = [key_hash_of(ca) for ca in credentials.authorities]
+    own_keys = [certificate_key_hash(ca) for ca in credentials.authorities]
     # During a rotation, the controller issues from the new CA before its own certificate has been reissued. Its own
     # chain is outdated until then and must not be distributed.
-    if not (trust and trust.is_rotating) or own_keys[0] in map(key_hash_of, trust.certificates[:1]):
+    if not (trust and trust.is_rotating) or own_keys[0] in map(
+        certificate_key_hash, trust.certificates[:1]
+    ):
         bundle.authorities.extend(
             to_der(c) for c in credentials.certificates[1:] if c not in credentials.roots
         )

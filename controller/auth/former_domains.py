@@ -13,7 +13,7 @@ from controller.fleet.trust import DomainTrust, WithdrawnCa, read_domain_trust
 from federation.state.state import FederationState
 from souverix.agent.v1.join_pb2 import MoveNotice
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.certificates import identity_of, issuer_among, key_hash_of
+from souverix.trust.certificates import certificate_identity, certificate_key_hash, find_issuer
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.moves import MAX_NOTICES
 
@@ -41,7 +41,7 @@ class FormerDomains:
         Raises `CertificateRefused`.
         """
         identity, current_trust = (
-            identity_of(certificate),
+            certificate_identity(certificate),
             read_domain_trust(self._state, self._own_domain),
         )
         former_trust = self._trust.get(identity.domain)
@@ -52,12 +52,13 @@ class FormerDomains:
         ):
             return None
         active_keys = {
-            key_hash_of(ca)
+            certificate_key_hash(ca)
             for ca in current_trust.certificates
             if not current_trust.is_withdrawn(ca)
         }
-        return issuer_among(
-            certificate, [c for c in former_trust.certificates if key_hash_of(c) in active_keys]
+        return find_issuer(
+            certificate,
+            [c for c in former_trust.certificates if certificate_key_hash(c) in active_keys],
         )
 
     def withdrawn(self, domain: str) -> list[WithdrawnCa]:
@@ -71,7 +72,7 @@ class FormerDomains:
             *(
                 by_key[key]._replace(certificate=ca)
                 for ca in former_trust.certificates
-                if (key := key_hash_of(ca)) in by_key
+                if (key := certificate_key_hash(ca)) in by_key
             ),
         ]
 

@@ -22,7 +22,7 @@ from controller.auth.provider_keys import FetchedKeys
 from controller.fleet.attention.signals import ProviderKeysSignal
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.errors import TokenReason, TokenRefused, TrustError
-from souverix.trust.tokens import Person, ReloadedTokenKeys, TokenRules, verify_token
+from souverix.trust.tokens import ReloadedTokenKeys, TokenRules, TokenUser, verify_token
 
 _log = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class OidcAuthenticator:
         self._domain = domain
         self._now = now
         #: Keyed by token digest, so that the cache contains no usable tokens. A token is retained only during its RPC.
-        self._verified: dict[bytes, Person] = {}
+        self._verified: dict[bytes, TokenUser] = {}
         self._calls: ActiveCalls[TokenIdentity] = ActiveCalls(
             now, lambda identity: self.of_token(identity.token)
         )
@@ -130,7 +130,7 @@ class OidcAuthenticator:
             user.principal, user.groups, user.issuer, user.not_after, self._domain, token
         )
 
-    def _verify(self, token: str) -> Person:
+    def _verify(self, token: str) -> TokenUser:
         try:
             return verify_token(token, self._keys.current, self._rules, self._now())
         except TokenRefused as error:

@@ -18,7 +18,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
 from controller.auth.oidc import OidcAuthenticator, extract_bearer_token
 from controller.scheduling.steady_clock import utc_now
-from souverix.trust.certificate_tokens import certificate_in, verify_signed
+from souverix.trust.certificate_tokens import extract_token_certificate, verify_certificate_token
 from souverix.trust.errors import CertificateRefused, TokenReason, TokenRefused
 from souverix.trust.identity import Kind
 
@@ -41,7 +41,7 @@ class UserAuthenticator:
     def of_call(self, context: Any) -> VerifiedIdentity:
         """Authenticates an RPC by its bearer token. Raises `ClientRejected`."""
         token = extract_bearer_token(context)
-        certificate = certificate_in(token)
+        certificate = extract_token_certificate(token)
         if certificate is not None:
             return self._of_signed(token, certificate)
         if self._oidc is None:
@@ -60,7 +60,7 @@ class UserAuthenticator:
 
     def _of_signed(self, token: str, certificate: bytes) -> ClientIdentity:
         try:
-            not_after = verify_signed(token, certificate, self._domain, self._now())
+            not_after = verify_certificate_token(token, certificate, self._domain, self._now())
         except (TokenRefused, CertificateRefused) as error:
             raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)

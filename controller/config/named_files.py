@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from controller.config.moved import FILE_NAME as MOVES_FILE
 from controller.config.sections import ControllerConfig
-from souverix.trust.files import AUTHORITY_FILE, AUTHORITY_KEY_FILE, IDENTITY_FILE, ROOTS_FILE
+from souverix.trust.files import CA_FILE, CA_KEY_FILE, IDENTITY_FILE, ROOTS_FILE
 
 #: The key store directory in `data_dir`, and its file of keys shared by all replicas (`controller.pki.key_store`).
 KEY_DIRECTORY = "keys"
@@ -63,8 +63,8 @@ def list_referenced_files(config: ControllerConfig) -> Iterator[ReferencedFile]:
     if ca is not None and ca.directory:
         directory = Path(ca.directory)
         entries += [
-            ("ca.key", directory / AUTHORITY_KEY_FILE, True),
-            ("ca.certificates", directory / AUTHORITY_FILE, False),
+            ("ca.key", directory / CA_KEY_FILE, True),
+            ("ca.certificates", directory / CA_FILE, False),
             ("ca.roots", directory / ROOTS_FILE, False),
             ("ca.passphrase_file", ca.passphrase_file, True),
         ]

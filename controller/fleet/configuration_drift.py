@@ -19,7 +19,7 @@ import rfc8785
 from google.protobuf.struct_pb2 import Struct, Value
 
 from federation.errors import InvalidWrite
-from souverix.trust.documents import document_of, sha256_digest
+from souverix.trust.documents import sha256_digest, struct_to_document
 from souverix.v1 import drift_pb2
 
 #: Limits of the hash cache, which is keyed by the serialised document because many nodes often share a configuration.
@@ -47,7 +47,7 @@ def _cached_hash(data: bytes) -> str:
 
 def _hash(document: Struct) -> str:
     try:
-        return sha256_digest(rfc8785.dumps(document_of(document)))
+        return sha256_digest(rfc8785.dumps(struct_to_document(document)))
     except ValueError as error:
         raise InvalidWrite(
             f"the configuration is not valid JSON: {error}", field="configuration"

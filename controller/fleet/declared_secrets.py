@@ -8,8 +8,13 @@ from controller.fleet.facts import exists, resource_name
 from controller.fleet.revisions.history import PolicyHistory, histories_in
 from federation.events.aspects import JOB
 from federation.state.state import FederationState
-from souverix.trust.documents import document_of
-from souverix.trust.secret_values import id_of, key_name_of, key_names_in, secrets_in
+from souverix.trust.documents import struct_to_document
+from souverix.trust.secret_values import (
+    compute_secret_id,
+    find_key_names,
+    iter_secrets,
+    parse_key_name,
+)
 from souverix.v1.command_pb2 import ApplyConfig
 from souverix.v1.policy_pb2 import PolicySpec
 from souverix.v1.secret_pb2 import Secret
@@ -19,8 +24,8 @@ def iter_spec_secrets(spec: PolicySpec | ApplyConfig) -> Iterator[tuple[str, str
     """Yields a (field, ciphertext) pair for each secret in `spec`. Fields have the form "sip:db.password"."""
     attribute = "configuration" if isinstance(spec, PolicySpec) else "document"
     for component in sorted(spec.components):
-        for path, ciphertext in secrets_in(
-            document_of(getattr(spec.components[component], attribute))
+        for path, ciphertext in iter_secrets(
+            struct_to_document(getattr(spec.components[component], attribute))
         ):
             yield f"{component}:{'.'.join(path)}", ciphertext
 
@@ -54,15 +59,19 @@ def secrets_in_domain(
         matching_specs = (
             candidate
             for candidate in specs
-            if any(map(matches_key, key_names_in(candidate.SerializeToString())))
+            if any(map(matches_key, find_key_names(candidate.SerializeToString())))
         )
         for field, ciphertext in dict.fromkeys(
             secret for spec in matching_specs for secret in iter_spec_secrets(spec)
         ):
-            if (key := key_name_of(ciphertext)) and matches_key(key):
+            if (key := parse_key_name(ciphertext)) and matches_key(key):
                 resource = resource_name(domain, subject)
                 yield Secret(
-                    resource=resource, domain=domain, field=field, id=id_of(ciphertext), key=key
+                    resource=resource,
+                    domain=domain,
+                    field=field,
+                    id=compute_secret_id(ciphertext),
+                    key=key,
                 )
 
 

@@ -21,10 +21,10 @@ from federation.events.identifiers import Key
 from souverix.formatting import enum_field_name
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.certificates import (
+    certificate_identity,
+    certificate_key_hash,
     has_tls_key,
-    identity_of,
-    issuers_above,
-    key_hash_of,
+    iter_issuers,
     parse_der,
 )
 from souverix.trust.errors import CertificateRefused
@@ -88,7 +88,7 @@ class DomainTrust:
     def of(cls, fact: facts_pb2.CertificateAuthority) -> DomainTrust:
         """Parses a CA record, skipping certificates that are malformed or belong to another domain."""
         withdrawn = {
-            key_hash_of(certificate): WithdrawnCa(
+            certificate_key_hash(certificate): WithdrawnCa(
                 certificate,
                 optional_ms(entry, "withdraw_time"),
                 optional_ms(entry, "compromise_time"),
@@ -119,20 +119,20 @@ class DomainTrust:
 
     def is_withdrawn(self, certificate: x509.Certificate) -> bool:
         """Returns whether the key of a CA or root certificate has been withdrawn."""
-        return bool(self.withdrawn) and key_hash_of(certificate) in self.withdrawn
+        return bool(self.withdrawn) and certificate_key_hash(certificate) in self.withdrawn
 
     def never_had(self, key_hash: bytes) -> bool:
         """Returns whether a CA key definitely never belonged to this domain. Always false once the withdrawn list is
         full.
         """
-        known = {*map(key_hash_of, self.certificates), *self.withdrawn}
+        known = {*map(certificate_key_hash, self.certificates), *self.withdrawn}
         return len(self.withdrawn) < MAX_WITHDRAWN and key_hash not in known
 
     def misses_theft(self, key_hash: bytes) -> bool:
         """Returns whether a key is one of the domain's active or withdrawn CA keys and is not marked as compromised."""
         if (withdrawn := self.withdrawn.get(key_hash)) is not None:
             return withdrawn.first_theft_ms(self.withdrawn.values()) is None
-        return key_hash in map(key_hash_of, self.certificates)
+        return key_hash in map(certificate_key_hash, self.certificates)
 
 
 def trust_key(domain: str) -> Key[facts_pb2.CertificateAuthority]:
@@ -176,10 +176,10 @@ def resolve_issuer_chain(
 
     If a key has several certificates, the active certificate is preferred. Raises `CertificateRefused`.
     """
-    records = trust_on_path(facts, identity_of(certificate).domain)
+    records = trust_on_path(facts, certificate_identity(certificate).domain)
     active = [ca for trust in records for ca in (*trust.certificates, *trust.roots)]
     withdrawn = [ca.certificate for trust in records for ca in trust.withdrawn.values()]
-    return tuple(issuers_above(certificate, [*active, *withdrawn, *known]))
+    return tuple(iter_issuers(certificate, [*active, *withdrawn, *known]))
 
 
 def was_compromised_at(facts: Facts, domain: str, at_ms: int) -> bool:
@@ -222,5 +222,5 @@ def _parse_certificates(certificates: Iterable[bytes], domain: str) -> Iterator[
     for der in certificates:
         with contextlib.suppress(CertificateRefused):
             certificate = parse_der(der)
-            if identity_of(certificate).domain == domain and has_tls_key(certificate):
+            if certificate_identity(certificate).domain == domain and has_tls_key(certificate):
                 yield certificate

@@ -37,7 +37,7 @@ from souverix.settings.addresses import join_host_port
 from souverix.settings.options import option
 from souverix.trust.authority import Authority, new_root
 from souverix.trust.certificates import fingerprint
-from souverix.trust.files import write_authority, write_file
+from souverix.trust.files import write_ca, write_file
 from souverix.trust.identity import check_identity_name
 from souverix.trust.keys import SigningKey, new_tls_key, to_pem
 from souverix.v1 import enrollment_pb2
@@ -122,7 +122,7 @@ def init_command(
             )
         installation.begin()
         offline_dir.mkdir(mode=0o700, parents=True)
-        write_authority(offline_dir, root.certificates, root_pem)
+        write_ca(offline_dir, root.certificates, root_pem)
         for name, content in offline_files.items():
             write_file(offline_dir / name, content, private=True)
 

@@ -9,7 +9,7 @@ from controller.nodelink.link import Link
 from controller.nodelink.links import Links
 from controller.scheduling.sliced_scan import SLICE_SIZE
 from souverix.agent.v1 import nodelink_pb2
-from souverix.trust.succession import holds
+from souverix.trust.succession import is_bundle_installed
 from souverix.v1.trust_pb2 import TrustBundle
 
 #: Rate limit for trust updates. Each updated agent reconnects, and may renew its certificate first.
@@ -56,7 +56,7 @@ def _send_bundle(link: Link, bundle: TrustBundle | None) -> bool:
     """Sends a trust bundle unless the agent already has it. Returns whether the bundle was sent."""
     if bundle is None or link.installed_trust is None or bundle == link.told_trust:
         return False
-    if link.told_trust is None and holds(link.installed_trust, bundle):
+    if link.told_trust is None and is_bundle_installed(link.installed_trust, bundle):
         return False
     link.told_trust = bundle
     return link.send(nodelink_pb2.ConnectResponse(trust=bundle))

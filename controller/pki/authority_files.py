@@ -18,18 +18,18 @@ from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import (
     MAX_CHAIN,
     MAX_PEM_BYTES,
+    ca_domain_path,
+    certificate_identity,
+    certificate_key_hash,
     has_tls_key,
-    identity_of,
-    issuers_above,
-    key_hash_of,
+    iter_issuers,
     parse_der,
     parse_pem,
-    path_of,
     to_der,
-    verify_authorities,
+    verify_ca_chain,
 )
 from souverix.trust.errors import CertificateRefused, Reason, TrustError
-from souverix.trust.files import ReloadedCredentials, stamp_of
+from souverix.trust.files import ReloadedCredentials, file_stamp
 
 
 class CaFile(NamedTuple):
@@ -66,7 +66,7 @@ def find_ca_mismatches(
 ) -> Iterator[ConfigMismatch]:
     """Yields a mismatch if the configured file contains a CA that was never recorded in the event log."""
     file, trust = _configured_file(config), read_domain_trust(state, config.controller.domain)
-    if file and trust and any(map(trust.never_had, _read_key_hashes(file, stamp_of(file.path)))):
+    if file and trust and any(map(trust.never_had, _read_key_hashes(file, file_stamp(file.path)))):
         yield ConfigMismatch(
             "trust.certificate_authority",
             f"{file.path} contains a CA for {file.domain} that is not in the event log; the event log "
@@ -83,14 +83,14 @@ def _read_key_hashes(file: CaFile, _stamp: object) -> frozenset[bytes]:
         certificates = map(parse_der, read_ca_file(file, None))
     except ConfigError:
         return frozenset()
-    return frozenset(map(key_hash_of, filter(has_tls_key, certificates)))
+    return frozenset(map(certificate_key_hash, filter(has_tls_key, certificates)))
 
 
 def read_ca_file(file: CaFile, credentials: ReloadedCredentials | None) -> tuple[bytes, ...]:
     """Returns a file's certificates in DER, verified against `credentials`, if any. Raises `ConfigError`."""
     try:
         certificates = parse_pem(read_bounded(file.path, MAX_PEM_BYTES), MAX_CAS * MAX_CHAIN)
-        domain_cas = [ca for ca in certificates if identity_of(ca).domain == file.domain]
+        domain_cas = [ca for ca in certificates if certificate_identity(ca).domain == file.domain]
         if credentials is not None:
             current = credentials.current
             position = TreePosition(
@@ -112,10 +112,10 @@ def read_ca_file(file: CaFile, credentials: ReloadedCredentials | None) -> tuple
 
 def check_position(certificate: x509.Certificate, position: TreePosition) -> None:
     """Raises `CertificateRefused` unless the CA chains to a root through the required domains."""
-    chain = [certificate, *issuers_above(certificate, position.known)]
-    verify_authorities(chain, position.roots, utc_now())
-    if path_of(chain) != position.path:
+    chain = [certificate, *iter_issuers(certificate, position.known)]
+    verify_ca_chain(chain, position.roots, utc_now())
+    if ca_domain_path(chain) != position.path:
         raise CertificateRefused(
             Reason.OUT_OF_SCOPE,
-            f"the CA belongs to {' > '.join(path_of(chain))}; expected {' > '.join(position.path)}",
+            f"the CA belongs to {' > '.join(ca_domain_path(chain))}; expected {' > '.join(position.path)}",
         )

@@ -18,7 +18,7 @@ from souverix.trust.errors import CertificateRefused, FilesUnusable, KeyUnreadab
 from souverix.trust.files import Credentials, Reloaded, ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import EncryptionKey, read_encryption_key
-from souverix.trust.lineage import lineage_of
+from souverix.trust.lineage import get_lineage
 from souverix.trust.tokens import ReloadedTokenKeys
 
 
@@ -63,7 +63,7 @@ class _OwnCredentials(ReloadedCredentials):
 
 
 def _validity_start(credentials: Credentials) -> datetime:
-    return lineage_of(credentials.leaf).life_began
+    return get_lineage(credentials.leaf).life_began
 
 
 def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:

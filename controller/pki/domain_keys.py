@@ -28,7 +28,7 @@ from controller.fleet.secret_keys import (
 from controller.pki.key_store import KeyStore
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import WrappedSecretKey
-from souverix.trust.secret_values import domain_of, key_id_of, suite
+from souverix.trust.secret_values import encryption_key_id, hpke_suite, parse_key_domain
 from souverix.v1.secret_pb2 import SecretKey
 
 _SEED_PREFIX = "secret-seed/"
@@ -80,7 +80,7 @@ class DomainKeys:
         while True:
             salt = hashlib.sha256(salt.encode()).hexdigest()[:16]
             key = _derive_key(seed, f"{_DOMAIN_KEY}{domain}/{salt}").public_key()
-            name = f"{domain}/{salt}/{key_id_of(key)}"
+            name = f"{domain}/{salt}/{encryption_key_id(key)}"
             if name not in replaced_names:
                 break
         return SecretKey(
@@ -95,12 +95,17 @@ class DomainKeys:
         """Returns the key with this name, or None if this controller does not have it."""
         key_id = name.rpartition("/")[2]
         return next(
-            (key for key in self._candidates(name) if key_id_of(key.public_key()) == key_id), None
+            (
+                key
+                for key in self._candidates(name)
+                if encryption_key_id(key.public_key()) == key_id
+            ),
+            None,
         )
 
     def is_lost(self, name: str) -> bool:
         """Returns whether a key was published for one of this controller's domains but its seed has been lost."""
-        domain = domain_of(name)
+        domain = parse_key_domain(name)
         return (
             domain in self._state.authority.domains_represented_by(self._identity.id)
             and name in key_names(self._state, domain)
@@ -113,7 +118,7 @@ class DomainKeys:
             for write in self._state.siblings(wrapped_key(self._identity.domain, name)):
                 controller_key = _derive_key(seed, _CONTROLLER_KEY)
                 with suppress(InvalidTag, ValueError):  # Wrapped for a different seed.
-                    raw = suite().decrypt(
+                    raw = hpke_suite().decrypt(
                         write.body().ciphertext, controller_key, _WRAP_INFO + name.encode()
                     )
                     yield X25519PrivateKey.from_private_bytes(raw)
@@ -132,7 +137,9 @@ def new_seed() -> bytes:
 def wrap_key(name: str, key: X25519PrivateKey, controller_key: bytes) -> WrappedSecretKey:
     """Wraps the named key for another controller. Raises `ValueError` if `controller_key` is not a valid key."""
     recipient = X25519PublicKey.from_public_bytes(controller_key)
-    ciphertext = suite().encrypt(key.private_bytes_raw(), recipient, _WRAP_INFO + name.encode())
+    ciphertext = hpke_suite().encrypt(
+        key.private_bytes_raw(), recipient, _WRAP_INFO + name.encode()
+    )
     return WrappedSecretKey(controller_key=controller_key, ciphertext=ciphertext)
 
 

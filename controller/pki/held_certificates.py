@@ -17,7 +17,7 @@ from controller.config.sections import ControllerConfig
 from controller.fleet.attention.signals import CertificateSignal
 from controller.pki.own_renewal import ControllerCertificateRenewer
 from souverix.trust.authority import issue_time
-from souverix.trust.certificates import identity_of
+from souverix.trust.certificates import certificate_identity
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind
 
@@ -105,7 +105,7 @@ def _client_certificates(authenticator: CertificateAuthenticator) -> Iterator[Ce
 
 
 def _describe_ca(certificate: x509.Certificate, next_step: str) -> CertificateSignal:
-    identity = identity_of(certificate)
+    identity = certificate_identity(certificate)
     return CertificateSignal(
         identity.domain,
         f"{'roots' if identity.is_root else 'authorities'}/{identity.domain}",

@@ -21,11 +21,11 @@ from souverix.pkcs11.keys import read_ca_key
 from souverix.pkcs11.uri import KeyUri
 from souverix.trust.authority import Authority, ServerNames
 from souverix.trust.certificates import (
+    certificate_identity,
     check_issued,
-    dns_names_of,
     fingerprint,
-    identity_of,
-    ip_addresses_of,
+    get_dns_names,
+    get_ip_addresses,
     parse_der,
     to_der,
 )
@@ -35,8 +35,8 @@ from souverix.trust.errors import (
     KeyUnreadable,
     NameInvalid,
 )
-from souverix.trust.files import ReloadedAuthority
-from souverix.trust.identity import Kind, dns_name_of, nodes_name_of
+from souverix.trust.files import ReloadedCa
+from souverix.trust.identity import Kind, domain_dns_name, node_server_name
 from souverix.trust.keys import NamedKey
 
 T = TypeVar("T")
@@ -152,7 +152,7 @@ class Issuer:
         self, public_key: object, current: x509.Certificate, user_life: timedelta | None
     ) -> x509.Certificate:
         """Renews a machine or user certificate. Raises `CaUnavailable`."""
-        owner = identity_of(current)
+        owner = certificate_identity(current)
         leaf = await self.sign(
             self._leaf, self.authority(), public_key, owner.kind, owner.name, current, user_life
         )
@@ -190,19 +190,19 @@ class Issuer:
         Raises `CaUnavailable`, `CertificateRefused` or `NameInvalid`.
         """
         current, ca = self._authenticator.credentials.current.leaf, self.authority()
-        controller_name = dns_name_of(ca.path, ca.identity.trust_domain)
+        controller_name = domain_dns_name(ca.path, ca.identity.trust_domain)
         dns = [
             name
-            for name in dns_names_of(current)
-            if name not in (controller_name, nodes_name_of(controller_name))
+            for name in get_dns_names(current)
+            if name not in (controller_name, node_server_name(controller_name))
         ]
         leaf = ca.issue(
             public_key,
             Kind.CONTROLLER,
-            identity_of(current).name,
+            certificate_identity(current).name,
             self.now(),
             life=self.controller_life,
-            servers=ServerNames(dns, ip_addresses_of(current)),
+            servers=ServerNames(dns, get_ip_addresses(current)),
             renewed_from=current,
         )
         return (leaf, *ca.intermediates)
@@ -251,12 +251,12 @@ class Issuer:
             ) from error
 
 
-def configured_ca(section: CaSection) -> ReloadedAuthority | None:
+def configured_ca(section: CaSection) -> ReloadedCa | None:
     """Returns the CA in `ca.directory`, if that is set. It is used until the key store contains a CA."""
     passphrase = Path(section.passphrase_file) if section.passphrase_file else None
     if not section.directory:
         return None
-    return ReloadedAuthority(Path(section.directory), passphrase, read_ca_key)
+    return ReloadedCa(Path(section.directory), passphrase, read_ca_key)
 
 
 def load_issuer(

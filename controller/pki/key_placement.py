@@ -11,7 +11,7 @@ from souverix.pkcs11.keys import Pkcs11Key, import_key, key_from_uri
 from souverix.pkcs11.uri import KeyUri, is_uri
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.errors import FilesUnusable
-from souverix.trust.files import AUTHORITY_KEY_FILE
+from souverix.trust.files import CA_KEY_FILE
 from souverix.trust.keys import MAX_KEY_BYTES, TlsKey
 
 
@@ -35,7 +35,7 @@ def move_to_token(key: TlsKey, uri: KeyUri) -> TlsKey:
 
 def find_leftover_key_file(section: CaSection) -> Path | None:
     """Returns the key file in `ca.directory` if it still contains a private key, which backups would include."""
-    path = Path(section.directory) / AUTHORITY_KEY_FILE
+    path = Path(section.directory) / CA_KEY_FILE
     try:
         return path if section.directory and not is_uri(read_bounded(path, MAX_KEY_BYTES)) else None
     except FilesUnusable:

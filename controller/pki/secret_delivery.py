@@ -17,13 +17,13 @@ from souverix.trust.documents import Json
 from souverix.trust.errors import SecretUnreadable
 from souverix.trust.secret_messages import MAX_SECRET_BYTES, MAX_SECRETS, declared_secrets
 from souverix.trust.secret_values import (
-    Names,
-    decrypted,
-    domain_of,
-    encrypted,
-    id_of,
-    key_name_of,
-    public_key_in,
+    SecretPath,
+    compute_secret_id,
+    decode_public_key,
+    decrypt_secrets,
+    encrypt_secret,
+    parse_key_domain,
+    parse_key_name,
 )
 
 #: Maximum length of the reason for withholding a secret. The reason includes a field path of arbitrary length.
@@ -55,7 +55,7 @@ class SecretDelivery:
         secrets = [
             (names, ciphertext)
             for names, ciphertext in declared_secrets(apply)
-            if key_name_of(ciphertext)
+            if parse_key_name(ciphertext)
         ]
         if (
             len(secrets) > MAX_SECRETS
@@ -64,12 +64,16 @@ class SecretDelivery:
             return
         for names, ciphertext in secrets:
             try:
-                apply.secrets[id_of(ciphertext)] = self._for_node(ciphertext, names, link)
+                apply.secrets[compute_secret_id(ciphertext)] = self._for_node(
+                    ciphertext, names, link
+                )
             except SecretUnreadable as error:
-                apply.withheld_secrets[id_of(ciphertext)] = str(error)[-MAX_REASON_CHARS:]
+                apply.withheld_secrets[compute_secret_id(ciphertext)] = str(error)[
+                    -MAX_REASON_CHARS:
+                ]
 
-    def _for_node(self, ciphertext: str, names: Names, link: SecretRecipient) -> str:
-        domain, field_path = domain_of(key_name_of(ciphertext)), ".".join(names)
+    def _for_node(self, ciphertext: str, names: SecretPath, link: SecretRecipient) -> str:
+        domain, field_path = parse_key_domain(parse_key_name(ciphertext)), ".".join(names)
         if not (
             self._state.authority.is_within(link.domain, domain) or domain in self._former_domains
         ):
@@ -79,20 +83,20 @@ class SecretDelivery:
             )
         value = self._value(ciphertext, names)
         try:
-            return encrypted(value, public_key_in(link.encryption_key), names)
+            return encrypt_secret(value, decode_public_key(link.encryption_key), names)
         except ValueError as error:
             raise SecretUnreadable(
                 f"cannot encrypt secret {field_path} for this node because its agent has no usable "
                 "encryption key; check the agent's logs"
             ) from error
 
-    def _decrypted(self, ciphertext: str, names: Names) -> Json:
-        name = key_name_of(ciphertext)
+    def _decrypted(self, ciphertext: str, names: SecretPath) -> Json:
+        name = parse_key_name(ciphertext)
         key = self._keys.private(name)
         if key is None:
             raise SecretUnreadable(
                 f"controller {self._me.id} does not have key {name} to decrypt secret "
-                f"{'.'.join(names)}; sync it with the controller of {domain_of(name)}, or set the "
+                f"{'.'.join(names)}; sync it with the controller of {parse_key_domain(name)}, or set the "
                 "secret again if that controller has lost the key"
             )
-        return decrypted(ciphertext, key, names)
+        return decrypt_secrets(ciphertext, key, names)

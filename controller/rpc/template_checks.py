@@ -16,7 +16,7 @@ from federation.errors import InvalidWrite
 from souverix.manifest.declaration import split_configuration
 from souverix.settings.config_files import FILES_KEY
 from souverix.templates.rendering import RendererFailed, check, render
-from souverix.trust.documents import document_of
+from souverix.trust.documents import struct_to_document
 from souverix.trust.secret_values import has_secrets
 
 #: Limits checks to one child process at a time, so that they cannot exhaust the CPUs or the shared thread pool.
@@ -30,7 +30,7 @@ async def check_templates(request: Message) -> None:
     run, checked_templates = asyncio.get_running_loop().run_in_executor, set[tuple[str, str]]()
     for field, configuration in find_configurations(request):
         try:
-            templates, values = split_configuration(document_of(configuration))
+            templates, values = split_configuration(struct_to_document(configuration))
             has_all_values = not (
                 has_secrets(values) or any("labels" in template for template in templates.values())
             )

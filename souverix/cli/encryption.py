@@ -19,8 +19,13 @@ from souverix.trust.agent_proofs import encryption_key_message
 from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.files import read_roots
 from souverix.trust.identity import Identity, Kind
-from souverix.trust.secret_messages import check_domain_key, confirming_chain
-from souverix.trust.secret_values import domain_of, encrypted, key_id_of, public_key_in
+from souverix.trust.secret_messages import check_domain_key, verify_key_endorsement
+from souverix.trust.secret_values import (
+    decode_public_key,
+    encrypt_secret,
+    encryption_key_id,
+    parse_key_domain,
+)
 from souverix.v1 import domain_pb2, node_pb2, reconnect_pb2, secret_pb2
 
 if TYPE_CHECKING:
@@ -48,7 +53,7 @@ def domain_encryptor(session: Session, domain: str, holder: str | None) -> Encry
 
     def encrypt(text: str, names: tuple[str, ...]) -> str:
         public_key, name = get_key()
-        return encrypted(text, public_key, names, name)
+        return encrypt_secret(text, public_key, names, name)
 
     return encrypt
 
@@ -75,8 +80,8 @@ def _verify_domain_key(
     Raises BadInput unless the key is signed by the controller of `domain` or `holder`.
     """
     public_key = X25519PublicKey.from_public_bytes(key.key.public_key)
-    problem = f"key name {key.name} does not match the domain or the key ID {key_id_of(public_key)}"
-    if domain_of(key.name) == domain and key.name.endswith(key_id_of(public_key)):
+    problem = f"key name {key.name} does not match the domain or the key ID {encryption_key_id(public_key)}"
+    if parse_key_domain(key.name) == domain and key.name.endswith(encryption_key_id(public_key)):
         if (roots := _read_trusted_roots(session)) is None:
             return _NO_TLS
         # Do not ask the connected controller which domain holds the key, because it could claim the key itself.
@@ -102,7 +107,7 @@ def node_encryptor(session: Session, name: str) -> Encrypt:
     def get_key() -> PublicKey:
         return _fetch_node_key(session, name)
 
-    return lambda text, names: encrypted(text, get_key(), names)
+    return lambda text, names: encrypt_secret(text, get_key(), names)
 
 
 def _fetch_node_key(session: Session, name: str) -> PublicKey:
@@ -122,7 +127,7 @@ def _fetch_node_key(session: Session, name: str) -> PublicKey:
             "retry after the node's agent has connected and published its key",
         )
     try:
-        key = public_key_in(published_key.public_key)
+        key = decode_public_key(published_key.public_key)
     except ValueError as error:
         raise BadInput(
             f"the encryption key for node {node} has an unsupported type; expected X25519 or P-256",
@@ -140,7 +145,7 @@ def _fetch_node_key(session: Session, name: str) -> PublicKey:
             ) from error
         verification = f"signed by {owner}"
     session.output.note(
-        f"encrypting secrets with key {key_id_of(key)} of node {node}, {verification}"
+        f"encrypting secrets with key {encryption_key_id(key)} of node {node}, {verification}"
     )
     return key
 
@@ -157,7 +162,9 @@ def _verify_node_key(
     node: str, key: reconnect_pb2.EncryptionKey, roots: Sequence[x509.Certificate]
 ) -> Identity:
     """Verifies that a node signed its encryption key, and returns the node's identity. Raises CertificateRefused."""
-    owner = confirming_chain(key, encryption_key_message(node, key.public_key), roots).identity
+    owner = verify_key_endorsement(
+        key, encryption_key_message(node, key.public_key), roots
+    ).identity
     if owner.name != node or owner.kind not in (Kind.NODE, Kind.RELAY):
         raise CertificateRefused(Reason.OUT_OF_SCOPE, f"the certificate belongs to {owner}")
     return owner

@@ -89,15 +89,22 @@ def follow_rotations(context: Context, note: Callable[[str], None]) -> bool:
 def _sync_trust_bundle(context: Context, credentials: Credentials) -> None:
     """Installs the controller's trust bundle, then reports the installed state. Raises `ClientError`, `TrustError`."""
     from souverix.trust.files import TrustFiles
-    from souverix.trust.succession import adopted, held_by, must_renew, write_credentials
+    from souverix.trust.succession import (
+        apply_trust_bundle,
+        must_renew,
+        summarize_installed_trust,
+        write_credentials,
+    )
     from souverix.v1.rotation_pb2 import GetTrustBundleRequest
 
     with suppress(BadInput):  # Any controller can provide roots and chains.
         context = _find_issuer_context(context, credentials)
     for _ in range(2):
         with Client(context) as client:
-            bundle = client.call(GetTrustBundleRequest(held=held_by(credentials))).bundle
-        new_credentials = adopted(credentials, bundle)
+            bundle = client.call(
+                GetTrustBundleRequest(held=summarize_installed_trust(credentials))
+            ).bundle
+        new_credentials = apply_trust_bundle(credentials, bundle)
         write_credentials(TrustFiles.in_directory(Path(context.tls)), credentials, new_credentials)
         if must_renew(new_credentials, bundle):
             new_credentials = _renew(context, new_credentials)

@@ -26,7 +26,12 @@ from souverix.dial.status import get_error_reason
 from souverix.dial.validity import find_validity_problem
 from souverix.formatting import format_duration
 from souverix.trust.authority import BACKDATED
-from souverix.trust.certificates import dns_names_of, identity_of, ip_addresses_of, parse_der
+from souverix.trust.certificates import (
+    certificate_identity,
+    get_dns_names,
+    get_ip_addresses,
+    parse_der,
+)
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import CertificateRefused, Reason
 from souverix.v1 import access_pb2, access_pb2_grpc
@@ -170,7 +175,7 @@ class RouteTest:
 
     def _check_name(self, certificate: x509.Certificate, tls: ClientTls) -> Finding:
         expected_name = tls.server_name or split_host_port(self.route.address)[0]
-        names = (*dns_names_of(certificate), *ip_addresses_of(certificate))
+        names = (*get_dns_names(certificate), *get_ip_addresses(certificate))
         if str(parse_ip(expected_name) or expected_name.lower()) not in names:
             raise CheckFailed(
                 CheckStep.TLS,
@@ -294,7 +299,7 @@ def _check_clock(answer: Answer, request_time_s: float, response_time_s: float) 
 
 def _describe_subject(certificate: x509.Certificate) -> str:
     try:
-        identity = identity_of(certificate)
+        identity = certificate_identity(certificate)
     except CertificateRefused:
         return certificate.subject.rfc4514_string()
     return f"{identity.principal} in domain {identity.domain}"

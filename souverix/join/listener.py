@@ -29,18 +29,18 @@ from souverix.dial.status import get_error_info
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.join.token import Token
 from souverix.trust.certificates import (
-    dns_names_of,
     fingerprint,
+    get_dns_names,
     parse_der,
     to_pem,
     verify_chain,
 )
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
-from souverix.trust.identity import Kind, dns_name_of
+from souverix.trust.identity import Kind, domain_dns_name
 from souverix.trust.keys import TlsKey
-from souverix.trust.moves import path_after
-from souverix.trust.succession import MAX_SUCCESSIONS, Succession, successors
+from souverix.trust.moves import apply_move_notices
+from souverix.trust.succession import MAX_SUCCESSIONS, Succession, find_reachable_roots
 from souverix.v1.trust_pb2 import TrustBundle
 
 RETRY_S = 2.0
@@ -104,7 +104,7 @@ class PinnedRoots:
         pinned = self.roots or [
             root for root in known_roots if fingerprint(root) == self.fingerprint
         ]
-        successor_roots = successors(pinned, successions)
+        successor_roots = find_reachable_roots(pinned, successions)
         trusted_roots = tuple(root for root in offered if root in successor_roots) or self.roots
         if not trusted_roots:
             presented = ", ".join(fingerprint(root) for root in offered) or "none"
@@ -198,7 +198,7 @@ async def _verify_controller(
     try:
         presented = parse_der(certificate)
         # No root CA is available yet, so trust only the presented certificate. Its chain is fetched and verified next.
-        leaf_tls = ClientTls(to_pem([presented]), next(iter(dns_names_of(presented)), None))
+        leaf_tls = ClientTls(to_pem([presented]), next(iter(get_dns_names(presented)), None))
         async with _open_stub(route, leaf_tls) as stub:
             reply = await call_join_method(
                 route, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest()
@@ -209,7 +209,7 @@ async def _verify_controller(
         raise JoinRefused(f"failed to verify the certificate of {route}: {error}") from error
     peer, path = chain.identity, pinned.path
     if pinned.since is not None and chain.path != path:
-        path = path_after(path, reply.moves, (*pinned.roots, *roots), pinned.since)
+        path = apply_move_notices(path, reply.moves, (*pinned.roots, *roots), pinned.since)
         domain = path[-1]
     if domain is None:
         domain = peer.domain
@@ -224,7 +224,7 @@ async def _verify_controller(
             f"{route} is the controller of {' > '.join(chain.path)}, not of {' > '.join(path)}; no "
             "credentials were sent"
         )
-    name = dns_name_of(chain.path, peer.trust_domain)
+    name = domain_dns_name(chain.path, peer.trust_domain)
     bundle = TrustBundle(
         roots=reply.roots if reply.successions else (),
         successions=reply.successions,

@@ -9,7 +9,7 @@ from souverix.diagnosis.findings import CheckOutcome, CheckStep, Finding
 from souverix.join.pending_key import TPM_KEYS_FILE
 from souverix.tpm.errors import OtherTpmError, TpmClearedError, TpmError
 from souverix.trust.errors import FilesUnusable
-from souverix.trust.files import tpm_keys_in
+from souverix.trust.files import parse_tpm_keys
 
 _JOIN_ADVICE = "run `souverix-node join --tpm` to request a certificate now and see the result"
 _REMEDIES: dict[type[TpmError], str] = {
@@ -26,7 +26,7 @@ def diagnose_key(key_file: Path) -> Finding:
     """Checks the private key and reports its location. Loads TPM keys, so it may block on the TPM."""
     finding = partial(Finding, CheckStep.KEYS)
     try:
-        keys = tpm_keys_in(key_file, key_file.read_bytes())
+        keys = parse_tpm_keys(key_file, key_file.read_bytes())
     except (OSError, FilesUnusable) as error:
         return finding(
             CheckOutcome.FAILED,

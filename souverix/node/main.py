@@ -34,7 +34,7 @@ from souverix.node.version import AGENT_VERSION
 from souverix.node.work.event_socket import DEFAULT_SOCKET, SEVERITIES, send_event
 from souverix.settings.commands import DeferredCommand, DeferringGroup
 from souverix.settings.options import combined, option
-from souverix.trust.channels import signing_channels
+from souverix.trust.channels import tpm_channel_count
 
 if "GRPC_VERBOSITY" not in os.environ:
     os.environ["GRPC_VERBOSITY"] = "ERROR"  # grpc reads this once, on import
@@ -152,7 +152,7 @@ class NodeCommandGroup(DeferringGroup):
         try:
             return super().__call__(*args, **kwargs)
         except BaseException as error:
-            if not signing_channels():
+            if not tpm_channel_count():
                 raise
             code = error.code or 0 if isinstance(error, SystemExit) else None
             try:

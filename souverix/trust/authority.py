@@ -20,31 +20,31 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from souverix.trust.canonical_certificates import canonicalize
 from souverix.trust.certificates import (
     MAX_CERTIFICATE_BYTES,
+    ca_domain_path,
+    certificate_identity,
     check_time,
-    dns_names_of,
-    extension_of,
     fingerprint,
-    identity_of,
-    ip_addresses_of,
+    get_dns_names,
+    get_extension,
+    get_ip_addresses,
     is_pem,
     is_permitted,
-    path_of,
     permitted_dns_names,
-    verify_authorities,
+    verify_ca_chain,
 )
 from souverix.trust.errors import CertificateRefused, NameInvalid, Reason
 from souverix.trust.identity import (
     ROOT_NAME,
     Identity,
     Kind,
-    authority_of,
     check_trust_domain,
-    checked_dns_name,
-    dns_name_of,
-    nodes_name_of,
+    domain_ca_identity,
+    domain_dns_name,
+    node_server_name,
+    validate_dns_name,
 )
 from souverix.trust.keys import NamedKey, TlsKey, is_tls_key
-from souverix.trust.lineage import lineage_name, lineage_of, renewed_not_before
+from souverix.trust.lineage import get_lineage, lineage_name, renewed_not_before
 
 #: Certificates are backdated by this much to tolerate clock skew.
 BACKDATED = timedelta(minutes=5)
@@ -102,7 +102,7 @@ class Authority:
     @property
     def identity(self) -> Identity:
         """The CA's identity."""
-        return identity_of(self.certificates[0])
+        return certificate_identity(self.certificates[0])
 
     @property
     def certificate(self) -> x509.Certificate:
@@ -112,7 +112,7 @@ class Authority:
     @property
     def path(self) -> tuple[str, ...]:
         """The domain path from the root domain to the CA's domain."""
-        return path_of(self.certificates)
+        return ca_domain_path(self.certificates)
 
     @property
     def intermediates(self) -> tuple[x509.Certificate, ...]:
@@ -135,11 +135,11 @@ class Authority:
             roots: The trusted root certificates.
             at: The time at which the chain must be valid.
         """
-        chain = verify_authorities(certificates, roots, at)
+        chain = verify_ca_chain(certificates, roots, at)
         if key.public_key() != chain[0].public_key():
             raise CertificateRefused(
                 Reason.KEY_UNSUPPORTED,
-                f"the private key does not match the certificate of {identity_of(chain[0])}",
+                f"the private key does not match the certificate of {certificate_identity(chain[0])}",
             )
         return cls(key, chain)
 
@@ -219,7 +219,7 @@ class Authority:
             renewed_from: An earlier certificate for the same key.
         """
         issuer = self.identity
-        identity = authority_of(issuer.trust_domain, domain)
+        identity = domain_ca_identity(issuer.trust_domain, domain)
         if domain in self.path and not (issuer.is_root and domain == issuer.domain):
             raise NameInvalid(
                 f"cannot issue a CA certificate for {domain}: the domain is already in the issuer's path "
@@ -232,8 +232,8 @@ class Authority:
             )
         path = self.path if domain == issuer.domain else (*self.path, domain)
         permitted_names = [
-            dns_name_of(path, issuer.trust_domain),
-            *map(checked_dns_name, permit_dns),
+            domain_dns_name(path, issuer.trust_domain),
+            *map(validate_dns_name, permit_dns),
         ]
         self._check_permitted(permitted_names)
         extensions = [
@@ -253,10 +253,10 @@ class Authority:
 
         Raises `NameInvalid`, `CertificateRefused`.
         """
-        constraints = extension_of(like, x509.BasicConstraints)
+        constraints = get_extension(like, x509.BasicConstraints)
         return self.issue_authority(
             public_key,
-            identity_of(like).domain,
+            certificate_identity(like).domain,
             at,
             permit_dns=(permitted_dns_names(like) or ())[1:],
             may_delegate=constraints is None or constraints.path_length != 0,
@@ -270,10 +270,10 @@ class Authority:
 
     def _server_names(self, kind: Kind, servers: ServerNames) -> list[x509.GeneralName]:
         issuer = self.identity
-        name = dns_name_of(self.path, issuer.trust_domain)
+        name = domain_dns_name(self.path, issuer.trust_domain)
         dns = [name] if kind is Kind.CONTROLLER else []
-        dns.append(nodes_name_of(name))
-        dns += [checked_dns_name(name) for name in servers.dns]
+        dns.append(node_server_name(name))
+        dns += [validate_dns_name(name) for name in servers.dns]
         if max(len(servers.dns), len(servers.ip)) > MAX_SERVER_NAMES:
             raise NameInvalid(
                 f"too many server names: at most {MAX_SERVER_NAMES} DNS names and {MAX_SERVER_NAMES} IP "
@@ -295,7 +295,7 @@ class Authority:
             for name in names:
                 if permitted_names is not None and not is_permitted(name, permitted_names):
                     raise NameInvalid(
-                        f"CA {identity_of(ca_certificate)} may issue server names only under "
+                        f"CA {certificate_identity(ca_certificate)} may issue server names only under "
                         f"{', '.join(permitted_names)}, which excludes {name}; reissue the CA certificate "
                         "with that name permitted"
                     )
@@ -339,7 +339,7 @@ def verify_csr(request: bytes) -> EllipticCurvePublicKey:
     try:
         pem = is_pem(request)
         csr = x509.load_pem_x509_csr(request) if pem else x509.load_der_x509_csr(request)
-        key = _checked_key(csr.public_key())
+        key = _require_p256_key(csr.public_key())
         is_signature_valid = csr.is_signature_valid
     except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
         raise CertificateRefused(
@@ -358,7 +358,7 @@ def issue_time(certificate: x509.Certificate) -> datetime:
 
     Raises `CertificateRefused` if its lineage is malformed.
     """
-    return lineage_of(certificate).life_began + BACKDATED
+    return get_lineage(certificate).life_began + BACKDATED
 
 
 def renewal_time(certificate: x509.Certificate, share: float = RENEWED_AT) -> datetime:
@@ -369,12 +369,12 @@ def renewal_time(certificate: x509.Certificate, share: float = RENEWED_AT) -> da
 
 def is_from_future(certificate: x509.Certificate, at: datetime) -> bool:
     """Returns whether a leaf was issued by a clock that was ahead, and needs renewal. Raises `CertificateRefused`."""
-    return lineage_of(certificate).life_began > at
+    return get_lineage(certificate).life_began > at
 
 
 def describe(certificate: x509.Certificate) -> dict[str, object]:
     """Returns a certificate's main properties for display. Raises `CertificateRefused` if it has no identity."""
-    identity = identity_of(certificate)
+    identity = certificate_identity(certificate)
     permitted_names = permitted_dns_names(certificate)
     properties: dict[str, object] = {
         "identity": str(identity),
@@ -384,10 +384,10 @@ def describe(certificate: x509.Certificate) -> dict[str, object]:
         "valid_until": certificate.not_valid_after_utc,
         "fingerprint": fingerprint(certificate),
     }
-    server_names = [*dns_names_of(certificate), *ip_addresses_of(certificate)]
+    server_names = [*get_dns_names(certificate), *get_ip_addresses(certificate)]
     if server_names:
         properties["serves"] = server_names
-    renewed_from = lineage_of(certificate).renewed_from
+    renewed_from = get_lineage(certificate).renewed_from
     if renewed_from:
         properties["renewed_from"] = [ancestor.hex() for ancestor in renewed_from]
     if permitted_names is not None:
@@ -405,7 +405,7 @@ def _sign_certificate(
     names: Iterable[x509.GeneralName] = (),
 ) -> x509.Certificate:
     """Builds a certificate and signs it with `key`. If `issuer` is None, the certificate is self-signed."""
-    subject_key, subject = _checked_key(public_key), _name_of(identity)
+    subject_key, subject = _require_p256_key(public_key), _build_subject(identity)
     uri = x509.UniformResourceIdentifier(str(identity))
     builder = (
         x509.CertificateBuilder()
@@ -420,14 +420,14 @@ def _sign_certificate(
         x509.SubjectKeyIdentifier.from_public_key(subject_key),
         x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()),
         x509.SubjectAlternativeName([uri, *names]),
-        _usage(signs_certificates=identity.kind is Kind.AUTHORITY),
+        _build_key_usage(signs_certificates=identity.kind is Kind.AUTHORITY),
         *extensions,
     ):
         builder = builder.add_extension(extension, critical=isinstance(extension, _CRITICAL))
     return canonicalize(builder.sign(key, hashes.SHA256()))
 
 
-def _name_of(identity: Identity) -> x509.Name:
+def _build_subject(identity: Identity) -> x509.Name:
     return x509.Name(
         [
             x509.NameAttribute(NameOID.ORGANIZATION_NAME, identity.trust_domain),
@@ -438,7 +438,7 @@ def _name_of(identity: Identity) -> x509.Name:
     )
 
 
-def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+def _build_key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,
@@ -452,9 +452,10 @@ def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _checked_key(key: object) -> EllipticCurvePublicKey:
+def _require_p256_key(key: object) -> EllipticCurvePublicKey:
     if not is_tls_key(key) or not isinstance(key, EllipticCurvePublicKey):
         raise CertificateRefused(
-            Reason.KEY_UNSUPPORTED, "certificates are made for ECDSA P-256 keys only"
+            Reason.KEY_UNSUPPORTED,
+            "unsupported key type: certificates can be issued only for ECDSA P-256 keys",
         )
     return key

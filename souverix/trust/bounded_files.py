@@ -1,4 +1,4 @@
-"""Reads files whose size is limited."""
+"""Reads files with a size limit."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from souverix.trust.errors import FilesUnusable
 
 
 def read_bounded(path: Path, limit: int) -> bytes:
-    """The content of a file of at most `limit` bytes. Raises `FilesUnusable`."""
+    """Reads a file of at most `limit` bytes. Raises `FilesUnusable`."""
     try:
         with path.open("rb") as file:
             data = file.read(limit + 1)
     except OSError as error:
-        raise FilesUnusable(f"{path} cannot be read: {error.strerror}") from error
+        raise FilesUnusable(f"failed to read {path}: {error.strerror}") from error
     if len(data) > limit:
-        raise FilesUnusable(f"{path} is longer than the limit of {limit} bytes")
+        raise FilesUnusable(f"{path} exceeds the size limit of {limit} bytes")
     return data

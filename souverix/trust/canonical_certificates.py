@@ -24,7 +24,7 @@ _SEQUENCE: Final = 0x30
 
 
 def canonicalize(certificate: x509.Certificate) -> x509.Certificate:
-    """Returns the canonical encoding of a certificate. One with a signature unlike our CAs' is returned unchanged."""
+    """Returns a certificate's canonical encoding. Certificates with other signature types are returned unchanged."""
     if certificate.signature_algorithm_oid != SignatureAlgorithmOID.ECDSA_WITH_SHA256:
         return certificate
     try:

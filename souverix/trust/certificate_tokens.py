@@ -1,8 +1,7 @@
-"""Tokens that people sign themselves, with the key of their certificate.
+"""Short-lived tokens that users sign with their own certificate's key.
 
-With such a token, a program acts for the person for a short time, without the certificate's key. The token contains the
-certificate, and is valid in one domain. It is a JSON Web Token of a type of its own, so nobody takes it for the token
-of an OpenID provider.
+A token lets an application act on a user's behalf without access to the private key. It embeds the certificate and is
+valid in one domain. It is a JWT with a dedicated type, so that it cannot be mistaken for an OIDC token.
 """
 
 from __future__ import annotations
@@ -21,34 +20,34 @@ from souverix.trust.files import Credentials
 from souverix.trust.keys import is_tls_key
 from souverix.trust.tokens import TokenKeys, TokenRules, verify_token
 
-#: Longest life of a token. It cannot be revoked alone, only together with the certificate.
-MAX_LIFE: Final = timedelta(hours=1)
+#: Maximum token lifetime. A token can be revoked only by revoking its certificate.
+MAX_TOKEN_LIFETIME: Final = timedelta(hours=1)
 
 CLOCK_SKEW: Final = timedelta(minutes=1)
 
 _TYPE: Final = "souverix-certificate+jwt"
 _ALGORITHM: Final = "ES256"
 
-#: Issuer and id of the key in all these tokens. The certificate says who signed.
-_OWNER: Final = "certificate"
+#: The constant issuer and key ID. The embedded certificate identifies the actual signer.
+_ISSUER: Final = "certificate"
 
 
 def sign_token(credentials: Credentials, domain: str, now: datetime) -> str:
-    """Returns a token that the controllers of a domain accept. Raises `CertificateRefused`."""
+    """Signs a token for use with a domain's controller. Raises `CertificateRefused`."""
     claims = {
-        "iss": _OWNER,
+        "iss": _ISSUER,
         "sub": credentials.identity.name,
         "aud": domain,
         "iat": int(now.timestamp()),
-        "exp": int((now + MAX_LIFE).timestamp()),
+        "exp": int((now + MAX_TOKEN_LIFETIME).timestamp()),
     }
     certificate = base64.b64encode(to_der(credentials.leaf)).decode()
-    headers = {"typ": _TYPE, "kid": _OWNER, "x5c": [certificate]}
+    headers = {"typ": _TYPE, "kid": _ISSUER, "x5c": [certificate]}
     return jwt.encode(claims, credentials.key, _ALGORITHM, headers=headers)
 
 
-def certificate_in(token: str) -> bytes | None:
-    """Returns the certificate (DER) in a token, or None if the token is of another type. Nothing is checked yet."""
+def extract_token_certificate(token: str) -> bytes | None:
+    """Extracts the unverified DER certificate from a token. Returns None for other token types."""
     try:
         header = jwt.get_unverified_header(token)
         return base64.b64decode(header["x5c"][0]) if header.get("typ") == _TYPE else None
@@ -56,24 +55,30 @@ def certificate_in(token: str) -> bytes | None:
         return None
 
 
-def verify_signed(token: str, certificate: bytes, domain: str, now: datetime) -> datetime:
-    """Checks that the owner of a certificate signed a token for a domain, and returns until when it is accepted.
+def verify_certificate_token(
+    token: str, certificate: bytes, domain: str, now: datetime
+) -> datetime:
+    """Verifies a certificate-signed token and returns its expiry. Raises `TokenRefused`, `CertificateRefused`.
 
-    Raises `TokenRefused`, `CertificateRefused`. Whether the certificate is trusted is for the caller to check.
+    Args:
+        token: The encoded JWT.
+        certificate: The signer's DER certificate. The caller must check that it is trusted.
+        domain: The required audience.
+        now: The time at which the token must be valid.
     """
-    public = parse_der(certificate).public_key()
-    if not isinstance(public, EllipticCurvePublicKey) or not is_tls_key(public):
+    public_key = parse_der(certificate).public_key()
+    if not isinstance(public_key, EllipticCurvePublicKey) or not is_tls_key(public_key):
         raise CertificateRefused(
-            Reason.KEY_UNSUPPORTED, "the key of the certificate is not ECDSA P-256"
+            Reason.KEY_UNSUPPORTED, "the certificate does not have an ECDSA P-256 key"
         )
-    key = jwt.PyJWK(ECAlgorithm.to_jwk(public, as_dict=True), _ALGORITHM)
+    key = jwt.PyJWK(ECAlgorithm.to_jwk(public_key, as_dict=True), _ALGORITHM)
     rules = TokenRules(
-        provider=_OWNER,
-        issuer=_OWNER,
+        provider=_ISSUER,
+        issuer=_ISSUER,
         audience=domain,
         name_claim="sub",
         groups_claim="",
         clock_skew=CLOCK_SKEW,
-        max_life=MAX_LIFE,
+        max_life=MAX_TOKEN_LIFETIME,
     )
-    return verify_token(token, TokenKeys({(_OWNER, _ALGORITHM): key}), rules, now).not_after
+    return verify_token(token, TokenKeys({(_ISSUER, _ALGORITHM): key}), rules, now).not_after

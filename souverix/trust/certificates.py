@@ -1,8 +1,12 @@
-"""Reads certificates and verifies chains at a given time (RFC 5280 §6, with stricter rules).
+"""Parses certificates and verifies chains at a given time (RFC 5280 §6, with additional rules).
 
-The stricter rules are: every certificate names exactly one identity of this project; every issuer is the authority of a
-domain, and names itself as such; a leaf belongs to the domain of its direct issuer. TLS checks the chain as well, but
-not who may issue for whom.
+The additional rules are:
+
+- Every certificate contains exactly one Souverix identity.
+- Every issuer has a CA identity for its domain.
+- A leaf certificate belongs to the same domain as its direct issuer.
+
+TLS also verifies the chain, but does not check which CA may issue which identity.
 """
 
 from __future__ import annotations
@@ -22,17 +26,16 @@ from souverix.trust.errors import CertificateRefused, NameInvalid, Reason
 from souverix.trust.identity import ROOT_NAME, Identity, Kind
 from souverix.trust.keys import is_tls_key, public_key_hash
 
-#: Longest PEM that is parsed, in bytes: enough for the longest chain, with comments.
+#: Maximum PEM input size. Enough for the longest chain, including comments.
 MAX_PEM_BYTES = 128 * 1024
 
-#: Longest certificate, in bytes. Ours have less than 1 KiB, plus 0.7 KiB if they list the certificates they were
-#: renewed from.
+#: Maximum certificate size. Souverix certificates are under 1 KiB, plus up to 0.7 KiB of renewal lineage.
 MAX_CERTIFICATE_BYTES = 16 * 1024
 
-#: Most certificates in a chain, from leaf to root. A tree of domains has only a few levels.
+#: Maximum chain length, from leaf to root. A domain tree has only a few levels.
 MAX_CHAIN = 12
 
-#: Most trusted roots at the same time. One is usual, and two while roots are replaced.
+#: Maximum number of trusted roots. There is normally one, or two during a root rotation.
 MAX_ROOTS = 8
 
 _Extension = TypeVar("_Extension", bound=x509.ExtensionType)
@@ -47,97 +50,99 @@ class Chain:
 
     @property
     def leaf(self) -> x509.Certificate:
-        """The first certificate of the chain."""
+        """The leaf certificate."""
         return self.certificates[0]
 
     @property
     def path(self) -> tuple[str, ...]:
-        """The domains of the authorities, root first. The last is the leaf's domain."""
-        return path_of(self.certificates[1:])
+        """The domains of the CAs in the chain, from the root domain to the leaf's domain."""
+        return ca_domain_path(self.certificates[1:])
 
 
 def is_pem(data: bytes) -> bool:
-    """Whether data is PEM and not DER. Text may stand before the block, as openssl writes it (RFC 7468 section 5.2)."""
+    """Returns whether data is PEM rather than DER. Text may precede the PEM block (RFC 7468 section 5.2)."""
     return b"-----BEGIN " in data
 
 
 def parse_pem(data: bytes, limit: int = MAX_CHAIN) -> tuple[x509.Certificate, ...]:
-    """The certificates of a PEM file, in its order, without other blocks. Raises `CertificateRefused`."""
+    """Parses up to `limit` PEM certificates in order, ignoring other blocks. Raises `CertificateRefused`."""
     if len(data) > MAX_PEM_BYTES:
         raise CertificateRefused(
             Reason.TOO_LARGE,
-            f"certificates of {len(data)} bytes; at most {MAX_PEM_BYTES} are read",
+            f"the PEM data is too large ({len(data)} bytes, limit {MAX_PEM_BYTES})",
         )
     try:
-        found = tuple(x509.load_pem_x509_certificates(data))
+        certificates = tuple(x509.load_pem_x509_certificates(data))
     except (ValueError, x509.InvalidVersion) as error:
-        raise CertificateRefused(Reason.MALFORMED, f"no certificate in PEM: {error}") from error
-    if len(found) > limit:
+        raise CertificateRefused(Reason.MALFORMED, f"invalid PEM certificate: {error}") from error
+    if len(certificates) > limit:
         raise CertificateRefused(
-            Reason.TOO_LARGE, f"{len(found)} certificates; at most {limit} are expected"
+            Reason.TOO_LARGE, f"too many certificates ({len(certificates)}, limit {limit})"
         )
-    for certificate in found:
-        _check_sound(certificate)
-    return found
+    for certificate in certificates:
+        _check_well_formed(certificate)
+    return certificates
 
 
 def parse_der(data: bytes) -> x509.Certificate:
-    """Parses one certificate. Raises `CertificateRefused`."""
+    """Parses a DER certificate. Raises `CertificateRefused`."""
     _check_size(data)
     try:
-        found = x509.load_der_x509_certificate(data)
+        certificate = x509.load_der_x509_certificate(data)
     except (ValueError, x509.InvalidVersion) as error:
-        raise CertificateRefused(Reason.MALFORMED, f"no certificate in DER: {error}") from error
-    _check_sound(found)
-    return found
+        raise CertificateRefused(Reason.MALFORMED, f"invalid DER certificate: {error}") from error
+    _check_well_formed(certificate)
+    return certificate
 
 
 def to_pem(certificates: Iterable[x509.Certificate]) -> bytes:
-    """Certificates as PEM, in their order."""
+    """Encodes certificates as PEM, in order."""
     return b"".join(c.public_bytes(serialization.Encoding.PEM) for c in certificates)
 
 
 def to_der(certificate: x509.Certificate) -> bytes:
-    """The certificate in DER: the signed bytes and the signature."""
+    """Encodes a certificate as DER."""
     return certificate.public_bytes(serialization.Encoding.DER)
 
 
 def fingerprint(certificate: x509.Certificate) -> str:
-    """SHA-256 of the certificate's canonical encoding, as 64 hexadecimal digits. Its holder cannot change it."""
+    """Returns the hex SHA-256 of a certificate's canonical encoding, which its holder cannot alter."""
     return canonicalize(certificate).fingerprint(hashes.SHA256()).hex()
 
 
 def has_tls_key(certificate: x509.Certificate) -> bool:
-    """Whether the certificate is for an ECDSA P-256 key."""
+    """Returns whether a certificate has an ECDSA P-256 key."""
     return is_tls_key(_public_key(certificate))
 
 
-def key_hash_of(certificate: x509.Certificate) -> bytes:
-    """SHA-256 of the certificate's key, which stays the same when an authority is signed again."""
+def certificate_key_hash(certificate: x509.Certificate) -> bytes:
+    """Returns the SHA-256 of a certificate's public key, which is unchanged when a CA certificate is reissued."""
     return public_key_hash(certificate.public_key())  # type: ignore[arg-type]  # all public keys serialise alike
 
 
-def identity_of(certificate: x509.Certificate) -> Identity:
-    """The identity in a certificate, which is its only URI. Raises `CertificateRefused`."""
+def certificate_identity(certificate: x509.Certificate) -> Identity:
+    """Parses the identity in a certificate's single URI SAN. Raises `CertificateRefused`."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
         if len(uris) != 1:
-            raise NameInvalid(f"{len(uris)} URIs where exactly one is required")
+            raise NameInvalid(f"expected exactly one URI, found {len(uris)}")
         return Identity.parse(uris[0])
     except x509.ExtensionNotFound as error:
         raise CertificateRefused(
-            Reason.NO_IDENTITY, "the certificate has no SPIFFE id among its alternative names"
+            Reason.NO_IDENTITY, "the certificate has no SPIFFE ID in its subject alternative names"
         ) from error
     except NameInvalid as error:
-        raise CertificateRefused(Reason.NO_IDENTITY, f"the certificate: {error}") from error
+        raise CertificateRefused(
+            Reason.NO_IDENTITY, f"invalid identity in certificate: {error}"
+        ) from error
 
 
-def path_of(authorities: Sequence[x509.Certificate]) -> tuple[str, ...]:
-    """The domains of authorities, root first. The argument starts with the lowest authority."""
+def ca_domain_path(cas: Sequence[x509.Certificate]) -> tuple[str, ...]:
+    """Returns the domain path, root first, for a CA chain that is ordered from the issuing CA to the root."""
     path: list[str] = []
-    for certificate in reversed(authorities):
-        domain = identity_of(certificate).domain
+    for certificate in reversed(cas):
+        domain = certificate_identity(certificate).domain
         if domain not in path:
             path.append(domain)
     return tuple(path)
@@ -146,60 +151,60 @@ def path_of(authorities: Sequence[x509.Certificate]) -> tuple[str, ...]:
 def path_to_root(
     certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate]
 ) -> tuple[str, ...]:
-    """The domains from the root's to the leaf's, whatever the time. Raises `CertificateRefused`."""
-    return path_of(_to_a_root(certificates, roots)[1:])
+    """Returns the domain path from the root to the leaf, ignoring validity periods. Raises `CertificateRefused`."""
+    return ca_domain_path(_build_chain(certificates, roots)[1:])
 
 
 def check_time(certificate: x509.Certificate, at: datetime) -> None:
-    """Raises `CertificateRefused` unless the certificate is valid at `at`, a time with a time zone."""
+    """Raises `CertificateRefused` unless the certificate is valid at the timezone-aware time `at`."""
     if at < certificate.not_valid_before_utc:
         raise CertificateRefused(
             Reason.NOT_YET_VALID,
-            f"the certificate is valid from {certificate.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ} on; is a clock "
-            "wrong?",
+            "the certificate is not valid until "
+            f"{certificate.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}; check for clock skew",
         )
     if at > certificate.not_valid_after_utc:
         raise CertificateRefused(
             Reason.EXPIRED,
-            f"the certificate was valid until {certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}; renew it",
+            f"the certificate expired at {certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}; renew it",
         )
 
 
 def check_issued(
     leaf: x509.Certificate, authorities: Iterable[x509.Certificate], at: datetime
 ) -> x509.Certificate:
-    """Returns the authority among `authorities` that issued a leaf directly. Raises `CertificateRefused`.
+    """Verifies that one of `authorities` directly issued a leaf, and returns that CA. Raises `CertificateRefused`.
 
-    Both must be valid at `at`, and belong to the same domain.
+    Both certificates must be valid at `at` and belong to the same domain.
     """
-    identity = identity_of(leaf)
+    identity = certificate_identity(leaf)
     _check_leaf(leaf, identity)
     check_time(leaf, at)
-    for authority in authorities:
-        if _signed(leaf, authority):
-            owner = _check_authority(authority)
-            check_time(authority, at)
-            _check_names(leaf, identity, owner)
-            return authority
+    for ca in authorities:
+        if _is_signed_by(leaf, ca):
+            issuer = _check_ca(ca)
+            check_time(ca, at)
+            _check_names(leaf, identity, issuer)
+            return ca
     raise CertificateRefused(
         Reason.UNKNOWN_ISSUER,
-        f"{identity} was not issued by a known authority of domain {identity.domain}",
+        f"{identity} was not issued by a known CA of domain {identity.domain}",
     )
 
 
-def issuer_among(
+def find_issuer(
     certificate: x509.Certificate, authorities: Iterable[x509.Certificate]
 ) -> x509.Certificate | None:
-    """The authority among `authorities` whose key signed a certificate, or None."""
-    return next((each for each in authorities if _signed(certificate, each)), None)
+    """Returns the CA in `authorities` that signed a certificate, or None."""
+    return next((ca for ca in authorities if _is_signed_by(certificate, ca)), None)
 
 
-def issuers_above(
-    certificate: x509.Certificate, known: Sequence[x509.Certificate]
+def iter_issuers(
+    certificate: x509.Certificate, known_cas: Sequence[x509.Certificate]
 ) -> Iterator[x509.Certificate]:
-    """Yields the authorities above a certificate, the nearest first, as far as they are among `known`."""
+    """Yields a certificate's issuers, nearest first, until one is missing from `known_cas`."""
     for _ in range(MAX_CHAIN):
-        issuer = issuer_among(certificate, known)
+        issuer = find_issuer(certificate, known_cas)
         if issuer is None or issuer == certificate:
             return
         yield issuer
@@ -209,105 +214,111 @@ def issuers_above(
 def verify_chain(
     certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate], at: datetime
 ) -> Chain:
-    """Returns the verified chain from a leaf (the first) to one of the roots, valid at `at`.
+    """Verifies a chain from the leaf, `certificates[0]`, to one of `roots` at time `at`. Raises `CertificateRefused`.
 
-    The other certificates may be in any order; if one does not belong to the chain, all are refused. The chain proves
-    only its own path of domains. A caller that knows the tree must compare this path (`Chain.path`), or must know the
-    authority (`check_issued`). Raises `CertificateRefused`.
+    The intermediates may be in any order, but an unrelated certificate causes the chain to be rejected.
+
+    A valid chain does not prove that its domain path exists in the federation. The caller must compare `Chain.path`
+    with the domain tree, or use `check_issued` with known CAs.
     """
-    chain = _to_a_root(certificates, roots)
+    chain = _build_chain(certificates, roots)
     leaf = chain[0]
-    identity = identity_of(leaf)
+    identity = certificate_identity(leaf)
     _check_leaf(leaf, identity)
     check_time(leaf, at)
-    authorities = chain[1:]
-    _check_names(leaf, identity, _check_authority(authorities[0]))
-    _check_authorities(authorities, at)
-    for authority in authorities:
-        _check_permitted(dns_names_of(leaf), leaf, authority)
+    cas = chain[1:]
+    _check_names(leaf, identity, _check_ca(cas[0]))
+    _check_ca_chain(cas, at)
+    for ca in cas:
+        _check_permitted(get_dns_names(leaf), leaf, ca)
     return Chain(identity, chain)
 
 
-def verify_authorities(
+def verify_ca_chain(
     certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate], at: datetime
 ) -> tuple[x509.Certificate, ...]:
-    """Returns the verified authorities from the lowest (the first) up to and including a root, valid at `at`.
+    """Verifies a CA chain at time `at`, and returns it in order from `certificates[0]` to the root.
 
     Raises `CertificateRefused`.
     """
-    chain = _to_a_root(certificates, roots)
-    _check_authorities(chain, at)
+    chain = _build_chain(certificates, roots)
+    _check_ca_chain(chain, at)
     return chain
 
 
-def check_constraints(authorities: Sequence[x509.Certificate], at: datetime) -> None:
-    """Checks all but the signatures of authorities, the root last, for a leaf below. Raises `CertificateRefused`."""
-    _check_length(authorities)  # The leaf is presented, and the root is not.
-    _check_authorities(authorities, at)
+def check_constraints(cas: Sequence[x509.Certificate], at: datetime) -> None:
+    """Checks that a CA chain, root last, can issue leaves, ignoring signatures. Raises `CertificateRefused`."""
+    _check_length(cas)  # A presented chain adds the leaf and omits the root.
+    _check_ca_chain(cas, at)
 
 
 def _check_length(certificates: Sequence[x509.Certificate]) -> None:
     if not 0 < len(certificates) <= MAX_CHAIN:
         raise CertificateRefused(
             Reason.TOO_LARGE,
-            f"a chain of {len(certificates)} certificates; 1 to {MAX_CHAIN} are read",
+            f"invalid certificate chain length {len(certificates)}: expected 1 to {MAX_CHAIN}",
         )
 
 
-def _to_a_root(
+def _build_chain(
     certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate]
 ) -> tuple[x509.Certificate, ...]:
     _check_length(certificates)
     anchors = tuple(roots)
     chain = [certificates[0]]
-    above = issuers_above(certificates[0], (*anchors, *certificates[1:]))
+    issuers = iter_issuers(certificates[0], (*anchors, *certificates[1:]))
     while chain[-1] not in anchors:
-        issuer = next(above, None)
+        issuer = next(issuers, None)
         if issuer is None:
             raise CertificateRefused(
                 Reason.UNKNOWN_ISSUER,
-                f"the issuer of {identity_of(chain[-1])} is neither a trusted root nor part of the chain",
+                f"the issuer of {certificate_identity(chain[-1])} is neither a trusted root nor part of the chain",
             )
         chain.append(issuer)
-    presented, used = (sum(c not in anchors for c in each) for each in (certificates, chain))
-    if presented > used:
+    presented_count, used_count = (
+        sum(c not in anchors for c in group) for group in (certificates, chain)
+    )
+    if presented_count > used_count:
         raise CertificateRefused(
-            Reason.MALFORMED, f"{presented - used} certificates do not belong to the chain"
+            Reason.MALFORMED,
+            f"{presented_count - used_count} certificates do not belong to the chain",
         )
     return tuple(chain)
 
 
-def _check_authorities(chain: Sequence[x509.Certificate], at: datetime) -> None:
-    """Checks authorities, from the lowest to the root, and the constraints that each sets for those below it."""
-    trust_domain = identity_of(chain[0]).trust_domain
-    for depth, authority in enumerate(chain):
-        owner = _check_authority(authority)
-        check_time(authority, at)
-        if owner.trust_domain != trust_domain:
+def _check_ca_chain(chain: Sequence[x509.Certificate], at: datetime) -> None:
+    """Checks each CA from the issuing CA to the root, including its constraints on subordinate CAs."""
+    trust_domain = certificate_identity(chain[0]).trust_domain
+    for depth, ca in enumerate(chain):
+        identity = _check_ca(ca)
+        check_time(ca, at)
+        if identity.trust_domain != trust_domain:
             raise CertificateRefused(
-                Reason.OUT_OF_SCOPE, f"{owner} issued for trust domain {trust_domain}"
+                Reason.OUT_OF_SCOPE,
+                f"{identity} cannot issue certificates for trust domain {trust_domain}",
             )
-        constraints = extension_of(authority, x509.BasicConstraints)
+        constraints = get_extension(ca, x509.BasicConstraints)
         limit = constraints.path_length if constraints is not None else None
         if limit is not None and depth > limit:
             raise CertificateRefused(
                 Reason.OUT_OF_SCOPE,
-                f"{owner} may have {limit} authorities below it, and {depth} are in the chain",
+                f"path length constraint exceeded: {identity} allows {limit} subordinate CAs, but the "
+                f"chain has {depth}",
             )
-        for below in chain[:depth]:
-            _check_permitted(permitted_dns_names(below), below, authority)
+        for subordinate in chain[:depth]:
+            _check_permitted(permitted_dns_names(subordinate), subordinate, ca)
 
 
 def _check_size(der: bytes) -> None:
     if len(der) > MAX_CERTIFICATE_BYTES:
         raise CertificateRefused(
             Reason.TOO_LARGE,
-            f"a certificate of {len(der)} bytes; at most {MAX_CERTIFICATE_BYTES} are read",
+            f"the certificate is too large ({len(der)} bytes, limit {MAX_CERTIFICATE_BYTES})",
         )
 
 
-def _check_sound(certificate: x509.Certificate) -> None:
-    """Reads every part that is used later, because the library would fail only then."""
+def _check_well_formed(certificate: x509.Certificate) -> None:
+    """Accesses every field that is used later, because `cryptography` parses lazily and would fail only then."""
     _check_size(to_der(certificate))
     try:
         _ = (
@@ -318,14 +329,14 @@ def _check_sound(certificate: x509.Certificate) -> None:
             certificate.not_valid_after_utc,
         )
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
-        raise CertificateRefused(Reason.MALFORMED, f"a part of the certificate: {error}") from error
+        raise CertificateRefused(Reason.MALFORMED, f"malformed certificate: {error}") from error
 
 
-def _signed(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
-    if certificate.issuer != authority.subject or not has_tls_key(authority):
+def _is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
+    if certificate.issuer != ca.subject or not has_tls_key(ca):
         return False
     try:
-        certificate.verify_directly_issued_by(authority)
+        certificate.verify_directly_issued_by(ca)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
     return True
@@ -334,96 +345,100 @@ def _signed(certificate: x509.Certificate, authority: x509.Certificate) -> bool:
 def _public_key(certificate: x509.Certificate) -> object:
     try:
         return certificate.public_key()
-    except (ValueError, UnsupportedAlgorithm):  # not a key, or an unknown curve
+    except (ValueError, UnsupportedAlgorithm):  # Invalid key or unknown curve.
         return None
 
 
-def extension_of(certificate: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
-    """An extension of a certificate, or None."""
+def get_extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Extension | None:
+    """Returns a certificate's extension of the given type, or None."""
     try:
         return certificate.extensions.get_extension_for_class(kind).value
     except x509.ExtensionNotFound:
         return None
 
 
-def _check_authority(certificate: x509.Certificate) -> Identity:
-    """The identity of an authority's certificate. Raises `CertificateRefused` if it is not an authority."""
-    owner = identity_of(certificate)
-    constraints = extension_of(certificate, x509.BasicConstraints)
-    usage = extension_of(certificate, x509.KeyUsage)
+def _check_ca(certificate: x509.Certificate) -> Identity:
+    """Returns a CA certificate's identity. Raises `CertificateRefused` if it is not a valid CA."""
+    identity = certificate_identity(certificate)
+    constraints = get_extension(certificate, x509.BasicConstraints)
+    usage = get_extension(certificate, x509.KeyUsage)
     if (
-        owner.kind is not Kind.AUTHORITY
+        identity.kind is not Kind.AUTHORITY
         or constraints is None
         or not constraints.ca
         or usage is None
         or not usage.key_cert_sign
     ):
+        raise CertificateRefused(Reason.NOT_AN_AUTHORITY, f"issuer {identity} is not a CA")
+    if identity.name not in (identity.domain, ROOT_NAME):
         raise CertificateRefused(
-            Reason.NOT_AN_AUTHORITY, f"{owner} is not an authority, and issued a certificate"
+            Reason.NO_IDENTITY, f"the name of CA {identity} does not match its domain"
         )
-    if owner.name not in (owner.domain, ROOT_NAME):
-        raise CertificateRefused(
-            Reason.NO_IDENTITY, f"{owner} is an authority with another domain's name"
-        )
-    return owner
+    return identity
 
 
 def _check_leaf(certificate: x509.Certificate, identity: Identity) -> None:
-    constraints = extension_of(certificate, x509.BasicConstraints)
-    usages = extension_of(certificate, x509.ExtendedKeyUsage)
+    constraints = get_extension(certificate, x509.BasicConstraints)
+    usages = get_extension(certificate, x509.ExtendedKeyUsage)
     if identity.kind is Kind.AUTHORITY or (constraints is not None and constraints.ca):
         raise CertificateRefused(
-            Reason.NOT_A_LEAF, f"{identity} is an authority's certificate, not a leaf"
+            Reason.NOT_A_LEAF, f"{identity} is a CA certificate, not a leaf certificate"
         )
     if usages is None or ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
-        raise CertificateRefused(Reason.NOT_A_LEAF, f"{identity} is not meant for clients of TLS")
-    if not has_tls_key(certificate):
-        raise CertificateRefused(Reason.KEY_UNSUPPORTED, f"{identity} has no ECDSA P-256 key")
-
-
-def _check_names(leaf: x509.Certificate, identity: Identity, owner: Identity) -> None:
-    if (identity.trust_domain, identity.domain) != (owner.trust_domain, owner.domain):
         raise CertificateRefused(
-            Reason.OUT_OF_SCOPE,
-            f"{identity} was issued by {owner}, which names members of {owner.domain} only",
+            Reason.NOT_A_LEAF,
+            f"the certificate of {identity} is not valid for TLS client authentication",
+        )
+    if not has_tls_key(certificate):
+        raise CertificateRefused(
+            Reason.KEY_UNSUPPORTED, f"{identity} does not have an ECDSA P-256 key"
         )
 
 
-def permitted_dns_names(authority: x509.Certificate) -> tuple[str, ...] | None:
-    """The DNS names below which an authority may name servers; None: no limit."""
-    constraints = extension_of(authority, x509.NameConstraints)
+def _check_names(leaf: x509.Certificate, identity: Identity, issuer: Identity) -> None:
+    if (identity.trust_domain, identity.domain) != (issuer.trust_domain, issuer.domain):
+        raise CertificateRefused(
+            Reason.OUT_OF_SCOPE,
+            f"{identity} was issued by {issuer}, which may issue certificates only for domain {issuer.domain}",
+        )
+
+
+def permitted_dns_names(ca: x509.Certificate) -> tuple[str, ...] | None:
+    """Returns the DNS subtrees in a CA's name constraints, or None if it is unconstrained."""
+    constraints = get_extension(ca, x509.NameConstraints)
     if constraints is None or constraints.permitted_subtrees is None:
         return None
     return tuple(n.value for n in constraints.permitted_subtrees if isinstance(n, x509.DNSName))
 
 
-def dns_names_of(certificate: x509.Certificate) -> tuple[str, ...]:
-    """The DNS names among a certificate's alternative names."""
-    names = extension_of(certificate, x509.SubjectAlternativeName)
+def get_dns_names(certificate: x509.Certificate) -> tuple[str, ...]:
+    """Returns a certificate's DNS subject alternative names."""
+    names = get_extension(certificate, x509.SubjectAlternativeName)
     return () if names is None else tuple(names.get_values_for_type(x509.DNSName))
 
 
-def ip_addresses_of(certificate: x509.Certificate) -> tuple[str, ...]:
-    """The IP addresses among a certificate's alternative names."""
-    names = extension_of(certificate, x509.SubjectAlternativeName)
+def get_ip_addresses(certificate: x509.Certificate) -> tuple[str, ...]:
+    """Returns a certificate's IP address subject alternative names."""
+    names = get_extension(certificate, x509.SubjectAlternativeName)
     return () if names is None else tuple(map(str, names.get_values_for_type(x509.IPAddress)))
 
 
 def is_permitted(name: str, permitted: Iterable[str]) -> bool:
-    """Whether a DNS name equals one of `permitted`, or is below one."""
+    """Returns whether a DNS name equals, or is a subdomain of, a name in `permitted`."""
     return any(name == p or name.endswith("." + p) for p in permitted)
 
 
 def _check_permitted(
-    names: Sequence[str] | None, certificate: x509.Certificate, authority: x509.Certificate
+    names: Sequence[str] | None, certificate: x509.Certificate, ca: x509.Certificate
 ) -> None:
-    """Requires that a certificate names servers only where an authority above it may. None: it may name any."""
-    permitted = permitted_dns_names(authority)
+    """Checks a certificate's DNS `names` against a CA's name constraints. None stands for an unconstrained sub-CA."""
+    permitted = permitted_dns_names(ca)
     if permitted is None:
         return
     if names is None or not all(is_permitted(name, permitted) for name in names):
         raise CertificateRefused(
             Reason.OUT_OF_SCOPE,
-            f"{identity_of(authority)} may name servers below {', '.join(permitted)} only, and "
-            f"{identity_of(certificate)} names {', '.join(names or ['any'])}",
+            f"name constraint violated: {certificate_identity(ca)} permits only names under "
+            f"{', '.join(permitted)}, but {certificate_identity(certificate)} covers "
+            f"{', '.join(names or ['all names'])}",
         )

@@ -1,8 +1,8 @@
-"""TLS for gRPC's channels and listeners. The only module of this package that imports gRPC.
+"""TLS credentials for gRPC channels and listeners. This is the only module in the package that imports gRPC.
 
-A client trusts the roots and requires a DNS name. By default this is the name of the domain whose controller it wants.
-Because of name constraints, only the authority of that domain, or of one above it, can issue a server certificate with
-this name. The dialled address proves nothing and may change.
+A client verifies the server against the trusted roots and a DNS name, which is normally the target domain's name. Name
+constraints ensure that only that domain's CA or an ancestor CA can issue a certificate with this name. The server's
+network address is therefore irrelevant to authentication, and may change.
 """
 
 from __future__ import annotations
@@ -28,30 +28,30 @@ _signing_channels = 0
 
 @dataclass(frozen=True, slots=True)
 class ClientTls:
-    """A client's credentials, and the DNS name that it requires of the server; None: the name that it dials.
+    """A client's TLS configuration. If `server_name` is None, the dialled host name is verified instead.
 
-    Without key and chain the client does not authenticate, which is for servers that require no certificate.
+    Omit the key and chain for servers that do not require a client certificate.
     """
 
     roots_pem: bytes
     server_name: str | None
     key_pem: bytes | None = field(default=None, repr=False)
     chain_pem: bytes | None = None
-    #: In place of `key_pem`.
+    #: Used instead of `key_pem` if the key is in a TPM.
     tpm_keys: NodeKeys | None = field(default=None, repr=False, compare=False)
 
     @classmethod
     def of(cls, credentials: Credentials, server_name: str | None) -> ClientTls:
-        """TLS settings with the credentials of a client."""
+        """Creates a TLS configuration from client credentials."""
         key_pem = None if credentials.tpm_keys else credentials.key_pem
         return cls(
             credentials.roots_pem, server_name, key_pem, credentials.chain_pem, credentials.tpm_keys
         )
 
     def channel_credentials(self) -> grpc.ChannelCredentials:
-        """Credentials for a new channel."""
+        """Creates gRPC credentials for a new channel."""
         if self.tpm_keys is not None:
-            return _signed_by_tpm(self, self.tpm_keys)
+            return _tpm_channel_credentials(self, self.tpm_keys)
         return grpc.ssl_channel_credentials(
             root_certificates=self.roots_pem,
             private_key=self.key_pem,
@@ -59,24 +59,24 @@ class ClientTls:
         )
 
 
-def signing_channels() -> int:
-    """Returns how many channels with a key in a TPM this process has made.
+def tpm_channel_count() -> int:
+    """Returns how many channels with a TPM key this process has created.
 
-    For each, gRPC 1.85 loses some memory. It also starts a thread, which keeps Python from ending for as long as the
-    channel is open or anything refers to one of its calls, such as a traceback.
+    gRPC 1.85 leaks some memory for each one. It also starts a thread that prevents Python from exiting while the
+    channel is open or while anything, such as a traceback, references one of its calls.
     """
     return _signing_channels
 
 
-def _signed_by_tpm(tls: ClientTls, keys: NodeKeys) -> grpc.ChannelCredentials:
-    """The only use of gRPC's custom signer, whose interface is announced to change."""
+def _tpm_channel_credentials(tls: ClientTls, keys: NodeKeys) -> grpc.ChannelCredentials:
+    """Creates channel credentials that sign with a TPM. This is the only use of gRPC's experimental custom signer."""
     global _signing_channels
     _signing_channels += 1
 
-    def begin(
+    def start_signing(
         message: bytes, _algorithm: object, done: Callable[[bytes | Exception], None]
     ) -> Callable[[], object]:
-        """Runs on one of gRPC's few network threads, so it must not wait. Returns how to cancel."""
+        """Starts signing and returns a cancel function. Runs on a gRPC network thread, so it must not block."""
 
         def sign() -> None:
             try:
@@ -86,16 +86,16 @@ def _signed_by_tpm(tls: ClientTls, keys: NodeKeys) -> grpc.ChannelCredentials:
             else:
                 done(signature)
 
-        signing = keys.tpm.submit(sign)
-        if signing.done():
-            signing.result()  # Raises if too many calls wait. gRPC then ends the handshake.
-        return signing.cancel
+        future = keys.tpm.submit(sign)
+        if future.done():
+            future.result()  # Raises if the TPM queue is full, which aborts the handshake.
+        return future.cancel
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", grpc.experimental.ExperimentalApiWarning)
         credentials: grpc.ChannelCredentials = (
             grpc.experimental.ssl_channel_credentials_with_custom_signer(
-                private_key_sign_fn=begin,
+                private_key_sign_fn=start_signing,
                 root_certificates=tls.roots_pem,
                 certificate_chain=tls.chain_pem,
             )
@@ -104,7 +104,7 @@ def _signed_by_tpm(tls: ClientTls, keys: NodeKeys) -> grpc.ChannelCredentials:
 
 
 class ListenerTls:
-    """The TLS side of a listener. It presents the newest certificate that was read from the files."""
+    """A listener's TLS configuration, which always serves the most recently loaded certificate."""
 
     def __init__(
         self, credentials: ReloadedCredentials, *, require_certificates: bool = True
@@ -113,32 +113,32 @@ class ListenerTls:
         self._require_certificates = require_certificates
 
     def credentials(self) -> grpc.ServerCredentials:
-        """Credentials for `add_secure_port`. New handshakes use the newest certificate; existing connections stay."""
+        """Returns credentials for `add_secure_port`. A renewed certificate affects only new connections."""
         served = self._credentials.current
 
-        def renewed() -> grpc.ServerCertificateConfiguration | None:
-            """The new configuration, or None if nothing has changed.
+        def fetch_configuration() -> grpc.ServerCertificateConfiguration | None:
+            """Returns the new configuration, or None if the credentials are unchanged.
 
-            gRPC calls this at every handshake, in its own thread. It must be quick. It must not fail, because gRPC
-            would then keep the old certificate without an error. A returned configuration replaces the one that other
-            handshakes are using. gRPC's core was seen to abort when this happened at every handshake, hence None.
+            gRPC calls this on its own thread for every handshake, so it must be fast. It must not raise, because gRPC
+            would silently keep the old certificate. Returning a configuration replaces the one that concurrent
+            handshakes use, and doing so on every handshake can crash gRPC core.
             """
             nonlocal served
             current = self._credentials.current
             if current is served:
                 return None
-            configuration = _configuration(current)
+            configuration = _server_configuration(current)
             served = current
             return configuration
 
         return grpc.dynamic_ssl_server_credentials(
-            _configuration(served),
-            renewed,  # type: ignore[arg-type]  # the stubs do not allow None, which gRPC accepts
+            _server_configuration(served),
+            fetch_configuration,  # type: ignore[arg-type]  # the stubs do not allow None, which gRPC accepts
             require_client_authentication=self._require_certificates,
         )
 
 
-def _configuration(credentials: Credentials) -> grpc.ServerCertificateConfiguration:
+def _server_configuration(credentials: Credentials) -> grpc.ServerCertificateConfiguration:
     return grpc.ssl_server_certificate_configuration(
         [(credentials.key_pem, credentials.chain_pem)],
         root_certificates=credentials.roots_pem,

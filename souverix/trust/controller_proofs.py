@@ -22,23 +22,23 @@ KEY_BYTES = 32
 
 
 def challenge_message(challenge: bytes) -> bytes:
-    """Returns the message that the key of a controller's certificate signs for a serialised challenge frame."""
+    """Builds the message that the controller certificate's key signs for a serialised challenge frame."""
     return CHALLENGE_TAG + challenge
 
 
 class FrameTags:
-    """The tags of the frames that follow a challenge. A tag is valid only at its position in this one stream."""
+    """Computes MAC tags for the frames after a challenge. Each tag is bound to its stream and its position."""
 
     __slots__ = ("_count", "_key")
 
     def __init__(self, own_key: X25519PrivateKey, peer_key: bytes, challenge: bytes) -> None:
-        """`challenge` is the serialised frame that was signed. Raises `ValueError` if `peer_key` is no X25519 key."""
+        """Derives the MAC key for the serialised `challenge` frame. Raises `ValueError` if `peer_key` is invalid."""
         secret = own_key.exchange(X25519PublicKey.from_public_bytes(peer_key))
         context = FRAME_KEY_TAG + hashlib.sha256(challenge).digest()
         self._key = HKDF(hashes.SHA256(), KEY_BYTES, salt=None, info=context).derive(secret)
         self._count = 0
 
     def next_tag(self, frame: bytes) -> bytes:
-        """Returns the tag of the next serialised frame, and counts the frame."""
+        """Returns the tag for the next serialised frame and advances the frame counter."""
         self._count += 1
         return hmac.digest(self._key, self._count.to_bytes(8, "big") + frame, "sha256")

@@ -16,39 +16,39 @@ Json = None | bool | int | float | str | list["Json"] | dict[str, "Json"]
 
 
 def sha256_digest(data: bytes) -> str:
-    """The digest in the format of the protocol: "sha256:" and 64 lower-case hex digits."""
+    """Returns a digest in the protocol's format: "sha256:" followed by 64 lowercase hex digits."""
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
 
 
 def message_digest(message: Message) -> bytes:
-    """The SHA-256 of a serialised message; empty for an empty message. Two releases may get different ones."""
+    """Returns the SHA-256 of a serialised message, or b"" if it is empty. Not stable across releases."""
     content = message.SerializeToString(deterministic=True)
     return hashlib.sha256(content).digest() if content else b""
 
 
-def document_of(struct: Struct, max_depth: int = MAX_DEPTH) -> dict[str, Json]:
-    """A Struct as a document. Raises ValueError if it is nested deeper than `max_depth` or contains an empty Value."""
-    return {key: _value(value, max_depth - 1) for key, value in struct.fields.items()}
+def struct_to_document(struct: Struct, max_depth: int = MAX_DEPTH) -> dict[str, Json]:
+    """Converts a Struct to a dict. Raises ValueError if it exceeds `max_depth` or contains an unset Value."""
+    return {key: _convert_value(value, max_depth - 1) for key, value in struct.fields.items()}
 
 
-def struct_of(document: dict[str, Json]) -> Struct:
-    """A document as a Struct."""
+def document_to_struct(document: dict[str, Json]) -> Struct:
+    """Converts a dict to a Struct."""
     struct = Struct()
     struct.update(document)
     return struct
 
 
-def _value(value: Value, depth_left: int) -> Json:
+def _convert_value(value: Value, depth_left: int) -> Json:
     kind = value.WhichOneof("kind")
     if kind is None:
-        raise ValueError("it holds a value of no kind")
+        raise ValueError("the document contains a Value with no kind set")
     if kind == "null_value":
         return None
     if kind in ("list_value", "struct_value") and depth_left <= 0:
-        raise ValueError(f"it nests deeper than {MAX_DEPTH} levels")
+        raise ValueError(f"the document is nested deeper than {MAX_DEPTH} levels")
     if kind == "list_value":
-        return [_value(item, depth_left - 1) for item in value.list_value.values]
+        return [_convert_value(item, depth_left - 1) for item in value.list_value.values]
     if kind == "struct_value":
-        return document_of(value.struct_value, depth_left)
+        return struct_to_document(value.struct_value, depth_left)
     scalar: bool | float | str = getattr(value, kind)
     return scalar

@@ -1,4 +1,4 @@
-"""Writes whole files. After a crash, a file has its old content or the new one, never a part of it."""
+"""Atomic, durable file writes. After a crash, a file has either its old or its new content in full."""
 
 from __future__ import annotations
 
@@ -8,13 +8,18 @@ import secrets
 import stat
 from pathlib import Path
 
-#: Random bytes at the end of a temporary file's name.
+#: The number of random bytes in a temporary file's suffix.
 _TOKEN_BYTES = 8
 
 
 def write_durably(path: Path, data: bytes, *, private: bool = False, replace: bool = True) -> None:
-    """Writes a file, durable on return; `private` means that only its owner can access it. Raises `OSError`, and
-    without `replace` `FileExistsError` if there is one already.
+    """Writes a file atomically and syncs it to disk. Raises `OSError`.
+
+    Args:
+        path: The destination file.
+        data: The complete new content.
+        private: Whether to use mode 0600 instead of 0644.
+        replace: If false, an existing file causes `FileExistsError`.
     """
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(_TOKEN_BYTES)}")
     descriptor = os.open(
@@ -28,33 +33,33 @@ def write_durably(path: Path, data: bytes, *, private: bool = False, replace: bo
         if replace:
             temporary.replace(path)
         else:
-            path.hardlink_to(temporary)  # fails if the file exists; a rename would not
+            path.hardlink_to(temporary)  # Unlike a rename, this fails if the file exists.
     finally:
         temporary.unlink(missing_ok=True)
     sync_directory(path.parent)
 
 
 def make_private_directory(path: Path) -> None:
-    """Creates a directory that only its owner can enter, or takes the rights of others from an existing one.
+    """Creates a directory with mode 0700, or removes group and other permissions from an existing one.
 
-    Raises `OSError`; `PermissionError` if it belongs to another user, or is shared like /tmp.
+    Raises `OSError`, specifically `PermissionError` if it belongs to another user or is shared like /tmp.
     """
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     mode = stat.S_IMODE(path.stat().st_mode)
     if mode & stat.S_ISVTX:
-        problem = "All users share this directory (if it is ours alone, give it the mode 0700)"
+        problem = "Directory is shared by all users (set its mode to 0700 if only Souverix uses it)"
         raise PermissionError(errno.EPERM, problem, str(path))
     if mode & 0o077:
         path.chmod(mode & ~0o077)
 
 
-def temporary_files_in(directory: Path) -> list[Path]:
-    """Returns the files that are being written, or whose writers were killed. Raises `OSError`."""
+def list_temporary_files(directory: Path) -> list[Path]:
+    """Returns the temporary files of in-progress or interrupted writes. Raises `OSError`."""
     return list(directory.glob(".*." + "[0-9a-f]" * 2 * _TOKEN_BYTES))
 
 
 def sync_directory(path: Path) -> None:
-    """Makes new, renamed and removed entries of a directory durable. Raises `OSError`."""
+    """Syncs a directory, making created, renamed and removed entries durable. Raises `OSError`."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)

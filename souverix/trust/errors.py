@@ -1,4 +1,4 @@
-"""The errors of this package. They have a reason for programs and a text for people."""
+"""Errors for certificates, keys, tokens and secrets."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import enum
 
 
 class Reason(enum.StrEnum):
-    """Why a certificate is not trusted. The values are part of the protocol: they are sent as reasons of errors."""
+    """The reason that a certificate was rejected. The values are API error reasons, and must remain stable."""
 
     MALFORMED = "CERTIFICATE_MALFORMED"
     TOO_LARGE = "CERTIFICATE_TOO_LARGE"
@@ -24,7 +24,7 @@ class Reason(enum.StrEnum):
 
 
 class TokenReason(enum.StrEnum):
-    """Why a person's token is not accepted. The values are sent as reasons of errors."""
+    """The reason that a user token was rejected. The values are API error reasons."""
 
     MALFORMED = "TOKEN_MALFORMED"
     TOO_LARGE = "TOKEN_TOO_LARGE"
@@ -42,23 +42,23 @@ class TokenReason(enum.StrEnum):
 
 
 class TrustError(Exception):
-    """Base class of all exceptions that this package raises on purpose."""
+    """The base class for this package's errors."""
 
 
 class NameInvalid(TrustError):
-    """A text is not an identity, or a part of an identity is not a valid name."""
+    """An identity, or one of its parts, is malformed."""
 
 
 class KeyUnreadable(TrustError):
-    """A private key cannot be read: it is not a key, has the wrong type, or needs another passphrase."""
+    """A private key is malformed, has the wrong type, or requires a different passphrase."""
 
 
 class KeyUnavailable(TrustError):
-    """A key in a PKCS#11 token cannot be used now. The text says why, and never has the PIN."""
+    """A key in a PKCS#11 token is currently unusable. The message never contains the PIN."""
 
 
 class CertificateRefused(TrustError):
-    """A certificate, a certificate request or a chain is not trusted. `reason` is for programs."""
+    """A certificate, certificate request or chain was rejected. `reason` is machine-readable."""
 
     def __init__(self, reason: Reason, message: str) -> None:
         super().__init__(message)
@@ -66,7 +66,7 @@ class CertificateRefused(TrustError):
 
 
 class TokenRefused(TrustError):
-    """A person's token is not accepted. `reason` is for programs."""
+    """A user token was rejected. `reason` is machine-readable."""
 
     def __init__(self, reason: TokenReason, message: str) -> None:
         super().__init__(message)
@@ -74,12 +74,12 @@ class TokenRefused(TrustError):
 
 
 class FilesUnusable(TrustError):
-    """Files of a key, chain or roots are missing, contradict each other, or can be accessed by other users."""
+    """Key or certificate files are missing, inconsistent, or accessible to other users."""
 
 
 class SecretUnreadable(TrustError):
-    """A secret value in a configuration cannot be decrypted on this node. The text says which one, and what to do."""
+    """A secret configuration value cannot be decrypted on this node."""
 
 
 class SecretNotDelivered(SecretUnreadable):
-    """The node does not have a domain's secret for its present key. Its controller can send it again."""
+    """A domain secret has not been delivered for the node's current key. The controller can resend it."""

@@ -1,13 +1,13 @@
-"""The size of a node's event. The agent refuses larger ones, and so does its controller."""
+"""Size limits for node events, enforced by both the agent and the controller."""
 
 MAX_NAME = 64
-"""Most characters of the program, of the type, and of the name of a value."""
+"""Maximum length of an event's program name, type and value names, in characters."""
 
 MAX_TEXT = 500
-"""Most characters of the text: some lines for people. Longer texts belong in the program's own log."""
+"""Maximum length of an event's text, in characters. Longer output belongs in the application's own log."""
 
 MAX_VALUES = 16
-"""Most named values of an event. Nobody reads more in a timeline."""
+"""Maximum number of named values per event, which keeps timelines readable."""
 
 MAX_VALUE = 200
-"""Most characters of a value, such as a path or a digest."""
+"""Maximum length of a value, such as a path or digest, in characters."""

@@ -1,8 +1,8 @@
-"""Identities in certificates, and the DNS names of controllers.
+"""Certificate identities and controller DNS names.
 
-Identities are SPIFFE ids (spiffe.io, "The SPIFFE Identity and Verifiable Identity Document") of the form
-`spiffe://<trust domain>/<domain>/<kind>/<name>`. The domain is the one whose authority issued the certificate. It is
-also the widest scope that the owner can ever have.
+An identity is a SPIFFE ID (spiffe.io, "The SPIFFE Identity and Verifiable Identity Document") of the form
+`spiffe://<trust domain>/<domain>/<kind>/<name>`. `<domain>` is the domain whose CA issued the certificate, and is also
+the widest scope in which the subject can have permissions.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from souverix.trust.errors import NameInvalid
 
 SCHEME = "spiffe://"
 
-#: Longest identity, in characters. SPIFFE allows 2048 bytes, but these parts need no more than this.
+#: Maximum identity length in characters. SPIFFE allows 2048 bytes, but valid Souverix identities are shorter.
 MAX_IDENTITY = 512
 
-#: The name of the self-signed root certificate. It is the authority above the root domain's own.
+#: The name of the self-signed root CA, which issues the root domain's own CA certificate.
 ROOT_NAME = "root"
 
-#: First label in the DNS name of servers for nodes.
+#: The first label of the DNS name that nodes verify.
 NODES_LABEL = "_nodes"
 
-#: Longest DNS name (RFC 1035).
+#: Maximum DNS name length (RFC 1035).
 MAX_DNS_NAME = 253
 
-#: Longest trust domain. It leaves room for the domains in front of it in a DNS name.
+#: Maximum trust domain length, which leaves space for the domain labels in a DNS name.
 MAX_TRUST_DOMAIN = 63
 
 _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
@@ -38,7 +38,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
 
 class Kind(enum.StrEnum):
-    """What kind of owner an identity has."""
+    """The kind of subject that an identity belongs to."""
 
     CONTROLLER = "controller"
     NODE = "node"
@@ -49,7 +49,7 @@ class Kind(enum.StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """One identity. Raises `NameInvalid` if a part is not a valid name."""
+    """A parsed SPIFFE ID. Raises `NameInvalid` if any part is invalid."""
 
     trust_domain: str
     domain: str
@@ -60,7 +60,7 @@ class Identity:
         check_trust_domain(self.trust_domain)
         if not _DOMAIN.fullmatch(self.domain):
             raise NameInvalid(
-                f"{self.domain!r} is not a domain: lower-case letters, digits and '-', at most 63"
+                f"invalid domain ID {self.domain!r}: must be at most 63 lowercase letters, digits and '-'"
             )
         check_identity_name(self.name)
 
@@ -69,7 +69,7 @@ class Identity:
 
     @property
     def principal(self) -> str:
-        """The owner's name in the audit log and in events, for example `user:alice`."""
+        """The subject's name in events and the audit log, such as `user:alice`."""
         return f"{self.kind}:{self.name}"
 
     @property
@@ -82,64 +82,70 @@ class Identity:
         """Parses an identity. Raises `NameInvalid`."""
         if len(text) > MAX_IDENTITY or not text.startswith(SCHEME):
             raise NameInvalid(
-                f"{text[:MAX_IDENTITY]!r} is not a SPIFFE id of at most {MAX_IDENTITY}"
+                f"invalid SPIFFE ID {text[:MAX_IDENTITY]!r}: must start with {SCHEME} and have at "
+                f"most {MAX_IDENTITY} characters"
             )
         parts = text.removeprefix(SCHEME).split("/")
         if len(parts) != 4:
-            raise NameInvalid(f"{text!r} is not spiffe://TRUST-DOMAIN/DOMAIN/KIND/NAME")
+            raise NameInvalid(
+                f"invalid SPIFFE ID {text!r}: expected spiffe://TRUST-DOMAIN/DOMAIN/KIND/NAME"
+            )
         trust_domain, domain, kind, name = parts
         if kind not in set(Kind):
-            raise NameInvalid(f"{kind!r} is none of {', '.join(Kind)}")
+            raise NameInvalid(f"invalid identity kind {kind!r}: must be one of {', '.join(Kind)}")
         return cls(trust_domain, domain, Kind(kind), name)
 
 
-def authority_of(trust_domain: str, domain: str) -> Identity:
-    """The identity of a domain's certificate authority. Raises `NameInvalid`."""
+def domain_ca_identity(trust_domain: str, domain: str) -> Identity:
+    """Returns the identity of a domain's CA. Raises `NameInvalid`."""
     return Identity(trust_domain, domain, Kind.AUTHORITY, domain)
 
 
 def check_identity_name(text: str) -> None:
-    """Raises `NameInvalid` unless the text is a valid name for the owner of an identity."""
+    """Raises `NameInvalid` unless `text` is a valid subject name."""
     if not _NAME.fullmatch(text):
         raise NameInvalid(
-            f"{text[:MAX_IDENTITY]!r} is not a name: letters, digits, '.', '_' and '-', at most 128, beginning with a "
-            "letter or a digit"
+            f"invalid name {text[:MAX_IDENTITY]!r}: must be at most 128 letters, digits, '.', '_' and "
+            "'-', starting with a letter or digit"
         )
 
 
 def check_trust_domain(text: str) -> None:
-    """Raises `NameInvalid` unless the text is a valid trust domain."""
+    """Raises `NameInvalid` unless `text` is a valid trust domain."""
     if len(text) > MAX_TRUST_DOMAIN or not _DNS_NAME.fullmatch(text):
         raise NameInvalid(
-            f"{text[:MAX_IDENTITY]!r} is not a trust domain: a DNS name in lower case, at most {MAX_TRUST_DOMAIN}"
+            f"invalid trust domain {text[:MAX_IDENTITY]!r}: must be a lowercase DNS name of at most "
+            f"{MAX_TRUST_DOMAIN} characters"
         )
 
 
-def nodes_name_of(controller_name: str) -> str:
-    """The DNS name of the servers for a domain's nodes: its controller and its relays.
+def node_server_name(controller_name: str) -> str:
+    """Returns the DNS name that a domain's controller and relays present to nodes. Raises `NameInvalid`.
 
-    It cannot be the name of a domain, because its first label is not a valid domain id. Raises `NameInvalid`.
+    The name cannot collide with a domain's name, because its first label is not a valid domain ID.
     """
     name = f"{NODES_LABEL}.{controller_name}"
     if len(name) > MAX_DNS_NAME:
-        raise NameInvalid(f"{name} is longer than a DNS name may be ({MAX_DNS_NAME})")
+        raise NameInvalid(f"DNS name {name} is longer than {MAX_DNS_NAME} characters")
     return name
 
 
-def checked_dns_name(text: str) -> str:
-    """Returns the text if it is a server's DNS name, in lower case and without wildcard. Raises `NameInvalid`."""
+def validate_dns_name(text: str) -> str:
+    """Returns `text` if it is a lowercase DNS name without wildcards. Raises `NameInvalid` otherwise."""
     if len(text) > MAX_DNS_NAME or not _DNS_NAME.fullmatch(text):
-        raise NameInvalid(f"{text[:MAX_DNS_NAME]!r} is not a DNS name of one server, in lower case")
+        raise NameInvalid(
+            f"invalid server name {text[:MAX_DNS_NAME]!r}: must be a lowercase DNS name without wildcards"
+        )
     return text
 
 
-def dns_name_of(path: Sequence[str], trust_domain: str) -> str:
-    """The DNS name of a domain's controller, from the domain's path, root first.
+def domain_dns_name(path: Sequence[str], trust_domain: str) -> str:
+    """Returns a domain controller's DNS name, given the domain path from the root. Raises `NameInvalid`.
 
-    A name constraint (RFC 5280 §4.2.1.10) limits a domain's authority to this name and the names below it. So a server
-    that proves this name is the controller of that domain or of one above. Raises `NameInvalid`.
+    A name constraint (RFC 5280 §4.2.1.10) restricts each domain's CA to this name and its subdomains. A certificate
+    with this name can therefore come only from that domain or one of its ancestors.
     """
     name = ".".join([*reversed(path), trust_domain])
     if len(name) > MAX_DNS_NAME:
-        raise NameInvalid(f"{name} is longer than a DNS name may be ({MAX_DNS_NAME})")
+        raise NameInvalid(f"DNS name {name} is longer than {MAX_DNS_NAME} characters")
     return name

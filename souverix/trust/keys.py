@@ -1,7 +1,7 @@
-"""Private keys and their PEM form: ECDSA P-256 for TLS and authorities, Ed25519 for signatures of events and files,
-X25519 for the encryption of bundles.
+"""Private keys and their PEM encoding.
 
-TLS has its own type because gRPC's handshake fails with Ed25519 leaves.
+ECDSA P-256 is used for TLS and CAs, Ed25519 for signing events and files, and X25519 for encrypting bundles. TLS does
+not use Ed25519 because gRPC handshakes fail with Ed25519 leaf certificates.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from souverix.trust.errors import KeyUnreadable
 
-#: Longest PEM of a private key that is read, in bytes. An encrypted P-256 or Ed25519 key has about 350.
+#: Maximum size of a PEM private key. An encrypted P-256 or Ed25519 key is about 350 bytes.
 MAX_KEY_BYTES = 16 * 1024
 
-#: Shortest and longest passphrase for the encryption of a key. OpenSSL takes no longer ones.
+#: Passphrase length limits. The maximum is imposed by OpenSSL.
 MIN_PASSPHRASE = 12
 MAX_PASSPHRASE = 1023
 
@@ -35,32 +35,32 @@ EncryptionKey = X25519PrivateKey
 
 
 class NamedKey:
-    """A private key that stays in a PKCS#11 token. Signing blocks, and raises `KeyUnavailable`."""
+    """A private key that is stored in a PKCS#11 token. Signing blocks and can raise `KeyUnavailable`."""
 
-    #: What is stored in place of the key: its URI and its public key. It is no secret.
+    #: The key's URI and public key, which are written to disk instead of the private key. Not secret.
     reference: bytes
 
 
 def new_tls_key() -> TlsKey:
-    """A new key for TLS or for an authority."""
+    """Generates a P-256 key for TLS or a CA."""
     return generate_private_key(SECP256R1())
 
 
 def is_tls_key(key: object) -> bool:
-    """Whether a public key has the one type for which certificates are issued."""
+    """Returns whether a public key is ECDSA P-256, the only type that certificates are issued for."""
     return isinstance(key, EllipticCurvePublicKey) and isinstance(key.curve, SECP256R1)
 
 
 def sign_with_tls_key(key: TlsKey, message: bytes) -> bytes:
-    """Signs with the key of a certificate: ECDSA P-256 with SHA-256, DER.
+    """Signs a message with ECDSA P-256 and SHA-256, and returns the DER signature.
 
-    Every message must begin with its own tag, so that it cannot be mistaken for data that TLS signs with the same key.
+    Every message must start with a domain separation tag, because TLS signs handshakes with the same key.
     """
     return key.sign(message, ECDSA(hashes.SHA256()))
 
 
 def is_signed_by_tls_key(key: object, message: bytes, signature: bytes) -> bool:
-    """Whether the private key of a certificate's public key made a signature."""
+    """Returns whether an ECDSA signature is valid for a certificate's public key."""
     if not isinstance(key, EllipticCurvePublicKey):
         return False
     try:
@@ -71,10 +71,10 @@ def is_signed_by_tls_key(key: object, message: bytes, signature: bytes) -> bool:
 
 
 class Ed25519Verifier:
-    """Verifies Ed25519 signatures (RFC 8032) by raw public keys."""
+    """Verifies Ed25519 signatures (RFC 8032) with raw public keys."""
 
     def verify(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
-        """Whether the signature is valid. False if `public_key` is not a key."""
+        """Returns whether the signature is valid. Returns False for a malformed public key."""
         try:
             Ed25519PublicKey.from_public_bytes(public_key).verify(signature, message)
         except (InvalidSignature, ValueError):
@@ -83,7 +83,7 @@ class Ed25519Verifier:
 
 
 def public_key_hash(key: EllipticCurvePublicKey) -> bytes:
-    """SHA-256 of a public key (its SubjectPublicKeyInfo in DER), which people compare."""
+    """Returns the SHA-256 of a public key's DER SubjectPublicKeyInfo, which users compare to verify the key."""
     spki = key.public_bytes(
         serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo
     )
@@ -91,14 +91,16 @@ def public_key_hash(key: EllipticCurvePublicKey) -> bytes:
 
 
 def to_pem(key: TlsKey | SigningKey | EncryptionKey, passphrase: bytes | None = None) -> bytes:
-    """The key as PKCS #8 PEM. With a passphrase it is encrypted (PBES2: scrypt or PBKDF2, AES-256).
+    """Encodes a key as PKCS #8 PEM, encrypted if a passphrase is given (PBES2: scrypt or PBKDF2, AES-256).
 
-    For a `NamedKey`, it is the reference. Raises `KeyUnreadable` if the passphrase is too short or too long.
+    For a `NamedKey`, returns its reference instead. Raises `KeyUnreadable` if the passphrase is too short or too long.
     """
     if isinstance(key, NamedKey):
         return key.reference
     if passphrase is not None and not MIN_PASSPHRASE <= len(passphrase) <= MAX_PASSPHRASE:
-        raise KeyUnreadable(f"a passphrase has {MIN_PASSPHRASE} to {MAX_PASSPHRASE} characters")
+        raise KeyUnreadable(
+            f"the passphrase must have {MIN_PASSPHRASE} to {MAX_PASSPHRASE} characters"
+        )
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -110,48 +112,44 @@ def to_pem(key: TlsKey | SigningKey | EncryptionKey, passphrase: bytes | None = 
 
 def read_tls_key(pem: bytes, passphrase: bytes | None = None) -> TlsKey:
     """Reads a P-256 key. Raises `KeyUnreadable`."""
-    key = _read(pem, passphrase)
+    key = _load_private_key(pem, passphrase)
     if not isinstance(key, TlsKey) or not isinstance(key.curve, SECP256R1):
-        raise KeyUnreadable("the key is not an ECDSA P-256 key, as TLS here needs")
+        raise KeyUnreadable("the key is not an ECDSA P-256 key, which is required for TLS")
     return key
 
 
 def read_signing_key(pem: bytes, passphrase: bytes | None = None) -> SigningKey:
     """Reads an Ed25519 key. Raises `KeyUnreadable`."""
-    key = _read(pem, passphrase)
+    key = _load_private_key(pem, passphrase)
     if not isinstance(key, SigningKey):
-        raise KeyUnreadable("the key is not an Ed25519 key, as signatures here need")
+        raise KeyUnreadable("the key is not an Ed25519 key, which is required for signing")
     return key
 
 
 def read_encryption_key(pem: bytes) -> EncryptionKey:
-    """Reads an X25519 key. It is not encrypted, because a controller reads it at its start. Raises `KeyUnreadable`."""
-    key = _read(pem, None)
+    """Reads an X25519 key, which is unencrypted so that a controller can start unattended. Raises `KeyUnreadable`."""
+    key = _load_private_key(pem, None)
     if not isinstance(key, EncryptionKey):
-        raise KeyUnreadable("the key is not an X25519 key, as bundles need")
+        raise KeyUnreadable("the key is not an X25519 key, which is required for bundle encryption")
     return key
 
 
 def is_encrypted(pem: bytes) -> bool:
-    """Whether a PEM needs a passphrase."""
+    """Returns whether a PEM key requires a passphrase."""
     return b"ENCRYPTED PRIVATE KEY" in pem[:MAX_KEY_BYTES]
 
 
-def _read(pem: bytes, passphrase: bytes | None) -> object:
+def _load_private_key(pem: bytes, passphrase: bytes | None) -> object:
     if len(pem) > MAX_KEY_BYTES:
-        raise KeyUnreadable(
-            f"a key of {len(pem)} bytes is too large; at most {MAX_KEY_BYTES} are read"
-        )
+        raise KeyUnreadable(f"the key is too large ({len(pem)} bytes, limit {MAX_KEY_BYTES})")
     if pem.startswith(b"pkcs11:"):
-        raise KeyUnreadable("this key must be in a file: a PKCS#11 URI is not accepted here")
+        raise KeyUnreadable("a PKCS#11 URI is not supported for this key; it must be in a file")
     try:
         return serialization.load_pem_private_key(pem, password=passphrase)
     except TypeError as error:
-        problem = (
-            "a passphrase, and none was" if passphrase is None else "no passphrase, and one was"
-        )
-        raise KeyUnreadable(f"the key needs {problem} given") from error
+        problem = "encrypted, but no" if passphrase is None else "not encrypted, but a"
+        raise KeyUnreadable(f"the key is {problem} passphrase was given") from error
     except (ValueError, UnsupportedAlgorithm) as error:
         raise KeyUnreadable(
-            "the key cannot be read: no PKCS #8 PEM, or another passphrase"
+            "failed to read the key: invalid PKCS #8 PEM or wrong passphrase"
         ) from error

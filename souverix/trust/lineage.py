@@ -1,19 +1,21 @@
-"""The lineage of a certificate: the certificates that it was renewed from.
+"""Certificate lineage: the list of certificates that a certificate was renewed from.
 
-Anybody who has the key of a certificate can have it renewed. So the revocation of a certificate must also apply to all
-certificates renewed from it. The issuer knows the earlier certificates when it renews, and writes them into the new
-one. So everybody who checks the new certificate knows them, even without having heard of the renewal.
+Anyone with a certificate's key can renew it, so revoking a certificate must also revoke its renewals. The issuer
+therefore embeds the predecessors' fingerprints in each renewed certificate, up to `MAX_RENEWED_FROM`.
 
-The lineage uses only standard fields, because the project has no OID arc. It is a subject alternative name of type
-directoryName, which TLS libraries ignore, with a single dnQualifier attribute:
+For example, a thief renews stolen certificate A as B, and B as C. Because C lists B and A, any controller that knows
+that A is revoked rejects C, even if it has never seen either renewal.
+
+The design is specific to Souverix. It uses only standard X.509 fields because the project has no OID arc. The lineage
+is a directoryName subject alternative name, which TLS libraries ignore, with a single dnQualifier attribute:
 
     lineage:<start of the first certificate>:<start of this certificate's own lifetime>:<fingerprints>
 
-Times are in seconds since 1970. The fingerprints are SHA-256 hashes, latest first, concatenated and base64-encoded.
-Only the issuer writes this name: nothing but the public key is copied from a certificate request.
+Times are Unix seconds. The fingerprints are SHA-256 hashes, newest first, concatenated and base64-encoded. A requester
+cannot forge this name, because only the public key is copied from a certificate request.
 
-A renewed certificate is valid from the start of its predecessor's own lifetime. So a certificate that was renewed while
-a clock was ahead is valid immediately after the clock is corrected. Its own lifetime tells when it must be renewed.
+A renewed certificate is backdated to the start of its predecessor's own lifetime. If it was renewed while a clock was
+ahead, it is thus still valid once the clock is corrected. Its own lifetime determines when it is next renewed.
 """
 
 from __future__ import annotations
@@ -28,12 +30,11 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.x509.oid import NameOID
 
 from souverix.trust.canonical_certificates import canonicalize
-from souverix.trust.certificates import extension_of
+from souverix.trust.certificates import get_extension
 from souverix.trust.errors import CertificateRefused, Reason
 
-#: Most earlier certificates that are listed: the first of the line and the latest ones. A certificate is renewed after
-#: two thirds of its lifetime, so they cover ten lifetimes, which is ten days for a node. Each takes 43 bytes in every
-#: handshake.
+#: Maximum number of listed predecessors: the original certificate and the most recent ones. With renewal at two thirds
+#: of the lifetime, they cover ten lifetimes (ten days for a node). Each adds 43 bytes to every handshake.
 MAX_RENEWED_FROM: Final = 16
 
 _PREFIX: Final = "lineage:"
@@ -43,20 +44,21 @@ _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
 class Lineage(NamedTuple):
-    """The line of certificates that ends with this one."""
+    """A certificate's renewal history."""
 
-    #: When the first certificate of the line became valid.
+    #: When the original certificate became valid.
     began: datetime
-    #: When the own lifetime of this certificate began, which is a little before it was made.
+    #: The start of this certificate's own lifetime, which is slightly before it was issued.
     life_began: datetime
-    #: SHA-256 of the certificates that it was renewed from, the latest first. The last is the first of the line.
+    #: The predecessors' SHA-256 fingerprints, newest first. The last entry is the original certificate.
     renewed_from: tuple[bytes, ...] = ()
 
 
-def lineage_of(certificate: x509.Certificate) -> Lineage:
-    """Returns the lineage of a certificate. Raises `CertificateRefused` if it is malformed.
+def get_lineage(certificate: x509.Certificate) -> Lineage:
+    """Returns a certificate's lineage. Raises `CertificateRefused` if it is malformed.
 
-    A non-canonical certificate also lists its plain hash, so that the fingerprint that other tools print revokes it.
+    For a non-canonical certificate, its plain hash is added, so that the fingerprint shown by other tools can revoke
+    it.
     """
     lineage = _parse_lineage(certificate)
     if canonicalize(certificate) == certificate:
@@ -64,68 +66,73 @@ def lineage_of(certificate: x509.Certificate) -> Lineage:
     return lineage._replace(renewed_from=_prepend(certificate, lineage.renewed_from))
 
 
-def renewed_not_before(certificate: x509.Certificate, life_begins: datetime) -> datetime:
-    """When a certificate becomes valid that is renewed from `certificate`. Raises `CertificateRefused`."""
-    return min(life_begins, lineage_of(certificate).life_began)
+def renewed_not_before(certificate: x509.Certificate, lifetime_start: datetime) -> datetime:
+    """Returns the `notBefore` time for a renewal of `certificate`. Raises `CertificateRefused`."""
+    return min(lifetime_start, get_lineage(certificate).life_began)
 
 
-def lineage_name(predecessor: x509.Certificate, life_begins: datetime) -> x509.DirectoryName:
-    """Returns the alternative name for a renewal of `predecessor` whose own lifetime starts at `life_begins`.
+def lineage_name(predecessor: x509.Certificate, lifetime_start: datetime) -> x509.DirectoryName:
+    """Returns the alternative name for a renewal of `predecessor` whose own lifetime starts at `lifetime_start`.
 
     Raises `CertificateRefused` if the predecessor's lineage is malformed.
     """
-    lineage = lineage_of(predecessor)
-    began = min(lineage.began, life_begins)
+    lineage = get_lineage(predecessor)
+    lineage_start = min(lineage.began, lifetime_start)
     fingerprints = base64.b64encode(
         b"".join(_prepend(canonicalize(predecessor), lineage.renewed_from))
     )
-    value = f"{_PREFIX}{_seconds(began)}:{_seconds(life_begins)}:{fingerprints.decode()}"
+    value = f"{_PREFIX}{_unix_seconds(lineage_start)}:{_unix_seconds(lifetime_start)}:{fingerprints.decode()}"
     return x509.DirectoryName(x509.Name([x509.NameAttribute(NameOID.DN_QUALIFIER, value)]))
 
 
-def _prepend(certificate: x509.Certificate, earlier: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """Adds the hash of this encoding of a certificate. A full list drops its second oldest entry."""
-    if len(earlier) == MAX_RENEWED_FROM:
-        earlier = (*earlier[:-2], earlier[-1])
-    return (certificate.fingerprint(hashes.SHA256()), *earlier)
+def _prepend(certificate: x509.Certificate, predecessors: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    """Prepends a certificate's plain hash to a predecessor list. If the list is full, drops the second oldest entry."""
+    if len(predecessors) == MAX_RENEWED_FROM:
+        predecessors = (*predecessors[:-2], predecessors[-1])
+    return (certificate.fingerprint(hashes.SHA256()), *predecessors)
 
 
 def _parse_lineage(certificate: x509.Certificate) -> Lineage:
-    begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    not_before, not_after = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     values = [
         attribute.value
-        for name in extension_of(certificate, x509.SubjectAlternativeName) or ()
+        for name in get_extension(certificate, x509.SubjectAlternativeName) or ()
         if isinstance(name, x509.DirectoryName)
         for attribute in name.value.get_attributes_for_oid(NameOID.DN_QUALIFIER)
         if isinstance(attribute.value, str) and attribute.value.startswith(_PREFIX)
     ]
     if not values:
-        return Lineage(begins, begins)
+        return Lineage(not_before, not_before)
     match = _FORMAT.fullmatch(values[0])
     if match is None or len(values) > 1:
-        raise _malformed()
-    began_s, life_began_s = int(match[1]), int(match[2])
+        raise _malformed_lineage_error()
+    lineage_start_s, lifetime_start_s = int(match[1]), int(match[2])
     try:
-        packed = base64.b64decode(match[3], validate=True)
+        fingerprints = base64.b64decode(match[3], validate=True)
     except ValueError as error:
-        raise _malformed() from error
-    count, rest = divmod(len(packed), _HASH_BYTES)
-    in_order = began_s <= _seconds(begins) <= life_began_s <= _seconds(ends)
+        raise _malformed_lineage_error() from error
+    count, rest = divmod(len(fingerprints), _HASH_BYTES)
+    in_order = (
+        lineage_start_s <= _unix_seconds(not_before) <= lifetime_start_s <= _unix_seconds(not_after)
+    )
     if rest or not 0 < count <= MAX_RENEWED_FROM or not in_order:
-        raise _malformed()
+        raise _malformed_lineage_error()
     return Lineage(
-        _EPOCH + timedelta(seconds=began_s),
-        _EPOCH + timedelta(seconds=life_began_s),
-        tuple(packed[at : at + _HASH_BYTES] for at in range(0, len(packed), _HASH_BYTES)),
+        _EPOCH + timedelta(seconds=lineage_start_s),
+        _EPOCH + timedelta(seconds=lifetime_start_s),
+        tuple(
+            fingerprints[offset : offset + _HASH_BYTES]
+            for offset in range(0, len(fingerprints), _HASH_BYTES)
+        ),
     )
 
 
-def _seconds(time: datetime) -> int:
+def _unix_seconds(time: datetime) -> int:
     return int((time - _EPOCH).total_seconds())
 
 
-def _malformed() -> CertificateRefused:
+def _malformed_lineage_error() -> CertificateRefused:
     return CertificateRefused(
         Reason.MALFORMED,
-        "the certificate's list of its predecessors is malformed",
+        "the certificate's renewal lineage is malformed",
     )

@@ -1,9 +1,11 @@
-"""The notice by which the authority of a domain tells its machines that they belong to a successor now.
+"""Move notices, with which a domain's CA tells its machines that they now belong to a successor domain.
+
+The signed message is:
 
     "souverix move notice 1" 0x00, the former path, 0x00, the new path
 
-A path is the ids of its domains from the root down, joined by "/". A machine follows only a notice of the authority of
-its own path. Any authority can name a domain below it like the machine's, so the name would not be enough.
+A path is a list of domain IDs from the root, joined by "/". A machine accepts a notice only from the CA with its exact
+path. Matching the domain ID alone would be unsafe, because any CA can create a subdomain with that ID.
 """
 
 from __future__ import annotations
@@ -16,50 +18,62 @@ from cryptography import x509
 
 from souverix.agent.v1.join_pb2 import MoveNotice
 from souverix.trust.authority import Authority
-from souverix.trust.certificates import MAX_CHAIN, parse_der, path_of, to_der, verify_authorities
+from souverix.trust.certificates import (
+    MAX_CHAIN,
+    ca_domain_path,
+    parse_der,
+    to_der,
+    verify_ca_chain,
+)
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.keys import is_signed_by_tls_key, sign_with_tls_key
 
-#: Most moves that a machine can miss. A notice takes about 2 KiB of an answer of at most 64 KiB.
+#: Maximum number of moves that an offline machine can catch up on. Each notice uses about 2 KiB of a 64 KiB response.
 MAX_NOTICES: Final = 8
 
 _LABEL: Final = b"souverix move notice 1"
 
 
 def sign_notice(former: Authority, path: Sequence[str]) -> MoveNotice:
-    """Returns the notice that the machines of an authority's domain belong to the domain at `path` now."""
+    """Signs a notice that moves the machines in the `former` CA's domain to the domain at `path`."""
     return MoveNotice(
         path=path,
-        certificates=[to_der(each) for each in former.intermediates],
-        signature=sign_with_tls_key(former.key, _signed(former.path, path)),
+        certificates=[to_der(certificate) for certificate in former.intermediates],
+        signature=sign_with_tls_key(former.key, _notice_message(former.path, path)),
     )
 
 
-def path_after(
+def apply_move_notices(
     path: tuple[str, ...],
     notices: Sequence[MoveNotice],
     roots: Sequence[x509.Certificate],
     since: datetime,
 ) -> tuple[str, ...]:
-    """Returns where the notices lead a machine of the domain at `path`. Others are skipped.
+    """Applies move notices to a machine's domain path, and returns the new path.
 
-    `since` is when the machine's certificate became valid. An authority may have expired after that, because the
-    machine may have been away for long.
+    Args:
+        path: The machine's current domain path.
+        notices: The notices, oldest first. Invalid and unrelated notices are skipped.
+        roots: The trusted root certificates.
+        since: When the machine's certificate became valid. CAs that have expired since then are still accepted, because
+            the machine may have been offline for a long time.
     """
     for notice in notices[:MAX_NOTICES]:
         try:
-            presented = [parse_der(each) for each in notice.certificates[: MAX_CHAIN + 1]]
-            at = max([since, *(each.not_valid_before_utc for each in presented)])
-            chain = verify_authorities(presented, roots, at)
+            certificates = [parse_der(der) for der in notice.certificates[: MAX_CHAIN + 1]]
+            verify_time = max(
+                [since, *(certificate.not_valid_before_utc for certificate in certificates)]
+            )
+            chain = verify_ca_chain(certificates, roots, verify_time)
         except CertificateRefused:
             continue
-        message = _signed(path, notice.path)
-        if path_of(chain) == path and is_signed_by_tls_key(
+        message = _notice_message(path, notice.path)
+        if ca_domain_path(chain) == path and is_signed_by_tls_key(
             chain[0].public_key(), message, notice.signature
         ):
             path = tuple(notice.path)
     return path
 
 
-def _signed(former: Sequence[str], path: Sequence[str]) -> bytes:
+def _notice_message(former: Sequence[str], path: Sequence[str]) -> bytes:
     return b"\0".join((_LABEL, "/".join(former).encode(), "/".join(path).encode()))

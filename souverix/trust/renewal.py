@@ -1,9 +1,11 @@
-"""The proof for the renewal of a certificate: the old key's signature over the request for the new certificate.
+"""Certificate renewal proofs, in which the old key signs the request for the new certificate.
+
+The signed message is:
 
     "souverix certificate renewal 1" 0x00, length of the nonce (1 byte), nonce, request
 
-A renewal has an empty nonce. An attacker who repeats the message only gets a certificate for a key that it does not
-have. The recovery of an expired certificate has a nonce, which proves that the old key is available now.
+A normal renewal uses an empty nonce, because replaying it only yields a certificate for a key that the attacker does
+not have. Recovering an expired certificate requires a nonce, to prove current possession of the old key.
 """
 
 from __future__ import annotations
@@ -16,11 +18,10 @@ from cryptography import x509
 
 from souverix.trust.keys import TlsKey, is_signed_by_tls_key, sign_with_tls_key
 
-#: Bytes of a random nonce; enough that it never repeats.
+#: The nonce size, which is large enough that random nonces never repeat.
 NONCE_BYTES = 32
 
-#: Longest time after its expiry during which a certificate can be recovered: two years. A machine that was away for
-#: longer must be enrolled again.
+#: How long after expiry a certificate can be recovered. A machine that is offline for longer must enroll again.
 MAX_RECOVERY: Final = timedelta(days=730)
 
 _LABEL = b"souverix certificate renewal 1\0"
@@ -29,31 +30,40 @@ _TPM_CLAIM_LABEL = b"souverix tpm enrollment 1\0"
 
 
 def sign(key: TlsKey, nonce: bytes, request: bytes) -> bytes:
-    """Makes the proof with the key of the old certificate."""
-    return sign_with_tls_key(key, _signed(nonce, request))
+    """Signs a renewal proof with the old certificate's key."""
+    return sign_with_tls_key(key, _renewal_message(nonce, request))
 
 
-def is_proven(
+def is_valid_proof(
     certificate: x509.Certificate, nonce: bytes, request: bytes, signature: bytes
 ) -> bool:
-    """Whether a proof was made with the key of a certificate."""
-    return is_signed_by_tls_key(certificate.public_key(), _signed(nonce, request), signature)
+    """Returns whether a renewal proof is valid.
+
+    Args:
+        certificate: The old certificate, whose key must have signed the proof.
+        nonce: The recovery challenge, or empty for a normal renewal.
+        request: The CSR for the new certificate.
+        signature: The proof to verify.
+    """
+    return is_signed_by_tls_key(
+        certificate.public_key(), _renewal_message(nonce, request), signature
+    )
 
 
 def pinned_key_message(nonce: bytes, request: bytes) -> bytes:
-    """What an agent signs with its pinned key, to recover a certificate whose authority is withdrawn."""
+    """Builds the message that an agent signs with its pinned key to recover a certificate from a withdrawn CA."""
     return _PINNED_KEY_LABEL + bytes([len(nonce)]) + nonce + request
 
 
 def tpm_claim_message(nonce: bytes, claim: bytes) -> bytes:
-    """What a node signs with the keys on its disk when it enrolls by a TPM. `claim` is an encoded `TpmClaim`."""
+    """Builds the message that a node's on-disk keys sign during TPM enrollment. `claim` is an encoded `TpmClaim`."""
     return _TPM_CLAIM_LABEL + bytes([len(nonce)]) + nonce + claim
 
 
 def tpm_claim_digest(nonce: bytes, claim: bytes) -> bytes:
-    """The qualifying data with which a TPM certifies the keys of a claim."""
+    """Returns the qualifying data that the TPM uses when it certifies a claim's keys."""
     return hashlib.sha256(tpm_claim_message(nonce, claim)).digest()
 
 
-def _signed(nonce: bytes, request: bytes) -> bytes:
+def _renewal_message(nonce: bytes, request: bytes) -> bytes:
     return _LABEL + bytes([len(nonce)]) + nonce + request

@@ -1,12 +1,11 @@
-"""Secret values in configurations. They are encrypted where they are written, and only the node's agent decrypts them.
+"""Secret configuration values, which are encrypted by the client and decrypted by the node's agent.
 
-In a JSON document, an encrypted value is a text: "souverix-secret:", the id of the node's key, ":" and the ciphertext
-in base64url. It is encrypted by HPKE (RFC 9180): X25519, or P-256 for a key in a TPM, HKDF-SHA256, AES-256-GCM. Nobody
-in between can move it to another field, where a program might show it, because it can only be decrypted under its own
-field names.
+An encrypted value is the JSON string "souverix-secret:KEY_ID:CIPHERTEXT", with the ciphertext in base64url. Encryption
+uses HPKE (RFC 9180) with X25519 (or P-256 for a TPM key), HKDF-SHA256 and AES-256-GCM. The field path is bound to the
+ciphertext, so an intermediary cannot move a secret to a field that an application might display.
 
-A domain's secret has the name of the domain's key in the place of the id: "DOMAIN/SALT/ID". It reaches the node as it
-is. Beside it, the node's controller sends the same value, encrypted for the node.
+A domain secret has the domain key's name, "DOMAIN/SALT/ID", instead of KEY_ID. The node receives the value unchanged,
+along with a copy that its controller has re-encrypted for the node's key.
 """
 
 from __future__ import annotations
@@ -30,10 +29,10 @@ if TYPE_CHECKING:
 
     PublicKey = X25519PublicKey | ec.EllipticCurvePublicKey
     PrivateKey = X25519PrivateKey | ec.EllipticCurvePrivateKey
-    #: One key, or the present one and then earlier ones.
+    #: A single key, or the current key followed by previous keys.
     Keys = PrivateKey | tuple[PrivateKey, ...]
 
-#: Lengths of public keys: X25519, and an uncompressed point of P-256.
+#: Public key sizes: raw X25519, and an uncompressed P-256 point.
 X25519_BYTES: Final = 32
 P256_BYTES: Final = 65
 
@@ -41,18 +40,18 @@ PREFIX: Final = "souverix-secret:"
 
 _KEY_NAME: Final = re.compile(rf"{PREFIX}([\w.-]{{1,63}}/[0-9a-f]{{16}}/[0-9a-f]{{16}}):", re.ASCII)
 
-#: Values are filled up with blanks to a multiple of this, so that the ciphertext does not show how long a password is.
+#: Plaintext is padded with spaces to a multiple of this size, to hide the length of a password.
 BLOCK_BYTES: Final = 64
 
-#: Names of the fields from the document's root to a value. Places in lists do not count.
-Names = tuple[str, ...]
+#: The field names from the document root to a value, excluding list indexes.
+SecretPath = tuple[str, ...]
 
-#: Fields that can contain secrets, by name, each with those below it. Without any below, the whole value is secret.
-Fields = dict[str, "Fields"]
+#: A tree of the fields that may contain secrets. An empty subtree means that the entire value is secret.
+SecretFields = dict[str, "Fields"]
 
 
-def public_key_in(data: bytes) -> PublicKey:
-    """Reads a public key as nodes present it. Its length tells its kind. Raises ValueError."""
+def decode_public_key(data: bytes) -> PublicKey:
+    """Parses a node's raw public key, inferring the key type from its length. Raises ValueError."""
     from cryptography.hazmat.primitives.asymmetric import ec, x25519
 
     if len(data) == P256_BYTES:
@@ -60,8 +59,8 @@ def public_key_in(data: bytes) -> PublicKey:
     return x25519.X25519PublicKey.from_public_bytes(data)
 
 
-def bytes_of(key: PublicKey) -> bytes:
-    """A public key as nodes present it."""
+def encode_public_key(key: PublicKey) -> bytes:
+    """Encodes a public key in the raw format that nodes publish."""
     if hasattr(key, "public_bytes_raw"):
         return bytes(key.public_bytes_raw())
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
@@ -69,175 +68,200 @@ def bytes_of(key: PublicKey) -> bytes:
     return key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
 
 
-def key_id_of(key: PublicKey) -> str:
-    """The id of a key: the first 16 hexadecimal digits of its SHA-256."""
-    return hashlib.sha256(bytes_of(key)).hexdigest()[:16]
+def encryption_key_id(key: PublicKey) -> str:
+    """Returns a key's ID, which is the first 16 hex digits of its SHA-256."""
+    return hashlib.sha256(encode_public_key(key)).hexdigest()[:16]
 
 
-def id_of(text: str) -> str:
-    """The id of an encrypted value: the first 32 hexadecimal digits of the SHA-256 of its text."""
+def compute_secret_id(text: str) -> str:
+    """Returns an encrypted value's ID, which is the first 32 hex digits of its SHA-256."""
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
-def key_name_of(text: str) -> str:
-    """The name of the domain's key for which a value is encrypted; empty if it is no domain's secret."""
-    found = _KEY_NAME.match(text)
-    return found[1] if found else ""
+def parse_key_name(text: str) -> str:
+    """Returns the name of the domain key that encrypts a value, or an empty string if it is not a domain secret."""
+    match = _KEY_NAME.match(text)
+    return match[1] if match else ""
 
 
-def key_names_in(data: bytes) -> set[str]:
+def find_key_names(data: bytes) -> set[str]:
     """Returns the key names of the domain secrets in a serialized message, which is cheaper than parsing it."""
     return set(_KEY_NAME.findall(data.decode("latin-1")))
 
 
-def domain_of(key_name: str) -> str:
-    """The domain of a key."""
+def parse_key_domain(key_name: str) -> str:
+    """Returns the domain ID in a domain key name."""
     return key_name.partition("/")[0]
 
 
-def secrets_in(document: Json, names: Names = ()) -> Iterator[tuple[Names, str]]:
-    """Yields each encrypted value of a document, after the names of its field."""
+def iter_secrets(document: Json, names: SecretPath = ()) -> Iterator[tuple[SecretPath, str]]:
+    """Yields (field path, ciphertext) for each encrypted value in a document."""
     if isinstance(document, dict):
-        for name, each in sorted(document.items()):
-            yield from secrets_in(each, (*names, name))
+        for name, child in sorted(document.items()):
+            yield from iter_secrets(child, (*names, name))
     elif isinstance(document, list):
-        for each in document:
-            yield from secrets_in(each, names)
+        for item in document:
+            yield from iter_secrets(item, names)
     elif isinstance(document, str) and document.startswith(PREFIX):
         yield names, document
 
 
-def encrypted(value: Json, key: PublicKey, names: Names, key_name: str = "") -> str:
-    """Encrypts the value of the field with these names. Each call returns another text. Raises ValueError.
+def encrypt_secret(value: Json, key: PublicKey, names: SecretPath, key_name: str = "") -> str:
+    """Encrypts a configuration value. The result differs on every call. Raises ValueError.
 
-    `key_name` is given for the key of a domain.
+    Args:
+        value: The plaintext JSON value.
+        key: The public key of the recipient node or domain.
+        names: The value's field path. Decryption succeeds only with the same path.
+        key_name: The domain key's name, or empty for a node key.
     """
-    plain = rfc8785.dumps(value)
-    plain += b" " * (-len(plain) % BLOCK_BYTES)
-    ciphertext = suite(key).encrypt(plain, key, _info(names, key_name))
-    return f"{PREFIX}{key_name or key_id_of(key)}:{base64.urlsafe_b64encode(ciphertext).decode()}"
+    plaintext = rfc8785.dumps(value)
+    plaintext += b" " * (-len(plaintext) % BLOCK_BYTES)
+    ciphertext = hpke_suite(key).encrypt(plaintext, key, _hpke_info(names, key_name))
+    return f"{PREFIX}{key_name or encryption_key_id(key)}:{base64.urlsafe_b64encode(ciphertext).decode()}"
 
 
-def decrypted(
+def decrypt_secrets(
     document: Json,
     key: Keys,
-    names: Names = (),
+    names: SecretPath = (),
     delivered: Mapping[str, str] | None = None,
 ) -> Json:
-    """The document with all its secret values in clear. Raises SecretUnreadable.
+    """Returns a copy of a document with all secret values decrypted. Raises SecretUnreadable.
 
-    `delivered` has the domains' secrets by id, encrypted for `key`.
+    Args:
+        document: The JSON document or value.
+        key: The private key or keys to decrypt with.
+        names: The field path of `document`, if it is nested.
+        delivered: Domain secrets that were re-encrypted for `key`, by secret ID.
     """
     if isinstance(document, dict):
         return {
-            name: decrypted(each, key, (*names, name), delivered) for name, each in document.items()
+            name: decrypt_secrets(child, key, (*names, name), delivered)
+            for name, child in document.items()
         }
     if isinstance(document, list):
-        return [decrypted(each, key, names, delivered) for each in document]
+        return [decrypt_secrets(item, key, names, delivered) for item in document]
     if isinstance(document, str) and document.startswith(PREFIX):
-        return _decrypted_value((delivered or {}).get(id_of(document), document), key, names)
+        return _decrypt_value(
+            (delivered or {}).get(compute_secret_id(document), document), key, names
+        )
     return document
 
 
-def fields_with_secrets(document: Json) -> Fields | None:
-    """The fields of a document that contain encrypted values; None if there are none."""
+def fields_with_secrets(document: Json) -> SecretFields | None:
+    """Returns the tree of fields that contain encrypted values, or None if there are none."""
     if isinstance(document, dict):
-        found = {name: fields_with_secrets(each) for name, each in document.items()}
-        return {name: below for name, below in found.items() if below is not None} or None
+        subtrees = {name: fields_with_secrets(child) for name, child in document.items()}
+        return {name: subtree for name, subtree in subtrees.items() if subtree is not None} or None
     return {} if has_secrets(document) else None
 
 
-def joined(fields: Fields, more: Fields) -> Fields:
-    """The fields of both."""
-    return fields | {name: joined(fields.get(name, {}), below) for name, below in more.items()}
+def merge_secret_fields(fields: SecretFields, other: SecretFields) -> SecretFields:
+    """Merges two trees of secret fields."""
+    return fields | {
+        name: merge_secret_fields(fields.get(name, {}), subtree) for name, subtree in other.items()
+    }
 
 
-def hidden(
+def conceal_secrets(
     document: Json,
-    secret: Fields,
+    secret: SecretFields,
     declared: Sequence[Json],
     key: Keys,
-    names: Names = (),
+    names: SecretPath = (),
     delivered: Mapping[str, str] | None = None,
 ) -> Json:
-    """The document as it may leave the node, if these fields can contain secrets. `declared` are the documents from
-    which it can come, with their secrets encrypted.
+    """Replaces the plaintext secrets in a document with ciphertext, so that the document can leave the node.
 
-    A value that was declared appears as it was declared. Any other value in the place of a secret is encrypted, because
-    somebody may have changed a password by hand.
+    A value that matches a declared value is replaced with its declared form. Any other value in a secret field is
+    freshly encrypted, because it may be a password that was changed manually.
+
+    Args:
+        document: The actual configuration, in plaintext.
+        secret: The fields that may contain secrets.
+        declared: The desired configurations that `document` may derive from, with their secrets encrypted.
+        key: The node's private key or keys.
+        names: The field path of `document`, if it is nested.
+        delivered: Domain secrets that were re-encrypted for `key`, by secret ID.
     """
     if isinstance(document, dict) and secret:
-        levels: list[dict[str, Json]] = [each for each in declared if isinstance(each, dict)]
+        levels: list[dict[str, Json]] = [
+            candidate for candidate in declared if isinstance(candidate, dict)
+        ]
         return document | {
-            name: hidden(
+            name: conceal_secrets(
                 document[name],
-                below,
+                subtree,
                 [level[name] for level in levels if name in level],
                 key,
                 (*names, name),
                 delivered,
             )
-            for name, below in secret.items()
+            for name, subtree in secret.items()
             if name in document
         }
     canonical = rfc8785.dumps(document)
-    for each in declared:
+    for candidate in declared:
         try:
-            if rfc8785.dumps(decrypted(each, key, names, delivered)) == canonical:
-                return each
+            if rfc8785.dumps(decrypt_secrets(candidate, key, names, delivered)) == canonical:
+                return candidate
         except SecretUnreadable:
             continue
-    return encrypted(document, _key_for("", key).public_key(), names)
+    return encrypt_secret(document, _select_key("", key).public_key(), names)
 
 
 def has_secrets(document: Json) -> bool:
-    """Whether a document contains an encrypted value."""
-    return any(secrets_in(document))
+    """Returns whether a document contains an encrypted value."""
+    return any(iter_secrets(document))
 
 
-def _key_for(text: str, keys: Keys) -> PrivateKey:
-    """The key that a text names, or else the present one."""
+def _select_key(text: str, keys: Keys) -> PrivateKey:
+    """Returns the key whose ID matches an encrypted value, or the current key if none matches."""
     if not isinstance(keys, tuple):
         return keys
-    named = (each for each in keys if text.startswith(PREFIX + key_id_of(each.public_key())))
-    return next(named, keys[0])
+    matches = (key for key in keys if text.startswith(PREFIX + encryption_key_id(key.public_key())))
+    return next(matches, keys[0])
 
 
-def _decrypted_value(text: str, keys: Keys, names: Names) -> Json:
+def _decrypt_value(text: str, keys: Keys, names: SecretPath) -> Json:
     from cryptography.exceptions import InvalidTag
 
-    key = _key_for(text, keys)
-    place, own_id = ".".join(names), key_id_of(key.public_key())
+    key = _select_key(text, keys)
+    field_path, own_id = ".".join(names), encryption_key_id(key.public_key())
     key_id, _, ciphertext = text.removeprefix(PREFIX).partition(":")
-    key_name = key_name_of(text)
+    key_name = parse_key_name(text)
     if key_name and not key_name.endswith(own_id):
         raise SecretNotDelivered(
-            f"the secret {place} of domain {domain_of(key_name)} is not on this node: send it its configuration again"
+            f"secret {field_path} from domain {parse_key_domain(key_name)} has not been delivered to this node; "
+            "resend the node's configuration"
         )
     if not key_name and key_id != own_id:
         raise SecretUnreadable(
-            f"the secret {place} was encrypted for key {key_id[:16]}, and this node has key {own_id}: set it again"
+            f"secret {field_path} was encrypted for key {key_id[:16]}, but this node has key {own_id}; set "
+            "it again"
         )
     try:
         data = base64.b64decode(ciphertext, altchars=b"-_", validate=True)
         value: Json = json.loads(
-            suite(key.public_key()).decrypt(data, key, _info(names, key_name)), parse_int=float
+            hpke_suite(key.public_key()).decrypt(data, key, _hpke_info(names, key_name)),
+            parse_int=float,
         )
     except (InvalidTag, ValueError) as error:
         raise SecretUnreadable(
-            f"the secret {place} is damaged, or was encrypted for another field: set it again"
+            f"secret {field_path} is corrupt or was encrypted for another field; set it again"
         ) from error
     return value
 
 
-def suite(key: PublicKey | None = None) -> Any:
-    """The cipher suite of HPKE for a key; without one, for X25519."""
-    # Imported here, because it takes 10 MB of memory, and the process that updates components rarely needs it.
+def hpke_suite(key: PublicKey | None = None) -> Any:
+    """Returns the HPKE cipher suite for a key, defaulting to X25519."""
+    # Imported lazily because it uses 10 MB of memory, and the updater service rarely needs it.
     from cryptography.hazmat.primitives import hpke
 
     kem = hpke.KEM.P256 if hasattr(key, "curve") else hpke.KEM.X25519
     return hpke.Suite(kem, hpke.KDF.HKDF_SHA256, hpke.AEAD.AES_256_GCM)
 
 
-def _info(names: Names, key_name: str) -> bytes:
+def _hpke_info(names: SecretPath, key_name: str) -> bytes:
     return b"souverix.secret.v1\0" + rfc8785.dumps(list(names)) + key_name.encode()

@@ -1,10 +1,14 @@
-"""How the holder of a certificate follows a rotation: new roots, and new authorities above its certificate.
+"""Applies root and intermediate CA rotations to a certificate holder's credentials.
 
-A root names its successor by a signature over
+Invariant: a holder trusts a new root only if a chain of successions leads to it from a root that the holder already
+trusts. A succession is the old root's signature over:
 
-    "souverix root certificate succession 1" 0x00, SHA-256 of the earlier root, SHA-256 of the next one
+    "souverix root certificate succession 1" 0x00, SHA-256 of the old root, SHA-256 of the new root
 
-So a holder that was away comes from the root that it has to the present one, whoever delivers the successions.
+For example, a node that trusts root R1 is offline while R1 is replaced by R2 and then R3. When it reconnects, it
+verifies R1's signature on R2 and R2's signature on R3, and then trusts R3. It does not need to trust the sender.
+
+The format is specific to Souverix; the approach resembles root rotation in TUF.
 """
 
 from __future__ import annotations
@@ -21,9 +25,9 @@ from souverix.trust.authority import Authority
 from souverix.trust.certificates import (
     MAX_CHAIN,
     MAX_ROOTS,
-    identity_of,
-    issuer_among,
-    key_hash_of,
+    certificate_identity,
+    certificate_key_hash,
+    find_issuer,
     parse_der,
     path_to_root,
     to_der,
@@ -34,13 +38,13 @@ from souverix.trust.files import Credentials, TrustFiles, write_file
 from souverix.trust.keys import is_signed_by_tls_key, sign_with_tls_key
 from souverix.v1 import trust_pb2
 
-#: Most successions that are kept and read. A holder that has missed more must be given the root by hand.
+#: Maximum number of retained successions. A holder that has missed more needs the new root installed manually.
 MAX_SUCCESSIONS: Final = 16
 
-#: Bytes of the id by which a holder names a certificate. It tells certificates apart, and proves nothing.
+#: The size of the short certificate IDs that holders report. They distinguish certificates but do not authenticate.
 ID_BYTES: Final = 8
 
-#: Most withdrawn keys that a holder keeps: 16 for each domain of a long path.
+#: Maximum number of withdrawn CA keys that a holder stores, which allows 16 per domain on a long path.
 MAX_WITHDRAWN_KEYS: Final = 128
 
 _LABEL = b"souverix root certificate succession 1\0"
@@ -49,101 +53,105 @@ Succession = trust_pb2.RootCertificateSuccession
 
 
 def sign_succession(root: Authority, successor: x509.Certificate) -> Succession:
-    """Signs with the key of a root that another root follows it."""
+    """Signs a succession from the CA `root` to the new root certificate `successor`."""
     return Succession(
         previous=to_der(root.certificate),
         next=to_der(successor),
-        signature=sign_with_tls_key(root.key, _signed(root.certificate, successor)),
+        signature=sign_with_tls_key(root.key, _succession_message(root.certificate, successor)),
     )
 
 
-def successors(
+def find_reachable_roots(
     trusted: Iterable[x509.Certificate], successions: Sequence[Succession]
 ) -> set[x509.Certificate]:
-    """Returns the trusted roots, and all to which successions lead from them. Raises `CertificateRefused`."""
-    reached = set(trusted)
+    """Returns the trusted roots plus all roots reachable through valid successions. Raises `CertificateRefused`."""
+    reachable_roots = set(trusted)
     for succession in successions[-MAX_SUCCESSIONS:]:
         previous, successor = parse_der(succession.previous), parse_der(succession.next)
-        if previous in reached and is_signed_by_tls_key(
-            previous.public_key(), _signed(previous, successor), succession.signature
+        if previous in reachable_roots and is_signed_by_tls_key(
+            previous.public_key(), _succession_message(previous, successor), succession.signature
         ):
-            reached.add(successor)
-    return reached
+            reachable_roots.add(successor)
+    return reachable_roots
 
 
-def follow(
+def select_trusted_roots(
     trusted: Sequence[x509.Certificate], bundle: trust_pb2.TrustBundle
 ) -> tuple[x509.Certificate, ...]:
-    """Returns the roots to trust from now on: those of the bundle that follow from the trusted ones.
+    """Returns the new set of trusted roots: the bundle's roots that are reachable from `trusted`.
 
-    If none does, the trusted ones stay. Raises `CertificateRefused`.
+    If none is reachable, returns `trusted` unchanged. Raises `CertificateRefused`.
     """
-    reached = successors(trusted, bundle.successions)
-    offered = (parse_der(root) for root in bundle.roots[:MAX_ROOTS])
-    return tuple(root for root in offered if root in reached) or tuple(trusted)
+    reachable_roots = find_reachable_roots(trusted, bundle.successions)
+    bundle_roots = (parse_der(root) for root in bundle.roots[:MAX_ROOTS])
+    return tuple(root for root in bundle_roots if root in reachable_roots) or tuple(trusted)
 
 
-def adopted(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> Credentials:
-    """Returns the credentials with the roots and authorities of a bundle. Raises `CertificateRefused`."""
-    authorities = [parse_der(each) for each in bundle.authorities[:MAX_CHAIN]]
-    return rechained(credentials, follow(credentials.roots, bundle), authorities)
+def apply_trust_bundle(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> Credentials:
+    """Returns the credentials updated with a trust bundle's roots and CAs. Raises `CertificateRefused`."""
+    cas = [parse_der(der) for der in bundle.authorities[:MAX_CHAIN]]
+    return rechain_credentials(credentials, select_trusted_roots(credentials.roots, bundle), cas)
 
 
-def rechained(
+def rechain_credentials(
     credentials: Credentials,
     roots: Sequence[x509.Certificate],
     authorities: Sequence[x509.Certificate],
 ) -> Credentials:
-    """Returns the credentials with other roots, and with the same certificate below other authorities.
+    """Returns credentials with the same leaf certificate, but new roots and intermediate CAs.
 
-    The authorities are taken only if one of them has the issuer's key, and they lead to one of the roots along the same
-    domains. The root of the resulting chain always stays trusted. Raises `CertificateRefused`.
+    The new CAs are used only if one of them has the leaf issuer's key, and they chain to one of `roots` along the same
+    domain path. The root of the resulting chain always remains trusted. Raises `CertificateRefused`.
     """
     leaf = credentials.leaf
-    if (issuer := issuer_among(leaf, authorities)) is not None:
+    if (issuer := find_issuer(leaf, authorities)) is not None:
         certificates = (leaf, *authorities[authorities.index(issuer) :])
         try:
             if path_to_root(certificates, roots) == credentials.path:
                 return replace(credentials, certificates=certificates, roots=tuple(roots))
         except CertificateRefused:
-            pass  # They lead to a root that the holder cannot follow.
-    kept = dict.fromkeys((*roots, credentials.authorities[-1]))
-    return replace(credentials, roots=tuple(kept))
+            pass  # The new CAs chain to a root that the holder does not trust.
+    trusted_roots = dict.fromkeys((*roots, credentials.authorities[-1]))
+    return replace(credentials, roots=tuple(trusted_roots))
 
 
 def must_renew(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> bool:
-    """Tells whether another key now issues the certificates of the holder's domain. Raises `CertificateRefused`.
+    """Returns whether the holder's domain now issues certificates with a different key. Raises `CertificateRefused`.
 
-    A certificate that the root in use has issued itself stays: it serves when the authority is stolen.
+    A certificate issued directly by the active root is not renewed, because it is needed if the domain CA is
+    compromised.
     """
     if not bundle.authorities:
         return False
-    authority = parse_der(bundle.authorities[0])
-    if identity_of(authority).domain != credentials.identity.domain:
+    ca = parse_der(bundle.authorities[0])
+    if certificate_identity(ca).domain != credentials.identity.domain:
         return False
-    root = issuer_among(authority, credentials.roots)
-    return issuer_among(credentials.leaf, [authority, root] if root else [authority]) is None
+    root = find_issuer(ca, credentials.roots)
+    return find_issuer(credentials.leaf, [ca, root] if root else [ca]) is None
 
 
 def check_not_withdrawn(
-    authorities: Iterable[x509.Certificate], own: Credentials, withdrawn_keys: Sequence[bytes]
+    authorities: Iterable[x509.Certificate],
+    credentials: Credentials,
+    withdrawn_keys: Sequence[bytes],
 ) -> None:
-    """Raises `CertificateRefused` if one of the authorities has a withdrawn key that is not in the holder's own chain.
+    """Raises `CertificateRefused` if any CA has a withdrawn key, unless that key is in the holder's own chain.
 
-    The exception lets an operator bring back a node that a thief has told to refuse the real authority.
+    This exemption lets an operator recover a node after an attacker has told it to distrust the legitimate CA.
     """
-    refused = set(withdrawn_keys) - set(map(key_hash_of, own.authorities))
-    for each in authorities:
-        if key_hash_of(each) in refused:
+    rejected_keys = set(withdrawn_keys) - set(map(certificate_key_hash, credentials.authorities))
+    for ca in authorities:
+        if certificate_key_hash(ca) in rejected_keys:
             raise CertificateRefused(
-                Reason.WITHDRAWN, f"this authority of {identity_of(each).domain} is withdrawn"
+                Reason.WITHDRAWN,
+                f"this CA for domain {certificate_identity(ca).domain} has been withdrawn",
             )
 
 
 def write_credentials(files: TrustFiles, before: Credentials, after: Credentials) -> None:
-    """Writes what differs. The files are usable after each step. Raises `FilesUnusable`.
+    """Writes the changed credential files, keeping them consistent after every step. Raises `FilesUnusable`.
 
-    The key may differ only if it is in one file with the certificates.
+    The key may change only if it is stored in the same file as the certificates.
     """
     trusted = before.roots
     if after.certificates != before.certificates:
@@ -158,47 +166,47 @@ def write_credentials(files: TrustFiles, before: Credentials, after: Credentials
 
 
 def certificate_id(certificate: x509.Certificate) -> bytes:
-    """Returns the id by which `InstalledTrust` names a certificate."""
+    """Returns the short ID that identifies a certificate in `InstalledTrust`."""
     return certificate.fingerprint(hashes.SHA256())[:ID_BYTES]
 
 
-def held_by(
+def summarize_installed_trust(
     credentials: Credentials, withdrawn_keys: Sequence[bytes] = ()
 ) -> trust_pb2.InstalledTrust:
-    """Returns what a holder tells its controller about its roots and authorities."""
-    above = (each for each in credentials.certificates[1:] if each not in credentials.roots)
+    """Summarizes a holder's roots, CAs and withdrawn keys for reporting to its controller."""
+    intermediates = (ca for ca in credentials.certificates[1:] if ca not in credentials.roots)
     return trust_pb2.InstalledTrust(
         roots=map(certificate_id, credentials.roots),
-        authorities=map(certificate_id, above),
-        withdrawn_keys=_id_of_keys(withdrawn_keys),
+        authorities=map(certificate_id, intermediates),
+        withdrawn_keys=_key_list_id(withdrawn_keys),
     )
 
 
-def holds(held: trust_pb2.InstalledTrust, bundle: trust_pb2.TrustBundle) -> bool:
-    """Tells whether a holder has the roots, authorities and withdrawn keys of a bundle, and no others."""
-    roots, authorities = (
-        [hashlib.sha256(der).digest()[:ID_BYTES] for der in each]
-        for each in (bundle.roots, bundle.authorities)
+def is_bundle_installed(held: trust_pb2.InstalledTrust, bundle: trust_pb2.TrustBundle) -> bool:
+    """Returns whether a holder has exactly the roots, CAs and withdrawn keys in a trust bundle."""
+    root_ids, ca_ids = (
+        [hashlib.sha256(der).digest()[:ID_BYTES] for der in certificates]
+        for certificates in (bundle.roots, bundle.authorities)
     )
     return (
-        held.authorities == authorities
-        and (not roots or held.roots == roots)
-        and held.withdrawn_keys == _id_of_keys(bundle.withdrawn_keys)
+        held.authorities == ca_ids
+        and (not root_ids or held.roots == root_ids)
+        and held.withdrawn_keys == _key_list_id(bundle.withdrawn_keys)
     )
 
 
-def bounded(held: trust_pb2.InstalledTrust) -> trust_pb2.InstalledTrust:
-    """Returns no more of what a holder has told than an honest one can tell."""
+def truncate_installed_trust(installed: trust_pb2.InstalledTrust) -> trust_pb2.InstalledTrust:
+    """Truncates an untrusted `InstalledTrust` report to the sizes that a valid report can have."""
     return trust_pb2.InstalledTrust(
-        roots=[each[:ID_BYTES] for each in held.roots[:MAX_ROOTS]],
-        authorities=[each[:ID_BYTES] for each in held.authorities[:MAX_CHAIN]],
-        withdrawn_keys=held.withdrawn_keys[:ID_BYTES],
+        roots=[root_id[:ID_BYTES] for root_id in installed.roots[:MAX_ROOTS]],
+        authorities=[ca_id[:ID_BYTES] for ca_id in installed.authorities[:MAX_CHAIN]],
+        withdrawn_keys=installed.withdrawn_keys[:ID_BYTES],
     )
 
 
-def _id_of_keys(keys: Sequence[bytes]) -> bytes:
+def _key_list_id(keys: Sequence[bytes]) -> bytes:
     return hashlib.sha256(b"".join(keys)).digest()[:ID_BYTES] if keys else b""
 
 
-def _signed(previous: x509.Certificate, successor: x509.Certificate) -> bytes:
+def _succession_message(previous: x509.Certificate, successor: x509.Certificate) -> bytes:
     return _LABEL + previous.fingerprint(hashes.SHA256()) + successor.fingerprint(hashes.SHA256())

@@ -1,11 +1,10 @@
-"""Checks people's tokens: JSON Web Tokens (RFC 7519) that an OpenID provider signed.
+"""Verifies user tokens: JSON Web Tokens (RFC 7519) signed by an OIDC provider.
 
-The provider's public keys (RFC 7517) and the time are arguments, so no network is needed. Permissions
-are checked in `controller/auth`.
+The caller supplies the provider's public keys (RFC 7517) and the current time, so no network access is needed.
+Permissions are checked in `controller/auth`.
 
-Each key is valid for one algorithm only, and the token's header must name that one. So a token cannot choose how it is
-checked. Unsigned tokens are refused. So are tokens signed with a shared secret (HMAC), because anybody who can check
-them could also make them.
+Each key is bound to one algorithm, which the token's header must match. This prevents algorithm confusion attacks.
+Unsigned tokens are rejected, as are HMAC tokens, because anyone who can verify those can also forge them.
 """
 
 from __future__ import annotations
@@ -25,83 +24,83 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.errors import FilesUnusable, TokenReason, TokenRefused
 from souverix.trust.files import Reloaded
-from souverix.trust.principals import MAX_NAME, SIGNS, is_principal
+from souverix.trust.principals import MAX_NAME, NAME_PUNCTUATION, is_principal
 
-#: Kind of the principals in tokens. Certificates never have this kind, so the two cannot be confused.
+#: The principal kind for token users. Certificates never use this kind, so the two cannot be confused.
 KIND: Final = "oidc"
 
-#: Accepted signature algorithms: those with a private key that only the provider has.
+#: The accepted signature algorithms, all of which are asymmetric.
 ALGORITHMS: Final = frozenset(
     ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA")
 )
 
-#: Longest token. gRPC may refuse more than 8 KiB of metadata in total; this leaves room for other entries.
+#: Maximum token size. gRPC may reject more than 8 KiB of metadata in total, and other entries also need space.
 MAX_TOKEN_BYTES: Final = 7 * 1024
 
-#: Largest file of keys in bytes, and most keys in it. A provider has a handful, of about 1 KiB each.
+#: Limits on the size of a JWKS file and its number of keys. A provider typically has a few keys of about 1 KiB each.
 MAX_KEYS_BYTES: Final = 256 * 1024
 MAX_KEYS: Final = 64
 
-#: Longest id of a key.
+#: Maximum key ID length.
 MAX_KEY_ID: Final = 256
 
-#: Shortest RSA key, in bits, that NIST SP 800-131A still allows.
+#: The minimum RSA key size that NIST SP 800-131A allows.
 MIN_RSA_BITS: Final = 2048
 
-#: Most groups in a token: enough for one person.
+#: Maximum number of groups in a token.
 MAX_GROUPS: Final = 256
 
-#: Most characters that an error message quotes from a token or key, and from an error of the library.
+#: Length limits for quoting token or key values, and library errors, in error messages.
 MAX_QUOTED: Final = 80
 MAX_ERROR_CHARS: Final = 256
 
 #: Latest time that can be formatted. Later times in claims are invalid.
 _LAST_S: Final = datetime(9999, 12, 31, tzinfo=UTC).timestamp()
 
-#: The second claim tells whether the provider has verified that the e-mail address belongs to the person.
+#: `email_verified` states whether the provider has verified that the user owns the address.
 _EMAIL, _EMAIL_VERIFIED = "email", "email_verified"
 
 
 @dataclass(frozen=True, slots=True)
 class TokenRules:
-    """Which tokens are accepted, and which claims are read."""
+    """The rules for validating a token and mapping its claims to a user."""
 
     #: The provider's name in principals and groups: "corp" in "oidc:alice@corp".
     provider: str
-    #: The required value of claim `iss`.
+    #: The required value of the `iss` claim.
     issuer: str
-    #: The audience that claim `aud` must contain.
+    #: The audience that the `aud` claim must contain.
     audience: str
-    #: Claim with the person's name, and claim with the list of groups. Empty: groups are not read.
+    #: The claims that contain the user name and the group list. If `groups_claim` is empty, groups are ignored.
     name_claim: str
     groups_claim: str
-    #: Largest accepted difference between the provider's clock and ours.
+    #: The tolerated skew between the provider's clock and the local clock.
     clock_skew: timedelta
-    #: Longest time between `iat` and `exp`. It is limited because a token cannot be revoked.
+    #: The maximum time between `iat` and `exp`. Limited because tokens cannot be revoked.
     max_life: timedelta
 
 
 @dataclass(frozen=True, slots=True)
-class Person:
-    """The person that a token names, and when the token expires."""
+class TokenUser:
+    """The user that a verified token identifies, and the token's expiry."""
 
     #: For example "oidc:alice@corp".
     principal: str
     #: For example "group:noc@corp"; sorted.
     groups: tuple[str, ...]
     issuer: str
-    #: The token's expiry, plus the accepted clock difference.
+    #: The token's expiry plus the tolerated clock skew.
     not_after: datetime
 
 
 class TokenKeys:
-    """A provider's public keys, by id and algorithm."""
+    """A provider's public keys, by key ID and algorithm."""
 
     def __init__(
         self, keys: Mapping[tuple[str, str], jwt.PyJWK], skipped: tuple[str, ...] = ()
     ) -> None:
         self._keys = dict(keys)
-        #: Keys of the file that are not used, with the reasons.
+        #: An explanation for each key in the file that was ignored.
         self.skipped = skipped
 
     def __eq__(self, other: object) -> bool:
@@ -113,25 +112,28 @@ class TokenKeys:
         return len(self._keys)
 
     def of(self, header: Mapping[str, Any]) -> jwt.PyJWK:
-        """The key that a token's header names. Raises `TokenRefused`."""
+        """Returns the key that matches a token's header. Raises `TokenRefused`."""
         algorithm, key_id = header.get("alg"), header.get("kid")
         if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
             raise TokenRefused(
                 TokenReason.ALGORITHM,
-                f"a token signed by {_quoted(algorithm)} is not accepted; accepted are {', '.join(sorted(ALGORITHMS))}",
+                f"unsupported token algorithm {_quote(algorithm)}; supported algorithms: "
+                f"{', '.join(sorted(ALGORITHMS))}",
             )
-        known = [each for each in self._keys if each[0] == key_id]
-        if not known:
+        matches = [entry for entry in self._keys if entry[0] == key_id]
+        if not matches:
             raise TokenRefused(
                 TokenReason.UNKNOWN_KEY,
-                f"the token is signed by key {_quoted(key_id)}, which is not among the provider's keys known here",
+                f"the token is signed by key {_quote(key_id)}, which is not in the provider's "
+                "configured key set",
             )
-        for name in known:
+        for name in matches:
             if name[1] == algorithm:
                 return self._keys[name]
         raise TokenRefused(
             TokenReason.ALGORITHM,
-            f"the token says {algorithm}, and its key {_quoted(key_id)} is for {', '.join(name[1] for name in known)}",
+            f"the token uses algorithm {algorithm}, but key {_quote(key_id)} is for "
+            f"{', '.join(name[1] for name in matches)}",
         )
 
     def _numbers(self) -> dict[tuple[str, str], Any]:
@@ -139,7 +141,7 @@ class TokenKeys:
 
 
 class ReloadedTokenKeys(Reloaded[TokenKeys]):
-    """Keys that are reloaded from their file."""
+    """Provider keys that are reloaded when their file changes."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(lambda: read_keys(path), path)
@@ -147,15 +149,15 @@ class ReloadedTokenKeys(Reloaded[TokenKeys]):
 
 
 def read_keys(path: Path) -> TokenKeys:
-    """Reads the keys of a file. Raises `FilesUnusable`, which names the file and the problem."""
+    """Reads a JWKS file. Raises `FilesUnusable`."""
     data = read_bounded(path, MAX_KEYS_BYTES)
     try:
         mode = path.stat().st_mode
     except OSError as error:
-        raise FilesUnusable(f"{path} cannot be read: {error.strerror}") from error
+        raise FilesUnusable(f"failed to read {path}: {error.strerror}") from error
     if mode & stat.S_IWOTH:
         raise FilesUnusable(
-            f"{path} is writable by everybody, so anybody could add a key: chmod 644 it"
+            f"{path} is world-writable, so any user could add a key; run chmod 644 on it"
         )
     try:
         return parse_keys(data)
@@ -164,51 +166,58 @@ def read_keys(path: Path) -> TokenKeys:
 
 
 def parse_keys(data: bytes) -> TokenKeys:
-    """The usable keys of a JSON Web Key Set. Raises `FilesUnusable` if it is invalid or contains secrets."""
+    """Parses the usable keys in a JSON Web Key Set. Raises `FilesUnusable` if it is invalid or contains secrets."""
     try:
         document = json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise FilesUnusable(f"no JSON: {error}") from error
-    listed = document.get("keys") if isinstance(document, dict) else None
-    if not isinstance(listed, list):
-        raise FilesUnusable('no JSON Web Key Set, which is {"keys": [{…}, …]}')
-    if len(listed) > MAX_KEYS:
-        raise FilesUnusable(f"{len(listed)} keys; at most {MAX_KEYS} are taken")
+        raise FilesUnusable(f"invalid JSON: {error}") from error
+    entries = document.get("keys") if isinstance(document, dict) else None
+    if not isinstance(entries, list):
+        raise FilesUnusable('not a JSON Web Key Set: expected {"keys": [{…}, …]}')
+    if len(entries) > MAX_KEYS:
+        raise FilesUnusable(f"too many keys ({len(entries)}, limit {MAX_KEYS})")
     keys: dict[tuple[str, str], jwt.PyJWK] = {}
     duplicates, skipped = set(), []
-    for number, each in enumerate(listed):
-        where = f"keys[{number}]"
-        if not isinstance(each, dict):
-            skipped.append(f"{where} is not a JSON object")
+    for index, entry in enumerate(entries):
+        location = f"keys[{index}]"
+        if not isinstance(entry, dict):
+            skipped.append(f"{location} is not a JSON object")
             continue
-        _check_public(each, where)
-        key_id = each.get("kid")
+        _check_public(entry, location)
+        key_id = entry.get("kid")
         if not isinstance(key_id, str) or not 0 < len(key_id) <= MAX_KEY_ID:
-            skipped.append(f"{where} has no kid of at most {MAX_KEY_ID} characters")
+            skipped.append(f"{location} must have a kid of 1 to {MAX_KEY_ID} characters")
             continue
-        found = _usable(each)
-        if isinstance(found, str):
-            skipped.append(f"{where}, kid {key_id!r}, {found}")
+        result = _parse_signing_key(entry)
+        if isinstance(result, str):
+            skipped.append(f"{location} (kid {key_id!r}) {result}")
             continue
-        # Providers may use one id for keys with different uses or of different types (RFC 7517 §4.5).
-        name = (key_id, found.algorithm_name)
+        # Providers may share one ID between keys with different uses or types (RFC 7517 §4.5).
+        name = (key_id, result.algorithm_name)
         if name in keys:
             duplicates.add(name)
-        keys[name] = found
+        keys[name] = result
     for name in sorted(duplicates):
         del keys[name]
-        skipped.append(f"two keys for {name[1]} have the kid {name[0]!r}: neither is taken")
+        skipped.append(f"multiple {name[1]} keys have the kid {name[0]!r}; ignoring all of them")
     if not keys:
-        raise FilesUnusable("; ".join(["no key can be used", *skipped]))
+        raise FilesUnusable("; ".join(["no usable keys", *skipped]))
     return TokenKeys(keys, tuple(skipped))
 
 
-def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) -> Person:
-    """Verifies a token and returns the person that it names. Raises `TokenRefused`."""
+def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) -> TokenUser:
+    """Verifies a token and returns the user that it identifies. Raises `TokenRefused`.
+
+    Args:
+        token: The encoded JWT.
+        keys: The provider's public keys.
+        rules: The required issuer, audience and lifetime, and the claims to read.
+        now: The time at which the token must be valid.
+    """
     if len(token) > MAX_TOKEN_BYTES:
         raise TokenRefused(
             TokenReason.TOO_LARGE,
-            f"the token has {len(token)} characters; at most {MAX_TOKEN_BYTES} are taken",
+            f"the token is too long ({len(token)} characters, limit {MAX_TOKEN_BYTES})",
         )
     try:
         key = keys.of(jwt.get_unverified_header(token))
@@ -227,126 +236,136 @@ def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) 
             },
         )
     except jwt.PyJWTError as error:
-        raise _refused(error, rules) from error
+        raise _translate_error(error, rules) from error
     except (ValueError, RecursionError) as error:
         # The JSON is nested too deeply, or has numbers that are too long.
         raise TokenRefused(TokenReason.MALFORMED, "the token is not a JSON Web Token") from error
-    principal = _principal_of(claims, rules)
-    return Person(
-        principal, _groups(claims, rules), rules.issuer, _end(claims, rules, principal, now)
+    principal = _extract_principal(claims, rules)
+    return TokenUser(
+        principal,
+        _extract_groups(claims, rules),
+        rules.issuer,
+        _check_validity_period(claims, rules, principal, now),
     )
 
 
-def _check_public(key: Mapping[str, Any], where: str) -> None:
+def _check_public(key: Mapping[str, Any], location: str) -> None:
     if key.get("kty") == "oct":
         raise FilesUnusable(
-            f"{where} is a secret that is shared with the provider (kty oct): whoever can read it could make tokens"
+            f"{location} is a shared secret (kty oct), which would let anyone who can read it forge tokens"
         )
     if "d" in key:
-        raise FilesUnusable(f"{where} is a private key; the file takes the public halves only")
+        raise FilesUnusable(f"{location} is a private key; the file must contain only public keys")
 
 
-def _usable(key: dict[str, Any]) -> jwt.PyJWK | str:
-    """The key, or the reason why it is skipped: files may also contain keys for other uses."""
+def _parse_signing_key(key: dict[str, Any]) -> jwt.PyJWK | str:
+    """Parses a signature verification key, or returns the reason for skipping it, such as a different key use."""
     if key.get("use") not in (None, "sig"):
-        return f"is for use {_quoted(key['use'])}"
+        return f"is not a signing key (use is {_quote(key['use'])})"
     operations = key.get("key_ops")
     if operations is not None and (not isinstance(operations, list) or "verify" not in operations):
-        return "is not for verifying"
+        return "does not allow the verify operation"
     try:
-        found = jwt.PyJWK(key)
+        jwk = jwt.PyJWK(key)
     except (jwt.PyJWTError, ValueError, TypeError, KeyError) as error:
-        return f"cannot be read ({type(error).__name__})"
-    if found.algorithm_name not in ALGORITHMS:
-        return f"is for {found.algorithm_name}, which is not accepted"
-    if isinstance(found.key, rsa.RSAPublicKey) and found.key.key_size < MIN_RSA_BITS:
-        return f"is an RSA key of {found.key.key_size} bits; at least {MIN_RSA_BITS} are needed"
-    return found
+        return f"cannot be parsed ({type(error).__name__})"
+    if jwk.algorithm_name not in ALGORITHMS:
+        return f"uses the unsupported algorithm {jwk.algorithm_name}"
+    if isinstance(jwk.key, rsa.RSAPublicKey) and jwk.key.key_size < MIN_RSA_BITS:
+        return f"is a {jwk.key.key_size}-bit RSA key; at least {MIN_RSA_BITS} bits are required"
+    return jwk
 
 
-def _refused(error: jwt.PyJWTError, rules: TokenRules) -> TokenRefused:
+def _translate_error(error: jwt.PyJWTError, rules: TokenRules) -> TokenRefused:
     match error:
         case jwt.InvalidSignatureError():
-            return TokenRefused(
-                TokenReason.SIGNATURE, "the token's signature is not of the key that it names"
-            )
+            return TokenRefused(TokenReason.SIGNATURE, "the token's signature is invalid")
         case jwt.InvalidIssuerError():
             return TokenRefused(
-                TokenReason.ISSUER, f"the token is not of {rules.issuer}, whose tokens are accepted"
+                TokenReason.ISSUER,
+                f"the token was not issued by the configured issuer {rules.issuer}",
             )
         case jwt.InvalidAudienceError():
             return TokenRefused(
                 TokenReason.AUDIENCE,
-                f"the token's audience is not {rules.audience!r}; ask the provider for one with that audience",
+                f"the token's audience is not {rules.audience!r}; request a token for that audience "
+                "from the provider",
             )
         case jwt.MissingRequiredClaimError():
             return TokenRefused(
-                TokenReason.CLAIM_MISSING, f"the token has no claim {error.claim!r}"
+                TokenReason.CLAIM_MISSING, f"the token is missing the {error.claim!r} claim"
             )
         case jwt.InvalidAlgorithmError():
-            return TokenRefused(TokenReason.ALGORITHM, "the token's algorithm is not its key's")
+            return TokenRefused(
+                TokenReason.ALGORITHM, "the token's algorithm does not match its key"
+            )
     return TokenRefused(TokenReason.MALFORMED, f"the token is malformed: {error}"[:MAX_ERROR_CHARS])
 
 
-def _principal_of(claims: Mapping[str, Any], rules: TokenRules) -> str:
-    principal = _principal(KIND, claims[rules.name_claim], rules)
+def _extract_principal(claims: Mapping[str, Any], rules: TokenRules) -> str:
+    principal = _format_principal(KIND, claims[rules.name_claim], rules)
     if principal is None:
         raise TokenRefused(
             TokenReason.IDENTITY_MISSING,
-            f"claim {rules.name_claim!r} is not a name of letters, digits and {SIGNS}, at most {MAX_NAME} with the "
-            "provider's; configure another name_claim",
+            f"claim {rules.name_claim!r} is not a valid user name: it may contain only letters, "
+            f"digits and {NAME_PUNCTUATION}, up to {MAX_NAME} characters including the provider name; configure "
+            "a different name_claim",
         )
     if rules.name_claim == _EMAIL and claims.get(_EMAIL_VERIFIED) is not True:
         raise TokenRefused(
             TokenReason.IDENTITY_MISSING,
-            f"the provider has not verified the address (claim {_EMAIL_VERIFIED}): anybody could claim it",
+            f"the provider has not verified the user's email address (claim {_EMAIL_VERIFIED} is not true)",
         )
     return principal
 
 
-def _groups(claims: Mapping[str, Any], rules: TokenRules) -> tuple[str, ...]:
-    """The person's groups. Groups that no role binding can name are left out, because they grant nothing."""
+def _extract_groups(claims: Mapping[str, Any], rules: TokenRules) -> tuple[str, ...]:
+    """Returns the user's groups, omitting invalid names, which no role binding could match."""
     claim = claims.get(rules.groups_claim) if rules.groups_claim else None
-    # Providers may write a single group as a string, and no groups as null.
-    listed = claim if isinstance(claim, list) else [claim]
-    if len(listed) > MAX_GROUPS:
+    # Providers may encode a single group as a string, and an empty list as null.
+    values = claim if isinstance(claim, list) else [claim]
+    if len(values) > MAX_GROUPS:
         raise TokenRefused(
             TokenReason.TOO_MANY_GROUPS,
-            f"the token names {len(listed)} groups; at most {MAX_GROUPS} are taken",
+            f"the token has too many groups ({len(values)}, limit {MAX_GROUPS})",
         )
-    groups = {name for each in listed if (name := _principal("group", each, rules)) is not None}
+    groups = {
+        name for value in values if (name := _format_principal("group", value, rules)) is not None
+    }
     return tuple(sorted(groups))
 
 
-def _principal(kind: str, value: object, rules: TokenRules) -> str | None:
-    """The principal or group of a claim's value: "oidc:alice@corp" for "alice". None if it is not a valid name."""
-    found = f"{kind}:{value}@{rules.provider}"
-    return found if value and isinstance(value, str) and is_principal(found) else None
+def _format_principal(kind: str, value: object, rules: TokenRules) -> str | None:
+    """Converts a claim value such as "alice" to "oidc:alice@corp". Returns None if it is not a valid name."""
+    principal = f"{kind}:{value}@{rules.provider}"
+    return principal if value and isinstance(value, str) and is_principal(principal) else None
 
 
-def _end(claims: Mapping[str, Any], rules: TokenRules, principal: str, now: datetime) -> datetime:
-    """The time until which the token is accepted. Raises `TokenRefused` if it is not valid now."""
-    issued, end = _time(claims, "iat"), _time(claims, "exp")
-    begin = max(issued, _time(claims, "nbf")) if "nbf" in claims else issued
-    if begin > now + rules.clock_skew:
+def _check_validity_period(
+    claims: Mapping[str, Any], rules: TokenRules, principal: str, now: datetime
+) -> datetime:
+    """Checks the time claims, and returns the expiry including clock skew. Raises `TokenRefused`."""
+    issued_at, expiry = _parse_time_claim(claims, "iat"), _parse_time_claim(claims, "exp")
+    not_before = max(issued_at, _parse_time_claim(claims, "nbf")) if "nbf" in claims else issued_at
+    if not_before > now + rules.clock_skew:
         raise TokenRefused(
             TokenReason.NOT_YET_VALID,
-            f"the token of {principal} is good from {begin:%Y-%m-%dT%H:%M:%SZ}; is a clock wrong?",
+            f"the token for {principal} is not valid until {not_before:%Y-%m-%dT%H:%M:%SZ}; check for clock skew",
         )
-    if not timedelta() < end - issued <= rules.max_life:
+    if not timedelta() < expiry - issued_at <= rules.max_life:
         raise TokenRefused(
             TokenReason.LIFETIME_TOO_LONG,
-            f"the token of {principal} lasts {end - issued}; at most {rules.max_life} is accepted",
+            f"the token for {principal} has a lifetime of {expiry - issued_at}; the maximum is {rules.max_life}",
         )
-    if now > end + rules.clock_skew:
+    if now > expiry + rules.clock_skew:
         raise TokenRefused(
             TokenReason.EXPIRED,
-            f"the token of {principal} ended at {end:%Y-%m-%dT%H:%M:%SZ}; get a new one",
+            f"the token for {principal} expired at {expiry:%Y-%m-%dT%H:%M:%SZ}; get a new token",
         )
-    return end + rules.clock_skew
+    return expiry + rules.clock_skew
 
 
-def _time(claims: Mapping[str, Any], name: str) -> datetime:
+def _parse_time_claim(claims: Mapping[str, Any], name: str) -> datetime:
     value = claims[name]
     if (
         isinstance(value, bool)
@@ -354,9 +373,9 @@ def _time(claims: Mapping[str, Any], name: str) -> datetime:
         or not math.isfinite(value)
         or not 0 <= value < _LAST_S
     ):
-        raise TokenRefused(TokenReason.MALFORMED, f"claim {name!r} is not a time")
+        raise TokenRefused(TokenReason.MALFORMED, f"claim {name!r} is not a valid timestamp")
     return datetime.fromtimestamp(value, UTC)
 
 
-def _quoted(value: object) -> str:
+def _quote(value: object) -> str:
     return repr(value)[:MAX_QUOTED]

@@ -1,7 +1,7 @@
-"""Tells transient conditions of the host from mistakes in settings.
+"""Distinguishes transient host conditions from configuration errors.
 
-A supervisor does not restart a program that reports a mistake. So no program may report one for a host that is still
-booting: a file system is not mounted, an address is not assigned, the clock is not set.
+The service manager does not restart a process that exits with a configuration error. Conditions that occur while a host
+is booting must therefore be classified as transient: an unmounted file system, an unassigned address, an unset clock.
 """
 
 from __future__ import annotations
@@ -10,17 +10,17 @@ import ssl
 
 from souverix.trust.errors import CertificateRefused, Reason
 
-#: Refusals that depend on the clock.
-_BY_CLOCK = (Reason.NOT_YET_VALID, Reason.EXPIRED)
+#: Certificate errors that an incorrect clock can cause.
+_CLOCK_REASONS = (Reason.NOT_YET_VALID, Reason.EXPIRED)
 
-#: Errors of the system that are about what a file is, not about whether it can be reached.
-_BY_CONTENT = (ssl.SSLError, FileExistsError, IsADirectoryError, NotADirectoryError)
+#: OS errors caused by a file's type or contents rather than by its availability.
+_PERMANENT_OS_ERRORS = (ssl.SSLError, FileExistsError, IsADirectoryError, NotADirectoryError)
 
 
 def is_transient(error: BaseException) -> bool:
-    """Whether the same start may succeed later, with the same settings. The first cause of the error decides."""
+    """Returns whether startup may succeed later with the same configuration, based on the error's root cause."""
     while error.__cause__ is not None:
         error = error.__cause__
     if isinstance(error, CertificateRefused):
-        return error.reason in _BY_CLOCK
-    return isinstance(error, OSError) and not isinstance(error, _BY_CONTENT)
+        return error.reason in _CLOCK_REASONS
+    return isinstance(error, OSError) and not isinstance(error, _PERMANENT_OS_ERRORS)

@@ -11,7 +11,7 @@ from controller.pki.key_store import KeyStore
 from souverix.fleetsim.faults import LABEL, SCENARIOS, generate_faults
 from souverix.fleetsim.fleet import run_fleet
 from souverix.fleetsim.main import main as souverix_fleetsim
-from souverix.trust.files import write_authority
+from souverix.trust.files import write_ca
 from souverix.trust.keys import to_pem
 from tests.fleet.fleet import Fleet
 from tests.fleet.runtime import Host, run_command
@@ -25,7 +25,7 @@ def simulate(fleet: Fleet, scenario: str, *, seed: int = 1, relays: int = 0) -> 
     ca = KeyStore(root.data_dir).authority(datetime.now(UTC))
     assert ca is not None
     (directory / "ca").mkdir(parents=True)
-    write_authority(directory / "ca", ca.certificates, to_pem(ca.key))
+    write_ca(directory / "ca", ca.certificates, to_pem(ca.key))
     for number in range(1, max(relays, 1) + 1):
         relay = f"sim-relay-{number}"
         root.ctl(f"pki issue relay {relay} --ca-dir {directory}/ca --out {directory}/{relay}")

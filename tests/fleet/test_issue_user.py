@@ -7,7 +7,7 @@ import shutil
 from controller.config.named_files import KEY_DIRECTORY
 from controller.pki.key_store import KeyStore
 from controller.scheduling.steady_clock import utc_now
-from souverix.trust.files import TrustFiles, write_authority
+from souverix.trust.files import TrustFiles, write_ca
 from souverix.trust.keys import to_pem
 from tests.certificates import authority_below
 from tests.fleet.fleet import Fleet
@@ -26,7 +26,7 @@ def test_the_ca_in_the_key_store_takes_precedence_over_the_configured_one(fleet:
     assert active is not None
     configured, ca_dir = authority_below(active, "other", utc_now()), fleet.directory / "ca"
     ca_dir.mkdir()
-    write_authority(ca_dir, configured.certificates, to_pem(configured.key))
+    write_ca(ca_dir, configured.certificates, to_pem(configured.key))
     tls_dir = shutil.copytree(root.data_dir / KEY_DIRECTORY, fleet.directory / "tls")
     root.configure({"ca.directory": str(ca_dir), "tls.directory": str(tls_dir)})
     assert issuer("from-key-store") == active.certificate

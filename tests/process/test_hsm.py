@@ -23,7 +23,7 @@ from souverix.trust import renewal
 from souverix.trust.authority import new_csr
 from souverix.trust.certificates import parse_der, to_der, verify_chain
 from souverix.trust.channels import ClientTls
-from souverix.trust.evidence.envelopes import read_envelope, signed_by
+from souverix.trust.evidence.envelopes import is_envelope_signed_by, read_envelope
 from souverix.trust.evidence.keys import is_supported
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
@@ -158,7 +158,7 @@ def test_the_commands_of_the_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         subprocess.run(["bash", "-exc", script], cwd=tmp_path, check=True)
         signer = load_pem_public_key((tmp_path / "release.pub").read_bytes())
         assert is_supported(signer)
-        assert signed_by(read_envelope((tmp_path / "gw-2.json").read_bytes()), signer)
+        assert is_envelope_signed_by(read_envelope((tmp_path / "gw-2.json").read_bytes()), signer)
 
         ctl, offline = Ctl("", **os.environ), tmp_path / "offline"
         issue = ("pki", "issue-ca", "global", "--ca-dir", offline, "--out", tmp_path / "ca")

@@ -22,8 +22,8 @@ from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.trust.authority import Authority, new_root
 from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ClientTls
-from souverix.trust.files import TrustFiles, read_authority, write_identity, write_roots
-from souverix.trust.identity import Kind, dns_name_of, nodes_name_of
+from souverix.trust.files import TrustFiles, read_ca, write_identity, write_roots
+from souverix.trust.identity import Kind, domain_dns_name, node_server_name
 from souverix.trust.keys import new_tls_key, to_pem
 from souverix.v1 import (
     attention_pb2,
@@ -162,8 +162,8 @@ def test_the_command_line_asks_by_its_certificate(secured: Secured) -> None:
     alice = federation.certificates.leaf(REGION, Kind.USER, "alice")
     command = [sys.executable, "-m", "souverix.cli.main", "--server", federation.address(REGION)]
     command += ["--tls", str(alice), "federation", "status"]
-    right = ["--server-name", dns_name_of((ROOT, REGION), TRUST_DOMAIN)]
-    wrong = ["--server-name", dns_name_of((ROOT,), TRUST_DOMAIN)]
+    right = ["--server-name", domain_dns_name((ROOT, REGION), TRUST_DOMAIN)]
+    wrong = ["--server-name", domain_dns_name((ROOT,), TRUST_DOMAIN)]
     for more, code in (([], 0), (right, 0), (wrong, 6)):
         ran = forked_programs.run([*command, *more])
         assert ran.returncode == code, ran.stderr
@@ -207,7 +207,7 @@ def test_a_zones_authority_cannot_name_members_of_its_sibling(
     """With all keys of zone a2's authority: its chain is good to TLS, and it is not the one that is known."""
     certificates = secured.federation.certificates
     now = datetime.now(UTC)
-    lost = read_authority(certificates.authority(SIBLING), None, now)
+    lost = read_ca(certificates.authority(SIBLING), None, now)
     false = issued(tmp_path / "false", authority_below(lost, ZONE, now))
     at_the_zone = ClientTls(
         false.roots_pem, certificates.client_tls(ZONE).server_name, false.key_pem, false.chain_pem
@@ -227,7 +227,7 @@ def test_a_zones_authority_cannot_name_members_of_its_sibling(
 async def greet_as(node: str, address: str, directory: Path) -> nodelink_pb2.ConnectResponse:
     """The answer to an agent that calls itself a node, with the certificate of a directory."""
     credentials = TrustFiles.in_directory(directory).read()
-    tls = ClientTls.of(credentials, nodes_name_of(credentials.controller_name()))
+    tls = ClientTls.of(credentials, node_server_name(credentials.controller_name()))
     hello = nodelink_pb2.AgentHello(
         node=node, source="made-up", run="made-up", public_key=bytes(32), agent_version="1"
     )

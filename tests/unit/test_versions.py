@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.v1 import drift_pb2
-from souverix.versions import is_downgrade, read_version, version_difference, why_irreversible
+from souverix.versions import explain_irreversible, is_downgrade, read_version, version_difference
 
 LOW = drift_pb2.DRIFT_SEVERITY_LOW
 MEDIUM = drift_pb2.DRIFT_SEVERITY_MEDIUM
@@ -117,7 +117,7 @@ def test_only_a_downgrade_across_a_marked_version_is_irreversible(
     running: str, wanted: str, marked: str, crosses: bool
 ) -> None:
     updates = [("aaa", "bbb"), ("6.0", "5.0")]
-    assert bool(why_irreversible(running, wanted, {marked: "new schema"}, updates)) is crosses
+    assert bool(explain_irreversible(running, wanted, {marked: "new schema"}, updates)) is crosses
 
 
 @pytest.mark.parametrize(

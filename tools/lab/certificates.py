@@ -18,11 +18,11 @@ from souverix.trust.files import (
     TrustFiles,
     add_roots,
     read_roots,
-    write_authority,
+    write_ca,
     write_file,
     write_identity,
 )
-from souverix.trust.identity import Kind, dns_name_of
+from souverix.trust.identity import Kind, domain_dns_name
 from souverix.trust.keys import new_tls_key, to_pem
 
 TRUST_DOMAIN = "souverix.local"
@@ -57,7 +57,7 @@ class LocalCertificates:
         domain = authority.identity.domain
         self._authorities[domain] = authority
         self.authority(domain).mkdir(parents=True)
-        write_authority(self.authority(domain), authority.certificates, to_pem(authority.key))
+        write_ca(self.authority(domain), authority.certificates, to_pem(authority.key))
         known = certificates_to_pem(authority.intermediates)
         write_file(self.authority_file(domain), known, private=False)
 
@@ -123,7 +123,7 @@ class LocalCertificates:
 
     def server_name(self, domain: str) -> str:
         """The DNS name that the controller of a domain proves."""
-        return dns_name_of(self._authorities[domain].path, TRUST_DOMAIN)
+        return domain_dns_name(self._authorities[domain].path, TRUST_DOMAIN)
 
 
 def _founded(

@@ -24,7 +24,7 @@ import grpc
 from controller.pki.key_store import KeyStore
 from souverix.client import Client, Context
 from souverix.trust.channels import ClientTls
-from souverix.trust.files import read_authority
+from souverix.trust.files import read_ca
 from souverix.trust.identity import Kind
 from souverix.v1 import (
     controller_pb2,
@@ -114,7 +114,7 @@ class LocalFederation(LocalLayout):
             *plan.install_options,
         )
         passphrase = (offline / "passphrase").read_bytes().strip()
-        root = read_authority(offline, passphrase, datetime.now(UTC))
+        root = read_ca(offline, passphrase, datetime.now(UTC))
         self._certificates = LocalCertificates(self.directory / "certificates", (), root)
         self._adopt_ca(plan.domain)
 

@@ -28,7 +28,7 @@ from controller.eventlog.archive.segment import (
 )
 from controller.eventlog.errors import LogCorrupt
 from controller.eventlog.port import CommitAt
-from souverix.trust.durable_files import sync_directory, temporary_files_in, write_durably
+from souverix.trust.durable_files import list_temporary_files, sync_directory, write_durably
 
 SUFFIX = ".segment"
 LOCK_FILE = ".shortening.lock"
@@ -140,7 +140,7 @@ class ArchiveDirectory:
     def delete_temporary_files(self) -> int:
         """Delete temporary files left by killed processes. Return the total size of the others. Raises OSError."""
         remaining_bytes = 0
-        for path in temporary_files_in(self.path):
+        for path in list_temporary_files(self.path):
             with suppress(FileNotFoundError):  # The writer has already renamed the file.
                 status = path.stat()
                 if time.time() - status.st_mtime > ABANDONED_AFTER_S:

@@ -21,7 +21,7 @@ from controller.rpc.resources import ResourceMethods
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import utc_now
 from federation.errors import InvalidField
-from souverix.trust.principals import SIGNS, is_member
+from souverix.trust.principals import NAME_PUNCTUATION, is_member
 from souverix.v1 import access_pb2, options_pb2
 
 #: Maximum number of members in a role binding. Bind a group to grant a role to more users.
@@ -47,7 +47,7 @@ class RoleBindingMethods(ResourceMethods[access_pb2.RoleBinding]):
                 raise InvalidField(
                     f"spec.members[{index}]",
                     "must have the form user:alice, oidc:alice@corp or group:noc@corp; names may "
-                    f"contain letters, digits and {SIGNS}",
+                    f"contain letters, digits and {NAME_PUNCTUATION}",
                 )
         check_text(spec.reason, "spec.reason", MAX_REASON_BYTES)
 

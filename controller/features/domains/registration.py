@@ -32,7 +32,12 @@ from federation.events.chain import compute_key_id
 from federation.writes.domains import DomainDeclaration, declare_child
 from souverix.formatting import enum_field_name
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.certificates import has_tls_key, identity_of, key_hash_of, parse_der
+from souverix.trust.certificates import (
+    certificate_identity,
+    certificate_key_hash,
+    has_tls_key,
+    parse_der,
+)
 from souverix.trust.errors import TrustError
 from souverix.trust.identity import Kind
 from souverix.v1 import domain_pb2
@@ -188,7 +193,7 @@ def _parse_ca(der: bytes, domain: str) -> x509.Certificate:
     """Returns a domain's CA certificate, not yet verified. Raises `InvalidField`."""
     try:
         certificate = parse_der(der)
-        identity = identity_of(certificate)
+        identity = certificate_identity(certificate)
     except TrustError as error:
         raise InvalidField("ca_certificate", f"is invalid: {error}") from error
     if (
@@ -202,7 +207,7 @@ def _parse_ca(der: bytes, domain: str) -> x509.Certificate:
 
 def _check_ca_is_known(ca: x509.Certificate, trust: DomainTrust) -> None:
     """Raises `AlreadyExists` if the domain has never had this CA."""
-    if trust.never_had(key_hash_of(ca)):
+    if trust.never_had(certificate_key_hash(ca)):
         raise AlreadyExists(
             f"{trust.fact.domain} is already registered with a different CA",
             domain=trust.fact.domain,

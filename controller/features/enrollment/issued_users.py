@@ -18,7 +18,7 @@ from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from souverix.trust.certificates import fingerprint, identity_of, parse_pem, to_pem
+from souverix.trust.certificates import certificate_identity, fingerprint, parse_pem, to_pem
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.files import write_file
 from souverix.v1 import audit_pb2
@@ -56,7 +56,7 @@ class IssuedUserAudit:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _record_of(self, certificate: x509.Certificate) -> audit_pb2.AuditRecord:
-        identity = identity_of(certificate)
+        identity = certificate_identity(certificate)
         return audit_pb2.AuditRecord(
             principal=f"controller:{self._controller.id}",
             action="certificate.issued",

@@ -38,7 +38,7 @@ from souverix.trust.authority import (
 from souverix.trust.certificates import fingerprint, parse_der, parse_pem, to_der
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Kind
-from souverix.trust.renewal import is_proven
+from souverix.trust.renewal import is_valid_proof
 from souverix.v1 import enrollment_pb2
 
 #: Burst size and rate (one per ten minutes) of certificates issued to one identity. The burst allows for responses lost
@@ -120,7 +120,7 @@ class CertificateRenewals:
                 "`souverixctl auth renew`",
             )
         current_certificate = parse_pem(client.leaf)[0]
-        if not is_proven(current_certificate, nonce, request, signature):
+        if not is_valid_proof(current_certificate, nonce, request, signature):
             raise EnrollmentRejected(
                 "RENEWAL_PROOF_INVALID",
                 f"the renewal request for {identity.principal} is not signed with the current "

@@ -34,8 +34,8 @@ from federation.writes.stream_revocation import (
 )
 from souverix.agent.v1 import join_pb2
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.certificates import key_hash_of, to_der
-from souverix.trust.secret_values import domain_of
+from souverix.trust.certificates import certificate_key_hash, to_der
+from souverix.trust.secret_values import parse_key_domain
 from souverix.v1 import rotation_pb2
 
 #: Size limit for each list in the loss report, which keeps the response within the limit in `souverix.join.child`.
@@ -77,8 +77,11 @@ def draft_replacement(
     trust = read_domain_trust(proposal, domain) or DomainTrust.of(
         CertificateAuthority(domain=domain)
     )
-    old_cas = (*map(key_hash_of, trust.certificates), *trust.withdrawn)
-    if state.keys.knows(controller, compute_key_id(signing_key)) or key_hash_of(ca) in old_cas:
+    old_cas = (*map(certificate_key_hash, trust.certificates), *trust.withdrawn)
+    if (
+        state.keys.knows(controller, compute_key_id(signing_key))
+        or certificate_key_hash(ca) in old_cas
+    ):
         raise EnrollmentRejected(
             "REPLACEMENT_REJECTED",
             f"{controller} has used this signing key or CA key before; join with an empty data "
@@ -124,7 +127,7 @@ async def report_losses(replica: Replica, domain: str) -> join_pb2.Replacement:
     served_domains = state.authority.domains_represented_by(controller_id_for_domain(domain))
     for subdomain in state.authority.subtree_of(domain):
         for secret in secrets_in_domain(state, subdomain):
-            if domain_of(secret.key) in served_domains:
+            if parse_key_domain(secret.key) in served_domains:
                 _append_within_limit(report.lost_secrets, f"{secret.resource}: {secret.field}")
         await asyncio.sleep(0)
     for served_domain in sorted(served_domains):

@@ -51,7 +51,7 @@ from federation.events.aspects import ENROLLMENT, JOIN_TOKEN, LINK_STATE, TPM_BI
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.formatting import enum_field_name
-from souverix.trust.certificates import identity_of, parse_der, to_der
+from souverix.trust.certificates import certificate_identity, parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import Ed25519Verifier, is_signed_by_tls_key, public_key_hash
 from souverix.trust.renewal import NONCE_BYTES, tpm_claim_message
@@ -254,7 +254,7 @@ class TpmEnrollments(ServicePart):
         is_valid = leaf.not_valid_before_utc <= self._issuer.now() < leaf.not_valid_after_utc
         return (
             not is_valid
-            or identity_of(leaf).domain != self._own_domain
+            or certificate_identity(leaf).domain != self._own_domain
             or self._issuer.has_replaced(leaf)
         )
 

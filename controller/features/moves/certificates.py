@@ -9,9 +9,9 @@ from cryptography import x509
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.trust.authority import Authority, ServerNames
 from souverix.trust.certificates import (
-    dns_names_of,
-    extension_of,
-    ip_addresses_of,
+    get_dns_names,
+    get_extension,
+    get_ip_addresses,
     is_permitted,
     parse_der,
     permitted_dns_names,
@@ -28,7 +28,7 @@ def certify_successor(parent_ca: Authority, move: DomainMove, now: datetime) -> 
     `TrustError`.
     """
     source_certificate = parse_der(move.authority)
-    constraints = extension_of(source_certificate, x509.BasicConstraints)
+    constraints = get_extension(source_certificate, x509.BasicConstraints)
     certificate = parent_ca.issue_authority(
         source_certificate.public_key(),
         move.successor,
@@ -76,9 +76,9 @@ def issue_controller_chain(
     """
     hosts = [
         name
-        for name in dns_names_of(credentials.leaf)
+        for name in get_dns_names(credentials.leaf)
         if not is_permitted(name, [credentials.controller_name()])
     ]
-    servers = ServerNames(hosts, ip_addresses_of(credentials.leaf))
+    servers = ServerNames(hosts, get_ip_addresses(credentials.leaf))
     leaf = ca.issue(key.public_key(), Kind.CONTROLLER, controller, now, servers=servers)
     return (leaf, *ca.intermediates)

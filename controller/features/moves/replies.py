@@ -39,7 +39,7 @@ from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply, ParentOffer
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
 from souverix.trust.files import Credentials
-from souverix.trust.identity import dns_name_of
+from souverix.trust.identity import domain_dns_name
 from souverix.trust.keys import new_tls_key
 
 #: Seconds between retries of a blocked step.
@@ -184,7 +184,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
             controller_id_for_domain(move.successor),
             now,
         )
-        name = dns_name_of(ca.path[:-1], credentials.identity.trust_domain)
+        name = domain_dns_name(ca.path[:-1], credentials.identity.trust_domain)
         return ClientTls.of(Credentials(key, chain, credentials.roots), name)
 
     async def _serve(self, move: DomainMove) -> ReplyWriter:

@@ -44,17 +44,17 @@ from federation.state.retirement import find_retirement
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.authority import verify_csr
 from souverix.trust.certificates import (
-    identity_of,
-    issuer_among,
-    key_hash_of,
+    ca_domain_path,
+    certificate_identity,
+    certificate_key_hash,
+    find_issuer,
     parse_der,
-    path_of,
     to_der,
-    verify_authorities,
+    verify_ca_chain,
 )
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.files import Credentials
-from souverix.trust.succession import successors
+from souverix.trust.succession import find_reachable_roots
 from souverix.v1 import rotation_pb2
 
 #: Length of a rotation ID, in hexadecimal digits.
@@ -134,7 +134,7 @@ class RotationService(ServicePart):
                     raise InvalidField(
                         "certificate", "does not match the key that the controller generated"
                     )
-            parent_trust = read_domain_trust(facts, identity_of(chain[1]).domain)
+            parent_trust = read_domain_trust(facts, certificate_identity(chain[1]).domain)
             if parent_trust is not None and parent_trust.is_withdrawn(chain[1]):
                 raise InvalidField("certificate", "is signed by a withdrawn CA")
             return phases.add_signed_ca(trust, certificate), ""
@@ -304,13 +304,16 @@ class RotationService(ServicePart):
             raise InvalidField("new_root", "can only be set for the root domain")
         with _raise_as_invalid_field("new_root"):
             root, ca = parse_der(new_root.succession.next), parse_der(new_root.ca_certificate)
-            if root not in successors(roots, [new_root.succession]):
+            if root not in find_reachable_roots(roots, [new_root.succession]):
                 raise InvalidField("new_root", "is not signed by a currently trusted root")
-            if identity_of(root) != identity_of(roots[0]) or not issuer_among(root, [root]):
+            if certificate_identity(root) != certificate_identity(roots[0]) or not find_issuer(
+                root, [root]
+            ):
                 raise InvalidField(
-                    "new_root", f"must be self-signed and have the identity {identity_of(roots[0])}"
+                    "new_root",
+                    f"must be self-signed and have the identity {certificate_identity(roots[0])}",
                 )
-            if key_hash_of(root) in (*map(key_hash_of, roots), *trust.withdrawn):
+            if certificate_key_hash(root) in (*map(certificate_key_hash, roots), *trust.withdrawn):
                 raise InvalidField(
                     "new_root", "reuses a current or former root key; generate a new key"
                 )
@@ -326,9 +329,12 @@ class RotationService(ServicePart):
         field: str,
     ) -> None:
         """Raises `InvalidField` or `CertificateRefused` unless `chain` is a valid CA chain for the domain."""
-        verified = verify_authorities(chain, roots, utc_now())
+        verified = verify_ca_chain(chain, roots, utc_now())
         path = self._state.authority.path_of(trust.fact.domain)
-        if identity_of(chain[0]) != identity_of(trust.certificates[0]) or path_of(verified) != path:
+        if (
+            certificate_identity(chain[0]) != certificate_identity(trust.certificates[0])
+            or ca_domain_path(verified) != path
+        ):
             raise InvalidField(field, f"is not a CA certificate for {' > '.join(path or ())}")
 
 

@@ -11,7 +11,7 @@ from controller.replica.replica import Replica
 from souverix.trust.durable_files import make_private_directory
 from souverix.trust.errors import TrustError
 from souverix.trust.files import Credentials
-from souverix.trust.succession import rechained, write_credentials
+from souverix.trust.succession import rechain_credentials, write_credentials
 
 _log = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ class TrustFollower:
             return current
         root = read_root_trust(state, domain)
         chain = resolve_issuer_chain(state, current.leaf, current.authorities)
-        return rechained(current, root.roots if root else current.roots, chain[:-1])
+        return rechain_credentials(current, root.roots if root else current.roots, chain[:-1])
 
     def _write(self, current: Credentials, desired: Credentials) -> None:
         store = self._replica.keys.store

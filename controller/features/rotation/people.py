@@ -20,7 +20,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.internal.v1.facts_pb2 import KnownUser, KnownUsers
 from souverix.trust.identity import Kind
-from souverix.trust.succession import bounded
+from souverix.trust.succession import truncate_installed_trust
 from souverix.v1.trust_pb2 import InstalledTrust
 
 #: Name of the persisted record.
@@ -57,7 +57,7 @@ class UserTracker:
         user.issue_time.FromDatetime(client.issue_time)
         user.expire_time.FromDatetime(client.not_after)
         if installed_trust is not None:
-            user.held.CopyFrom(bounded(installed_trust))
+            user.held.CopyFrom(truncate_installed_trust(installed_trust))
         self._keep(name, user)
         self._last_seen[name] = client.fingerprint
 

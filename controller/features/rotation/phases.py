@@ -26,7 +26,7 @@ from controller.fleet.trust import MAX_CAS, MAX_WITHDRAWN, DomainTrust
 from federation.errors import WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.state_machine import Transition, Transitions
-from souverix.trust.certificates import MAX_ROOTS, issuer_among, key_hash_of, to_der
+from souverix.trust.certificates import MAX_ROOTS, certificate_key_hash, find_issuer, to_der
 from souverix.trust.succession import MAX_SUCCESSIONS
 from souverix.v1 import rotation_pb2
 
@@ -129,7 +129,10 @@ def add_signed_ca(trust: DomainTrust, certificate: x509.Certificate) -> Certific
     """
     if not trust.awaits_signature:
         raise WrongState(f"domain {trust.fact.domain} has no new CA awaiting a signature")
-    if key_hash_of(certificate) in (*map(key_hash_of, trust.certificates), *trust.withdrawn):
+    if certificate_key_hash(certificate) in (
+        *map(certificate_key_hash, trust.certificates),
+        *trust.withdrawn,
+    ):
         raise WrongState(f"this key has already been used by a CA of domain {trust.fact.domain}")
     record = deepcopy(trust.fact)
     record.certificates.append(to_der(certificate))
@@ -178,11 +181,11 @@ def apply_step(trust: DomainTrust, step: RotationStep, now_ms: int) -> Certifica
 
 def outgoing_certificates(trust: DomainTrust) -> list[x509.Certificate]:
     """Returns the CAs and roots whose keys would be withdrawn if the rotation ended in its current phase."""
-    retained_keys = set(map(key_hash_of, _retained_certificates(trust)))
+    retained_keys = set(map(certificate_key_hash, _retained_certificates(trust)))
     return [
         cert
         for cert in (*trust.certificates, *trust.roots)
-        if key_hash_of(cert) not in retained_keys
+        if certificate_key_hash(cert) not in retained_keys
     ]
 
 
@@ -236,7 +239,7 @@ def _retained_certificates(trust: DomainTrust) -> list[x509.Certificate]:
         certificates = certificates[:1]
     elif trust.rotation.signed:
         certificates = certificates[:-1]
-    issuers = {issuer_among(cert, trust.roots) for cert in certificates}
+    issuers = {find_issuer(cert, trust.roots) for cert in certificates}
     return [*certificates, *(root for root in trust.roots if root in issuers)]
 
 

@@ -44,7 +44,13 @@ from souverix.pkcs11.keys import (
     read_ca_key,
 )
 from souverix.trust.authority import Authority, new_csr, verify_csr
-from souverix.trust.certificates import fingerprint, identity_of, issuer_among, key_hash_of, to_der
+from souverix.trust.certificates import (
+    certificate_identity,
+    certificate_key_hash,
+    find_issuer,
+    fingerprint,
+    to_der,
+)
 from souverix.trust.errors import KeyUnavailable
 from souverix.trust.keys import TlsKey, new_tls_key, public_key_hash, to_pem
 
@@ -168,7 +174,7 @@ class RotationReconciler(Reconciler[str]):
             return
         current_ca = issuer.authority()
         changes: dict[str, bytes | None] = {}
-        published_keys = set(map(key_hash_of, trust.certificates))
+        published_keys = set(map(certificate_key_hash, trust.certificates))
         needs_new_key = (
             trust.awaits_signature and SPARE_KEY_PREFIX + trust.rotation.id not in spare_keys
         )
@@ -183,9 +189,9 @@ class RotationReconciler(Reconciler[str]):
         desired_ca = self._wanted(trust, current_ca)
         if desired_ca is not None and desired_ca.certificates != current_ca.certificates:
             changes[CA_ENTRY] = ca_to_pem(desired_ca)
-            previous_key_hash = key_hash_of(current_ca.certificate)
+            previous_key_hash = certificate_key_hash(current_ca.certificate)
             if (
-                previous_key_hash != key_hash_of(desired_ca.certificate)
+                previous_key_hash != certificate_key_hash(desired_ca.certificate)
                 and previous_key_hash in published_keys
             ):
                 changes[SPARE_KEY_PREFIX + previous_key_hash.hex()] = to_pem(current_ca.key)
@@ -203,7 +209,7 @@ class RotationReconciler(Reconciler[str]):
                     certificate,
                     *resolve_issuer_chain(self.state, certificate, current_ca.certificates),
                 )
-                return Authority(key, chain) if identity_of(chain[-1]).is_root else None
+                return Authority(key, chain) if certificate_identity(chain[-1]).is_root else None
         return None
 
     def _key_of(self, certificate: x509.Certificate, current_ca: Authority) -> TlsKey | None:
@@ -242,7 +248,7 @@ class RotationReconciler(Reconciler[str]):
             ca_record.certificates[:] = [
                 to_der(
                     cert
-                    if issuer_among(cert, [ca.certificate]) or self._is_refused(trust, cert)
+                    if find_issuer(cert, [ca.certificate]) or self._is_refused(trust, cert)
                     else await issuer.sign(
                         ca.issue_successor, cert.public_key(), cert, issuer.now()
                     )

@@ -11,7 +11,7 @@ from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
 from souverix.internal.v1.facts_pb2 import RotationProgress, TrustReport
 from souverix.trust.authority import verify_csr
-from souverix.trust.certificates import key_hash_of
+from souverix.trust.certificates import certificate_key_hash
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.keys import public_key_hash
 from souverix.v1 import rotation_pb2
@@ -62,7 +62,7 @@ def read_pending_csr(facts: Facts, trust: DomainTrust) -> bytes:
         key_hash = public_key_hash(verify_csr(progress.request))
     except CertificateRefused:
         return b""
-    is_new = key_hash not in (*map(key_hash_of, trust.certificates), *trust.withdrawn)
+    is_new = key_hash not in (*map(certificate_key_hash, trust.certificates), *trust.withdrawn)
     return progress.request if is_new else b""
 
 

@@ -22,8 +22,8 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ENROLLMENT, TRUST_CHAIN
 from souverix.internal.v1.facts_pb2 import TrustChain
-from souverix.trust.certificates import issuer_among, key_hash_of, parse_der
-from souverix.trust.succession import certificate_id, held_by
+from souverix.trust.certificates import certificate_key_hash, find_issuer, parse_der
+from souverix.trust.succession import certificate_id, summarize_installed_trust
 from souverix.v1 import rotation_pb2
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
@@ -60,7 +60,7 @@ class PhaseRequirements:
         if self.is_preparing:
             return frozenset()
         return frozenset(
-            (*map(key_hash_of, outgoing_certificates(self.trust)), *self.trust.withdrawn)
+            (*map(certificate_key_hash, outgoing_certificates(self.trust)), *self.trust.withdrawn)
         )
 
     def is_refused(self, issuer_key: bytes) -> bool:
@@ -85,7 +85,7 @@ class PhaseRequirements:
     def _root(self) -> bytes:
         """The certificate ID of the root that must be trusted, or empty if the root is not being rotated."""
         trust = self.trust
-        root = issuer_among(trust.certificates[-1 if self.is_preparing else 0], trust.roots)
+        root = find_issuer(trust.certificates[-1 if self.is_preparing else 0], trust.roots)
         return certificate_id(root) if root and trust.rotation.replaces_root else b""
 
     def lacks(self, issuer_key: bytes, installed_trust: InstalledTrust | None) -> str:
@@ -166,7 +166,10 @@ class StragglerSearch:
         self, requirements: PhaseRequirements, is_key_missing: bool
     ) -> Iterator[Straggler]:
         config, credentials = self._replica.config, self._credentials.current
-        issuer_key, installed_trust = key_hash_of(credentials.authorities[0]), held_by(credentials)
+        issuer_key, installed_trust = (
+            certificate_key_hash(credentials.authorities[0]),
+            summarize_installed_trust(credentials),
+        )
         state, reason = WAITING, requirements.lacks(issuer_key, installed_trust)
         renews_automatically = self._issuer is not None and not (
             config.tls and config.tls.certificate
@@ -290,12 +293,12 @@ class StragglerSearch:
         if not der or self._issuer is None:
             return False
         certificate = parse_der(der)
-        issuer = issuer_among(certificate, requirements.trust.certificates)
+        issuer = find_issuer(certificate, requirements.trust.certificates)
         is_recoverable = utc_now() < certificate.not_valid_after_utc + self._issuer.recovery
         return (
             is_recoverable
             and issuer is not None
-            and key_hash_of(issuer) in requirements.outgoing_keys
+            and certificate_key_hash(issuer) in requirements.outgoing_keys
         )
 
 

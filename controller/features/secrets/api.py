@@ -19,7 +19,7 @@ from controller.rpc.paging import paginate
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import ServicePart
 from federation.errors import DomainOutOfScope
-from souverix.trust.secret_values import domain_of
+from souverix.trust.secret_values import parse_key_domain
 from souverix.v1 import secret_pb2
 
 
@@ -80,7 +80,7 @@ class SecretService(ServicePart):
 
         def build_entry(sort_key: str) -> secret_pb2.Secret | None:
             secret = secrets[sort_key]
-            domain = domain_of(secret.key)
+            domain = parse_key_domain(secret.key)
             if readable_domains is not None and domain not in readable_domains:
                 return None
             current_key = current_secret_key(self._state, domain)

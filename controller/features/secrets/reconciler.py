@@ -18,7 +18,7 @@ from federation.events.aspects import LOG_ROLLED_BACK, SECRET_KEY, STREAM_SEALED
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
-from souverix.trust.secret_messages import check_domain_key, confirmed, domain_key_message
+from souverix.trust.secret_messages import check_domain_key, domain_key_message, endorse_key
 from souverix.v1.audit_pb2 import AuditRecord
 from souverix.v1.secret_pb2 import SecretKey
 
@@ -91,7 +91,7 @@ class SecretKeyReconciler(Reconciler[str]):
         if replica.credentials is not None:
             message = domain_key_message(new_key)
             new_key.key.CopyFrom(
-                confirmed(new_key.key.public_key, message, replica.credentials.current)
+                endorse_key(new_key.key.public_key, message, replica.credentials.current)
             )
         if (
             new_key.name == old_key.name

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from federation.events.chain import Signer
 from souverix.trust.evidence.documents import BadDocument
-from souverix.trust.evidence.envelopes import PAYLOAD_TYPE, STATEMENT_TYPES, Statement, signed_form
+from souverix.trust.evidence.envelopes import PAYLOAD_TYPE, STATEMENT_TYPES, Statement, encode_pae
 from souverix.v1 import artifact_pb2
 
 SUMMARY_TYPE: Final = "https://slsa.dev/verification_summary/v1"
@@ -85,7 +85,7 @@ def sign_summary(
         "predicate": predicate,
     }
     payload = json.dumps(statement, sort_keys=True, separators=(",", ":")).encode()
-    signature = signer.sign(signed_form(PAYLOAD_TYPE, payload))
+    signature = signer.sign(encode_pae(PAYLOAD_TYPE, payload))
     envelope = {
         "payload": base64.b64encode(payload).decode(),
         "payloadType": PAYLOAD_TYPE,

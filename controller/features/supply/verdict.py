@@ -33,12 +33,12 @@ from souverix.trust.evidence.envelopes import (
     MAX_ATTESTATION_BYTES,
     SPDX_TYPES,
     Statement,
+    extract_sha256,
+    is_envelope_signed_by,
     read_envelope,
     read_statement,
-    sha256_in,
-    signed_by,
 )
-from souverix.trust.evidence.keys import PublicKey, verifies
+from souverix.trust.evidence.keys import PublicKey, is_valid_signature
 from souverix.trust.evidence.release_statements import RELEASE_TYPE, read_release_statement
 from souverix.v1 import artifact_pb2
 
@@ -153,8 +153,12 @@ def _verify_envelope(
         envelope = read_envelope(_document_of(evaluation, signed), MAX_ATTESTATION_BYTES)
         certificates = signed.certificates or envelope.certificates
         usable = evaluation.usable_signers
-        signers = signers_of(evaluation.now_ms, usable, certificates, partial(signed_by, envelope))
-        controllers = [key for key in evaluation.summary_keys if signed_by(envelope, key.key)]
+        signers = signers_of(
+            evaluation.now_ms, usable, certificates, partial(is_envelope_signed_by, envelope)
+        )
+        controllers = [
+            key for key in evaluation.summary_keys if is_envelope_signed_by(envelope, key.key)
+        ]
         if not signers and not controllers:
             message = f"signed by nobody whom domain {evaluation.trust.domain} believes"
             if not certificates and any(signer.roots for signer in evaluation.trust.signers):
@@ -272,7 +276,7 @@ def _bom(evaluation: Evaluation, statement: Statement, signer: Signer, subject: 
     references = (
         [each for each in listed if isinstance(each, dict)] if isinstance(listed, list) else []
     )
-    digests = [sha256_in(each.get("digest")) for each in references]
+    digests = [extract_sha256(each.get("digest")) for each in references]
     if sbom.digest.partition(":")[2] in digests:
         return Proved(frozenset({_SBOM}))
     own_kind = sbom.media_type or MEDIA_TYPE
@@ -351,7 +355,7 @@ def _verify_payload_signature(
     usable = [s for s in evaluation.usable_signers if artifact_pb2.SIGNER_USE_PAYLOAD in s.uses]
 
     def signed(key: PublicKey) -> bool:
-        return verifies(key, signature.signature, digest, Prehashed(hashes.SHA256()))
+        return is_valid_signature(key, signature.signature, digest, Prehashed(hashes.SHA256()))
 
     try:
         signers = signers_of(evaluation.now_ms, usable, signature.certificates, signed)

@@ -13,7 +13,7 @@ from controller.fleet.desired.effective import EffectiveState
 from controller.fleet.supply.admission_policy import AdmissionPolicy
 from souverix.settings.applications import REMOVALS
 from souverix.v1 import node_pb2
-from souverix.versions import why_irreversible
+from souverix.versions import explain_irreversible
 
 #: Used as the source name instead of the node's own name, so that equivalent nodes can share cached results.
 OVERRIDE = "the node's override"
@@ -62,7 +62,7 @@ def why_version_blocked(
         return ""
     irreversible = supply_policy.index.irreversible_versions(domain, state.name)
     replaced = [(update.previous_version, update.version) for update in state.updates]
-    return why_irreversible(state.version, version, irreversible, replaced)
+    return explain_irreversible(state.version, version, irreversible, replaced)
 
 
 def why_values_orphaned(effective: EffectiveState, state: node_pb2.ComponentState) -> str:

@@ -17,7 +17,7 @@ from controller.fleet.trust import read_domain_trust, resolve_issuer_chain
 from federation.events.aspects import AGENT_KEY, NODE_SPEC, REVOCATION
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
-from souverix.trust.certificates import key_hash_of
+from souverix.trust.certificates import certificate_key_hash
 from souverix.trust.errors import CertificateRefused, NameInvalid
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.lineage import MAX_RENEWED_FROM
@@ -121,7 +121,11 @@ def is_issuer_revoked(facts: Facts, issuer: str) -> bool:
     if trust is None:
         return False
     ca_certificate = next(
-        (certificate for certificate in trust.certificates if key_hash_of(certificate) == key_hash),
+        (
+            certificate
+            for certificate in trust.certificates
+            if certificate_key_hash(certificate) == key_hash
+        ),
         None,
     )
     if ca_certificate is None or key_hash in trust.withdrawn:

@@ -20,10 +20,16 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from federation.errors import InvalidWrite, WrongState
 from federation.state.state import FederationState
 from souverix.trust.authority import BACKDATED, MAX_LEAF_LIFETIME
-from souverix.trust.certificates import fingerprint, identity_of, is_pem, parse_der, parse_pem
+from souverix.trust.certificates import (
+    certificate_identity,
+    fingerprint,
+    is_pem,
+    parse_der,
+    parse_pem,
+)
 from souverix.trust.errors import CertificateRefused, NameInvalid
 from souverix.trust.identity import Kind, check_identity_name
-from souverix.trust.lineage import lineage_of
+from souverix.trust.lineage import get_lineage
 from souverix.trust.renewal import MAX_RECOVERY
 from souverix.v1 import revocation_pb2
 
@@ -61,11 +67,11 @@ class CertificateRef(NamedTuple):
 def certificate_refs(chain: Iterable[x509.Certificate]) -> Iterator[CertificateRef]:
     """Yields the identifiers of every certificate in a chain except the root."""
     for certificate, issuer in pairwise(chain):
-        domain = identity_of(issuer).domain
+        domain = certificate_identity(issuer).domain
         yield CertificateRef(domain, fingerprint(certificate), f"{certificate.serial_number:x}")
-        if identity_of(certificate).kind is Kind.AUTHORITY:
+        if certificate_identity(certificate).kind is Kind.AUTHORITY:
             # Revoking a CA certificate also revokes later certificates for the same CA key.
-            for predecessor in lineage_of(certificate).renewed_from:
+            for predecessor in get_lineage(certificate).renewed_from:
                 yield CertificateRef(domain, predecessor.hex(), "")
 
 
@@ -198,7 +204,7 @@ def parse_revocation_request(
     match target_field:
         case "certificate":
             certificate = _parse_certificate(request.certificate, domain, get_parent)
-            identity = identity_of(certificate)
+            identity = certificate_identity(certificate)
             certificates.fingerprint = fingerprint(certificate)
             expire_ms = int(certificate.not_valid_after_utc.timestamp() * 1000)
             principal = "" if identity.kind is Kind.AUTHORITY else identity.principal
@@ -271,7 +277,7 @@ def _parse_certificate(
     """
     try:
         certificate = parse_pem(data)[0] if is_pem(data) else parse_der(data)
-        identity = identity_of(certificate)
+        identity = certificate_identity(certificate)
     except CertificateRefused as error:
         raise InvalidWrite(f"certificate: {error}", field="certificate") from error
     if identity.is_root:

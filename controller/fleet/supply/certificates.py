@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
-from souverix.trust.certificates import check_time, extension_of, parse_der
+from souverix.trust.certificates import check_time, get_extension, parse_der
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.evidence.keys import SUPPORTED_KEYS, PublicKey, is_supported
 from souverix.v1 import supply_chain_pb2
@@ -57,7 +57,7 @@ def verify_chain(documents: Sequence[bytes], root: x509.Certificate, now_ms: int
         raise BadChain(str(error)) from error
     for intermediate_count, ca in enumerate(chain[1:]):
         _check_ca(ca, intermediate_count)
-    usage = extension_of(chain[0], x509.KeyUsage)
+    usage = get_extension(chain[0], x509.KeyUsage)
     if usage is not None and not usage.digital_signature:
         raise BadChain("the signer's certificate does not allow signatures")
     try:
@@ -109,7 +109,7 @@ def _build_path(
 
 
 def _is_ca(certificate: x509.Certificate) -> bool:
-    constraints = extension_of(certificate, x509.BasicConstraints)
+    constraints = get_extension(certificate, x509.BasicConstraints)
     return constraints is not None and constraints.ca
 
 
@@ -124,8 +124,8 @@ def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool
 def _check_ca(ca: x509.Certificate, intermediate_count: int) -> None:
     """Raises `BadChain` unless `ca` is a CA certificate that allows `intermediate_count` subordinate CAs."""
     name = ca.subject.rfc4514_string()[:120]
-    constraints = extension_of(ca, x509.BasicConstraints)
-    usage = extension_of(ca, x509.KeyUsage)
+    constraints = get_extension(ca, x509.BasicConstraints)
+    usage = get_extension(ca, x509.KeyUsage)
     if constraints is None or not constraints.ca or (usage and not usage.key_cert_sign):
         raise BadChain(f"the certificate for {name} is not a CA certificate")
     if constraints.path_length is not None and intermediate_count > constraints.path_length:

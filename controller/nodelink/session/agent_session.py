@@ -55,7 +55,7 @@ from souverix.tasks import spawn
 from souverix.transport.flow import resumption_of
 from souverix.transport.fragments import FragmentError
 from souverix.trust.identity import Kind
-from souverix.trust.succession import bounded
+from souverix.trust.succession import truncate_installed_trust
 
 _log = logging.getLogger(__name__)
 
@@ -241,7 +241,7 @@ class AgentSession:
             )
             if key != hello.public_key:
                 await identification.refuse_key(home, key, certificate_owner)
-        installed_trust = bounded(hello.trust) if hello.HasField("trust") else None
+        installed_trust = truncate_installed_trust(hello.trust) if hello.HasField("trust") else None
         # Record the certificate that the agent authenticated with, if it is new.
         if (
             certificate_owner is not None

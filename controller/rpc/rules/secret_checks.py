@@ -8,8 +8,14 @@ from controller.fleet import recovery
 from controller.rpc.rules.change import RecordChange
 from controller.rpc.template_checks import find_configurations
 from federation.errors import InvalidWrite
-from souverix.trust.documents import document_of
-from souverix.trust.secret_values import PREFIX, Names, domain_of, key_name_of, secrets_in
+from souverix.trust.documents import struct_to_document
+from souverix.trust.secret_values import (
+    PREFIX,
+    SecretPath,
+    iter_secrets,
+    parse_key_domain,
+    parse_key_name,
+)
 
 
 def check_domains(change: RecordChange) -> None:
@@ -19,7 +25,7 @@ def check_domains(change: RecordChange) -> None:
     """
     tree, target_domain = change.after.state.authority, change.key.domain
     for names, ciphertext in sorted(_collect_secrets(change.new) - _collect_secrets(change.old)):
-        domain = domain_of(key_name_of(ciphertext))
+        domain = parse_key_domain(parse_key_name(ciphertext))
         is_related = tree.is_within(target_domain, domain) or tree.is_within(domain, target_domain)
         if domain in tree.records and not is_related:
             raise InvalidWrite(
@@ -32,13 +38,15 @@ def check_domains(change: RecordChange) -> None:
 def check_recovery_mode(change: RecordChange) -> None:
     """Raises `InRecoveryMode` for a new domain secret during recovery, when an excluded controller may have the key."""
     secrets = _collect_secrets(change.new)
-    if secrets and any(key_name_of(text) for _, text in secrets - _collect_secrets(change.old)):
+    if secrets and any(parse_key_name(text) for _, text in secrets - _collect_secrets(change.old)):
         after = change.after
         recovery.require_not_recovering(after.state, after.identity, "accept new domain secrets")
 
 
-def _collect_secrets(spec: Message | None) -> set[tuple[Names, str]]:
+def _collect_secrets(spec: Message | None) -> set[tuple[SecretPath, str]]:
     if spec is None or PREFIX.encode() not in spec.SerializeToString():
         return set()
-    documents = (document_of(configuration) for _, configuration in find_configurations(spec))
-    return {secret for document in documents for secret in secrets_in(document)}
+    documents = (
+        struct_to_document(configuration) for _, configuration in find_configurations(spec)
+    )
+    return {secret for document in documents for secret in iter_secrets(document)}

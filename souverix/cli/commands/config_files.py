@@ -28,8 +28,8 @@ from souverix.manifest.archive import ReleaseFiles
 from souverix.manifest.declaration import merge_templates, split_configuration
 from souverix.settings.options import option
 from souverix.templates.rendering import render
-from souverix.trust.documents import document_of
-from souverix.trust.secret_values import PREFIX, id_of
+from souverix.trust.documents import struct_to_document
+from souverix.trust.secret_values import PREFIX, compute_secret_id
 from souverix.v1 import policy_pb2
 
 
@@ -135,7 +135,9 @@ def _render_files(
             )
         release = releases[component.payload_digest]
         try:
-            policy_templates, values = split_configuration(document_of(component.configuration))
+            policy_templates, values = split_configuration(
+                struct_to_document(component.configuration)
+            )
             templates = merge_templates(
                 release.templates, policy_templates, release.manifest.policy_files or None
             )
@@ -166,7 +168,7 @@ def _redact_secrets(value: Any) -> Any:
     if isinstance(value, list):
         return [_redact_secrets(item) for item in value]
     is_secret = isinstance(value, str) and value.startswith(PREFIX)
-    return f"<secret {id_of(value)[:8]}>" if is_secret else value
+    return f"<secret {compute_secret_id(value)[:8]}>" if is_secret else value
 
 
 def _format_diff(name: str, before: str | None, after: str | None) -> str:

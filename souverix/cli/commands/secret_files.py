@@ -24,7 +24,7 @@ from souverix.client.errors import BadInput
 from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.trust.durable_files import write_durably
-from souverix.trust.secret_values import Names
+from souverix.trust.secret_values import SecretPath
 
 
 @verbs.create.command("secrets")
@@ -92,7 +92,7 @@ def _encrypt_file(file: Path, encryption_for: Callable[[str, str], Encrypt]) -> 
     return len(replacements)
 
 
-def _find_secrets(node: yaml.Node, names: Names) -> Iterator[tuple[Names, yaml.Node]]:
+def _find_secrets(node: yaml.Node, names: SecretPath) -> Iterator[tuple[SecretPath, yaml.Node]]:
     if isinstance(node, yaml.MappingNode):
         for key, value in node.value:
             yield from _find_secrets(

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import NotAuthentic
-from souverix.trust.certificates import MAX_CHAIN, Chain, parse_der, path_of, verify_chain
+from souverix.trust.certificates import MAX_CHAIN, Chain, ca_domain_path, parse_der, verify_chain
 from souverix.trust.controller_proofs import FrameTags, challenge_message
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.files import Credentials
@@ -98,7 +98,7 @@ class Authenticator:
         except CertificateRefused as error:
             raise NotAuthentic(f"invalid certificate in the challenge: {error}") from error
         # Compare the full path, because any CA can create a child domain with the same name as ours.
-        path = path_of(credentials.authorities)
+        path = ca_domain_path(credentials.authorities)
         if chain.identity.kind is not Kind.CONTROLLER or chain.path != path:
             raise NotAuthentic(
                 f"the challenge came from {chain.identity.principal} of {' > '.join(chain.path)}, not "

@@ -20,18 +20,24 @@ from souverix.dial.dialer import Dialer
 from souverix.dial.routes import Route
 from souverix.node.errors import SettingsInvalid
 from souverix.node.logs import EventLog
-from souverix.trust.certificates import key_hash_of, parse_der, parse_pem, to_der, verify_chain
+from souverix.trust.certificates import (
+    certificate_key_hash,
+    parse_der,
+    parse_pem,
+    to_der,
+    verify_chain,
+)
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.errors import CertificateRefused, FilesUnusable, TrustError
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
-from souverix.trust.identity import Identity, Kind, nodes_name_of
+from souverix.trust.identity import Identity, Kind, node_server_name
 from souverix.trust.keys import sign_with_tls_key
 from souverix.trust.succession import (
     MAX_WITHDRAWN_KEYS,
-    adopted,
+    apply_trust_bundle,
     check_not_withdrawn,
-    held_by,
     must_renew,
+    summarize_installed_trust,
     write_credentials,
 )
 from souverix.v1.trust_pb2 import InstalledTrust, TrustBundle
@@ -93,7 +99,7 @@ class AgentCertificate:
     def agent_tls(self) -> ClientTls:
         """Returns the TLS configuration that an agent uses to connect to its controller or a relay."""
         credentials = self.current()
-        return ClientTls.of(credentials, nodes_name_of(credentials.controller_name()))
+        return ClientTls.of(credentials, node_server_name(credentials.controller_name()))
 
     def to_controller(self) -> ClientTls:
         """Returns the TLS configuration that a relay uses to connect to its controller."""
@@ -130,7 +136,7 @@ class AgentCertificate:
         try:
             offered = map(parse_der, bundle.authorities)
             check_not_withdrawn(offered, self.current(), self.withdrawn_keys)
-            self.replace(credentials := adopted(self.current(), bundle))
+            self.replace(credentials := apply_trust_bundle(self.current(), bundle))
             if must_renew(credentials, bundle):
                 self.is_outdated.set()
         except TrustError as error:
@@ -147,7 +153,7 @@ class AgentCertificate:
 
     def held(self) -> InstalledTrust:
         """Returns a summary of the installed CAs, which the agent reports to its controller."""
-        return held_by(self.current(), self.withdrawn_keys)
+        return summarize_installed_trust(self.current(), self.withdrawn_keys)
 
     @property
     def is_replaceable(self) -> bool:
@@ -193,7 +199,7 @@ def sign_key_binding(credentials: Credentials, message: bytes) -> nodelink_pb2.K
 
 def caller_key_hash(context: Any) -> bytes:
     """Returns the SHA-256 hash of the caller's public key. The caller must have passed `check_agent`."""
-    return key_hash_of(parse_pem(context.auth_context()[_LEAF][0])[0])
+    return certificate_key_hash(parse_pem(context.auth_context()[_LEAF][0])[0])
 
 
 def load_agent_certificate(files: TrustFiles, name: str, kinds: Sequence[Kind]) -> AgentCertificate:

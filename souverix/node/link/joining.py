@@ -37,7 +37,7 @@ from souverix.tpm.errors import TpmError
 from souverix.trust import files
 from souverix.trust.authority import new_csr
 from souverix.trust.certificates import (
-    key_hash_of,
+    certificate_key_hash,
     parse_der,
     to_der,
 )
@@ -186,7 +186,9 @@ def _has_ca_changed(old: files.Credentials, verified: VerifiedController) -> boo
     """Returns whether the issuing CA's key has changed. A domain move alone does not change the key."""
     if verified.path == old.path:
         return must_renew(old, verified.bundle)
-    return key_hash_of(parse_der(verified.bundle.authorities[0])) != key_hash_of(old.authorities[0])
+    return certificate_key_hash(parse_der(verified.bundle.authorities[0])) != certificate_key_hash(
+        old.authorities[0]
+    )
 
 
 async def fetch_wipe_order(addresses: Sequence[str], old: files.Credentials) -> tuple[str, str]:

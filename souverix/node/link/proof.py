@@ -20,7 +20,7 @@ from souverix.trust.agent_proofs import (
     proof_message,
 )
 from souverix.trust.files import Credentials
-from souverix.trust.secret_messages import confirmed
+from souverix.trust.secret_messages import endorse_key
 from souverix.v1.reconnect_pb2 import EncryptionKey
 
 
@@ -69,5 +69,5 @@ def _sign_with_certificate(
     proof = nodelink_pb2.AgentProof(voucher=sign_key_binding(credentials, key_binding))
     if secrets_key:
         message = encryption_key_message(node, secrets_key)
-        proof.encryption_key.CopyFrom(confirmed(secrets_key, message, credentials))
+        proof.encryption_key.CopyFrom(endorse_key(secrets_key, message, credentials))
     return proof

@@ -41,7 +41,7 @@ from souverix.tpm.errors import TpmError
 from souverix.tpm.keys import NodeKeys
 from souverix.trust import files
 from souverix.trust.bounded_files import read_bounded
-from souverix.trust.certificates import identity_of, to_der
+from souverix.trust.certificates import certificate_identity, to_der
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.identity import Kind
 from souverix.trust.keys import MAX_KEY_BYTES, sign_with_tls_key
@@ -165,7 +165,7 @@ class TpmEnrollment:
         issued = check_issued(
             response.issued, verified.roots, keys.tls, (Kind.NODE,), verified.path, None
         )
-        if node not in ("", issued_name := identity_of(issued.certificates[0]).name):
+        if node not in ("", issued_name := certificate_identity(issued.certificates[0]).name):
             raise JoinRefused(
                 f"this TPM is registered for node {issued_name}, not {node}; omit the node ID or use {issued_name}"
             )
@@ -174,7 +174,7 @@ class TpmEnrollment:
 
 def read_pending_keys(path: Path) -> NodeKeys | None:
     """Reads the keys that are waiting for a certificate, or returns None if there is no file. Raises FilesUnusable."""
-    return files.tpm_keys_in(path, read_bounded(path, MAX_KEY_BYTES)) if path.exists() else None
+    return files.parse_tpm_keys(path, read_bounded(path, MAX_KEY_BYTES)) if path.exists() else None
 
 
 def _is_usable(keys: NodeKeys) -> bool:

@@ -14,7 +14,7 @@ from souverix.node.link.signing import KEY_LOSS_ERRORS, run_with_key
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.tpm.errors import TpmError
-from souverix.trust.channels import signing_channels
+from souverix.trust.channels import tpm_channel_count
 from souverix.trust.errors import TrustError
 
 POLL_S = 30.0
@@ -48,7 +48,7 @@ class TpmWatch:
     async def run(self) -> None:
         """Monitors the keys until cancelled."""
         pause_s = POLL_S
-        while signing_channels() < MAX_SIGNING_CHANNELS:
+        while tpm_channel_count() < MAX_SIGNING_CHANNELS:
             is_done = True
             try:
                 if await self._has_lost_keys() or self._pending_file.exists():

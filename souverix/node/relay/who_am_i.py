@@ -9,7 +9,7 @@ import grpc
 
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.relay.upstream import Upstream
-from souverix.trust.certificates import identity_of, parse_pem
+from souverix.trust.certificates import certificate_identity, parse_pem
 from souverix.v1 import access_pb2
 
 
@@ -24,7 +24,7 @@ def who_am_i_handler(
             if problem := certificate.check_agent(context):
                 await context.abort(grpc.StatusCode.UNAUTHENTICATED, problem)
             leaf = parse_pem(context.auth_context()["x509_pem_cert"][0])[0]
-            answer.principal = identity_of(leaf).principal
+            answer.principal = certificate_identity(leaf).principal
         if upstream.session is None:
             answer.link.rejection = (
                 f"the relay {upstream.relay} has no link to its controller: run doctor on its host"

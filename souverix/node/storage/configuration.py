@@ -22,7 +22,7 @@ from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database
 from souverix.trust.canonical_json import canonical_object
 from souverix.trust.documents import Json, sha256_digest
-from souverix.trust.durable_files import temporary_files_in, write_durably
+from souverix.trust.durable_files import list_temporary_files, write_durably
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 from souverix.trust.secret_values import PREFIX
 
@@ -124,7 +124,7 @@ class ConfigurationStore:
                     config := self._without_secrets(file.stem)
                 ):
                     self._remember_declared(file.stem, config)
-                    for left_over in temporary_files_in(self._directory):
+                    for left_over in list_temporary_files(self._directory):
                         erase(left_over)
                 else:
                     continue

@@ -59,7 +59,7 @@ MIN_MASKED_LINE = 8
 """A single line of a secret is masked from this many characters on. Shorter ones, such as "}", are everywhere."""
 
 #: Secrets by id: the names of the field, and the value, encrypted for the node.
-Kept = Mapping[str, tuple[secret_values.Names, str]]
+Kept = Mapping[str, tuple[secret_values.SecretPath, str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,7 +84,7 @@ class WrappedKeys:
         size = secret_values.X25519_BYTES
         starts = range(0, len(raw), size)[:MAX_LOCAL_KEYS]
         keys = tuple(X25519PrivateKey.from_private_bytes(raw[at : at + size]) for at in starts)
-        if not keys or secret_values.key_id_of(keys[0].public_key()) != self.local_key_id:
+        if not keys or secret_values.encryption_key_id(keys[0].public_key()) != self.local_key_id:
             raise ValueError("these are other keys")
         return keys
 
@@ -154,7 +154,7 @@ class NodeSecrets:
         """Encrypts a JSON value for this node. It is no secret of any configuration. Raises SecretUnreadable."""
         plain = json.dumps(value).encode()
         plain += b" " * (-len(plain) % secret_values.BLOCK_BYTES)
-        data = secret_values.suite().encrypt(plain, self.keys()[0].public_key(), _DISK_INFO)
+        data = secret_values.hpke_suite().encrypt(plain, self.keys()[0].public_key(), _DISK_INFO)
         return base64.b64encode(data).decode()
 
     def from_disk(self, text: str) -> Any:
@@ -164,7 +164,7 @@ class NodeSecrets:
         for key in self.keys():
             with suppress(InvalidTag, ValueError):
                 data = base64.b64decode(text)
-                return json.loads(secret_values.suite().decrypt(data, key, _DISK_INFO))
+                return json.loads(secret_values.hpke_suite().decrypt(data, key, _DISK_INFO))
         raise SecretUnreadable("it is damaged, or the TPM was cleared or replaced")
 
     def decrypted(self, config: str) -> str:
@@ -172,7 +172,9 @@ class NodeSecrets:
         if secret_values.PREFIX not in config:
             return config
         try:
-            readable = secret_values.decrypted(_read(config), self.keys(), (), self._delivered())
+            readable = secret_values.decrypt_secrets(
+                _read(config), self.keys(), (), self._delivered()
+            )
         except SecretUnreadable as error:
             if isinstance(error, SecretNotDelivered) or self.wrapped() is None:
                 raise
@@ -200,7 +202,7 @@ class NodeSecrets:
         if not fields or fields.keys().isdisjoint(json.loads(config)):
             return config
         return _canonical(
-            secret_values.hidden(
+            secret_values.conceal_secrets(
                 _read(config), fields, [*map(_read, known)], self.keys(), (), self._delivered()
             )
         )
@@ -214,9 +216,9 @@ class NodeSecrets:
         if sent.items() <= kept.items():
             return
         used = {
-            secret_values.id_of(text)
+            secret_values.compute_secret_id(text)
             for config in filter(None, in_use())
-            for _, text in secret_values.secrets_in(_read(config))
+            for _, text in secret_values.iter_secrets(_read(config))
         }
         newest_first, room_bytes = dict(sent), MAX_UNUSED_BYTES
         for secret_id, entry in kept.items():
@@ -240,7 +242,7 @@ class NodeSecrets:
             return (lambda _: WITHHELD) if self.is_in_tpm else str
         for names, text in kept.values():
             with suppress(SecretUnreadable):
-                forms.update(_forms_of(secret_values.decrypted(text, keys, names)))
+                forms.update(_forms_of(secret_values.decrypt_secrets(text, keys, names)))
 
         def mask(text: str) -> str:
             for form in sorted(filter(None, forms), key=len, reverse=True):
@@ -264,30 +266,30 @@ class NodeSecrets:
 
     def readable(self) -> Kept:
         """Returns the kept secrets that are encrypted for one of `keys`. Raises SecretUnreadable."""
-        ids = (secret_values.key_id_of(each.public_key()) for each in self.keys())
+        ids = (secret_values.encryption_key_id(each.public_key()) for each in self.keys())
         starts = tuple(secret_values.PREFIX + each for each in ids)
         return {each: entry for each, entry in self._kept().items() if entry[1].startswith(starts)}
 
-    def _secret_fields(self, declared: Iterable[str]) -> secret_values.Fields:
+    def _secret_fields(self, declared: Iterable[str]) -> secret_values.SecretFields:
         """The fields that are secret in these configurations, or ever were in earlier ones. They are written down, so
         that a value stays secret when nobody declares it any more.
         """
         known = self._known_fields()
-        fields: secret_values.Fields = {}
+        fields: secret_values.SecretFields = {}
         for config in declared:
             if secret_values.PREFIX in config:
                 found = secret_values.fields_with_secrets(_read(config))
-                fields = secret_values.joined(fields, found or {})
-        both = secret_values.joined(known, fields)
+                fields = secret_values.merge_secret_fields(fields, found or {})
+        both = secret_values.merge_secret_fields(known, fields)
         if both != known:
             if len(json.dumps(both)) > MAX_FIELDS_BYTES:
                 both = fields
             self._files.write(FIELDS_FILE, json.dumps(both).encode())
         return both
 
-    def _known_fields(self) -> secret_values.Fields:
+    def _known_fields(self) -> secret_values.SecretFields:
         try:
-            fields: secret_values.Fields = json.loads(self._files.read(FIELDS_FILE))
+            fields: secret_values.SecretFields = json.loads(self._files.read(FIELDS_FILE))
         except FileNotFoundError:
             return {}
         except (OSError, ValueError) as error:
@@ -301,7 +303,9 @@ class NodeSecrets:
         """The id of the node's key; empty if it has none yet. Raises SecretUnreadable."""
         if self.is_in_tpm and (wrapped := self.wrapped()):
             return wrapped.tpm_key_id
-        return secret_values.key_id_of(self._key().public_key()) if self._file.exists() else ""
+        return (
+            secret_values.encryption_key_id(self._key().public_key()) if self._file.exists() else ""
+        )
 
     def read_or_make_key(self) -> EncryptionKey:
         """The node's private key. Raises TrustError if it can be neither read nor written."""

@@ -32,7 +32,13 @@ from souverix.tpm.errors import TpmError
 from souverix.tpm.keys import TpmKey
 from souverix.trust.durable_files import sync_directory, write_durably
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
-from souverix.trust.secret_values import Names, decrypted, encrypted, key_id_of, suite
+from souverix.trust.secret_values import (
+    SecretPath,
+    decrypt_secrets,
+    encrypt_secret,
+    encryption_key_id,
+    hpke_suite,
+)
 
 _INFO = b"souverix.local-keys.v1"
 
@@ -100,7 +106,7 @@ class TpmSecrets:
 
     def for_local_key(
         self, sent: Kept
-    ) -> tuple[dict[str, tuple[Names, str]], dict[str, Exception]]:
+    ) -> tuple[dict[str, tuple[SecretPath, str]], dict[str, Exception]]:
         """Returns the secrets encrypted for a local key, and the errors of the others by id.
 
         The error is SecretNotDelivered if the TPM has failed. It is not asked for a secret that the node has.
@@ -124,17 +130,17 @@ class TpmSecrets:
                 errors[each] = error
         return done, errors
 
-    def _encrypted_anew(self, text: str, names: Names) -> str:
+    def _encrypted_anew(self, text: str, names: SecretPath) -> str:
         local = self._secrets.keys()
         try:
             with _watched(self._key) as key:
-                value = decrypted(text, (key, *local), names)
-            return encrypted(value, local[0].public_key(), names)
+                value = decrypt_secrets(text, (key, *local), names)
+            return encrypt_secret(value, local[0].public_key(), names)
         except ValueError as error:
             raise SecretUnreadable(f"the secret {'.'.join(names)} is no JSON value") from error
 
     def _can_unwrap(self, wrapped: WrappedKeys) -> bool:
-        return wrapped.tpm_key_id == key_id_of(self._key.public_key())
+        return wrapped.tpm_key_id == encryption_key_id(self._key.public_key())
 
     def _keys_to_wrap(self, before: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
         present, *earlier = self._local_keys(before)
@@ -161,9 +167,9 @@ class TpmSecrets:
         public_key, raw = self._key.public_key(), b"".join(key.private_bytes_raw() for key in keys)
         wrapped = WrappedKeys(
             root=str(self._root),
-            tpm_key_id=key_id_of(public_key),
-            local_key_id=key_id_of(keys[0].public_key()),
-            ciphertext=suite(public_key).encrypt(raw, public_key, _INFO).hex(),
+            tpm_key_id=encryption_key_id(public_key),
+            local_key_id=encryption_key_id(keys[0].public_key()),
+            ciphertext=hpke_suite(public_key).encrypt(raw, public_key, _INFO).hex(),
         )
         if is_needed:  # By the TPM, to be sure that it can do so before the key file goes.
             write_durably(wrapped.file(self._state_dir), self._unwrap(wrapped), private=True)
@@ -174,7 +180,7 @@ class TpmSecrets:
         try:
             data = bytes.fromhex(wrapped.ciphertext)
             with _watched(self._key) as key:
-                raw = bytes(suite(key.public_key()).decrypt(data, key, _INFO))
+                raw = bytes(hpke_suite(key.public_key()).decrypt(data, key, _INFO))
             wrapped.keys_in(raw)
         except (InvalidTag, ValueError) as error:
             raise SecretUnreadable(

@@ -7,7 +7,7 @@ from dataclasses import replace
 from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update
 from souverix.node.updates.states import TRANSITIONS, StateOutcome, UpdateState
 from souverix.settings.applications import REMOVALS, REMOVED, is_updater_satisfied
-from souverix.versions import why_irreversible
+from souverix.versions import explain_irreversible
 
 MAX_REPEATS = 5
 """Maximum number of updates to the same target per hour. Prevents a restart loop when another tool keeps reverting the
@@ -170,7 +170,7 @@ def find_downgrade_blocker(target: Target, record: ComponentRecord) -> str:
         (update.previous.version, update.target.version) for update in record.updates
     ]
     running_version = version_changes[0][0]
-    return why_irreversible(
+    return explain_irreversible(
         running_version, target.version, target.irreversible_versions, version_changes[1:]
     )
 

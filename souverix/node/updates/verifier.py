@@ -29,13 +29,13 @@ from souverix.trust.evidence.documents import read_json
 from souverix.trust.evidence.envelopes import (
     MAX_ENVELOPE_BYTES,
     MAX_VALUES,
-    cosign_signed,
+    is_cosign_signed_by,
+    is_envelope_signed_by,
     read_envelope,
     read_statement,
-    signed_by,
 )
-from souverix.trust.evidence.keys import PublicKey, verifies
-from souverix.trust.evidence.pins import MAX_SUCCESSIONS, Pins, follow, read_pins
+from souverix.trust.evidence.keys import PublicKey, is_valid_signature
+from souverix.trust.evidence.pins import MAX_SUCCESSIONS, Pins, apply_successions, read_pins
 from souverix.trust.evidence.release_statements import (
     RELEASE_TYPE,
     ReleaseStatement,
@@ -62,7 +62,7 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
     except ValueError as error:
         return VerifierResponse(pins=EffectivePins(is_pinned=True, problem=str(error)))
     successions = (*request.accepted, *request.offered[:MAX_SUCCESSIONS])
-    pins, followed = follow(
+    pins, followed = apply_successions(
         owner_pins, (succession.encode(errors="replace") for succession in successions)
     )
     effective_pins = EffectivePins(
@@ -173,7 +173,9 @@ def _find_statements(
     for document in documents:
         with contextlib.suppress(ValueError):
             envelope = read_envelope(document)
-            for signer in [name for name, key in keys.items() if signed_by(envelope, key)]:
+            for signer in [
+                name for name, key in keys.items() if is_envelope_signed_by(envelope, key)
+            ]:
                 statement = read_statement(envelope)
                 is_about_digest = digest.removeprefix("sha256:") in statement.subjects
                 if is_about_digest and statement.predicate_type == RELEASE_TYPE:
@@ -187,8 +189,8 @@ def _signs_digest(document: bytes, digest: str, key: PublicKey) -> bool:
             case {"messageSignature": {"signature": str(signature)}}:
                 hashed = bytes.fromhex(digest.removeprefix("sha256:"))
                 raw = base64.b64decode(signature)
-                return verifies(key, raw, hashed, Prehashed(hashes.SHA256()))
-    return cosign_signed(document, digest, key)
+                return is_valid_signature(key, raw, hashed, Prehashed(hashes.SHA256()))
+    return is_cosign_signed_by(document, digest, key)
 
 
 if __name__ == "__main__":

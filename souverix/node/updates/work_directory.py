@@ -24,7 +24,7 @@ from souverix.node.updates.declaration import COMPONENTS_DIRECTORY, PAYLOADS_DIR
 from souverix.node.updates.pin_files import VERIFICATION_DIRECTORY
 from souverix.node.updates.records import Target
 from souverix.node.updates.updater import EXIT_REJECTED, MAX_REASON_CHARS
-from souverix.trust.durable_files import temporary_files_in, write_durably
+from souverix.trust.durable_files import list_temporary_files, write_durably
 
 if TYPE_CHECKING:
     from souverix.node.updates.config_files.secret_directory import SecretDirectory
@@ -76,7 +76,7 @@ class WorkDirectory:
         directory.open()
         if self.config_file.exists() and not self.config_file.is_symlink():
             self._write_secret_config(directory, self.config_file.read_bytes())
-        for temporary_file in temporary_files_in(self._path):
+        for temporary_file in list_temporary_files(self._path):
             if temporary_file.name.startswith(f".{self.config_file.name}."):
                 erase(temporary_file)
         if self._is_separate:  # Remove files left from before the standalone service was enabled.

@@ -27,7 +27,7 @@ from souverix.node.work.applier import Output
 from souverix.node.work.local_events import WARNING
 from souverix.telemetry.context import parse
 from souverix.telemetry.port import OFF, Telemetry
-from souverix.trust.documents import struct_of
+from souverix.trust.documents import document_to_struct
 from souverix.v1 import command_pb2
 
 MAX_COMMAND_ID_BYTES = 200
@@ -185,7 +185,7 @@ class Commands:
                 output = await self._output_of(handler, entry, stop)
                 if output is None:
                     return
-                result.output.CopyFrom(struct_of(output))
+                result.output.CopyFrom(document_to_struct(output))
             except CommandRefused as refusal:
                 result.state = command_pb2.DELIVERY_STATE_REJECTED
                 result.error_message = str(refusal)

@@ -37,7 +37,7 @@ from souverix.node.work.applications import ApplicationNames
 from souverix.node.work.pins import verification_message
 from souverix.payloads.files import name_of
 from souverix.settings.applications import PURGED, REMOVALS
-from souverix.trust.documents import sha256_digest, struct_of
+from souverix.trust.documents import document_to_struct, sha256_digest
 from souverix.trust.durable_files import write_durably
 from souverix.v1 import node_pb2
 
@@ -446,7 +446,7 @@ def _fill(component: node_pb2.ComponentState, record: ComponentRecord) -> None:
             component.files.label_names.extend(files.label_names)
             component.files.labels.update(files.labels)
         if measured.config:
-            component.configuration.CopyFrom(struct_of(json.loads(measured.config)))
+            component.configuration.CopyFrom(document_to_struct(json.loads(measured.config)))
             component.config_hash = sha256_digest(measured.config.encode())
     if record.verification is not None:
         component.verification.CopyFrom(verification_message(record.verification))

@@ -28,7 +28,7 @@ from souverix.node.storage.identity import Identity
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import LocalEvents
 from souverix.node.work.reported_state import MIN_CLOCK_STEP_S, fingerprint_of, needs_report
-from souverix.trust.documents import struct_of
+from souverix.trust.documents import document_to_struct
 from souverix.v1 import node_pb2
 
 INTERVAL_JITTER = 0.1
@@ -190,7 +190,7 @@ class Reporter:
                 state.runtime.health_reason = str(error)
                 self._log.error("configuration_unreadable", cause=error)
             else:
-                component.configuration.CopyFrom(struct_of(stored.document))
+                component.configuration.CopyFrom(document_to_struct(stored.document))
                 component.config_hash = stored.digest
 
     def _truncate(self, state: node_pb2.ActualState) -> None:

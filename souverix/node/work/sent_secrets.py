@@ -23,7 +23,7 @@ from souverix.tpm.errors import TpmError
 from souverix.trust.errors import SecretNotDelivered, TrustError
 from souverix.trust.files import Credentials
 from souverix.trust.secret_messages import MAX_SECRET_BYTES, MAX_SECRETS, declared_secrets
-from souverix.trust.secret_values import Names, id_of, key_name_of, secrets_in
+from souverix.trust.secret_values import SecretPath, compute_secret_id, iter_secrets, parse_key_name
 
 if TYPE_CHECKING:
     from souverix.node.storage.tpm_secrets import TpmSecrets
@@ -106,12 +106,12 @@ class SentSecrets:
 
     async def take(self, request: ResolvedConfig) -> None:
         """Stores the secrets of a request, so that the node needs no controller to go back. Raises StateUnavailable."""
-        sent: dict[str, tuple[Names, str]] = {}
+        sent: dict[str, tuple[SecretPath, str]] = {}
         self._missing, self._errors = {}, {}
         declared = declared_secrets(request)
         for names, text in declared:
-            secret_id = id_of(text)
-            own = request.secrets.get(secret_id) if key_name_of(text) else text
+            secret_id = compute_secret_id(text)
+            own = request.secrets.get(secret_id) if parse_key_name(text) else text
             if own and secret_id not in request.withheld_secrets:
                 sent[secret_id] = names, own
             else:
@@ -124,7 +124,11 @@ class SentSecrets:
                 sent, errors = await tpm.device.run(partial(tpm.for_local_key, sent))
             except TpmError as error:  # Too many calls wait.
                 raise StateUnavailable(str(error)) from error
-            self._missing |= {t: str(errors[id_of(t)]) for _, t in declared if id_of(t) in errors}
+            self._missing |= {
+                t: str(errors[compute_secret_id(t)])
+                for _, t in declared
+                if compute_secret_id(t) in errors
+            }
             self._errors = errors
         try:
             self._store.secrets.keep(sent, self._in_use)
@@ -133,7 +137,7 @@ class SentSecrets:
 
     def why_missing(self, config: str) -> str:
         """Why a configuration of the request, in JSON, lacks a secret; empty if it has all."""
-        declared = secrets_in(json.loads(config)) if config and self._missing else ()
+        declared = iter_secrets(json.loads(config)) if config and self._missing else ()
         return next((self._missing[text] for _, text in declared if text in self._missing), "")
 
     def _tpm(self) -> TpmSecrets | None:

@@ -13,7 +13,7 @@ from souverix.node.updates.declaration import is_component_name
 from souverix.node.updates.records import PayloadRef, Release, Target
 from souverix.node.updates.updater import MAX_REASON_CHARS
 from souverix.payloads.files import is_digest
-from souverix.trust.documents import document_of
+from souverix.trust.documents import struct_to_document
 
 MAX_NAME_BYTES = 128
 """The protocol's limit for policy IDs and versions."""
@@ -69,7 +69,7 @@ def _check_names(request: action_pb2.ResolvedConfig) -> None:
 
 def _canonical(document: Struct) -> str:
     try:
-        return check_document(document_of(document)).decode()
+        return check_document(struct_to_document(document)).decode()
     except ValueError as error:
         raise CommandRefused(f"the document cannot be stored: {error}") from error
 

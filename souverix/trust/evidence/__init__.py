@@ -1,1 +1,1 @@
-"""Reads and checks what builders and manufacturers sign. Nodes, controllers and the command line share it."""
+"""Parses and verifies documents signed by builders and manufacturers. Shared by nodes, controllers and the CLI."""

@@ -1,8 +1,8 @@
-"""Reads JSON from untrusted sources, within strict limits.
+"""Parses untrusted JSON with strict limits.
 
-Size, nesting and number of values are checked before decoding, so a small document can exhaust neither stack nor
-memory. Documents that two parsers could read differently are refused (RFC 8259 sections 4 and 8): duplicate names in an
-object, numbers without a value, and text that is not Unicode.
+Size, nesting depth and value count are checked before decoding, so a small document cannot exhaust the stack or memory.
+Documents that parsers could interpret differently are rejected (RFC 8259 sections 4 and 8): those with duplicate keys,
+non-finite numbers or invalid Unicode.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ import json
 import re
 from typing import Any, Final, NoReturn
 
-#: An SBOM of a whole operating system has seven levels, a provenance statement some more.
+#: An operating system's SBOM is seven levels deep, and a provenance statement slightly deeper.
 MAX_DEPTH: Final = 32
 
-#: Most characters of a number. Longer ones take time to convert and have no use.
+#: Maximum length of a number literal. Longer numbers are slow to convert and never needed.
 MAX_DIGITS: Final = 32
 
 #: How much leading whitespace is skipped to detect the document's type.
@@ -26,7 +26,7 @@ _TOKENS: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"|[\[{]|[\]}]|,', re.DOTALL)
 
 
 class BadDocument(ValueError):
-    """The document's author must correct it. `reason` is short, stable and in UPPER_SNAKE case."""
+    """A document is invalid. `reason` is a stable, machine-readable code in UPPER_SNAKE_CASE."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(message)
@@ -34,23 +34,24 @@ class BadDocument(ValueError):
 
 
 def read_json(data: bytes, *, max_bytes: int, max_values: int) -> Any:
-    """Parses a document. Raises `BadDocument` if it is too large, too deep, too full, or not strict JSON."""
+    """Parses a document. Raises `BadDocument` if it exceeds a limit or is not strict JSON."""
     if len(data) > max_bytes:
         raise BadDocument(
-            "DOCUMENT_TOO_LARGE", f"{len(data)} bytes; at most {max_bytes} are allowed"
+            "DOCUMENT_TOO_LARGE",
+            f"the document is too large ({len(data)} bytes, limit {max_bytes})",
         )
-    # Editors on Windows write this mark. It has no meaning (RFC 8259 section 8.1).
+    # Ignore the byte order mark that some Windows editors add (RFC 8259 section 8.1).
     data = data.removeprefix(codecs.BOM_UTF8)
-    _check_kind(data)
-    _measure(data, max_values)
+    _check_format(data)
+    _check_limits(data, max_values)
     try:
         text = data.decode("utf-8")
         document = json.loads(
             text,
-            object_pairs_hook=_object,
-            parse_constant=_no_number,
+            object_pairs_hook=_build_unique_object,
+            parse_constant=_reject_number,
             parse_int=lambda number: int(_check_digits(number)),
-            parse_float=_real,
+            parse_float=_parse_float,
         )
         # Escapes can encode half of a surrogate pair, which is not valid Unicode.
         if "\\u" in text:
@@ -58,29 +59,29 @@ def read_json(data: bytes, *, max_bytes: int, max_values: int) -> Any:
     except BadDocument:
         raise
     except UnicodeError as error:
-        raise BadDocument("DOCUMENT_NO_UNICODE", "the text is no Unicode in UTF-8") from error
+        raise BadDocument("DOCUMENT_NO_UNICODE", "the document is not valid UTF-8") from error
     except json.JSONDecodeError as error:
         position = f"line {error.lineno}, column {error.colno}"
-        raise BadDocument(
-            "DOCUMENT_NO_JSON", f"no JSON: it cannot be read on at {position}"
-        ) from error
+        raise BadDocument("DOCUMENT_NO_JSON", f"invalid JSON at {position}") from error
     except (ValueError, RecursionError) as error:
-        raise BadDocument("DOCUMENT_NO_JSON", "no JSON that can be read") from error
+        raise BadDocument("DOCUMENT_NO_JSON", "the document is not valid JSON") from error
     return document
 
 
-def _check_kind(data: bytes) -> None:
-    """Recognises common mistakes, for a clear message."""
+def _check_format(data: bytes) -> None:
+    """Detects UTF-16, empty and XML input, to report a more helpful error."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        raise BadDocument("DOCUMENT_NO_UNICODE", "the text is in UTF-16; write it in UTF-8")
+        raise BadDocument(
+            "DOCUMENT_NO_UNICODE", "the document is encoded as UTF-16; convert it to UTF-8"
+        )
     start = data[:MAX_LEADING].lstrip()
     if not start:
         raise BadDocument("DOCUMENT_NO_JSON", "the document is empty")
     if start.startswith(b"<"):
-        raise BadDocument("DOCUMENT_NO_JSON", "the document is XML; only its form in JSON is read")
+        raise BadDocument("DOCUMENT_NO_JSON", "the document is XML; only JSON is supported")
 
 
-def _measure(data: bytes, max_values: int) -> None:
+def _check_limits(data: bytes, max_values: int) -> None:
     depth = values = 0
     for match in _TOKENS.finditer(data):
         token = match[0]
@@ -88,36 +89,45 @@ def _measure(data: bytes, max_values: int) -> None:
             depth += 1
             values += 1
             if depth > MAX_DEPTH:
-                raise BadDocument("DOCUMENT_TOO_DEEP", f"nests deeper than {MAX_DEPTH}")
+                raise BadDocument(
+                    "DOCUMENT_TOO_DEEP", f"the document is nested deeper than {MAX_DEPTH} levels"
+                )
         elif token in (b"}", b"]"):
             depth -= 1
         elif token == b",":
             values += 1
         if values > max_values:
-            raise BadDocument("DOCUMENT_TOO_FULL", f"holds more than {max_values} values")
+            raise BadDocument(
+                "DOCUMENT_TOO_FULL", f"the document contains more than {max_values} values"
+            )
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _build_unique_object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     members = dict(pairs)
     if len(members) < len(pairs):
         names = [name for name, _ in pairs]
-        twice = next(name for name in names if names.count(name) > 1)
-        raise BadDocument("DOCUMENT_AMBIGUOUS", f"{twice[:80]!r} stands twice in one object")
+        duplicate = next(name for name in names if names.count(name) > 1)
+        raise BadDocument(
+            "DOCUMENT_AMBIGUOUS", f"duplicate key {duplicate[:80]!r} in a JSON object"
+        )
     return members
 
 
-def _no_number(text: str) -> NoReturn:
-    raise BadDocument("DOCUMENT_NO_JSON", f"{text} is no JSON number")
+def _reject_number(text: str) -> NoReturn:
+    raise BadDocument("DOCUMENT_NO_JSON", f"{text} is not a valid JSON number")
 
 
-def _real(text: str) -> float:
+def _parse_float(text: str) -> float:
     number = float(_check_digits(text))
     if number in (float("inf"), float("-inf")):
-        _no_number(text)
+        _reject_number(text)
     return number
 
 
 def _check_digits(number: str) -> str:
     if len(number) > MAX_DIGITS:
-        raise BadDocument("DOCUMENT_NO_JSON", f"a number of {len(number)} characters")
+        raise BadDocument(
+            "DOCUMENT_NO_JSON",
+            f"a number is too long ({len(number)} characters, limit {MAX_DIGITS})",
+        )
     return number

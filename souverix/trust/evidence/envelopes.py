@@ -1,10 +1,12 @@
-"""Reads signed documents about software, and verifies their signatures.
+"""Parses software signatures and attestations, and verifies their signatures.
 
-There are two forms. A DSSE envelope, bare or in a Sigstore bundle, holds an in-toto statement: cosign 3 signs images in
-this way, and all attestations have this form. cosign 2 signs a document of "simple signing" (containers-signature(5)),
-which is kept as `cosign download signature` prints it. Both are read as an `Envelope` with a `Statement`.
+Two formats are supported, and both are represented as an `Envelope` containing a `Statement`:
 
-The signature is verified over the raw payload. Key ids are only hints, so each trusted key is tried.
+- A DSSE envelope with an in-toto statement, optionally inside a Sigstore bundle. All attestations and cosign 3 image
+  signatures use this format.
+- A "simple signing" document from cosign 2 (containers-signature(5)), as printed by `cosign download signature`.
+
+Signatures are verified over the raw payload. Key IDs are only hints, so every trusted key is tried.
 """
 
 from __future__ import annotations
@@ -20,36 +22,36 @@ from typing import Any, Final, NamedTuple
 from souverix.trust.evidence.documents import BadDocument, read_json
 from souverix.trust.evidence.keys import PublicKey, is_signed
 
-#: Envelopes are stored in the log, with their artifact. Provenance of a build with some hundred materials has 20 KiB.
+#: Envelopes are stored in the event log with their artifact. Provenance with a few hundred materials is about 20 KiB.
 MAX_ENVELOPE_BYTES: Final = 32 * 1024
 
-#: Largest envelope that is stored as a blob: an attestation with an SBOM of 8 MiB, in base64.
+#: Maximum size of an envelope that is stored as a blob. Enough for a base64-encoded 8 MiB SBOM.
 MAX_ATTESTATION_BYTES: Final = 12 * 1024 * 1024
 
-#: Most values in one envelope.
+#: Maximum number of JSON values per envelope.
 MAX_VALUES: Final = 5_000
 
-#: Most values in one statement: more than an SBOM may have.
+#: Maximum number of JSON values per statement. Higher than the limit for an SBOM.
 MAX_STATEMENT_VALUES: Final = 1_100_000
 
-#: Most signatures in one envelope.
+#: Maximum number of signatures per envelope.
 MAX_SIGNATURES: Final = 8
 
-#: Most subjects of one statement.
+#: Maximum number of subjects per statement.
 MAX_SUBJECTS: Final = 256
 
 PAYLOAD_TYPE: Final = "application/vnd.in-toto+json"
 STATEMENT_TYPES: Final = ("https://in-toto.io/Statement/v1", "https://in-toto.io/Statement/v0.1")
 
-#: The statement by which cosign signs an image. It has no predicate.
+#: The predicate type of a cosign image signature, whose predicate is empty.
 COSIGN_TYPE: Final = "https://sigstore.dev/cosign/sign/v1"
 
-#: Statements whose predicate is an SBOM.
+#: The predicate types for SBOMs.
 CYCLONEDX_TYPE: Final = "https://cyclonedx.org/bom"
 SPDX_TYPES: Final = ("https://spdx.dev/Document", "https://spdx.dev/Document/v2.3")
 
-#: Signatures of whole models (OpenSSF Model Signing). They cover each file that the predicate lists. The subject is the
-#: model, with a digest computed from those of the files. It says nothing about files that are packed into one payload.
+#: The predicate type for OpenSSF Model Signing. The signature covers each file listed in the predicate, and the
+#: subject's digest is derived from the file digests. It cannot verify files that are packed into a single payload.
 MODEL_TYPE: Final = "https://model_signing/signature/v1.0"
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
@@ -59,27 +61,27 @@ _SHA256 = re.compile(r"[0-9a-f]{64}")
 class Envelope:
     """An envelope whose signatures are not verified yet."""
 
-    #: None: it is not DSSE, but simple signing.
+    #: The DSSE payload type, or None for simple signing.
     payload_type: str | None
     payload: bytes
     signatures: tuple[bytes, ...]
-    #: The certificates of its Sigstore bundle, in DER, the signer's first.
+    #: The DER certificates from the Sigstore bundle, starting with the signer's.
     certificates: tuple[bytes, ...] = ()
 
 
 class Statement(NamedTuple):
-    """An in-toto statement: a claim about some digests."""
+    """An in-toto statement, which makes a claim about a set of digests."""
 
     predicate_type: str
     predicate: dict[str, Any]
-    #: SHA-256 digests of its subjects, in hexadecimal.
+    #: The subjects' SHA-256 digests in hexadecimal.
     subjects: frozenset[str]
-    #: True: the statement also covers something without a SHA-256 digest, which could be any payload.
+    #: Whether the statement also covers content without a usable SHA-256 digest, which could be any payload.
     is_vague: bool
 
 
 def is_cosign_signature(document: bytes, digest: str) -> bool:
-    """Returns whether a document claims to be cosign's signature of a digest. An attestation is no signature."""
+    """Returns whether a document claims to be a cosign signature for a digest. Attestations do not qualify."""
     try:
         statement = read_statement(read_envelope(document))
     except BadDocument:
@@ -88,77 +90,89 @@ def is_cosign_signature(document: bytes, digest: str) -> bool:
     return statement.predicate_type == COSIGN_TYPE and is_about_digest
 
 
-def cosign_signed(document: bytes, digest: str, key: PublicKey) -> bool:
-    """Returns whether a document is cosign's signature of a digest, of either kind, and this key made it."""
+def is_cosign_signed_by(document: bytes, digest: str, key: PublicKey) -> bool:
+    """Returns whether a document is a valid cosign 2 or cosign 3 signature of `digest` by `key`."""
     try:
-        return signed_by(read_envelope(document), key) and is_cosign_signature(document, digest)
+        return is_envelope_signed_by(read_envelope(document), key) and is_cosign_signature(
+            document, digest
+        )
     except BadDocument:
         return False
 
 
 def simple_signing_document(payload: bytes, base64_signature: str) -> bytes:
-    """Returns a signature of cosign 2 as one document."""
+    """Combines a cosign 2 payload and its signature into one JSON document."""
     members = {"Base64Signature": base64_signature, "Payload": base64.b64encode(payload).decode()}
     return json.dumps(members, separators=(",", ":")).encode()
 
 
 def read_envelope(document: bytes, max_bytes: int = MAX_ENVELOPE_BYTES) -> Envelope:
-    """Parses a DSSE envelope in JSON, a Sigstore bundle, or a signature of cosign 2. Raises `BadDocument`."""
+    """Parses a JSON DSSE envelope, a Sigstore bundle or a cosign 2 signature. Raises `BadDocument`."""
     parsed = read_json(document, max_bytes=max_bytes, max_values=MAX_VALUES)
     if not isinstance(parsed, dict):
-        raise BadDocument("ENVELOPE_MALFORMED", "an envelope is a JSON object")
+        raise BadDocument("ENVELOPE_MALFORMED", "the envelope must be a JSON object")
     if "Base64Signature" in parsed:
         return Envelope(
-            None, _decoded(parsed.get("Payload")), (_decoded(parsed["Base64Signature"]),)
+            None,
+            _decode_base64(parsed.get("Payload")),
+            (_decode_base64(parsed["Base64Signature"]),),
         )
     certificates: tuple[bytes, ...] = ()
     if "dsseEnvelope" in parsed:
-        certificates = tuple(_certificates(parsed.get("verificationMaterial")))
+        certificates = tuple(_bundle_certificates(parsed.get("verificationMaterial")))
         parsed = parsed["dsseEnvelope"]
         if not isinstance(parsed, dict):
-            raise BadDocument("ENVELOPE_MALFORMED", "the bundle's dsseEnvelope is no JSON object")
+            raise BadDocument(
+                "ENVELOPE_MALFORMED", "the bundle's dsseEnvelope must be a JSON object"
+            )
     elif "messageSignature" in parsed:
         raise BadDocument(
             "ENVELOPE_MALFORMED",
-            "this Sigstore bundle has a signature of the payload itself and no statement: it is to be the artifact's "
-            "payload signature",
+            "this Sigstore bundle contains a message signature instead of a statement; attach it as "
+            "the artifact's payload signature",
         )
     payload_type, signatures = parsed.get("payloadType"), parsed.get("signatures")
     if not isinstance(payload_type, str) or not isinstance(signatures, list):
-        raise BadDocument("ENVELOPE_MALFORMED", "an envelope has a payloadType and signatures")
+        raise BadDocument(
+            "ENVELOPE_MALFORMED", "the envelope must have a payloadType and signatures"
+        )
     if not 1 <= len(signatures) <= MAX_SIGNATURES:
-        raise BadDocument("ENVELOPE_MALFORMED", f"an envelope has 1 to {MAX_SIGNATURES} signatures")
-    signed = [each.get("sig") if isinstance(each, dict) else None for each in signatures]
+        raise BadDocument(
+            "ENVELOPE_MALFORMED", f"the envelope must have 1 to {MAX_SIGNATURES} signatures"
+        )
+    encoded_signatures = [
+        entry.get("sig") if isinstance(entry, dict) else None for entry in signatures
+    ]
     return Envelope(
         payload_type,
-        _decoded(parsed.get("payload")),
-        tuple(_decoded(each) for each in signed),
+        _decode_base64(parsed.get("payload")),
+        tuple(_decode_base64(signature) for signature in encoded_signatures),
         certificates,
     )
 
 
-def signed_by(envelope: Envelope, key: PublicKey) -> bool:
-    """Returns whether this key made one of the signatures."""
+def is_envelope_signed_by(envelope: Envelope, key: PublicKey) -> bool:
+    """Returns whether any of the envelope's signatures is valid for `key`."""
     message = envelope.payload
     if envelope.payload_type is not None:
-        message = signed_form(envelope.payload_type, message)
-    return any(is_signed(key, each, message) for each in envelope.signatures)
+        message = encode_pae(envelope.payload_type, message)
+    return any(is_signed(key, signature, message) for signature in envelope.signatures)
 
 
-def signed_form(payload_type: str, payload: bytes) -> bytes:
-    """Returns the bytes that are signed: DSSE's pre-authentication encoding."""
+def encode_pae(payload_type: str, payload: bytes) -> bytes:
+    """Returns the DSSE pre-authentication encoding (PAE), which is the message that gets signed."""
     kind = payload_type.encode()
     return b"DSSEv1 %d %b %d %b" % (len(kind), kind, len(payload), payload)
 
 
 def read_statement(envelope: Envelope) -> Statement:
-    """Returns the statement in an envelope. It counts only if the signature is verified. Raises `BadDocument`."""
+    """Parses an envelope's statement, which is untrusted until the signature is verified. Raises `BadDocument`."""
     if envelope.payload_type is None:
         return _simple_signing_statement(envelope.payload)
     if envelope.payload_type != PAYLOAD_TYPE:
         raise BadDocument(
             "STATEMENT_UNKNOWN",
-            f"payload type {envelope.payload_type[:80]!r} is not {PAYLOAD_TYPE}",
+            f"unsupported payload type {envelope.payload_type[:80]!r}: expected {PAYLOAD_TYPE}",
         )
     return parse_statement(envelope.payload)
 
@@ -167,21 +181,25 @@ def parse_statement(payload: bytes) -> Statement:
     """Parses an in-toto statement. Raises `BadDocument`."""
     parsed = read_json(payload, max_bytes=MAX_ATTESTATION_BYTES, max_values=MAX_STATEMENT_VALUES)
     if not isinstance(parsed, dict) or parsed.get("_type") not in STATEMENT_TYPES:
-        raise BadDocument("STATEMENT_UNKNOWN", "the payload is no in-toto statement, v1 or v0.1")
+        raise BadDocument("STATEMENT_UNKNOWN", "the payload is not an in-toto v1 or v0.1 statement")
     predicate_type, predicate = parsed.get("predicateType"), parsed.get("predicate", {})
     subjects = parsed.get("subject")
     if not isinstance(predicate_type, str) or not isinstance(predicate, dict):
-        raise BadDocument("STATEMENT_MALFORMED", "a statement has a predicateType and a predicate")
+        raise BadDocument(
+            "STATEMENT_MALFORMED", "the statement must have a predicateType and a predicate"
+        )
     if not isinstance(subjects, list) or not 1 <= len(subjects) <= MAX_SUBJECTS:
-        raise BadDocument("STATEMENT_MALFORMED", f"a statement has 1 to {MAX_SUBJECTS} subjects")
+        raise BadDocument(
+            "STATEMENT_MALFORMED", f"the statement must have 1 to {MAX_SUBJECTS} subjects"
+        )
     is_model = predicate_type == MODEL_TYPE
-    digests = [*_digests(subjects), *(_digests_of_files(predicate) if is_model else ())]
-    sha256_digests = frozenset(each for each in digests if each is not None)
+    digests = [*_subject_digests(subjects), *(_model_file_digests(predicate) if is_model else ())]
+    sha256_digests = frozenset(digest for digest in digests if digest is not None)
     return Statement(predicate_type, predicate, sha256_digests, is_model or None in digests)
 
 
-def sha256_in(digests: Any) -> str | None:
-    """Returns the SHA-256 in a map of digests (in-toto's DigestSet), in lower case, or None if it has none."""
+def extract_sha256(digests: Any) -> str | None:
+    """Returns the lowercase SHA-256 from an in-toto DigestSet, or None if there is none."""
     value = digests.get("sha256") if isinstance(digests, dict) else None
     digest = value.lower() if isinstance(value, str) else ""
     return digest if _SHA256.fullmatch(digest) else None
@@ -196,43 +214,47 @@ def _simple_signing_statement(payload: bytes) -> Statement:
             }
         }:
             algorithm, _, value = digest.partition(":")
-            sha256 = sha256_in({algorithm: value})
+            sha256 = extract_sha256({algorithm: value})
             return Statement(COSIGN_TYPE, {}, frozenset([sha256] if sha256 else []), not sha256)
-    raise BadDocument("STATEMENT_UNKNOWN", "the payload is not cosign's signature of an image")
+    raise BadDocument("STATEMENT_UNKNOWN", "the payload is not a cosign image signature")
 
 
-def _digests(subjects: Iterable[Any]) -> Iterator[str | None]:
-    """Yields the SHA-256 of each subject. None: it has only other digests, such as a SHA-512 or a git commit."""
+def _subject_digests(subjects: Iterable[Any]) -> Iterator[str | None]:
+    """Yields each subject's SHA-256, or None if it has only other digests, such as SHA-512 or a Git commit."""
     for subject in subjects:
         digest = subject.get("digest") if isinstance(subject, dict) else None
         if not isinstance(digest, dict):
-            raise BadDocument("STATEMENT_MALFORMED", "a subject has a digest")
-        yield sha256_in(digest)
+            raise BadDocument(
+                "STATEMENT_MALFORMED", "each subject in the statement must have a digest"
+            )
+        yield extract_sha256(digest)
 
 
-def _digests_of_files(predicate: dict[str, Any]) -> Iterator[str | None]:
+def _model_file_digests(predicate: dict[str, Any]) -> Iterator[str | None]:
     resources = predicate.get("resources")
-    for each in resources if isinstance(resources, list) else ():
-        if isinstance(each, dict):
-            yield sha256_in({str(each.get("algorithm")): each.get("digest")})
+    for resource in resources if isinstance(resources, list) else ():
+        if isinstance(resource, dict):
+            yield extract_sha256({str(resource.get("algorithm")): resource.get("digest")})
 
 
-def _certificates(material: Any) -> Iterator[bytes]:
-    """Yields the certificates of a bundle. Since version 0.3 a bundle has one certificate; before, it had a chain."""
+def _bundle_certificates(material: Any) -> Iterator[bytes]:
+    """Yields a bundle's certificates: a single certificate since version 0.3, and a chain in earlier versions."""
     value = material if isinstance(material, dict) else {}
     chain = value.get("x509CertificateChain")
-    listed = chain.get("certificates") if isinstance(chain, dict) else [value.get("certificate")]
-    for each in listed if isinstance(listed, list) else ():
-        if isinstance(each, dict):
-            yield _decoded(each.get("rawBytes"))
+    entries = chain.get("certificates") if isinstance(chain, dict) else [value.get("certificate")]
+    for entry in entries if isinstance(entries, list) else ():
+        if isinstance(entry, dict):
+            yield _decode_base64(entry.get("rawBytes"))
 
 
-def _decoded(text: Any) -> bytes:
+def _decode_base64(text: Any) -> bytes:
     """Decodes base64, standard or URL-safe (DSSE allows both), with or without line breaks. Raises `BadDocument`."""
     if not isinstance(text, str):
-        raise BadDocument("ENVELOPE_MALFORMED", "payload and signatures are base64 texts")
+        raise BadDocument("ENVELOPE_MALFORMED", "the payload and signatures must be base64 strings")
     try:
         standard = "".join(text.split()).replace("-", "+").replace("_", "/")
         return base64.b64decode(standard + "=" * (-len(standard) % 4), validate=True)
     except (binascii.Error, ValueError) as error:
-        raise BadDocument("ENVELOPE_MALFORMED", "payload or signature is no base64") from error
+        raise BadDocument(
+            "ENVELOPE_MALFORMED", "the payload or a signature is not valid base64"
+        ) from error

@@ -1,4 +1,4 @@
-"""Checks signatures by the keys that signers of software use."""
+"""Signature verification for the key types used in software signing."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
 PublicKey = ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey | rsa.RSAPublicKey
 
-#: Shorter keys can be broken (NIST SP 800-57).
+#: Shorter keys are considered insecure (NIST SP 800-57).
 MIN_RSA_BITS: Final = 2048
 
 SUPPORTED_KEYS: Final = (
-    f"keys are Ed25519, ECDSA P-256 or P-384, or RSA of {MIN_RSA_BITS} bits or more"
+    f"the key must be Ed25519, ECDSA P-256 or P-384, or RSA with at least {MIN_RSA_BITS} bits"
 )
 
 
 def is_supported(key: object) -> TypeGuard[PublicKey]:
-    """Returns whether signatures by a public key are accepted."""
+    """Returns whether a public key has a supported type and size."""
     if isinstance(key, ec.EllipticCurvePublicKey):
         return isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
     if isinstance(key, rsa.RSAPublicKey):
@@ -29,10 +29,13 @@ def is_supported(key: object) -> TypeGuard[PublicKey]:
     return isinstance(key, ed25519.Ed25519PublicKey)
 
 
-def verifies(
+def is_valid_signature(
     key: PublicKey, signature: bytes, data: bytes, algorithm: hashes.HashAlgorithm | Prehashed
 ) -> bool:
-    """Returns whether a key signed data, in a usual scheme of its type."""
+    """Returns whether `signature` is valid for `data` and `key`.
+
+    `algorithm` is the hash for ECDSA and RSA, and is ignored for Ed25519. RSA accepts both PSS and PKCS #1 v1.5.
+    """
     schemes: list[tuple[Any, ...]]
     if isinstance(key, ed25519.Ed25519PublicKey):
         schemes = [()]
@@ -49,17 +52,18 @@ def verifies(
 
 
 def is_signed(key: PublicKey, signature: bytes, message: bytes) -> bool:
-    """Returns whether a key signed a message. Accepts the schemes of DSSE's own libraries, and those of cosign: SHA-256
-    also with P-384, and Ed25519ph, which RFC 8032 separates from plain Ed25519.
+    """Returns whether a signature is valid under any scheme used by the DSSE libraries or cosign.
+
+    This includes cosign's SHA-256 with P-384, and Ed25519ph, which RFC 8032 distinguishes from plain Ed25519.
     """
-    if verifies(key, signature, message, hashes.SHA256()):
+    if is_valid_signature(key, signature, message, hashes.SHA256()):
         return True
     if isinstance(key, ec.EllipticCurvePublicKey):
         is_p384 = isinstance(key.curve, ec.SECP384R1)
-        return is_p384 and verifies(key, signature, message, hashes.SHA384())
+        return is_p384 and is_valid_signature(key, signature, message, hashes.SHA384())
     if not isinstance(key, ed25519.Ed25519PublicKey):
         return False
-    # Imported on first use, because it would slow down every start.
+    # Imported lazily to keep startup fast.
     from nacl import bindings as sodium
     from nacl.exceptions import CryptoError
 

@@ -1,4 +1,4 @@
-"""The statement by which a signer names a release: component, version, digest and counter. It is in-toto's, in DSSE."""
+"""Signed release statements (in-toto in DSSE), which bind a component, version and counter to a digest."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 
 from souverix.settings.declaration import at_least, from_table
 from souverix.trust.evidence.documents import BadDocument
-from souverix.trust.evidence.envelopes import PAYLOAD_TYPE, STATEMENT_TYPES, Statement, signed_form
+from souverix.trust.evidence.envelopes import PAYLOAD_TYPE, STATEMENT_TYPES, Statement, encode_pae
 
 RELEASE_TYPE: Final = "https://souverix.org/release/v1"
 
-#: Large enough for seconds since 1970, which some builds count by.
+#: Large enough for a Unix timestamp, which some build systems use as the counter.
 MAX_COUNTER: Final = 2**32 - 1
 
 PrivateKey = ed25519.Ed25519PrivateKey | ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
@@ -25,18 +25,18 @@ PrivateKey = ed25519.Ed25519PrivateKey | ec.EllipticCurvePrivateKey | rsa.RSAPri
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReleaseStatement:
-    """The predicate. The statement's subject is the digest of the release."""
+    """The in-toto predicate for a release. The statement's subject is the release digest."""
 
     component: str
     version: str
-    #: Higher with each release of the component.
+    #: Increases with each release of the component.
     counter: Annotated[int, at_least(1, MAX_COUNTER)]
-    #: The permission to go back: nodes whose highest counter is at most this may install the release. 0: none.
+    #: Allows a rollback to this release on nodes whose highest counter is at most this value. 0 allows no rollback.
     rollback_from: Annotated[int, at_least(0, MAX_COUNTER)] = 0
 
 
 def read_release_statement(statement: Statement) -> ReleaseStatement:
-    """Returns the predicate of a statement of `RELEASE_TYPE`. Raises `BadDocument`."""
+    """Parses the predicate of a `RELEASE_TYPE` statement. Raises `BadDocument`."""
     try:
         return from_table(ReleaseStatement, statement.predicate)
     except ValueError as error:
@@ -44,7 +44,7 @@ def read_release_statement(statement: Statement) -> ReleaseStatement:
 
 
 def sign_release(release: ReleaseStatement, digest: str, key: PrivateKey) -> bytes:
-    """Returns the signed statement about the release with this digest, as a DSSE envelope in JSON."""
+    """Signs a release statement for `digest`, and returns it as a JSON DSSE envelope."""
     statement = {
         "_type": STATEMENT_TYPES[0],
         "subject": [{"name": release.component, "digest": {"sha256": digest.partition(":")[2]}}],
@@ -57,8 +57,15 @@ def sign_release(release: ReleaseStatement, digest: str, key: PrivateKey) -> byt
 def sign_envelope(
     payload_type: str, payload: bytes, key: PrivateKey, others: Sequence[bytes] = ()
 ) -> bytes:
-    """Returns a DSSE envelope in JSON, with the signatures of others and that of a key."""
-    message = signed_form(payload_type, payload)
+    """Signs a payload and returns a JSON DSSE envelope.
+
+    Args:
+        payload_type: The DSSE payload type, which the signature also covers.
+        payload: The content to sign.
+        key: The signing key.
+        others: Existing signatures over the same payload to include in the envelope.
+    """
+    message = encode_pae(payload_type, payload)
     if isinstance(key, ed25519.Ed25519PrivateKey):
         signature = key.sign(message)
     elif isinstance(key, ec.EllipticCurvePrivateKey):
@@ -66,12 +73,12 @@ def sign_envelope(
     else:
         signature = key.sign(message, padding.PKCS1v15(), hashes.SHA256())
     envelope = {
-        "payload": _encoded(payload),
+        "payload": _encode_base64(payload),
         "payloadType": payload_type,
-        "signatures": [{"sig": _encoded(each)} for each in (*others, signature)],
+        "signatures": [{"sig": _encode_base64(entry)} for entry in (*others, signature)],
     }
     return json.dumps(envelope, separators=(",", ":")).encode()
 
 
-def _encoded(data: bytes) -> str:
+def _encode_base64(data: bytes) -> str:
     return base64.b64encode(data).decode()

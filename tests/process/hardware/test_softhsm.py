@@ -16,7 +16,7 @@ from souverix.pkcs11.keys import (
     open_key,
 )
 from souverix.trust.errors import KeyUnavailable, KeyUnreadable
-from souverix.trust.evidence.envelopes import read_envelope, signed_by
+from souverix.trust.evidence.envelopes import is_envelope_signed_by, read_envelope
 from souverix.trust.evidence.release_statements import PrivateKey, sign_envelope
 from souverix.trust.keys import SigningKey, new_tls_key
 from tests.softhsm import PIN, SoftHsm, halted_module
@@ -36,7 +36,9 @@ def test_keys_of_each_type_sign_and_cannot_be_read(hsm: SoftHsm) -> None:
     for number, key in enumerate(keys):
         found: object = open_key(str(hsm.uri(str(number))).encode())
         assert isinstance(found, PrivateKey)
-        assert signed_by(read_envelope(sign_envelope("type", b"text", found)), key.public_key())
+        assert is_envelope_signed_by(
+            read_envelope(sign_envelope("type", b"text", found)), key.public_key()
+        )
     assert ensure_ca_key(hsm.uri("4")).public_key() == keys[4].public_key()
     with pytest.raises(KeyUnreadable, match="not an ECDSA P-256 key"):
         ensure_ca_key(hsm.uri("5"))

@@ -11,7 +11,7 @@ from souverix.trust.authority import (
     new_csr,
     verify_csr,
 )
-from souverix.trust.certificates import identity_of, to_pem, verify_chain
+from souverix.trust.certificates import certificate_identity, to_pem, verify_chain
 from souverix.trust.errors import CertificateRefused, Reason
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
@@ -90,7 +90,7 @@ def test_a_request_gives_its_key_and_nothing_else(
     leaf = certificate_tree.authorities["region-b"].issue(
         verify_csr(request), Kind.NODE, "n1", certificate_tree.made_at
     )
-    assert identity_of(leaf).domain == "region-b"
+    assert certificate_identity(leaf).domain == "region-b"
 
 
 @pytest.mark.parametrize("options", [(), ("-text",), ("-text", "-newhdr")])

@@ -16,7 +16,7 @@ from controller.pki.key_store import CA_ENTRY, KeyStore
 from controller.pki.signing import Ed25519Signer
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.errors import KeyUnreadable
-from souverix.trust.files import read_authority
+from souverix.trust.files import read_ca
 from souverix.trust.keys import read_signing_key, read_tls_key
 
 ROLE = Path(__file__).parents[3] / "deploy/ansible/roles/souverix"
@@ -51,7 +51,7 @@ def test_keys_are_protected_and_never_overwritten(tmp_path: Path) -> None:
     assert files_in(tmp_path) == files
 
     assert create_keys(tmp_path, "region-a", "global/ca") == 0
-    assert read_authority(tmp_path / "region-a/ca", None, utc_now()).path == ("global", "region-a")
+    assert read_ca(tmp_path / "region-a/ca", None, utc_now()).path == ("global", "region-a")
 
 
 @pytest.mark.parametrize(("entry", "says"), [(CA_ENTRY, "rotated\n"), (f"{SPARE_KEY_PREFIX}1", "")])

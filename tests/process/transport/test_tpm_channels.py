@@ -22,7 +22,7 @@ from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_identity
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey, new_tls_key, sign_with_tls_key
-from souverix.trust.succession import rechained
+from souverix.trust.succession import rechain_credentials
 from tools.lab.certificates import LocalCertificates
 from tools.lab.channels import open_blocking_channel
 from tools.lab.swtpm import Swtpm
@@ -114,7 +114,7 @@ def test_grpc_has_a_thread_for_each_such_channel_until_it_is_closed(site: Site) 
     with site.channel():
         (thread,) = (each for each in set(threading.enumerate()) - before if "lambda" in each.name)
     wait_until(lambda: not thread.is_alive(), "the end of the thread")
-    assert channels.signing_channels() == 1
+    assert channels.tpm_channel_count() == 1
 
 
 def test_a_rotation_keeps_the_keys_and_needs_no_tpm(site: Site) -> None:
@@ -122,7 +122,7 @@ def test_a_rotation_keeps_the_keys_and_needs_no_tpm(site: Site) -> None:
     own = site.files.read()
     root = new_root(new_tls_key(), "souverix.local", "global", datetime.now(UTC)).certificate
     for authorities in (own.certificates[1:], ()):
-        assert rechained(own, (*own.roots, root), authorities).key_pem == own.key_pem
+        assert rechain_credentials(own, (*own.roots, root), authorities).key_pem == own.key_pem
 
 
 def test_damaged_keys_are_not_taken_for_a_cleared_tpm(site: Site) -> None:

@@ -14,11 +14,11 @@ from cryptography.hazmat.primitives.serialization import load_pem_public_key
 from souverix.trust.evidence.envelopes import (
     MAX_ATTESTATION_BYTES,
     MAX_ENVELOPE_BYTES,
-    cosign_signed,
     is_cosign_signature,
+    is_cosign_signed_by,
+    is_envelope_signed_by,
     read_envelope,
     read_statement,
-    signed_by,
     simple_signing_document,
 )
 from tests.images import Blobs
@@ -40,10 +40,10 @@ def test_a_signature_proves_one_digest_by_one_key(
     image = signed_images[major]
     (signature,) = image.signatures
     stranger = ec.generate_private_key(ec.SECP256R1()).public_key()
-    assert cosign_signed(signature, image.digest, key)
-    assert not cosign_signed(signature, OTHER, key)
-    assert not cosign_signed(signature, image.digest, stranger)
-    assert not cosign_signed(signature[:-1], image.digest, key)
+    assert is_cosign_signed_by(signature, image.digest, key)
+    assert not is_cosign_signed_by(signature, OTHER, key)
+    assert not is_cosign_signed_by(signature, image.digest, stranger)
+    assert not is_cosign_signed_by(signature[:-1], image.digest, key)
     assert read_statement(read_envelope(signature)).predicate == {}
 
 
@@ -53,10 +53,10 @@ def test_a_signature_of_cosign_2_fails_for_a_changed_payload(
     image = signed_images[2]
     members = json.loads(image.signatures[0])
     payload, signature = base64.b64decode(members["Payload"]), members["Base64Signature"]
-    assert cosign_signed(simple_signing_document(payload, signature), image.digest, key)
+    assert is_cosign_signed_by(simple_signing_document(payload, signature), image.digest, key)
     changed = payload.replace(image.digest.encode(), OTHER.encode())
     assert is_cosign_signature(simple_signing_document(changed, signature), OTHER)
-    assert not cosign_signed(simple_signing_document(changed, signature), OTHER, key)
+    assert not is_cosign_signed_by(simple_signing_document(changed, signature), OTHER, key)
 
 
 def test_an_attestation_is_no_signature(
@@ -68,8 +68,8 @@ def test_an_attestation_is_no_signature(
     findings.write_text('{"approved": false}')
     cosign.attest(reference, 3, "https://example.org/review/v1", findings)
     (bundle,) = registry.bundles(reference)
-    assert signed_by(read_envelope(bundle), key)
-    assert not cosign_signed(bundle, digest, key)
+    assert is_envelope_signed_by(read_envelope(bundle), key)
+    assert not is_cosign_signed_by(bundle, digest, key)
 
 
 def test_an_attestation_contains_the_sbom_and_is_too_large_for_the_log(

@@ -9,7 +9,7 @@ from controller.fleet.assignment.record import Step
 from controller.fleet.configuration_drift import configuration_hash
 from souverix.agent.v1 import action_pb2
 from souverix.v1 import node_pb2
-from souverix.versions import why_irreversible
+from souverix.versions import explain_irreversible
 from tests.simulation.rollouts.model import (
     COMPONENTS,
     CRASHES,
@@ -247,7 +247,7 @@ class Node:
         running = component_spec(self.components[name].values).target_version
         return bool(
             part.target_version
-            and why_irreversible(running, part.target_version, part.irreversible_versions)
+            and explain_irreversible(running, part.target_version, part.irreversible_versions)
         )
 
     def _fail(

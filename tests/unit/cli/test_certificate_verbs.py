@@ -8,7 +8,7 @@ import pytest
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.trust.certificates import to_der
-from souverix.trust.files import AUTHORITY_FILE, write_authority
+from souverix.trust.files import CA_FILE, write_ca
 from souverix.trust.identity import Kind
 from souverix.v1 import receipt_pb2, revocation_pb2
 from tests.certificates import CertificateTree
@@ -75,8 +75,8 @@ async def test_of_an_authority_the_domain_above_is_the_controllers_to_tell(
     serve: Serve, revokes: ScriptedController, certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     authority = certificate_tree.authorities["region-a"]
-    write_authority(tmp_path, authority.certificates, None)
-    path = str(tmp_path / AUTHORITY_FILE)
+    write_ca(tmp_path, authority.certificates, None)
+    path = str(tmp_path / CA_FILE)
     address = await serve(revokes)
     ran = await ctl("pki", "revoke", "--certificate", path, *WHY, "--server", address)
     assert ran.exit_code == ExitCode.OK

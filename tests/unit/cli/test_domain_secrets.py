@@ -12,10 +12,10 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from souverix.cli.encryption import domain_encryptor
 from souverix.client.errors import BadInput
-from souverix.trust.documents import document_of
+from souverix.trust.documents import struct_to_document
 from souverix.trust.identity import Kind
-from souverix.trust.secret_messages import confirmed, domain_key_message
-from souverix.trust.secret_values import decrypted, key_id_of
+from souverix.trust.secret_messages import domain_key_message, endorse_key
+from souverix.trust.secret_values import decrypt_secrets, encryption_key_id
 from souverix.v1 import policy_pb2, secret_pb2
 from tests.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
@@ -48,7 +48,7 @@ policy:
 def published(domain: str = ZONE) -> secret_pb2.SecretKey:
     public = KEY.public_key()
     return secret_pb2.SecretKey(
-        name=f"{domain}/{'0' * 16}/{key_id_of(public)}",
+        name=f"{domain}/{'0' * 16}/{encryption_key_id(public)}",
         key={"public_key": public.public_bytes_raw()},
     )
 
@@ -70,11 +70,13 @@ async def test_a_file_is_encrypted_once_and_keeps_its_comments(
     assert "3 secrets encrypted" in (await ctl("create", "secrets", "-f", str(file), *server)).err
     text = file.read_text()
     spec = list(yaml.safe_load_all(text))[1]["policy"]["spec"]
-    assert decrypted(spec["components"]["app"]["configuration"], KEY) == {
+    assert decrypt_secrets(spec["components"]["app"]["configuration"], KEY) == {
         "users": [{"password": "a: b"}],
         "key": "two\nlines\n",
     }
-    assert decrypted(spec["components"]["configuration"]["configuration"], KEY) == {"pin": "0123"}
+    assert decrypt_secrets(spec["components"]["configuration"]["configuration"], KEY) == {
+        "pin": "0123"
+    }
     assert text.count("#") == FILE.count("#")
     assert "0 secrets encrypted" in (await ctl("create", "secrets", "-f", str(file), *server)).err
     assert file.read_text() == text
@@ -104,15 +106,15 @@ async def test_options_and_files_give_secrets_to_named_components(
     given = ("-f", str(tmp_path / "spec.yaml"), "--secret", f"db:b.c={tmp_path / 'b'}", "--yes")
     await ctl("create", "policy", f"{ZONE}/base", *given, *server)
     spec = controller.requests(policy_pb2.CreatePolicyRequest)[-1].spec
-    document = document_of(spec.components["db"].configuration)
-    assert document != decrypted(document, KEY) == {"a": "one", "b": {"c": "two"}}
+    document = struct_to_document(spec.components["db"].configuration)
+    assert document != decrypt_secrets(document, KEY) == {"a": "one", "b": {"c": "two"}}
     assert list(spec.components) == ["db"]
 
 
 def test_a_controller_above_cannot_give_its_own_key(certificate_tree: CertificateTree) -> None:
     def encrypt(signer: str, kind: Kind = Kind.CONTROLLER, of: str = ZONE, holder: str = "") -> str:
         key, files = published(of), certificate_tree.leaf(signer, kind, f"{signer}-control")
-        key.key.CopyFrom(confirmed(key.key.public_key, domain_key_message(key), files.read()))
+        key.key.CopyFrom(endorse_key(key.key.public_key, domain_key_message(key), files.read()))
         reply = SimpleNamespace(
             key=key, HasField=bool, domain=SimpleNamespace(path=["global", "region-a", ZONE])
         )

@@ -17,7 +17,7 @@ from souverix.trust.certificates import fingerprint
 from souverix.trust.files import (
     Credentials,
     TrustFiles,
-    read_authority,
+    read_ca,
     write_identity,
     write_roots,
 )
@@ -47,7 +47,7 @@ class Person:
         self.directory = zone.federation.directory / f"{name}-{age}"
         self.directory.mkdir()
         now, key = utc_now(), new_tls_key()
-        authority = read_authority(zone.federation.certificates.authority(DOMAIN), None, now)
+        authority = read_ca(zone.federation.certificates.authority(DOMAIN), None, now)
         leaf = authority.issue(key.public_key(), Kind.USER, name, now - LIFE * age, life=LIFE)
         write_roots(self.directory, authority.certificates[-1:])
         write_identity(self.directory, to_pem(key), (leaf, *authority.intermediates))

@@ -17,9 +17,9 @@ from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
 from souverix.trust import secret_messages
 from souverix.trust.agent_proofs import encryption_key_message
-from souverix.trust.documents import document_of
+from souverix.trust.documents import struct_to_document
 from souverix.trust.identity import Kind
-from souverix.trust.secret_values import decrypted
+from souverix.trust.secret_values import decrypt_secrets
 from souverix.v1 import command_pb2, domain_pb2, node_pb2, policy_pb2, reconnect_pb2
 from tests.certificates import CertificateTree
 from tests.unit.cli.conftest import Serve
@@ -50,7 +50,7 @@ def known(controller: ScriptedController) -> ScriptedController:
 
 
 def in_clear(document: Struct) -> Any:
-    return decrypted(dict(document_of(document)), KEY)
+    return decrypt_secrets(dict(struct_to_document(document)), KEY)
 
 
 async def test_a_secret_from_a_file_is_added_to_the_present_document(
@@ -140,7 +140,7 @@ def confirmed(
 ) -> Any:
     files = tree.leaf(domain, kind, node)
     own = AgentCertificate(files, EventLog(node)).current()
-    return secret_messages.confirmed(PUBLIC_KEY, encryption_key_message(node, PUBLIC_KEY), own)
+    return secret_messages.endorse_key(PUBLIC_KEY, encryption_key_message(node, PUBLIC_KEY), own)
 
 
 def test_by_tls_the_nodes_certificate_must_confirm_its_key(
@@ -149,7 +149,7 @@ def test_by_tls_the_nodes_certificate_must_confirm_its_key(
     for domain in ("region-a", "edge-zone-a1"):
         good = confirmed(certificate_tree, "n1", domain=domain)
         document = {"password": encrypt_by_tls(certificate_tree, good)}
-        assert decrypted(dict(document), KEY) == {"password": "correct horse"}
+        assert decrypt_secrets(dict(document), KEY) == {"password": "correct horse"}
 
     exchanged = reconnect_pb2.EncryptionKey()
     exchanged.CopyFrom(good)

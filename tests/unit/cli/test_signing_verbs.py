@@ -11,8 +11,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from souverix.cli.exit_codes import ExitCode
 from souverix.payloads.platforms import platform_list
 from souverix.trust.documents import sha256_digest
-from souverix.trust.evidence.envelopes import read_envelope, read_statement, signed_by
-from souverix.trust.evidence.pins import follow, read_pins
+from souverix.trust.evidence.envelopes import is_envelope_signed_by, read_envelope, read_statement
+from souverix.trust.evidence.pins import apply_successions, read_pins
 from souverix.trust.evidence.release_statements import PrivateKey, read_release_statement
 from tests.signers import Signer, pins
 from tests.unit.cli.scripted import Ran, ctl
@@ -52,7 +52,7 @@ async def test_a_statement_names_the_list_of_the_platforms(here: Path, kind: str
     envelope = read_envelope((here / "out").read_bytes())
     statement = read_statement(envelope)
     stated = read_release_statement(statement)
-    assert signed_by(envelope, key.public_key())
+    assert is_envelope_signed_by(envelope, key.public_key())
     assert (stated.component, stated.version, stated.counter, stated.rollback_from) == (
         "app",
         "2",
@@ -97,5 +97,5 @@ async def test_each_owner_signs_a_succession_once(here: Path) -> None:
     assert "contains pins that differ" in (await sign(bob, "other")).err
     for signer in (bob, alice, carol):
         assert "signed by alice, bob: ready to publish" in (await sign(signer)).err
-    last, _ = follow(read_pins((here / "1").read_bytes()), [(here / "out").read_bytes()])
+    last, _ = apply_successions(read_pins((here / "1").read_bytes()), [(here / "out").read_bytes()])
     assert last.generation == 2

@@ -42,7 +42,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
-from souverix.trust.identity import Kind, dns_name_of
+from souverix.trust.identity import Kind, domain_dns_name
 from souverix.v1 import authority_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.certificates import CertificateTree
 from tests.clock import Clock
@@ -65,7 +65,7 @@ def as_caller(principal: str = "user:alice") -> Caller:
 
 def client_tls(shown: Credentials) -> ClientTls:
     """Returns the TLS settings of a member for a call to the root's controller."""
-    return ClientTls.of(shown, dns_name_of((ROOT,), shown.identity.trust_domain))
+    return ClientTls.of(shown, domain_dns_name((ROOT,), shown.identity.trust_domain))
 
 
 def config_of(

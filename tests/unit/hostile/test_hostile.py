@@ -56,7 +56,7 @@ def test_a_signature_that_is_not_checked_is_noticed(
         ("link", "controller.nodelink.staging.Staging.check_end", lambda *_: None),
         ("deposit", "controller.nodelink.staging.Staging.check_custody", lambda *_: None),
         ("token", "jwt.api_jws.PyJWS._verify_signature", lambda *_, **__: None),
-        ("token", "souverix.trust.tokens._end", lambda *_: NOW),
+        ("token", "souverix.trust.tokens._check_validity_period", lambda *_: NOW),
         ("enrollment", "controller.fleet.enrollment.tokens.check_active", lambda *_: None),
         ("enrollment", "controller.fleet.enrollment.tokens.hmac.compare_digest", lambda *_: True),
     ],

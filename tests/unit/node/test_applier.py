@@ -28,7 +28,7 @@ from souverix.payloads.errors import (
     PayloadUnavailable,
 )
 from souverix.payloads.files import Piece, Pieces
-from souverix.trust.secret_values import id_of
+from souverix.trust.secret_values import compute_secret_id
 from souverix.v1 import node_pb2
 from tests.images import Blobs
 from tests.unit.node.applying_node import QUICK, SLOW, Node, wanted
@@ -281,7 +281,7 @@ async def test_only_the_component_whose_secret_is_missing_waits(tmp_path: Path) 
         await until(lambda: node.components.target("gateway").version == "2")
         assert "has not sent the secret password" in node.components.fetching["db"].reason
         assert node.components.target("db").is_empty
-        complete = action_pb2.ResolvedConfig(secrets={id_of(text): "for this node"})
+        complete = action_pb2.ResolvedConfig(secrets={compute_secret_id(text): "for this node"})
         complete.MergeFrom(desired)
         node.applier.receive(complete)
         await until(lambda: text in node.components.target("db").config)

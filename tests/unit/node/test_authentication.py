@@ -15,7 +15,7 @@ from controller.nodelink.session.sealing import Sealer
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import NotAuthentic
 from souverix.node.link.authentication import Authenticator
-from souverix.trust.certificates import key_hash_of
+from souverix.trust.certificates import certificate_key_hash
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree, authority_below
@@ -78,7 +78,9 @@ def test_a_controller_under_a_withdrawn_authority_is_refused(
     tree = certificate_tree
     other = authority_below(tree.authorities["region-a"], ZONE, tree.made_at)
     stream = Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, authority=other).read())
-    node = Authenticator(tree.leaf(ZONE, Kind.NODE, NODE).read(), [key_hash_of(other.certificate)])
+    node = Authenticator(
+        tree.leaf(ZONE, Kind.NODE, NODE).read(), [certificate_key_hash(other.certificate)]
+    )
     node.complete(stream.hello)
     with pytest.raises(NotAuthentic, match="is withdrawn"):
         node.open(Sealer(stream.signer, stream.hello, CHALLENGE).challenge)

@@ -10,7 +10,7 @@ from souverix.node.storage.configuration import MAX_DOCUMENTS, ConfigurationStor
 from souverix.node.storage.identity import Identity
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.trust.documents import Json, sha256_digest
-from souverix.trust.secret_values import encrypted
+from souverix.trust.secret_values import encrypt_secret
 from tests.unit.node.made_up import NODE, NOW_US, database
 
 
@@ -61,7 +61,7 @@ def test_a_damaged_file_is_told_with_the_next_step(
 
 def secret(path: Path, text: str) -> str:
     key = NodeSecrets(path).read_or_make_key().public_key()
-    return encrypted(text, key, ("password",))
+    return encrypt_secret(text, key, ("password",))
 
 
 def test_only_the_file_has_a_secret_in_clear(store: ConfigurationStore, tmp_path: Path) -> None:

@@ -11,15 +11,15 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from souverix.node.storage import node_secrets
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.trust.errors import SecretNotDelivered
-from souverix.trust.secret_values import encrypted, id_of
+from souverix.trust.secret_values import compute_secret_id, encrypt_secret
 
 
 def send(secrets: NodeSecrets, value: str, *in_use: str) -> str:
     """Gives the node a domain's secret, and returns the configuration that has it."""
     names, key_name = ("password",), f"zone/{'0' * 16}/{'1' * 16}"
-    text = encrypted(value, X25519PrivateKey.generate().public_key(), names, key_name)
-    own = encrypted(value, secrets.read_or_make_key().public_key(), names)
-    secrets.keep({id_of(text): (names, own)}, lambda: in_use)
+    text = encrypt_secret(value, X25519PrivateKey.generate().public_key(), names, key_name)
+    own = encrypt_secret(value, secrets.read_or_make_key().public_key(), names)
+    secrets.keep({compute_secret_id(text): (names, own)}, lambda: in_use)
     return json.dumps({"password": text})
 
 

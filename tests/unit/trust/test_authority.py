@@ -18,7 +18,7 @@ from souverix.trust.authority import (
     renewal_time,
     verify_csr,
 )
-from souverix.trust.certificates import dns_names_of
+from souverix.trust.certificates import get_dns_names
 from souverix.trust.errors import CertificateRefused, NameInvalid, Reason
 from souverix.trust.identity import Kind
 from souverix.trust.keys import SigningKey, new_tls_key
@@ -42,10 +42,10 @@ def test_a_controller_bears_the_name_of_its_domain_and_what_it_was_given(
         servers=ServerNames(dns=[below], ip=["127.0.0.1", "::1"]),
     )
     name = f"edge-zone-a1.region-a.global.{TRUST_DOMAIN}"
-    assert dns_names_of(leaf) == (name, f"_nodes.{name}", below)
+    assert get_dns_names(leaf) == (name, f"_nodes.{name}", below)
     relay = issued(zone, certificate_tree, Kind.RELAY, "r1")
-    assert dns_names_of(relay) == (f"_nodes.{name}",)
-    assert describe(leaf)["serves"] == [*dns_names_of(leaf), "127.0.0.1", "::1"]
+    assert get_dns_names(relay) == (f"_nodes.{name}",)
+    assert describe(leaf)["serves"] == [*get_dns_names(leaf), "127.0.0.1", "::1"]
     usages = leaf.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     assert set(usages) == {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH}
 
@@ -90,7 +90,7 @@ def test_names_of_ones_own_need_leave_all_the_way_up(certificate_tree: Certifica
         at,
         servers=ServerNames(dns=["control.c.example.net"]),
     )
-    assert "control.c.example.net" in dns_names_of(leaf)
+    assert "control.c.example.net" in get_dns_names(leaf)
 
 
 def test_lives_are_bounded_by_the_authoritys_and_backdated(

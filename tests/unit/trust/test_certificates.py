@@ -12,15 +12,15 @@ from souverix.trust.authority import Authority, new_root
 from souverix.trust.certificates import (
     MAX_CHAIN,
     MAX_PEM_BYTES,
+    certificate_identity,
     check_issued,
     fingerprint,
-    identity_of,
     parse_der,
     parse_pem,
     path_to_root,
     to_der,
     to_pem,
-    verify_authorities,
+    verify_ca_chain,
     verify_chain,
 )
 from souverix.trust.errors import CertificateRefused, Reason, TrustError
@@ -248,10 +248,10 @@ def test_authorities_are_verified_without_a_leaf(
     certificate_tree: CertificateTree, zone: Authority
 ) -> None:
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
-    assert verify_authorities(zone.intermediates, roots, at) == zone.certificates
-    assert verify_authorities(roots, roots, at) == roots
+    assert verify_ca_chain(zone.intermediates, roots, at) == zone.certificates
+    assert verify_ca_chain(roots, roots, at) == roots
     with pytest.raises(CertificateRefused):
-        verify_authorities(zone.intermediates[:1], roots, at)
+        verify_ca_chain(zone.intermediates[:1], roots, at)
 
 
 def test_pem_and_der_read_back_and_bounds_hold(zone: Authority) -> None:
@@ -299,4 +299,4 @@ def test_a_mutated_certificate_is_refused_and_never_crashes(
                 certificate_tree.root.certificates,
                 certificate_tree.made_at,
             )
-    assert identity_of(leaf).name == "n1"
+    assert certificate_identity(leaf).name == "n1"

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.trust.canonical_json import MAX_DEPTH
-from souverix.trust.documents import Json, document_of, sha256_digest, struct_of
+from souverix.trust.documents import Json, document_to_struct, sha256_digest, struct_to_document
 
 
 def test_digests_are_spelled_as_the_contract_says() -> None:
@@ -21,12 +21,12 @@ def test_a_struct_that_is_no_document_is_refused() -> None:
     deepest: dict[str, Json] = {}
     for _ in range(MAX_DEPTH - 1):
         deepest = {"a": deepest}
-    assert document_of(struct_of(deepest)) == deepest
+    assert struct_to_document(document_to_struct(deepest)) == deepest
     empty = Struct()
     empty.fields["a"].SetInParent()
-    for struct in (struct_of({"a": deepest}), empty):
+    for struct in (document_to_struct({"a": deepest}), empty):
         with pytest.raises(ValueError, match=r"deeper|no kind"):
-            document_of(struct)
+            struct_to_document(struct)
 
 
 @given(
@@ -48,4 +48,4 @@ def test_a_struct_that_is_no_document_is_refused() -> None:
 def test_any_document_reads_back_and_survives_a_struct(document: dict[str, Json]) -> None:
     spelled = rfc8785.dumps(document)
     assert json.loads(spelled, parse_int=float) == document
-    assert rfc8785.dumps(document_of(struct_of(document))) == spelled
+    assert rfc8785.dumps(struct_to_document(document_to_struct(document))) == spelled

@@ -1,7 +1,13 @@
 import pytest
 
 from souverix.trust.errors import NameInvalid
-from souverix.trust.identity import Identity, Kind, authority_of, checked_dns_name, dns_name_of
+from souverix.trust.identity import (
+    Identity,
+    Kind,
+    domain_ca_identity,
+    domain_dns_name,
+    validate_dns_name,
+)
 
 
 def test_an_identity_reads_back_as_written() -> None:
@@ -38,17 +44,19 @@ def test_what_is_no_identity_is_refused(text: str) -> None:
 
 def test_only_the_root_is_the_root() -> None:
     assert Identity("fleet.example", "global", Kind.AUTHORITY, "root").is_root
-    assert not authority_of("fleet.example", "global").is_root
+    assert not domain_ca_identity("fleet.example", "global").is_root
     assert not Identity("fleet.example", "global", Kind.USER, "root").is_root
 
 
 def test_a_controllers_dns_name_follows_from_its_path() -> None:
-    assert dns_name_of(("global", "region-a"), "fleet.example") == "region-a.global.fleet.example"
+    assert (
+        domain_dns_name(("global", "region-a"), "fleet.example") == "region-a.global.fleet.example"
+    )
     with pytest.raises(NameInvalid, match="longer than a DNS name"):
-        dns_name_of([f"{'d' * 60}{n}" for n in range(5)], "fleet.example")
+        domain_dns_name([f"{'d' * 60}{n}" for n in range(5)], "fleet.example")
 
 
 @pytest.mark.parametrize("name", ["*.example.net", "Example.net", "a..b", "-a.b", "a b", "", "a/b"])
 def test_a_wildcard_and_what_is_no_name_name_no_server(name: str) -> None:
     with pytest.raises(NameInvalid):
-        checked_dns_name(name)
+        validate_dns_name(name)

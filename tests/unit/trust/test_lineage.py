@@ -22,7 +22,7 @@ from souverix.trust.certificates import check_time, fingerprint, parse_der, to_d
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from souverix.trust.lineage import MAX_RENEWED_FROM, lineage_name, lineage_of
+from souverix.trust.lineage import MAX_RENEWED_FROM, get_lineage, lineage_name
 from tests.certificates import CertificateTree
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
@@ -52,7 +52,7 @@ def hashed(certificate: x509.Certificate) -> bytes:
 def test_what_was_renewed_from_none_begins_a_line(certificate_tree: CertificateTree) -> None:
     [first] = line(certificate_tree, 1)
     begins = first.not_valid_before_utc
-    assert lineage_of(first) == (begins, begins, ())
+    assert get_lineage(first) == (begins, begins, ())
     assert "renewed_from" not in describe(first)
 
 
@@ -62,7 +62,7 @@ def test_a_renewed_certificate_names_all_before_it_and_when_its_line_began(
     first, second, third = line(certificate_tree, 3)
     again = parse_der(to_der(third))
     began = first.not_valid_before_utc
-    assert lineage_of(again) == (began, began + 2 * HOUR, (hashed(second), hashed(first)))
+    assert get_lineage(again) == (began, began + 2 * HOUR, (hashed(second), hashed(first)))
     assert describe(again)["renewed_from"] == [fingerprint(second), fingerprint(first)]
     authority = certificate_tree.authorities["region-a"]
     chain = (again, *authority.intermediates)
@@ -71,7 +71,7 @@ def test_a_renewed_certificate_names_all_before_it_and_when_its_line_began(
 
 def test_of_a_long_line_the_first_and_the_last_are_named(certificate_tree: CertificateTree) -> None:
     made = line(certificate_tree, MAX_RENEWED_FROM + 4)
-    began, _, renewed_from = lineage_of(made[-1])
+    began, _, renewed_from = get_lineage(made[-1])
     assert began == made[0].not_valid_before_utc
     latest = [hashed(each) for each in reversed(made[-MAX_RENEWED_FROM:-1])]
     assert list(renewed_from) == [*latest, hashed(made[0])]
@@ -91,7 +91,7 @@ def test_what_was_renewed_while_a_clock_ran_ahead_is_good_now_and_due_at_once(
     again = authority.issue(new_tls_key().public_key(), Kind.NODE, "n1", now, renewed_from=ahead)
     check_time(again, now)
     assert not is_from_future(again, now)
-    assert lineage_of(again).began == first.not_valid_before_utc
+    assert get_lineage(again).began == first.not_valid_before_utc
 
 
 def test_a_renewed_certificate_is_due_by_its_own_life(certificate_tree: CertificateTree) -> None:
@@ -99,7 +99,7 @@ def test_a_renewed_certificate_is_due_by_its_own_life(certificate_tree: Certific
     made_at = certificate_tree.made_at + 19 * HOUR
     assert last.not_valid_before_utc > first.not_valid_before_utc
     assert renewal_time(last) - made_at == renewal_time(first) - certificate_tree.made_at
-    assert lineage_of(last).life_began == (made_at - BACKDATED).replace(microsecond=0)
+    assert get_lineage(last).life_began == (made_at - BACKDATED).replace(microsecond=0)
 
 
 def test_renewed_certificates_use_only_standard_extensions(
@@ -110,7 +110,7 @@ def test_renewed_certificates_use_only_standard_extensions(
     renewed_ca = certificate_tree.root.issue_successor(
         ca.public_key(), ca, certificate_tree.made_at
     )
-    assert lineage_of(renewed_ca).renewed_from == (hashed(ca),)
+    assert get_lineage(renewed_ca).renewed_from == (hashed(ca),)
     for certificate in (ca, renewed_ca, *line(certificate_tree, 2)):
         for extension in certificate.extensions:
             assert extension.oid in vars(ExtensionOID).values()
@@ -125,9 +125,9 @@ def test_a_request_cannot_choose_its_lineage(certificate_tree: CertificateTree) 
         .sign(new_tls_key(), hashes.SHA256())
     )
     key = verify_csr(request.public_bytes(Encoding.DER))
-    assert lineage_of(authority.issue(key, Kind.NODE, "n1", now)).renewed_from == ()
+    assert get_lineage(authority.issue(key, Kind.NODE, "n1", now)).renewed_from == ()
     renewed = authority.issue(key, Kind.NODE, "n1", now, renewed_from=own)
-    assert lineage_of(renewed).renewed_from == (hashed(own),)
+    assert get_lineage(renewed).renewed_from == (hashed(own),)
 
 
 def with_qualifiers(*values: str) -> x509.Certificate:
@@ -163,10 +163,10 @@ MALFORMED = {
 
 
 def test_other_qualifiers_are_ignored() -> None:
-    assert lineage_of(with_qualifiers("other", VALID)).began.timestamp() == 50
+    assert get_lineage(with_qualifiers("other", VALID)).began.timestamp() == 50
 
 
 @pytest.mark.parametrize("case", MALFORMED)
 def test_a_malformed_lineage_is_rejected(case: str) -> None:
     with pytest.raises(CertificateRefused):
-        lineage_of(with_qualifiers(*MALFORMED[case]))
+        get_lineage(with_qualifiers(*MALFORMED[case]))

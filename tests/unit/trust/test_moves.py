@@ -9,7 +9,7 @@ import pytest
 from souverix.agent.v1.join_pb2 import MoveNotice
 from souverix.trust.authority import CA_LIFETIME, Authority, new_root
 from souverix.trust.keys import new_tls_key
-from souverix.trust.moves import path_after, sign_notice
+from souverix.trust.moves import apply_move_notices, sign_notice
 from tests.certificates import authority_below
 
 NOW = datetime.now(UTC)
@@ -21,7 +21,7 @@ MOVED = ("global", "b", "zone-b")
 
 
 def follow(*notices: MoveNotice, since: datetime = NOW) -> tuple[str, ...]:
-    return path_after(ZONE.path, notices, [ROOT.certificate], since)
+    return apply_move_notices(ZONE.path, notices, [ROOT.certificate], since)
 
 
 def test_a_machine_follows_two_moves_that_it_has_missed() -> None:

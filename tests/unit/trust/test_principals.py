@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from souverix.trust.principals import MAX_NAME, SIGNS, is_member, is_principal
+from souverix.trust.principals import MAX_NAME, NAME_PUNCTUATION, is_member, is_principal
 
-NAMES = st.text(string.ascii_letters + string.digits + SIGNS, min_size=1, max_size=60)
+NAMES = st.text(string.ascii_letters + string.digits + NAME_PUNCTUATION, min_size=1, max_size=60)
 
 
 @given(NAMES, NAMES)

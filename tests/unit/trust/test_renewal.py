@@ -5,7 +5,7 @@ from __future__ import annotations
 from souverix.trust.authority import new_csr
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from souverix.trust.renewal import is_proven, sign
+from souverix.trust.renewal import is_valid_proof, sign
 from tests.certificates import CertificateTree
 
 
@@ -15,12 +15,12 @@ def test_a_proof_counts_for_its_own_key_nonce_and_request(
     old = certificate_tree.leaf("region-a", Kind.NODE, "n1").read()
     request, nonce = new_csr(new_tls_key()), bytes(range(32))
     proof = sign(old.key, nonce, request)
-    assert is_proven(old.leaf, nonce, request, proof)
+    assert is_valid_proof(old.leaf, nonce, request, proof)
     other = certificate_tree.leaf("region-a", Kind.NODE, "n1").read()
-    assert not is_proven(other.leaf, nonce, request, proof)
-    assert not is_proven(old.leaf, bytes(32), request, proof)
-    assert not is_proven(old.leaf, b"", request, proof)
-    assert not is_proven(old.leaf, nonce, new_csr(new_tls_key()), proof)
-    assert not is_proven(old.leaf, nonce, request, b"no signature")
+    assert not is_valid_proof(other.leaf, nonce, request, proof)
+    assert not is_valid_proof(old.leaf, bytes(32), request, proof)
+    assert not is_valid_proof(old.leaf, b"", request, proof)
+    assert not is_valid_proof(old.leaf, nonce, new_csr(new_tls_key()), proof)
+    assert not is_valid_proof(old.leaf, nonce, request, b"no signature")
     # Where nonce and request meet cannot be moved.
-    assert not is_proven(old.leaf, nonce + request[:1], request[1:], proof)
+    assert not is_valid_proof(old.leaf, nonce + request[:1], request[1:], proof)

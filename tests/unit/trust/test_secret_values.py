@@ -8,31 +8,33 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from souverix.trust.documents import Json
 from souverix.trust.errors import SecretUnreadable
 from souverix.trust.secret_values import (
-    Fields,
-    decrypted,
-    encrypted,
+    SecretFields,
+    conceal_secrets,
+    decrypt_secrets,
+    encrypt_secret,
+    encryption_key_id,
     fields_with_secrets,
-    hidden,
-    joined,
-    key_id_of,
+    merge_secret_fields,
 )
 
 KEY = X25519PrivateKey.generate()
 PASSWORD = "correct horse"
-FIELDS: Fields = {"password": {}}
+FIELDS: SecretFields = {"password": {}}
 
 
 def secret(value: Json, *names: str) -> str:
-    return encrypted(value, KEY.public_key(), names)
+    return encrypt_secret(value, KEY.public_key(), names)
 
 
 def test_only_the_key_reads_a_value_and_each_text_is_another() -> None:
     document: Json = {"db": {"user": "gw", "password": secret(PASSWORD, "db", "password")}}
-    assert decrypted(document, KEY) == {"db": {"user": "gw", "password": PASSWORD}}
+    assert decrypt_secrets(document, KEY) == {"db": {"user": "gw", "password": PASSWORD}}
     assert secret(PASSWORD) != secret(PASSWORD)
     other = X25519PrivateKey.generate()
-    with pytest.raises(SecretUnreadable, match=f"{key_id_of(KEY.public_key())}.*set it again"):
-        decrypted(document, other)
+    with pytest.raises(
+        SecretUnreadable, match=f"{encryption_key_id(KEY.public_key())}.*set it again"
+    ):
+        decrypt_secrets(document, other)
 
 
 def test_the_length_of_a_password_does_not_show() -> None:
@@ -42,24 +44,26 @@ def test_the_length_of_a_password_does_not_show() -> None:
 def test_a_value_in_another_place_cannot_be_read() -> None:
     moved: Json = {"banner": secret(PASSWORD, "db", "password")}
     with pytest.raises(SecretUnreadable, match=r"the secret banner .* for another field"):
-        decrypted(moved, KEY)
+        decrypt_secrets(moved, KEY)
 
 
 def test_a_list_can_be_ordered_anew() -> None:
     users: Json = [{"key": secret(each, "users", "key")} for each in ("a", "b")]
     assert isinstance(users, list)
-    assert decrypted({"users": users[::-1]}, KEY) == {"users": [{"key": "b"}, {"key": "a"}]}
+    assert decrypt_secrets({"users": users[::-1]}, KEY) == {"users": [{"key": "b"}, {"key": "a"}]}
 
 
 @pytest.mark.parametrize("damage", ["", "AAAA", "no base64!"])
 def test_a_damaged_value_is_told(damage: str) -> None:
     with pytest.raises(SecretUnreadable, match="the secret a is damaged"):
-        decrypted({"a": f"souverix-secret:{key_id_of(KEY.public_key())}:{damage}"}, KEY)
+        decrypt_secrets(
+            {"a": f"souverix-secret:{encryption_key_id(KEY.public_key())}:{damage}"}, KEY
+        )
 
 
 def test_a_value_as_declared_is_shown_as_declared() -> None:
     declared: Json = {"port": 1, "password": secret(PASSWORD, "password")}
-    assert hidden({"port": 2.0, "password": PASSWORD}, FIELDS, [declared], KEY) == {
+    assert conceal_secrets({"port": 2.0, "password": PASSWORD}, FIELDS, [declared], KEY) == {
         **declared,  # type: ignore[dict-item]
         "port": 2.0,
     }
@@ -68,18 +72,18 @@ def test_a_value_as_declared_is_shown_as_declared() -> None:
 @pytest.mark.parametrize("value", ["hunter2", 7.0, ["hunter2"], {"old": "hunter2"}])
 def test_another_value_in_the_place_of_a_secret_is_encrypted(value: Json) -> None:
     declared: Json = {"password": secret(PASSWORD, "password")}
-    shown = hidden({"password": value}, FIELDS, [declared], KEY)
+    shown = conceal_secrets({"password": value}, FIELDS, [declared], KEY)
     assert "hunter2" not in str(shown)
-    assert decrypted(shown, KEY) == {"password": value}
-    again = hidden({"password": value}, FIELDS, [declared, shown], KEY)
+    assert decrypt_secrets(shown, KEY) == {"password": value}
+    again = conceal_secrets({"password": value}, FIELDS, [declared, shown], KEY)
     assert again == shown, "it stays the same text"
 
 
 def test_a_value_that_is_declared_in_clear_is_shown() -> None:
     before: Json = {"password": secret("old", "password")}
     declared: list[Json] = [{"password": "none"}, before]
-    assert hidden({"password": "none"}, FIELDS, declared, KEY) == {"password": "none"}
-    assert hidden({"password": "old"}, FIELDS, declared, KEY) == before
+    assert conceal_secrets({"password": "none"}, FIELDS, declared, KEY) == {"password": "none"}
+    assert conceal_secrets({"password": "old"}, FIELDS, declared, KEY) == before
 
 
 def test_the_fields_with_secrets_are_known_by_name() -> None:
@@ -90,7 +94,7 @@ def test_the_fields_with_secrets_are_known_by_name() -> None:
     }
     found = fields_with_secrets(document)
     assert found == {"db": {"password": {}}, "users": {}}
-    assert joined(found, {"db": {"token": {}}}) == {
+    assert merge_secret_fields(found, {"db": {"token": {}}}) == {
         "db": {"password": {}, "token": {}},
         "users": {},
     }

@@ -14,12 +14,12 @@ from souverix.trust.files import Credentials, TrustFiles, write_file, write_iden
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.succession import (
-    adopted,
-    follow,
-    held_by,
-    holds,
+    apply_trust_bundle,
+    is_bundle_installed,
     must_renew,
+    select_trusted_roots,
     sign_succession,
+    summarize_installed_trust,
     write_credentials,
 )
 from souverix.v1.trust_pb2 import TrustBundle
@@ -52,7 +52,7 @@ def under(root: Authority) -> list[bytes]:
 
 def test_a_holder_that_missed_two_roots_comes_to_the_third() -> None:
     bundle = TrustBundle(roots=roots(THIRD), successions=LINE)
-    assert follow([FIRST.certificate], bundle) == (THIRD.certificate,)
+    assert select_trusted_roots([FIRST.certificate], bundle) == (THIRD.certificate,)
 
 
 def test_a_root_without_the_signature_of_a_trusted_one_is_not_taken() -> None:
@@ -62,29 +62,30 @@ def test_a_root_without_the_signature_of_a_trusted_one_is_not_taken() -> None:
     swapped.next = to_der(SECOND.certificate)
     for successions in ([], [forged], [swapped], LINE[1:]):
         bundle = TrustBundle(roots=roots(SECOND, THIRD), successions=successions)
-        assert follow([FIRST.certificate], bundle) == (FIRST.certificate,)
+        assert select_trusted_roots([FIRST.certificate], bundle) == (FIRST.certificate,)
 
 
 def test_a_succession_does_not_lead_back() -> None:
     bundle = TrustBundle(roots=roots(FIRST), successions=LINE)
-    assert follow([SECOND.certificate], bundle) == (SECOND.certificate,)
+    assert select_trusted_roots([SECOND.certificate], bundle) == (SECOND.certificate,)
 
 
 def test_a_new_root_changes_the_chain_and_not_the_certificate() -> None:
     before = node()
     bundle = TrustBundle(roots=roots(THIRD), successions=LINE, authorities=under(THIRD))
-    after = adopted(before, bundle)
+    after = apply_trust_bundle(before, bundle)
     assert after.verified(NOW).certificates[-1] == THIRD.certificate
     assert (after.leaf, after.roots) == (before.leaf, (THIRD.certificate,))
     assert not must_renew(after, bundle)
-    assert holds(held_by(after), bundle)
-    assert not holds(held_by(before), bundle)
+    assert is_bundle_installed(summarize_installed_trust(after), bundle)
+    assert not is_bundle_installed(summarize_installed_trust(before), bundle)
 
 
 def test_a_chain_to_a_root_that_cannot_be_followed_changes_nothing() -> None:
     before = node()
     assert (
-        adopted(before, TrustBundle(roots=roots(STRANGER), authorities=under(STRANGER))) == before
+        apply_trust_bundle(before, TrustBundle(roots=roots(STRANGER), authorities=under(STRANGER)))
+        == before
     )
 
 
@@ -93,7 +94,7 @@ def test_a_holder_of_a_replaced_authority_keeps_its_root_until_it_has_renewed() 
     bundle = TrustBundle(
         roots=roots(SECOND), successions=LINE, authorities=map(to_der, zone.intermediates)
     )
-    after = adopted(node(), bundle)
+    after = apply_trust_bundle(node(), bundle)
     assert after.roots == (SECOND.certificate, FIRST.certificate)
     assert must_renew(after, bundle)
 
@@ -112,6 +113,6 @@ def test_the_files_can_be_read_after_each_write(
 
     monkeypatch.setattr(succession, "write_file", write_and_read)
     bundle = TrustBundle(roots=roots(THIRD), successions=LINE, authorities=under(THIRD))
-    write_credentials(files, before, adopted(before, bundle))
+    write_credentials(files, before, apply_trust_bundle(before, bundle))
     assert len(read) == 3
-    assert read[-1] == adopted(before, bundle)
+    assert read[-1] == apply_trust_bundle(before, bundle)

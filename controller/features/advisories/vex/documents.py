@@ -22,7 +22,12 @@ from controller.fleet.supply.trust import SupplyTrust
 from souverix.trust.certificates import parse_der
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.evidence.documents import BadDocument, read_json
-from souverix.trust.evidence.envelopes import Envelope, read_envelope, read_statement, signed_by
+from souverix.trust.evidence.envelopes import (
+    Envelope,
+    is_envelope_signed_by,
+    read_envelope,
+    read_statement,
+)
 from souverix.v1 import artifact_pb2, vex_pb2
 
 #: Maximum decompressed size: 32 times the size limit of a value in the event log.
@@ -127,7 +132,9 @@ def _trusted_signers(
     envelope: Envelope, certificates: Sequence[bytes], trust: SupplyTrust, now_ms: int
 ) -> list[Signed]:
     """Returns the envelope's signers that are currently trusted for VEX. Raises `BadDocument` if there are none."""
-    signatures = signers_of(now_ms, trust.signers, certificates, partial(signed_by, envelope))
+    signatures = signers_of(
+        now_ms, trust.signers, certificates, partial(is_envelope_signed_by, envelope)
+    )
     vex_signatures = [
         signature
         for signature in signatures

@@ -56,7 +56,7 @@ from souverix.client.software import (
 from souverix.formatting import counted, enum_field_name, normalize_numbers
 from souverix.settings.applications import REMOVALS
 from souverix.settings.options import option
-from souverix.trust.documents import document_of, sha256_digest
+from souverix.trust.documents import sha256_digest, struct_to_document
 from souverix.v1 import (
     aspect_names,
     history_pb2,
@@ -279,7 +279,7 @@ def _compare_versions(node: node_pb2.Node) -> list[_ComponentComparison]:
 
 def _compare_configurations(node: node_pb2.Node) -> list[_ComponentComparison]:
     desired = {
-        name: _short_hash(sha256_digest(rfc8785.dumps(document_of(spec.configuration))))
+        name: _short_hash(sha256_digest(rfc8785.dumps(struct_to_document(spec.configuration))))
         for name, spec in node.effective_desired_state.desired_state.components.items()
         if spec.HasField("configuration")
     }

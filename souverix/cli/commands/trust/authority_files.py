@@ -18,12 +18,12 @@ from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import MAX_PEM_BYTES, MAX_ROOTS, parse_der, parse_pem
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import (
-    AUTHORITY_FILE,
-    AUTHORITY_KEY_FILE,
+    CA_FILE,
+    CA_KEY_FILE,
     IDENTITY_FILE,
     ROOTS_FILE,
-    authority_key_is_encrypted,
-    read_authority,
+    is_ca_key_encrypted,
+    read_ca,
 )
 
 #: The certificate chain file, written instead of identity.pem when the private key is on another machine.
@@ -59,12 +59,12 @@ def create_private_directory(directory: Path) -> None:
 
 def load_ca(directory: Path, passphrase: bytes | None) -> Authority:
     """Loads the CA in a directory, prompting for a passphrase or PIN if needed. Raises `TrustError` or `OSError`."""
-    if not authority_key_is_encrypted(directory):
+    if not is_ca_key_encrypted(directory):
         passphrase = None
     elif passphrase is None:
-        passphrase = ask_passphrase(f"Passphrase for {directory / AUTHORITY_KEY_FILE}")
+        passphrase = ask_passphrase(f"Passphrase for {directory / CA_KEY_FILE}")
     read_key = partial(read_ca_key, ask_pin=ask_passphrase)
-    return read_authority(directory, passphrase, datetime.now(UTC), read_key)
+    return read_ca(directory, passphrase, datetime.now(UTC), read_key)
 
 
 def ask_passphrase(prompt: str, *, twice: bool = False) -> bytes:
@@ -94,7 +94,7 @@ def load_certificates(path: str) -> tuple[x509.Certificate, ...]:
     """
     file = Path(path)
     if file.is_dir():
-        names = (IDENTITY_FILE, CHAIN_FILE, AUTHORITY_FILE, ROOTS_FILE)
+        names = (IDENTITY_FILE, CHAIN_FILE, CA_FILE, ROOTS_FILE)
         file = next((file / name for name in names if (file / name).is_file()), file)
         if file.is_dir():
             raise FilesUnusable(f"{path} contains no {', '.join(names[:-1])} or {names[-1]}")

@@ -17,7 +17,7 @@ from souverix.cli.results import exact_time, present_write
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import BadInput
 from souverix.settings.options import option
-from souverix.trust.certificates import identity_of, to_der
+from souverix.trust.certificates import certificate_identity, to_der
 from souverix.trust.identity import Kind
 from souverix.v1 import revocation_pb2
 
@@ -125,7 +125,7 @@ def revoke(
         raise BadInput("--expires requires --fingerprint or --serial")
     request = revocation_pb2.RevokeCertificateRequest()
     if certificates:
-        identity = identity_of(certificates[0])
+        identity = certificate_identity(certificates[0])
         request.certificate = to_der(certificates[0])
         request.domain = "" if identity.kind is Kind.AUTHORITY else identity.domain
     reply = send(session, request, option_values)

@@ -33,7 +33,7 @@ from souverix.join.replica import download_replica_backup
 from souverix.join.token import Token, read_token_options
 from souverix.settings.options import option
 from souverix.trust.authority import new_csr
-from souverix.trust.certificates import identity_of
+from souverix.trust.certificates import certificate_identity
 from souverix.trust.files import Credentials, TrustFiles, write_file, write_identity, write_roots
 from souverix.trust.identity import Kind, check_identity_name
 from souverix.trust.keys import TlsKey, to_pem
@@ -108,7 +108,7 @@ async def _request_certificate(
 ) -> IssuedChain:
     async def send_request(verified: VerifiedController, stub: Any) -> IssuedChain:
         # Compare trust domains rather than roots, because the root may have been rotated since the last sign-in.
-        trust_domain = identity_of(verified.roots[0]).trust_domain
+        trust_domain = certificate_identity(verified.roots[0]).trust_domain
         if existing is not None and existing.identity.trust_domain != trust_domain:
             raise _context_in_use_error(context)
         request = join_pb2.JoinUserRequest(token=token.secret, request=new_csr(key))

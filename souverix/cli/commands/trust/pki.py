@@ -51,22 +51,22 @@ from souverix.trust.authority import (
     new_root,
 )
 from souverix.trust.certificates import (
+    certificate_identity,
     check_time,
     fingerprint,
-    identity_of,
     to_pem,
-    verify_authorities,
+    verify_ca_chain,
     verify_chain,
 )
 from souverix.trust.errors import TrustError
 from souverix.trust.files import (
-    AUTHORITY_FILE,
-    AUTHORITY_KEY_FILE,
+    CA_FILE,
+    CA_KEY_FILE,
     IDENTITY_FILE,
     ROOTS_FILE,
     add_roots,
     read_roots,
-    write_authority,
+    write_ca,
     write_file,
     write_identity,
 )
@@ -128,7 +128,7 @@ def _parse_lifetime(text: str) -> timedelta:
 
 _ca_dir_option = option(
     "--ca-dir DIR",
-    f"Directory of the issuing CA, containing {AUTHORITY_KEY_FILE}, {AUTHORITY_FILE} and {ROOTS_FILE}.",
+    f"Directory of the issuing CA, containing {CA_KEY_FILE}, {CA_FILE} and {ROOTS_FILE}.",
     "ca_dir",
     type=FILE,
     required=True,
@@ -204,7 +204,7 @@ def init(
     \b
     souverixctl pki init --trust-domain fleet.example --passphrase-file passphrase.txt --out root
     """
-    require_files_absent(out, AUTHORITY_KEY_FILE, AUTHORITY_FILE, ROOTS_FILE)
+    require_files_absent(out, CA_KEY_FILE, CA_FILE, ROOTS_FILE)
     if not (key_uri or passphrase):
         passphrase = ask_passphrase(
             f"New passphrase, at least {MIN_PASSPHRASE} characters", twice=True
@@ -212,7 +212,7 @@ def init(
     root = new_root(_create_key(key_uri, passphrase), trust_domain, domain, _now())
     key_pem = key_to_pem(root.key, passphrase)
     create_private_directory(out)
-    write_authority(out, root.certificates, key_pem)
+    write_ca(out, root.certificates, key_pem)
     _print_certificate(session.output, out, root.certificate)
 
 
@@ -237,7 +237,7 @@ def request(
     \b
     souverixctl pki request --ca-key --new-passphrase-file passphrase.txt --out ca-region-a
     """
-    name = AUTHORITY_KEY_FILE if is_authority else "key.pem"
+    name = CA_KEY_FILE if is_authority else "key.pem"
     require_files_absent(out, name, REQUEST_FILE)
     if key_uri and not is_authority:
         raise BadInput("--key-uri is only supported for CA keys", "add --ca-key")
@@ -292,7 +292,7 @@ def issue_ca(
     souverixctl pki issue-ca region-a --ca-dir ca-global --out ca-region-a
     souverixctl pki issue-ca edge-zone-a1 --ca-dir ca-region-a --out ca-edge-zone-a1 --no-delegate
     """
-    require_files_absent(out, AUTHORITY_KEY_FILE, AUTHORITY_FILE, ROOTS_FILE)
+    require_files_absent(out, CA_KEY_FILE, CA_FILE, ROOTS_FILE)
     if key_uri and public_key:
         raise BadInput("--key-uri and --csr are mutually exclusive")
     issuer = load_ca(ca_dir, passphrase)
@@ -307,7 +307,7 @@ def issue_ca(
     )
     create_private_directory(out)
     key_pem = None if public_key else key_to_pem(key, new_passphrase)
-    write_authority(out, (certificate, *issuer.certificates), key_pem)
+    write_ca(out, (certificate, *issuer.certificates), key_pem)
     _print_certificate(session.output, out, certificate)
 
 
@@ -410,10 +410,12 @@ def inspect(session: Session, path: Path, roots: Path | None) -> None:
         )
         return
     for root in trusted_roots:
-        session.output.note(f"root {identity_of(root)}  {_format_fingerprint(fingerprint(root))}")
+        session.output.note(
+            f"root {certificate_identity(root)}  {_format_fingerprint(fingerprint(root))}"
+        )
     try:
-        if identity_of(certificates[0]).kind is Kind.AUTHORITY:
-            verify_authorities(certificates, trusted_roots, _now())
+        if certificate_identity(certificates[0]).kind is Kind.AUTHORITY:
+            verify_ca_chain(certificates, trusted_roots, _now())
         else:
             verify_chain(certificates, trusted_roots, _now())
         for certificate in certificates:

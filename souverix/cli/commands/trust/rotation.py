@@ -35,7 +35,7 @@ from souverix.client.errors import BadInput
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import combined, option
 from souverix.trust.authority import Authority, verify_csr
-from souverix.trust.certificates import fingerprint, identity_of, parse_der, to_der
+from souverix.trust.certificates import certificate_identity, fingerprint, parse_der, to_der
 from souverix.trust.errors import TrustError
 from souverix.trust.files import TrustFiles, write_file
 from souverix.trust.succession import sign_succession
@@ -390,7 +390,7 @@ def _show_rotation(session: Session, rotation: Rotation) -> None:
         state = "in use" if der == rotation.certificates[0] else "accepted"
         if der in withdrawn:
             state = "compromised" if withdrawn[der].HasField("compromise_time") else "withdrawn"
-        kind = "root" if identity_of(certificate).is_root else "intermediate"
+        kind = "root" if certificate_identity(certificate).is_root else "intermediate"
         expiry = f"{certificate.not_valid_after_utc:%Y-%m-%d}"
         rows.append([kind, state, expiry, fingerprint(certificate)])
     session.output.table(("KIND", "STATE", "EXPIRES", "FINGERPRINT"), rows, "")

@@ -28,7 +28,12 @@ from souverix.payloads.platforms import platform_list
 from souverix.settings.options import combined, option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.documents import sha256_digest
-from souverix.trust.evidence.envelopes import MAX_ENVELOPE_BYTES, Envelope, read_envelope, signed_by
+from souverix.trust.evidence.envelopes import (
+    MAX_ENVELOPE_BYTES,
+    Envelope,
+    is_envelope_signed_by,
+    read_envelope,
+)
 from souverix.trust.evidence.pins import SUCCESSION_TYPE, read_pins, read_succession
 from souverix.trust.evidence.release_statements import (
     MAX_COUNTER,
@@ -202,7 +207,7 @@ def sign_pins(
     other_signatures = [
         signature
         for signature in envelope.signatures[: old_pins.threshold - 1]
-        if not signed_by(replace(envelope, signatures=(signature,)), key.public_key())
+        if not is_envelope_signed_by(replace(envelope, signatures=(signature,)), key.public_key())
     ]
     document = sign_envelope(SUCCESSION_TYPE, text, key, other_signatures)
     signers = old_pins.signers_of(read_envelope(document))

@@ -32,7 +32,7 @@ from souverix.settings.config_files import ALL_LABELS, MANIFEST_FILE, select_lab
 from souverix.settings.declaration import from_table
 from souverix.settings.directories import overlaps
 from souverix.templates.rendering import RendererFailed, render
-from souverix.trust.durable_files import temporary_files_in, write_durably
+from souverix.trust.durable_files import list_temporary_files, write_durably
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable
 from souverix.trust.secret_values import PREFIX
 
@@ -307,7 +307,7 @@ class ConfigFiles:
             self._journal = journal
 
     def _store(self, journal: _Journal) -> None:
-        for temporary_file in temporary_files_in(self._work):
+        for temporary_file in list_temporary_files(self._work):
             temporary_file.unlink()
         table = _map_generations(asdict(journal), self._encrypted)
         write_durably(self._file, json.dumps(table).encode(), private=True)

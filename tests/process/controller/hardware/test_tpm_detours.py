@@ -18,7 +18,7 @@ from controller.features.rotation.stragglers import PhaseRequirements, Straggler
 from controller.fleet.trust import read_domain_trust
 from federation.events.aspects import ATTESTATION, LINK_STATE, NODE_SPEC, TRUST_CHAIN
 from souverix.agent.v1 import nodelink_pb2, relay_pb2
-from souverix.trust.certificates import key_hash_of
+from souverix.trust.certificates import certificate_key_hash
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import attestation_pb2, connectivity_pb2, domain_pb2, node_pb2
@@ -55,7 +55,7 @@ async def test_reports_that_an_earlier_copy_left_at_a_relay_are_not_taken(site: 
     )
     for own, taken in ((None, 0), (copied, 0), (node.own, 1)):
         if own is not None:
-            batch.tls_key_hash = key_hash_of(own.leaf)
+            batch.tls_key_hash = certificate_key_hash(own.leaf)
         await site.relay.say(deposit=relay_pb2.Deposit(node="n1", source="s1", batch=batch))
         assert (await site.relay.hear_kind("deposit")).sequence == taken
 
@@ -127,7 +127,9 @@ async def test_a_rotation_knows_the_enrollment_of_a_tpm_by_its_node(
     assert not await unseen.enroll()
     await until(lambda: TRUST_CHAIN.read(site.state, DOMAIN, "nodes/n1"))
     demand = PhaseRequirements(await until(lambda: read_domain_trust(site.state, DOMAIN)))
-    monkeypatch.setitem(vars(demand), "outgoing_keys", {key_hash_of(node.own.authorities[0])})
+    monkeypatch.setitem(
+        vars(demand), "outgoing_keys", {certificate_key_hash(node.own.authorities[0])}
+    )
     others = MagicMock(recovery=timedelta(days=1))
     search = StragglerSearch(site.zone.replica, others, others, others, others)
     found = [each.straggler.principal async for each in search._machines(demand)]  # noqa: SLF001

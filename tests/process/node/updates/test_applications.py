@@ -34,7 +34,7 @@ from souverix.node.work.components import Components
 from souverix.settings.applications import MAX_APPLICATIONS, PURGED, REMOVED
 from souverix.tpm.keys import NodeKeys
 from souverix.trust.documents import sha256_digest
-from souverix.trust.secret_values import encrypted
+from souverix.trust.secret_values import encrypt_secret
 from tests.process.secret_search import files_with
 from tests.signers import Signer, pins
 from tests.tar_releases import application
@@ -293,7 +293,9 @@ def test_secrets_on_tmpfs_come_back_after_a_boot_and_go_with_the_application(
 ) -> None:
     release, root, config = node.release("1"), f"{tmpfs_path}/run", node.apps / "web/config.json"
     TpmSecrets(node.state_dir, root, NodeKeys.create(new_tpm().tpm).secrets).prepare(is_needed=True)
-    text = encrypted("open-sesame-now", NodeSecrets(node.state_dir).keys()[0].public_key(), ("a",))
+    text = encrypt_secret(
+        "open-sesame-now", NodeSecrets(node.state_dir).keys()[0].public_key(), ("a",)
+    )
     node.start(root)
     assert node.follow(replace(release, config=f'{{"a":"{text}"}}')).state is UpdateState.SUCCEEDED
     shutil.rmtree(f"{root}-updates")

@@ -26,7 +26,7 @@ from souverix.node.updates.records import (
     write_record,
 )
 from souverix.node.updates.states import FINAL_STATES, TRANSITIONS, StateOutcome, UpdateState
-from souverix.trust.secret_values import encrypted
+from souverix.trust.secret_values import encrypt_secret
 
 #: A longer pause means that there is nothing to do but the next inspection.
 IDLE_S = 29.0
@@ -112,7 +112,7 @@ class Program:
     def secret(self, **values: str) -> str:
         """A configuration of secret values."""
         key = self.secrets.read_or_make_key().public_key()
-        config = {name: encrypted(value, key, (name,)) for name, value in values.items()}
+        config = {name: encrypt_secret(value, key, (name,)) for name, value in values.items()}
         return json.dumps(config, sort_keys=True, separators=(",", ":"))
 
     @property

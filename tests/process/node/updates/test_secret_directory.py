@@ -27,7 +27,7 @@ from souverix.node.work.sent_secrets import SentSecrets
 from souverix.tpm.keys import NodeKeys, TpmKey
 from souverix.trust.errors import SecretNotDelivered
 from souverix.trust.files import Credentials
-from souverix.trust.secret_values import PREFIX, encrypted, id_of
+from souverix.trust.secret_values import PREFIX, compute_secret_id, encrypt_secret
 from tests.process.secret_search import files_with
 from tests.unit.node.made_up import NODE, configuring, database
 from tests.unit.node.updates.soaking_node import SOAK_S
@@ -53,12 +53,12 @@ class Box(Host):
     def send(self, declared: str, value: str = "") -> str:
         """Returns why the agent cannot take a configuration. `value` is that of the domain's secret."""
         agent, request = self.agent(), configuring(json.loads(declared))
-        request.secrets[id_of(OF_DOMAIN)] = self.encrypted(value)
+        request.secrets[compute_secret_id(OF_DOMAIN)] = self.encrypted(value)
         asyncio.run(agent.take(request))
         return agent.why_missing(declared)
 
     def encrypted(self, value: str) -> str:
-        return encrypted(value, self.tpm_keys.secrets.public_key(), ("port",))
+        return encrypt_secret(value, self.tpm_keys.secrets.public_key(), ("port",))
 
     def sent(self, value: str) -> str:
         declared = config(port=self.encrypted(value))

@@ -15,7 +15,7 @@ from controller.auth.active_calls import ClientRejected
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.identities import ClientIdentity
 from controller.auth.people import UserAuthenticator
-from souverix.trust.certificate_tokens import MAX_LIFE, sign_token
+from souverix.trust.certificate_tokens import MAX_TOKEN_LIFETIME, sign_token
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
@@ -62,8 +62,8 @@ def test_the_caller_is_the_owner_of_the_certificate_for_an_hour(region: Region) 
     token = sign_token(region.leaf("global"), "region-a", region.now)
     proof = region.people.of_call(Call(token))
     assert (proof.principal, proof.domain) == ("user:alice", "global")
-    assert proof.not_after - region.now <= MAX_LIFE + timedelta(minutes=1)
-    region.now += MAX_LIFE + timedelta(minutes=2)
+    assert proof.not_after - region.now <= MAX_TOKEN_LIFETIME + timedelta(minutes=1)
+    region.now += MAX_TOKEN_LIFETIME + timedelta(minutes=2)
     assert region.refusal(token) == "TOKEN_EXPIRED"
 
 

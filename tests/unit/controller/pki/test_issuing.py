@@ -15,12 +15,12 @@ from controller.pki.key_store import KeyStore
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.authority import Authority, renewal_time
-from souverix.trust.certificates import dns_names_of, ip_addresses_of, to_der
+from souverix.trust.certificates import get_dns_names, get_ip_addresses, to_der
 from souverix.trust.files import (
-    AUTHORITY_FILE,
-    AUTHORITY_KEY_FILE,
+    CA_FILE,
+    CA_KEY_FILE,
     ReloadedCredentials,
-    write_authority,
+    write_ca,
     write_identity,
 )
 from souverix.trust.identity import Kind
@@ -68,9 +68,9 @@ class Region:
 
     def keep(self, authority: Authority) -> None:
         self.directory.mkdir(exist_ok=True)
-        for name in (AUTHORITY_FILE, AUTHORITY_KEY_FILE, "roots.pem"):
+        for name in (CA_FILE, CA_KEY_FILE, "roots.pem"):
             (self.directory / name).unlink(missing_ok=True)
-        write_authority(self.directory, authority.certificates, to_pem(authority.key, PASSPHRASE))
+        write_ca(self.directory, authority.certificates, to_pem(authority.key, PASSPHRASE))
 
 
 @pytest.fixture
@@ -84,15 +84,15 @@ def test_machines_have_certificates_of_the_configured_life(region: Region) -> No
     assert leaf.not_valid_after_utc == region.now.replace(microsecond=0) + timedelta(hours=12)
     assert renewal_time(leaf) > region.now
     relay = region.issuer.issue(new_tls_key().public_key(), Kind.RELAY, "r1")
-    assert dns_names_of(relay) == ("_nodes.region-a.global.souverix.test",)
+    assert get_dns_names(relay) == ("_nodes.region-a.global.souverix.test",)
 
 
 def test_the_own_certificate_keeps_its_names(region: Region) -> None:
     key = new_tls_key()
     leaf, *above = region.issuer.issue_own(key.public_key())
     present = region.held.current.leaf
-    assert dns_names_of(leaf) == dns_names_of(present)
-    assert ip_addresses_of(leaf) == ip_addresses_of(present) != ()
+    assert get_dns_names(leaf) == get_dns_names(present)
+    assert get_ip_addresses(leaf) == get_ip_addresses(present) != ()
     assert (leaf, *above)[1:] == region.held.current.certificates[1:]
 
 
@@ -142,6 +142,6 @@ def test_a_successor_is_put_to_use_once_it_is_stated(region: Region) -> None:
 
 
 def test_files_that_are_gone_are_told_with_their_place(region: Region) -> None:
-    (region.directory / AUTHORITY_KEY_FILE).unlink()
-    with pytest.raises(CaUnavailable, match=AUTHORITY_KEY_FILE):
+    (region.directory / CA_KEY_FILE).unlink()
+    with pytest.raises(CaUnavailable, match=CA_KEY_FILE):
         region.issuer.authority()

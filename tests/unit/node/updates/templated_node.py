@@ -58,8 +58,10 @@ class Host(Node):
 
     def secret(self, value: str) -> str:
         secrets = NodeSecrets(self.path)
-        text = secret_values.encrypted(value, secrets.read_or_make_key().public_key(), ("port",))
-        secrets.keep({secret_values.id_of(text): (("port",), text)}, list)
+        text = secret_values.encrypt_secret(
+            value, secrets.read_or_make_key().public_key(), ("port",)
+        )
+        secrets.keep({secret_values.compute_secret_id(text): (("port",), text)}, list)
         return text
 
 

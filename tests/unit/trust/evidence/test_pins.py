@@ -6,7 +6,7 @@ from itertools import permutations
 
 import pytest
 
-from souverix.trust.evidence.pins import MAX_PINS_BYTES, follow, read_pins
+from souverix.trust.evidence.pins import MAX_PINS_BYTES, apply_successions, read_pins
 from tests.signers import Signer, pinned, pins, succession
 
 ALICE, BOB, CAROL, DAVE, VENDOR = map(Signer, ("alice", "bob", "carol", "dave", "vendor"))
@@ -33,9 +33,9 @@ def test_several_successions_are_followed_in_any_order_and_a_gap_stops_them() ->
         succession(generation(4, ALICE, DAVE), [CAROL, DAVE]),
     ]
     for order in permutations(chain):
-        last, followed = follow(FIRST, [b"\xff", b"[]", *order])
+        last, followed = apply_successions(FIRST, [b"\xff", b"[]", *order])
         assert (last.generation, followed) == (4, chain)
-    assert follow(FIRST, chain[1:]) == (FIRST, [])
+    assert apply_successions(FIRST, chain[1:]) == (FIRST, [])
 
 
 @pytest.mark.parametrize(
@@ -52,13 +52,13 @@ def test_several_successions_are_followed_in_any_order_and_a_gap_stops_them() ->
     ids=["too few", "one twice", "a vendor", "the new", "the same", "a gap", "other pins"],
 )
 def test_no_other_succession_is_followed(text: str, signers: list[Signer]) -> None:
-    assert follow(FIRST, [succession(text, signers)]) == (FIRST, [])
+    assert apply_successions(FIRST, [succession(text, signers)]) == (FIRST, [])
 
 
 def test_signers_who_were_removed_cannot_sign_another_history() -> None:
     honest = succession(generation(2, CAROL, DAVE), [ALICE, BOB])
     forks = [succession(generation(number, ALICE, BOB), [ALICE, BOB]) for number in (2, 3)]
-    assert follow(FIRST, [honest, *forks])[1] == [honest]
+    assert apply_successions(FIRST, [honest, *forks])[1] == [honest]
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.authority import Authority, new_root
 from souverix.trust.certificates import to_pem
-from souverix.trust.files import read_authority, write_file
+from souverix.trust.files import read_ca, write_file
 from souverix.trust.keys import new_tls_key
 from tests.certificates import authority_below
 from tools.lab.federation import LocalFederation
@@ -42,7 +42,7 @@ class Top:
         self.now = utc_now()
 
     def authority(self, domain: str) -> Authority:
-        return read_authority(self.certificates.authority(domain), None, self.now)
+        return read_ca(self.certificates.authority(domain), None, self.now)
 
     def foreign(self) -> Authority:
         """Returns a CA for the root domain of another federation."""

@@ -65,7 +65,7 @@ from federation.events.aspects import (
 from federation.events.codec import Write
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2
-from souverix.trust.documents import struct_of
+from souverix.trust.documents import document_to_struct
 from souverix.v1 import (
     attestation_pb2,
     connectivity_pb2,
@@ -263,7 +263,7 @@ def test_a_low_battery_is_shown_until_it_is_charged_and_no_battery_is_not_low(no
 def test_drift_names_fields_and_counts_the_rest(node: Node) -> None:
     node.desire("2.0.0", configuration=dict.fromkeys("abcd", 1))
     node.report(
-        components=running_app("1.0.0", struct_of(dict.fromkeys("abcd", 2))),
+        components=running_app("1.0.0", document_to_struct(dict.fromkeys("abcd", 2))),
     )
     found = node.only(NODE_DRIFT)
     assert found.severity is Severity.HIGH

@@ -21,9 +21,9 @@ from souverix.join.errors import JoinRefused
 from souverix.join.listener import IssuedChain, PinnedRoots, VerifiedController, call_controller
 from souverix.node.link.joining import PendingApproval, enroll, recover
 from souverix.trust.authority import new_csr
-from souverix.trust.certificates import check_time, fingerprint, identity_of, to_der
+from souverix.trust.certificates import certificate_identity, check_time, fingerprint, to_der
 from souverix.trust.channels import ClientTls
-from souverix.trust.files import Credentials, TrustFiles, read_authority
+from souverix.trust.files import Credentials, TrustFiles, read_ca
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import sign
@@ -52,7 +52,7 @@ async def test_a_token_is_good_for_one_certificate(zone: Enrolling, tmp_path: Pa
     issued = await enroll([zone.address], zone.pinned, token, "edge-7", key)
 
     assert isinstance(issued, IssuedChain)
-    assert str(identity_of(issued.certificates[0])).endswith("/global/node/edge-7")
+    assert str(certificate_identity(issued.certificates[0])).endswith("/global/node/edge-7")
     directory = kept(tmp_path / "edge-7", key, issued)
     TrustFiles.in_directory(directory).read().verified(utc_now())
 
@@ -72,7 +72,7 @@ async def test_a_machine_let_in_by_a_clock_that_ran_ahead_comes_again_with_its_t
     token, key = await zone.token(node="edge-7"), new_tls_key()
     assert isinstance(await enroll([zone.address], zone.pinned, token, "edge-7", key), IssuedChain)
     now = utc_now()
-    authority = read_authority(zone.federation.certificates.authority(DOMAIN), None, now)
+    authority = read_ca(zone.federation.certificates.authority(DOMAIN), None, now)
     ahead = authority.issue(key.public_key(), Kind.NODE, "edge-7", now + timedelta(days=6))
     at = Key(DOMAIN, "enrollments/edge-7", ENROLLMENT)
     record = at.require(zone.replica.state)
@@ -181,7 +181,7 @@ async def test_who_needs_approval_waits_and_is_let_in_by_a_person(zone: Enrollin
     assert (approved.decide_principal, approved.reason) == ("user:operator", "mine")
     issued = await enroll([zone.address], zone.pinned, token, "relay-7", key)
     assert isinstance(issued, IssuedChain)
-    assert identity_of(issued.certificates[0]).kind is Kind.RELAY
+    assert certificate_identity(issued.certificates[0]).kind is Kind.RELAY
     code, info, _ = await refusal(zone.stub.ApproveEnrollment(approval))
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
 
@@ -260,7 +260,7 @@ async def test_a_machine_that_was_away_too_long_for_its_certificate_comes_back(
     old, key = expired(zone, "edge-7", days=60), new_tls_key()
     issued = await recover([zone.address], old, key)
     leaf = issued.certificates[0]
-    assert (identity_of(leaf), leaf.public_key()) == (old.identity, key.public_key())
+    assert (certificate_identity(leaf), leaf.public_key()) == (old.identity, key.public_key())
     (record,) = zone.audited("certificate.recovered")
     assert record.principal == "node:edge-7"
     assert record.details["replaces"] == fingerprint(old.leaf)

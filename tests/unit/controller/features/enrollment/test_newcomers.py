@@ -27,7 +27,7 @@ from souverix.join.child import parse_grant, request_child_grant
 from souverix.join.errors import JoinRefused
 from souverix.join.token import Token, find_token
 from souverix.trust.authority import new_csr
-from souverix.trust.certificates import fingerprint, identity_of, parse_der
+from souverix.trust.certificates import certificate_identity, fingerprint, parse_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
@@ -157,7 +157,7 @@ async def test_the_holder_of_a_token_cannot_choose_the_domain(parent: Enrolling)
     token = await token_for(parent, CONTROLLER, name="zone-1")
     token.details.name = "zone-2"
     grant = await Child().join(token)
-    assert identity_of(parse_der(grant.certificates[0])).domain == "zone-1"
+    assert certificate_identity(parse_der(grant.certificates[0])).domain == "zone-1"
 
 
 async def test_an_expired_token_creates_nothing(parent: Enrolling) -> None:
@@ -288,7 +288,7 @@ async def test_a_person_gets_one_certificate_for_a_token(parent: Enrolling) -> N
 
     issued = (await join(key)).issued
     leaf = parse_der(issued.certificates[0])
-    assert identity_of(leaf).principal == "user:bob"
+    assert certificate_identity(leaf).principal == "user:bob"
     assert leaf.not_valid_after_utc - utc_now() > timedelta(days=6)
     assert (await join(key)).issued == issued
     assert await reason_of(join(new_tls_key())) == "JOIN_TOKEN_USED"

@@ -31,7 +31,7 @@ from souverix.trust.channels import ClientTls
 from souverix.trust.files import (
     Credentials,
     TrustFiles,
-    read_authority,
+    read_ca,
     write_identity,
     write_roots,
 )
@@ -216,7 +216,7 @@ async def test_nobody_of_a_domain_below_is_issued_a_certificate_of_this_one(
 ) -> None:
     """Else whoever holds the authority of a domain below could name nodes of all the others."""
     now = utc_now()
-    above = read_authority(zone.federation.certificates.authority(DOMAIN), None, now)
+    above = read_ca(zone.federation.certificates.authority(DOMAIN), None, now)
     below = authority_below(above, "region-a", now)
     tls = zone.federation.client_tls(DOMAIN)
     assert tls is not None

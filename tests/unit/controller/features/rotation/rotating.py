@@ -22,7 +22,7 @@ from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import SigningKey, new_tls_key
-from souverix.trust.succession import held_by
+from souverix.trust.succession import summarize_installed_trust
 from souverix.v1 import access_pb2, node_pb2, reconnect_pb2
 from tools.lab.federation import LocalFederation
 from tools.lab.layout import DomainPlan, Setup
@@ -102,7 +102,7 @@ class Tree:
         def record(proposal: Proposal) -> None:
             public_key, held = (
                 key.public_key().public_bytes_raw(),
-                held_by(own) if follows else None,
+                summarize_installed_trust(own) if follows else None,
             )
             draft_pin(proposal, domain, node, public_key, reconnect_pb2.EncryptionKey(), owner)
             draft_trust_chain(proposal, domain, node, owner, own.certificates, held)

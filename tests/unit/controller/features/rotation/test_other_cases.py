@@ -14,8 +14,8 @@ from click.testing import CliRunner
 from controller.install.restore import restore_command
 from souverix.cli.exit_codes import ExitCode
 from souverix.node.link.joining import fetch_wipe_order
-from souverix.trust.certificates import key_hash_of, parse_pem
-from souverix.trust.files import write_authority
+from souverix.trust.certificates import certificate_key_hash, parse_pem
+from souverix.trust.files import write_ca
 from souverix.trust.keys import to_pem
 from souverix.v1 import lifecycle_pb2, node_pb2
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
@@ -43,7 +43,7 @@ async def run(tree: Tree, *words: object, at: str = "") -> None:
 
 
 def key_in(directory: Path) -> bytes:
-    return key_hash_of(parse_pem((directory / "ca.pem").read_bytes())[0])
+    return certificate_key_hash(parse_pem((directory / "ca.pem").read_bytes())[0])
 
 
 async def rotate(tree: Tree, domain: str) -> None:
@@ -55,14 +55,14 @@ async def rotate(tree: Tree, domain: str) -> None:
 async def test_a_root_that_never_meets_a_network_signs_by_files(tree: Tree, tmp_path: Path) -> None:
     offline, request, signed = (tmp_path / name for name in ("offline", "request.csr", "signed"))
     offline.mkdir()
-    write_authority(offline, tree.operator.root.certificates, to_pem(tree.operator.root.key))
+    write_ca(offline, tree.operator.root.certificates, to_pem(tree.operator.root.key))
     await run(tree, "pki", "rotation", "start", ROOT, at=ROOT)
     await run(tree, "pki", "rotation", "sign", ROOT, "--request-out", request, at=ROOT)
     await run(tree, "pki", "issue-ca", ROOT, "--ca-dir", offline, "--csr", request, "--out", signed)
     await run(tree, "pki", "rotation", "sign", ROOT, "--certificate", signed / "ca.pem", at=ROOT)
     for step in (SWITCH, FINISH):
         await to_thread(tree.operator.advance, ROOT, step)
-    assert key_in(signed) in map(key_hash_of, tree.credentials(ZONE).authorities)
+    assert key_in(signed) in map(certificate_key_hash, tree.credentials(ZONE).authorities)
 
 
 async def test_a_controller_without_an_authority_gets_its_certificate_by_hand(
@@ -83,7 +83,7 @@ async def test_a_controller_without_an_authority_gets_its_certificate_by_hand(
     issue = ("pki", "issue", "controller", f"{ZONE}-control", "--ca-dir", signed)
     await run(tree, *issue, "--replace", "--out", files.directory)
     await to_thread(tree.operator.advance, ZONE, FINISH)
-    assert key_hash_of(tree.credentials(ZONE).authorities[0]) == key_in(signed)
+    assert certificate_key_hash(tree.credentials(ZONE).authorities[0]) == key_in(signed)
 
 
 async def test_a_node_that_missed_a_rotation_is_told_to_wipe_itself(tree: Tree) -> None:

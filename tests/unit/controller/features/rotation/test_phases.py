@@ -14,9 +14,9 @@ from controller.fleet.trust import MAX_CAS, DomainTrust
 from federation.errors import WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
 from souverix.trust.authority import Authority, new_root
-from souverix.trust.certificates import issuer_among, key_hash_of, to_der
+from souverix.trust.certificates import certificate_key_hash, find_issuer, to_der
 from souverix.trust.keys import new_tls_key
-from souverix.trust.succession import sign_succession, successors
+from souverix.trust.succession import find_reachable_roots, sign_succession
 from souverix.v1.rotation_pb2 import NewRoot
 from tests.certificates import authority_below
 
@@ -70,15 +70,15 @@ def test_no_order_of_steps_leaves_a_domain_without_an_authority(
         trust = domain.trust
         assert 0 < len(trust.certificates) <= MAX_CAS
         assert before.withdrawn.keys() <= trust.withdrawn.keys()
-        known = {*map(key_hash_of, (*trust.certificates, *trust.roots)), *trust.withdrawn}
-        assert set(map(key_hash_of, before.certificates)) <= known
+        known = {*map(certificate_key_hash, (*trust.certificates, *trust.roots)), *trust.withdrawn}
+        assert set(map(certificate_key_hash, before.certificates)) <= known
         if trust.roots:
-            assert issuer_among(trust.certificates[0], trust.roots)
+            assert find_issuer(trust.certificates[0], trust.roots)
         if not trust.is_rotating:
             assert not any(map(trust.is_withdrawn, (*trust.certificates, *trust.roots)))
         if not has_lost_a_root:
             first = [domain.roots[0].certificate]
-            assert set(trust.roots) <= successors(first, trust.fact.successions)
+            assert set(trust.roots) <= find_reachable_roots(first, trust.fact.successions)
 
 
 def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_succession() -> None:
@@ -90,7 +90,7 @@ def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_succession()
     trust = domain.trust
     assert RotationPhase(trust.rotation.phase) is RotationPhase.ROLLED_BACK
     assert (trust.certificates, trust.roots, list(trust.fact.successions)) == (before, (old,), [])
-    assert list(trust.withdrawn) == [key_hash_of(new)]
+    assert list(trust.withdrawn) == [certificate_key_hash(new)]
 
 
 def test_a_stolen_root_signs_no_succession() -> None:

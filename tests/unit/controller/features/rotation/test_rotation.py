@@ -24,7 +24,7 @@ from souverix.join.listener import PinnedRoots
 from souverix.join.token import read_token_options
 from souverix.node.link.joining import enroll, recover
 from souverix.trust.authority import new_csr
-from souverix.trust.certificates import fingerprint, key_hash_of
+from souverix.trust.certificates import certificate_key_hash, fingerprint
 from souverix.trust.files import Credentials, add_roots, write_identity
 from souverix.trust.identity import Kind
 from souverix.trust.keys import SigningKey, new_tls_key, to_pem
@@ -58,7 +58,7 @@ async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 def keys_above(credentials: Credentials) -> list[bytes]:
-    return [key_hash_of(each) for each in credentials.authorities]
+    return [certificate_key_hash(each) for each in credentials.authorities]
 
 
 async def until_refused(person: Operator, at: str) -> None:

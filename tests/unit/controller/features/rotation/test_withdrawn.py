@@ -22,13 +22,13 @@ from souverix.node.join import _is_ca_replaced
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
 from souverix.trust.authority import new_csr
-from souverix.trust.certificates import fingerprint, key_hash_of
+from souverix.trust.certificates import certificate_key_hash, fingerprint
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
-from souverix.trust.succession import holds
+from souverix.trust.succession import is_bundle_installed
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_MANUAL as MANUAL
 from souverix.v1.rotation_pb2 import STRAGGLER_STATE_OFFLINE as OFFLINE
 from souverix.v1.rotation_pb2 import StartRotationRequest
@@ -146,14 +146,14 @@ async def test_those_who_were_left_behind_are_listed_and_hold_up_no_later_rotati
     assert authenticator is not None
     bundle = authenticator.trust_bundle()
     assert bundle is not None
-    assert key_hash_of(old.authorities[0]) in bundle.withdrawn_keys
+    assert certificate_key_hash(old.authorities[0]) in bundle.withdrawn_keys
     files = TrustFiles.in_directory(tree.federation.certificates.leaf(ZONE, Kind.NODE, "away"))
     certificate = AgentCertificate(files, EventLog("away"))
     certificate.replace(await recovered(tree, old, agent_key))
-    assert not holds(certificate.held(), bundle)
+    assert not is_bundle_installed(certificate.held(), bundle)
     certificate.refuse(bundle.withdrawn_keys)
     restarted = AgentCertificate(files, EventLog("away"))
-    assert holds(restarted.held(), bundle)
+    assert is_bundle_installed(restarted.held(), bundle)
     with pytest.raises(CertificateRefused, match="is withdrawn"):
         restarted.replace(old)
 

@@ -30,7 +30,7 @@ from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import CertificateRefused
 from souverix.trust.secret_messages import check_domain_key, desired_state_digest
-from souverix.trust.secret_values import decrypted, encrypted, id_of
+from souverix.trust.secret_values import compute_secret_id, decrypt_secrets, encrypt_secret
 from souverix.v1 import secret_pb2, signing_key_pb2
 from tests.certificates import CertificateTree
 from tests.components import app
@@ -68,7 +68,7 @@ def has(place: Controller, key: secret_pb2.SecretKey) -> bool:
 
 
 def secret_for(key: secret_pb2.SecretKey) -> str:
-    return encrypted(
+    return encrypt_secret(
         VALUE, X25519PublicKey.from_public_bytes(key.key.public_key), ("password",), key.name
     )
 
@@ -91,8 +91,8 @@ def received(place: Controller, domain: str, text: str, field: str = "password")
     """Returns what a node of a domain reads, or why it does not."""
     apply = sent(place, domain, text, field)
     if apply.secrets:
-        return decrypted(text, NODE_KEY, (field,), apply.secrets)
-    return apply.withheld_secrets[id_of(text)]
+        return decrypt_secrets(text, NODE_KEY, (field,), apply.secrets)
+    return apply.withheld_secrets[compute_secret_id(text)]
 
 
 async def test_a_key_is_made_on_request_and_goes_only_down(tree: Tree) -> None:
