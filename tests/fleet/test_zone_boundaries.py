@@ -78,7 +78,7 @@ def test_withheld_data_is_missing_upstream_with_an_explanation(
 ) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.use_local_admin(zone)
-    explanation = "kept in zone by its data policy"
+    explanation = "restricted to zone by its data policy"
     zone.ctl("set domain zone --restrict-data observations")
     fleet.add_node("edge-1", zone)
     fleet.advance(seconds=10)
