@@ -122,7 +122,7 @@ async def test_a_mistyped_name_is_answered_with_the_advice_to_look_at_it(
     assert re.search(r"not known|neither", told.err), told.err
     admin = await operated.run(*words, by=ADMIN)
     assert admin.exit_code in (ExitCode.NOT_FOUND, ExitCode.CONFLICT), admin.err
-    assert "known here" in admin.err
+    assert "not found" in admin.err
 
 
 async def test_conflicts_are_listed_without_a_domain_for_who_may_see_a_part(
