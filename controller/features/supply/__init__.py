@@ -1,4 +1,4 @@
-"""The supply chain: artifacts, their payloads and SBOMs, and what a domain admits."""
+"""Software supply chain: artifacts, payloads, SBOMs and admission policies."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from controller.features.supply.artifacts import (
 )
 from controller.features.supply.content_owners import ContentOwners
 from controller.features.supply.content_tracker import ContentTracker
-from controller.features.supply.image_chain import ImageChains
+from controller.features.supply.image_chain import ImageChainVerifier
 from controller.features.supply.payloads import PayloadMethods
 from controller.features.supply.sboms.api import SbomQueries
 from controller.features.supply.sboms.index import LiveSboms
@@ -23,7 +23,7 @@ def install(host: Host) -> None:
     """Serves artifacts and payloads, verifies artifacts, and indexes SBOMs."""
     replica, blobs = host.replica, host.blobs
     host.before_serving(ContentOwners(replica, blobs).start)
-    images = ImageChains(replica, host.payloads, host.payload_rights)
+    images = ImageChainVerifier(replica, host.payloads, host.payload_rights)
     verifier = ArtifactVerifier(replica, blobs, images)
     host.run_on_leader(verifier)
     tracker = ContentTracker(replica, host.payloads, host.payload_rights, blobs)

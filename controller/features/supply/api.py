@@ -26,26 +26,26 @@ from souverix.v1.supply_chain_pb2 import (
 
 
 class SupplyQueries(ServicePart):
-    """Answers from the admission policies that one replica has."""
+    """Evaluates installed software against the replica's supply policies."""
 
     async def list_unverified_nodes(
         self, request: artifact_pb2.ListUnverifiedNodesRequest, caller: Caller
     ) -> artifact_pb2.ListUnverifiedNodesResponse:
-        """Lists the nodes with a component that is not verified, or not measured."""
+        """Lists the nodes that have an unverified or unmeasured component."""
         page = parse_page(request)
         domains = DomainScope(self._replica, request).domains()
         facts, freshness, columns, selected = await select_nodes(self._replica, request, domains)
         supply_policy = AdmissionPolicy(facts, freshness.now_ms)
-        findings, of_row = _findings(columns, supply_policy, selected)
-        verdicts = np.array([each.verdict for each in findings] or [COMPONENT_VERDICT_UNSPECIFIED])[
-            of_row
-        ]
-        count = np.bincount(verdicts[selected], minlength=max(WORST_FIRST) + 1).tolist()
+        findings, finding_indices = _evaluate_rows(columns, supply_policy, selected)
+        verdicts = np.array(
+            [finding.verdict for finding in findings] or [COMPONENT_VERDICT_UNSPECIFIED]
+        )[finding_indices]
+        counts = np.bincount(verdicts[selected], minlength=max(WORST_FIRST) + 1).tolist()
         reply = artifact_pb2.ListUnverifiedNodesResponse(
-            node_count=sum(count),
-            verified_count=count[COMPONENT_VERDICT_VERIFIED],
-            unverified_count=count[COMPONENT_VERDICT_UNVERIFIED],
-            unknown_count=count[COMPONENT_VERDICT_UNKNOWN] + count[COMPONENT_VERDICT_UNSPECIFIED],
+            node_count=sum(counts),
+            verified_count=counts[COMPONENT_VERDICT_VERIFIED],
+            unverified_count=counts[COMPONENT_VERDICT_UNVERIFIED],
+            unknown_count=counts[COMPONENT_VERDICT_UNKNOWN] + counts[COMPONENT_VERDICT_UNSPECIFIED],
             as_of_time=freshness.oldest(domains),
         )
         is_listed = np.isin(verdicts, (COMPONENT_VERDICT_UNVERIFIED, COMPONENT_VERDICT_UNKNOWN))
@@ -54,31 +54,38 @@ class SupplyQueries(ServicePart):
             rows.pop()
             reply.next_page_token = page.token(columns.ids.id_of(rows[-1]))
         for row in rows:
-            reply.nodes.add(node=columns.ids.id_of(row)).MergeFrom(findings[of_row[row]])
+            reply.nodes.add(node=columns.ids.id_of(row)).MergeFrom(findings[finding_indices[row]])
         return reply
 
 
-def _findings(
+def _evaluate_rows(
     columns: NodeColumns, supply_policy: AdmissionPolicy, selected: Any
 ) -> tuple[list[artifact_pb2.UnverifiedNode], npt.NDArray[np.int64]]:
-    """Returns the finding for each combination of domain and components among some rows, and that of each row."""
+    """Evaluates each distinct (domain, installed components) pair among the selected rows.
+
+    Returns the findings, and an array that maps each row to the index of its finding.
+    """
     domains, installed = columns.values["domain"].values, columns.values["installed"].values
     codes = columns.column("domain") * np.int64(len(installed)) + columns.column("installed")
     combinations, inverse = np.unique(codes[selected], return_inverse=True)
-    of_row = np.zeros(len(selected), np.int64)
-    of_row[selected] = inverse
+    finding_indices = np.zeros(len(selected), np.int64)
+    finding_indices[selected] = inverse
     pairs = (divmod(code, len(installed)) for code in combinations.tolist())
-    return [_worst(supply_policy, domains[d], installed[i]) for d, i in pairs], of_row
+    return [
+        _describe_worst_component(supply_policy, domains[d], installed[i]) for d, i in pairs
+    ], finding_indices
 
 
-def _worst(
+def _describe_worst_component(
     supply_policy: AdmissionPolicy, domain: str, components: Sequence[InstalledComponent]
 ) -> artifact_pb2.UnverifiedNode:
-    """Describes the first component with the worst verdict. Without components, there is no verdict."""
+    """Describes the first component with the worst verdict, or returns an empty message if there are no components."""
     if not components:
         return artifact_pb2.UnverifiedNode()
-    verdicts = ((each, *verify_component(supply_policy, domain, each)) for each in components)
-    installed, verdict, reason = min(verdicts, key=lambda each: WORST_FIRST.index(each[1]))
+    verdicts = (
+        (component, *verify_component(supply_policy, domain, component)) for component in components
+    )
+    installed, verdict, reason = min(verdicts, key=lambda entry: WORST_FIRST.index(entry[1]))
     coverage = supply_policy.coverage(domain, installed.version, installed.component)
     return artifact_pb2.UnverifiedNode(
         domain=domain,

@@ -1,4 +1,4 @@
-"""Artifacts, supply policies, and uploads of documents. `controller/features/supply/verifier.py` verifies."""
+"""Implements the artifact, supply policy and document upload RPCs. Verification is in `verifier.py`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from controller.features.supply.fields import (
     check_supply_policy,
 )
 from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, read_sbom
-from controller.features.supply.uploads import audit_upload, owner_of_upload, record_owner
+from controller.features.supply.uploads import audit_upload, record_owner, resolve_upload_owner
 from controller.features.supply.verifier import ArtifactVerifier
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import Facts
@@ -47,7 +47,7 @@ from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.evidence.envelopes import MAX_ATTESTATION_BYTES, read_envelope
 from souverix.v1 import artifact_pb2, observation_pb2
 
-#: Maximum number of uploads in progress. Each holds one document in memory.
+#: Maximum number of concurrent uploads. Each upload buffers its document in memory.
 MAX_UPLOADS: Final = 8
 
 #: Maximum duration of an upload, in seconds: about twice the time for 8 MiB over a satellite link of 1
@@ -61,7 +61,7 @@ _Parsed = TypeVar("_Parsed")
 
 
 class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
-    """The artifacts of one replica. Each write is followed by a verdict."""
+    """Implements the artifact RPCs. Every write triggers verification."""
 
     kind = ResourceKind(
         artifact_pb2.Artifact, "artifacts", ARTIFACT, (ARTIFACT_VERDICT, ARTIFACT_CONTENT)
@@ -76,7 +76,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         self._indexed: tuple[Facts, int] | None = None
 
     def complete(self, resource: artifact_pb2.Artifact, facts: Facts, subject: str) -> None:
-        """Adds the verdict, the missing content, and why the artifact is held back."""
+        """Sets the artifact's verdict, missing content and `held_back` reason."""
         domain, spec = resource.domain, resource.spec
         claim = VersionClaim(domain, spec.component, spec.version, spec.digest)
         resource.held_back = self._index_of(facts).why_held_back(claim)
@@ -87,7 +87,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
             resource.verdict_stale = is_stale(facts, domain, verdict, wall_clock_ms())
 
     def _index_of(self, facts: Facts) -> ReleaseIndex:
-        """Returns an index. A list needs one for each artifact, so that of the state is kept until the next commit."""
+        """Returns a release index. The live state's index is cached until the next commit, to speed up lists."""
         if facts is not self._state:
             return ReleaseIndex(facts)
         if self._indexed != (facts, self._state.next_offset):
@@ -95,7 +95,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         return self._index
 
     def matches(self, request: Any, resource: artifact_pb2.Artifact) -> bool:
-        """Tells whether a list or a watch shows an artifact."""
+        """Returns whether an artifact passes the filters of a list or watch request."""
         return (
             request.component in ("", resource.spec.component)
             and request.version in ("", resource.spec.version)
@@ -103,18 +103,19 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         )
 
     async def create(self, request: Any, caller: Caller) -> Any:
-        """Declares an artifact, and verifies it."""
+        """Creates and verifies an artifact."""
         await self._grant_to_domain(
             request, caller, request.domain, referenced_digests(request.spec)
         )
         return await self._verified(await super().create(request, caller))
 
     async def update(self, request: Any, caller: Caller) -> Any:
-        """Changes an artifact, and verifies it."""
+        """Updates and reverifies an artifact."""
         domain, subject = self.kind.named(request.artifact.name)
         existing = ARTIFACT.read(self._state, domain, subject)
         if existing is not None:
-            # Somebody else may have named the digests that stay. Changing a label must not give their content away.
+            # Grant only the new digests. A less privileged user may have added the existing digests, and an unrelated
+            # edit must not give that user access to their content.
             new_digests = referenced_digests(request.artifact.spec) - referenced_digests(existing)
             await self._grant_to_domain(request, caller, domain, new_digests)
         return await self._verified(await super().update(request, caller))
@@ -122,7 +123,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     async def attach_envelope(
         self, request: artifact_pb2.AttachEnvelopeRequest, caller: Caller
     ) -> artifact_pb2.AttachEnvelopeResponse:
-        """Adds a signed envelope to an artifact, and verifies it."""
+        """Adds a signed envelope to an artifact, and reverifies the artifact."""
         check_envelope(request.envelope, "envelope")
 
         def attach(context: WriteContext, artifact_spec: artifact_pb2.ArtifactSpec) -> Any:
@@ -137,7 +138,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     async def verify_artifact(
         self, request: artifact_pb2.VerifyArtifactRequest, caller: Caller
     ) -> artifact_pb2.VerifyArtifactResponse:
-        """Verifies an artifact now. Writes nothing.
+        """Verifies an artifact without recording the verdict.
 
         Raises `InvalidWrite` if `for_domain` is not within the artifact's domain.
         """
@@ -149,7 +150,8 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
                 check_domain(state, trust_domain)
             if not state.authority.is_within(trust_domain, domain):
                 raise InvalidWrite(
-                    f"domain {trust_domain} is not below {domain}: the artifact is not there for its nodes",
+                    f"the artifact is not available in domain {trust_domain}, which is not a "
+                    f"descendant of {domain}",
                     field="for_domain",
                 )
         verdict = await self._verifier.verdict_of(
@@ -163,23 +165,23 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
     async def _grant_to_domain(
         self, request: Any, caller: Caller, domain: str, digests: set[str]
     ) -> None:
-        """Gives content to a domain below, if the caller who declares it there has all that this controller holds.
+        """Grants a descendant domain access to content, if the caller is an operator of this controller's domain.
 
-        This comes before the write, because nodes and the verifier follow the write at once. Raises `ServiceError`.
+        Must run before the write, because nodes and the verifier react to the write immediately. Raises `ServiceError`.
         """
         own_domain = self._own_domain
-        is_below = domain != own_domain and self._state.authority.is_within(domain, own_domain)
-        has_all_content = self._replica.authorizer.allows(Role.OPERATOR, caller, own_domain)
-        if is_below and has_all_content and not request.validate_only:
+        is_descendant = domain != own_domain and self._state.authority.is_within(domain, own_domain)
+        can_read_all_content = self._replica.authorizer.allows(Role.OPERATOR, caller, own_domain)
+        if is_descendant and can_read_all_content and not request.validate_only:
             await record_owner(self._owners, domain, digests)
 
     async def _verified(self, reply: Any) -> Any:
-        """Adds the verdict to the response of a write. The master-of-record has done so for a forwarded write."""
+        """Adds the verdict to a write response, unless the write was forwarded and the response already has it."""
         artifact = reply.artifact
         if not artifact.name or artifact.HasField("verdict"):
             return reply
         domain, subject = self.kind.named(artifact.name)
-        if not reply.receipt.domain:  # The write was only validated.
+        if not reply.receipt.domain:  # This was a dry run.
             verdict = await self._verifier.verdict_of(domain, artifact.spec, wall_clock_ms())
             artifact.verdict.CopyFrom(verdict)
             return reply
@@ -189,18 +191,20 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
 
 
 class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
-    """The supply policies of one replica."""
+    """Implements the supply policy RPCs."""
 
     kind = SingletonKind(artifact_pb2.SupplyPolicy, "supply-policy", SUPPLY_POLICY)
     check = staticmethod(check_supply_policy)
 
     def keep(self, request: Any, old: Any, new: Any) -> None:
-        """Keeps the successions of pins: a node that was away needs all of them."""
+        """Preserves pin successions unless explicitly updated, because offline nodes need the full chain to
+        catch up.
+        """
         if not new.pin_successions and "spec.pin_successions" not in request.update_mask.paths:
             new.pin_successions.extend(old.pin_successions)
 
     def complete(self, resource: artifact_pb2.SupplyPolicy, facts: Facts, subject: str) -> None:
-        """Adds what is in force in the domain."""
+        """Sets the domain's effective policy and its trust digest."""
         resource.effective.CopyFrom(effective_policy(facts, resource.domain))
         resource.trust_digest = trust_digest(resource.effective)
 
@@ -222,7 +226,7 @@ class DocumentUploads(ServicePart):
         """Stores an SBOM. Raises `AccessDenied`, `InvalidWrite`, `NotFound`, `ServiceError`."""
         async with self._slot():
             content, owner = await self._receive(requests, caller, "SBOM", MAX_SBOM_BYTES)
-            sbom = await _parsed("SBOM", partial(read_sbom, content))
+            sbom = await _parse_in_thread("SBOM", partial(read_sbom, content))
             blob = await self._store(content, owner, "sbom", sbom.media_type)
             request = artifact_pb2.UploadSbomRequest()
             await audit_upload(self._replica, caller, request, owner, f"blobs/{blob.digest}")
@@ -241,7 +245,9 @@ class DocumentUploads(ServicePart):
             content, owner = await self._receive(
                 requests, caller, "envelope", MAX_ATTESTATION_BYTES
             )
-            await _parsed("envelope", partial(read_envelope, content, MAX_ATTESTATION_BYTES))
+            await _parse_in_thread(
+                "envelope", partial(read_envelope, content, MAX_ATTESTATION_BYTES)
+            )
             blob = await self._store(content, owner, "envelope", "application/json")
             request = artifact_pb2.UploadEnvelopeRequest()
             await audit_upload(self._replica, caller, request, owner, f"blobs/{blob.digest}")
@@ -254,7 +260,7 @@ class DocumentUploads(ServicePart):
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "OVERLOADED",
-                f"{MAX_UPLOADS} uploads are in progress, as many as are taken at once; retry later",
+                f"too many concurrent uploads (limit {MAX_UPLOADS}); retry later",
             )
         self._in_progress += 1
         try:
@@ -264,56 +270,56 @@ class DocumentUploads(ServicePart):
             raise ServiceError(
                 grpc.StatusCode.DEADLINE_EXCEEDED,
                 "UPLOAD_TOO_SLOW",
-                f"the document did not arrive within {UPLOAD_TIMEOUT_S:g} s; nothing of it is kept",
+                f"upload timed out after {UPLOAD_TIMEOUT_S:g} s; the partial document was discarded",
             ) from error
         finally:
             self._in_progress -= 1
 
     async def _receive(
-        self, requests: AsyncIterator[Any], caller: Caller, noun: str, max_bytes: int
+        self, requests: AsyncIterator[Any], caller: Caller, document_kind: str, max_bytes: int
     ) -> tuple[bytes, str]:
-        """Returns a document and the domain that will own it."""
+        """Reads an upload stream, and returns the document and the domain that will own it."""
         document, owner = bytearray(), ""
         async for request in requests:
-            owner = owner or self._owner(request, caller, noun)
+            owner = owner or self._owner(request, caller, document_kind)
             if len(request.data) > MAX_CHUNK_BYTES:
                 raise InvalidWrite(
-                    f"a piece is {len(request.data)} bytes; at most {MAX_CHUNK_BYTES} are allowed",
+                    f"chunk size of {len(request.data)} bytes exceeds the limit of {MAX_CHUNK_BYTES}",
                     field="data",
                 )
             document += request.data
             if len(document) > max_bytes:
-                raise InvalidWrite(f"the {noun} is larger than {max_bytes} bytes", field="data")
+                raise InvalidWrite(
+                    f"the {document_kind} is larger than {max_bytes} bytes", field="data"
+                )
         return bytes(document), owner
 
-    def _owner(self, request: Any, caller: Caller, noun: str) -> str:
-        """Returns the domain that will own a document. Raises `AccessDenied`, `InvalidWrite`, `NotFound`.
+    def _owner(self, request: Any, caller: Caller, document_kind: str) -> str:
+        """Authorizes an upload and returns the owning domain. Raises `AccessDenied`, `InvalidWrite` or `NotFound`.
 
-        Operators of a domain below may store here only if this controller needs the document to verify their artifacts.
+        A descendant domain's operators may upload only if this controller needs the document to verify their artifacts.
         """
-        table, me = self._state.authority, self._replica.config.controller.id
+        table, controller_id = self._state.authority, self._replica.config.controller.id
         domain = request.domain
         record = table.records.get(domain)
         is_needed = record is not None and (
-            me in (record.master_of_record, delivering_controller(table, domain))
+            controller_id in (record.master_of_record, delivering_controller(table, domain))
         )
         authorizer = self._replica.authorizer
         if not (is_needed and authorizer.allows(Role.OPERATOR, caller, domain)):
-            action = (
-                f"storing an {noun} here, and not at the master-of-record of the artifact's domain,"
-            )
+            action = f"storing an {document_kind} on a controller other than the domain's master-of-record"
             authorizer.require(
                 Role.OPERATOR,
                 f"{method_for_request(request)} for {action}",
                 caller,
                 self._own_domain,
             )
-        return owner_of_upload(self._replica, domain)
+        return resolve_upload_owner(self._replica, domain)
 
     async def _store(
         self, content: bytes, owner: str, name: str, media_type: str
     ) -> observation_pb2.BlobRef:
-        pieces = [
+        chunks = [
             content[offset : offset + CHUNK_BYTES] for offset in range(0, len(content), CHUNK_BYTES)
         ]
         reference = observation_pb2.BlobRef(
@@ -322,12 +328,12 @@ class DocumentUploads(ServicePart):
             digest=sha256_digest(content),
             size_bytes=len(content),
         )
-        for piece in pieces:
-            digest = sha256_digest(piece)
-            if len(pieces) > 1:
-                reference.chunks.add(digest=digest, size_bytes=len(piece))
+        for chunk in chunks:
+            digest = sha256_digest(chunk)
+            if len(chunks) > 1:
+                reference.chunks.add(digest=digest, size_bytes=len(chunk))
             try:
-                await self._blobs.put(digest, piece)
+                await self._blobs.put(digest, chunk)
             except StoreFull as error:
                 raise ServiceError(
                     grpc.StatusCode.RESOURCE_EXHAUSTED, "BLOB_STORE_FULL", str(error)
@@ -338,13 +344,13 @@ class DocumentUploads(ServicePart):
         return reference
 
 
-async def _parsed(noun: str, parse: Callable[[], _Parsed]) -> _Parsed:
+async def _parse_in_thread(document_kind: str, parse: Callable[[], _Parsed]) -> _Parsed:
     """Parses a document in a worker thread. Raises `InvalidWrite`."""
     try:
         return await asyncio.to_thread(parse)
     except BadDocument as error:
         raise InvalidWrite(
-            f"the {noun} is refused: {error}", field="data", document_reason=error.reason
+            f"invalid {document_kind}: {error}", field="data", document_reason=error.reason
         ) from error
 
 
@@ -352,9 +358,14 @@ def _attach(
     spec: artifact_pb2.ArtifactSpec, envelope: artifact_pb2.SignedEnvelope, name: str
 ) -> None:
     """Adds an envelope, or replaces the certificates of an existing one. Raises `AlreadyExists` if nothing changes."""
-    same = (envelope.document, envelope.blob.digest)
+    identity = (envelope.document, envelope.blob.digest)
     signed_envelope = next(
-        (each for each in spec.envelopes if (each.document, each.blob.digest) == same), None
+        (
+            existing
+            for existing in spec.envelopes
+            if (existing.document, existing.blob.digest) == identity
+        ),
+        None,
     )
     if signed_envelope is None:
         spec.envelopes.append(envelope)
@@ -362,6 +373,7 @@ def _attach(
         signed_envelope.CopyFrom(envelope)
     else:
         raise AlreadyExists(
-            f"{name} has this envelope already; given with other certificates it takes these",
+            f"this envelope is already attached to {name}; it can be attached again only with "
+            "different certificates",
             subject=name,
         )

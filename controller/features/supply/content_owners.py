@@ -16,7 +16,7 @@ _log = logging.getLogger(__name__)
 
 
 class ContentOwners:
-    """Follows node moves at one replica."""
+    """Updates blob ownership when nodes move between domains."""
 
     def __init__(self, replica: Replica, blobs: BlobStore) -> None:
         self._replica = replica
@@ -25,28 +25,32 @@ class ContentOwners:
         self._listening = contextlib.ExitStack()
 
     async def start(self) -> None:
-        """Follows moves from now on. The log must be replayed."""
+        """Starts watching for node moves. Call after the log has been replayed."""
         self._listening.enter_context(self._replica.changes.listen(self._on_commit))
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        """Lets the blobs of a moved node follow it, if a controller that may read them has moved it."""
+        """Shares a moved node's blobs with its new domain, if the controller that moved the node may read them."""
         state, table = self._state, self._state.authority
         for key in applied.of(INVENTORY):
             if len(state.domains_of_subject.get(key.subject, ())) < 2:
                 continue
             for write in state.siblings(key):
                 event = write.event()
-                former = event.moved_from.domain
-                mover = table.domain_served_by(write.origin.controller)
-                if former and mover is not None and table.is_within(former, mover):
-                    owned = (
-                        ContentClaim(former, d)
-                        for b in event.inventory.blobs
-                        for d in chunk_digests(b)
+                old_domain = event.moved_from.domain
+                mover_domain = table.domain_served_by(write.origin.controller)
+                if (
+                    old_domain
+                    and mover_domain is not None
+                    and table.is_within(old_domain, mover_domain)
+                ):
+                    claims = (
+                        ContentClaim(old_domain, digest)
+                        for blob in event.inventory.blobs
+                        for digest in chunk_digests(blob)
                     )
-                    self._owners.reported.share(owned, key.domain).add_done_callback(_log_failure)
+                    self._owners.reported.share(claims, key.domain).add_done_callback(_log_failure)
 
 
-def _log_failure(shared: Future[None]) -> None:
-    if (error := shared.exception()) is not None:
+def _log_failure(future: Future[None]) -> None:
+    if (error := future.exception()) is not None:
         _log.warning("failed to reassign the blobs of a moved node", extra={"error": str(error)})

@@ -40,7 +40,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         self._payloads, self._rights, self._blobs = payloads, rights, blobs
 
     def begin(self) -> None:
-        """Adds all artifacts."""
+        """Enqueues all artifacts."""
         self.queue.scan(self._artifacts)
 
     def note(self, applied: AppliedCommit) -> None:
@@ -50,7 +50,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
                 self.queue.add((domain, subject))
 
     def recheck(self, digest: str) -> None:
-        """Adds the artifacts that name a digest. Call it after an upload or a deletion."""
+        """Enqueues the artifacts that reference `digest`. Call after an upload or a deletion."""
         for key in self._artifacts():
             write = self.state.winner(Key(*key, ARTIFACT))
             if write is not None and digest.encode() in write.raw:
@@ -62,21 +62,25 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         spec = ARTIFACT.read(state, *key)
         if spec is None or not exists(state, *key) or not self._is_writable(domain):
             return None
-        fact = Key(*key, ARTIFACT_CONTENT)
-        own = tuple(write for write in state.siblings(fact) if write.origin.controller == self.me)
-        records = [write.body() for write in own] or [ArtifactContent()]
+        record_key = Key(*key, ARTIFACT_CONTENT)
+        local_writes = tuple(
+            write for write in state.siblings(record_key) if write.origin.controller == self.me
+        )
+        records = [write.body() for write in local_writes] or [ArtifactContent()]
         was_stored = {digest for record in records for digest in record.stored_digests}
         was_missing = {digest for record in records for digest in record.missing_digests}
         expected = (was_stored | was_missing) & referenced_digests(spec)
 
         is_copying = incomplete_reason(self._payloads.additions, self._blobs.additions)
         stored = await self._stored(domain, spec, expected)
-        missing = {each for each in expected - stored if not await self._payloads.is_deleted(each)}
+        missing = {
+            digest for digest in expected - stored if not await self._payloads.is_deleted(digest)
+        }
         if is_copying and missing - was_missing:
             return RECHECK_INTERVAL_S  # Another replica may have the content.
         record = ArtifactContent(stored_digests=sorted(stored), missing_digests=sorted(missing))
         if records != [record]:
-            return partial(self._write, fact, record, own)
+            return partial(self._write, record_key, record, local_writes)
         return RECHECK_INTERVAL_S if missing else None
 
     def _artifacts(self) -> Iterator[tuple[str, str]]:
@@ -93,22 +97,24 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         stored = set()
         for digest in referenced_digests(spec):
             if digest in blobs:
-                # Only the master-of-record needs blobs, for verification. Other controllers hold copies.
+                # Only the master-of-record needs blobs, for verification. Other controllers merely cache them.
                 is_tracked = self.decides(domain) or digest in expected
-                is_held = is_tracked and not await self._blobs.missing(chunk_digests(blobs[digest]))
+                is_stored = is_tracked and not await self._blobs.missing(
+                    chunk_digests(blobs[digest])
+                )
             else:
-                is_held = (await self._payloads.stat(digest)).uploaded
+                is_stored = (await self._payloads.stat(digest)).uploaded
             # The domain can read the record, which must not reveal the uploads of other domains.
-            if is_held and await self._rights.allows(readers, digest):
+            if is_stored and await self._rights.allows(readers, digest):
                 stored.add(digest)
         return stored
 
     def _write(
         self,
-        fact: Key[ArtifactContent],
+        key: Key[ArtifactContent],
         record: ArtifactContent,
         replaced: Siblings,
         proposal: Proposal,
     ) -> None:
-        if self._is_writable(fact.domain):
-            proposal.write(*fact, record, principal=self.principal, context=context_after(replaced))
+        if self._is_writable(key.domain):
+            proposal.write(*key, record, principal=self.principal, context=context_after(replaced))

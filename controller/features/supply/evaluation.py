@@ -1,4 +1,4 @@
-"""What the evidence of an artifact has proved so far, for each of its platforms. `verdict.py` fills it."""
+"""Accumulates the requirements that an artifact's evidence proves, per platform. Used by `verdict.py`."""
 
 from __future__ import annotations
 
@@ -16,44 +16,51 @@ from souverix.v1 import artifact_pb2, observation_pb2, release_pb2
 
 
 @dataclass(slots=True)
-class Proved:
-    """What some evidence proves."""
+class EvidenceProof:
+    """The requirements and SLSA build level that evidence establishes."""
 
     requirements: frozenset[int] = frozenset()
     level: int = 0
-    #: True: a verifier has proved it, with whichever SBOMs the contents have.
+    #: Whether the proof comes from a verification summary, which covers every platform's SBOM.
     is_summary: bool = False
 
 
-class Subject(NamedTuple):
-    """What a statement can be about: the whole release, or its content for one platform."""
+class EvidenceSubject(NamedTuple):
+    """The subject of an attestation: either the whole release or one platform's content."""
 
-    #: The contents that it stands for, as positions in `release_contents`.
+    #: The covered platforms, as indices into `release_contents`.
     positions: Sequence[int]
     sbom: observation_pb2.BlobRef
-    #: Empty: it is the whole release.
+    #: Empty for the whole release.
     platform: str = ""
 
 
 @dataclass(slots=True)
-class Evaluation:
-    """The state of one evaluation."""
+class ArtifactEvaluation:
+    """The inputs and intermediate results of verifying one artifact."""
 
     spec: artifact_pb2.ArtifactSpec
     trust: SupplyTrust
-    #: The artifact's SBOMs and large envelopes that are stored here, by digest.
+    #: The artifact's locally stored SBOMs and large envelopes, keyed by digest.
     blobs: Mapping[str, bytes]
     now_ms: int
     summary_keys: Sequence[SummaryKey]
     policies: Mapping[str, str]
     valid_sboms: set[str] = field(default_factory=set)
     findings: list[artifact_pb2.Finding] = field(default_factory=list)
-    #: What is proved for each content, by its position.
-    proved: dict[int, Proved] = field(default_factory=dict)
+    #: The accumulated proof for each platform, keyed by its index in `release_contents`.
+    proved: dict[int, EvidenceProof] = field(default_factory=dict)
     ends: list[int] = field(default_factory=list)
 
     def reject(self, evidence: str, reason: str, message: str, signer: str = "") -> None:
-        """Records why some evidence does not count."""
+        """Records a finding that explains why evidence was rejected.
+
+        Args:
+            evidence: The spec field that contains the evidence, such as "envelopes[0]".
+            reason: A machine-readable reason, such as "SIGNER_UNKNOWN".
+            message: The explanation shown to users.
+            signer: The signer's name, if known.
+        """
         self.findings.append(
             artifact_pb2.Finding(evidence=evidence, reason=reason, message=message, signer=signer)
         )
@@ -61,59 +68,66 @@ class Evaluation:
     def accept(
         self,
         evidence: str,
-        signed: str,
-        proofs: Sequence[tuple[Subject, Proved]],
-        ends: Sequence[int | None],
+        signer: str,
+        proofs: Sequence[tuple[EvidenceSubject, EvidenceProof]],
+        expiry_times_ms: Sequence[int | None],
     ) -> None:
-        """Records what some evidence proves, and the times at which that ends."""
+        """Records valid evidence and the requirements that it proves.
+
+        Args:
+            evidence: The spec field that contains the evidence, such as "envelopes[0]".
+            signer: The signer's name. Empty for unsigned evidence, such as an SBOM.
+            proofs: The proof for each subject of the evidence.
+            expiry_times_ms: Unix times at which the evidence expires. None entries are ignored.
+        """
         platforms = ", ".join(subject.platform for subject, _ in proofs)
-        requirements = {each for _, proved in proofs for each in proved.requirements}
+        requirements = {requirement for _, proof in proofs for requirement in proof.requirements}
         scope = f", for {platforms[:200]}" if platforms else ""
         self.findings.append(
             artifact_pb2.Finding(
                 evidence=evidence,
                 valid=True,
                 reason="VALID",
-                message=f"signed by {signed}{scope}" if signed else "valid",
-                signer=signed,
+                message=f"signed by {signer}{scope}" if signer else "valid",
+                signer=signer,
                 proves=sorted(requirements),  # type: ignore[arg-type]
             )
         )
-        for subject, proved in proofs:
+        for subject, proof in proofs:
             for position in subject.positions:
-                self._add(position, subject, proved)
-        self.ends.extend(end for end in ends if end is not None)
+                self._add(position, subject, proof)
+        self.ends.extend(time_ms for time_ms in expiry_times_ms if time_ms is not None)
 
-    def _add(self, position: int, subject: Subject, proved: Proved) -> None:
-        requirements, before = proved.requirements, self.proved.get(position, Proved())
+    def _add(self, position: int, subject: EvidenceSubject, proof: EvidenceProof) -> None:
+        requirements, previous = proof.requirements, self.proved.get(position, EvidenceProof())
         if (
-            not proved.is_summary
+            not proof.is_summary
             and self.sbom_of(release_contents(self.spec)[position]) != subject.sbom
         ):
             requirements -= {artifact_pb2.REQUIREMENT_SBOM}
-        level = max(before.level, proved.level)
-        self.proved[position] = Proved(before.requirements | requirements, level)
+        level = max(previous.level, proof.level)
+        self.proved[position] = EvidenceProof(previous.requirements | requirements, level)
 
     def sbom_of(self, content: release_pb2.PlatformContent) -> observation_pb2.BlobRef:
-        """Returns the SBOM that holds for a content. It is empty if there is none."""
+        """Returns the SBOM for a platform's content, or an empty reference if there is none."""
         return select_sbom(self.spec, content)
 
-    def subjects_of(self, statement: Statement) -> list[Subject]:
-        """Returns the whole release if a statement names it, and otherwise the contents that it names."""
+    def subjects_of(self, statement: Statement) -> list[EvidenceSubject]:
+        """Returns the whole release if the statement lists its digest, and otherwise the platforms that it lists."""
         if self.digest in statement.subjects:
             return [self.whole]
         return [
-            Subject([position], self.sbom_of(content), format_platform(content.platform))
+            EvidenceSubject([position], self.sbom_of(content), format_platform(content.platform))
             for position, content in enumerate(self.spec.platforms)
             if content.digest.partition(":")[2] in statement.subjects
         ]
 
     @property
-    def whole(self) -> Subject:
-        """The whole release."""
+    def whole(self) -> EvidenceSubject:
+        """The subject that represents the whole release."""
         contents = release_contents(self.spec)
         is_single = contents[0].digest == self.spec.digest
-        return Subject(
+        return EvidenceSubject(
             range(len(contents)), self.sbom_of(contents[0]) if is_single else self.spec.sbom
         )
 
@@ -124,5 +138,9 @@ class Evaluation:
 
     @property
     def usable_signers(self) -> list[Signer]:
-        """The signers that are trusted for the component now."""
-        return [s for s in self.trust.signers if s.speaks_for(self.spec.component, self.now_ms)]
+        """The signers that are currently trusted for the artifact's component."""
+        return [
+            signer
+            for signer in self.trust.signers
+            if signer.speaks_for(self.spec.component, self.now_ms)
+        ]

@@ -1,4 +1,4 @@
-"""Checks the fields of supply-chain requests. It looks at the request only, not at the state."""
+"""Stateless validation of artifact and supply policy specs."""
 
 from __future__ import annotations
 
@@ -28,14 +28,13 @@ from souverix.v1 import artifact_pb2, attestation_pb2, observation_pb2, supply_c
 #: Maximum number of envelopes per artifact: signatures and summaries, and provenance and SBOM for each platform.
 MAX_ENVELOPES: Final = 64
 
-#: Maximum bytes of an artifact's SBOMs and large envelopes. The verifier holds them in memory together.
+#: Maximum total size of an artifact's SBOMs and large envelopes, which the verifier loads into memory together.
 MAX_BLOBS_BYTES: Final = 96 * 1024 * 1024
 
-#: Maximum bytes of signed evidence per artifact. It is stored in the log with the artifact, where a value
-#: may have 64 KiB.
+#: Maximum size of an artifact's inline evidence. It is stored in the event log, where values are limited to 64 KiB.
 MAX_EVIDENCE_BYTES: Final = 48 * 1024
 
-#: Maximum bytes of the measurements that an artifact states: some 60 files. Each node's baseline holds them, too.
+#: Maximum size of an artifact's expected measurements (about 60 files). They are copied into each node's baseline.
 MAX_MEASUREMENTS_BYTES: Final = 8 * 1024
 
 #: Maximum signature size in bytes: RSA with 8192 bits, the largest accepted key.
@@ -50,11 +49,11 @@ MAX_BUILD_LEVEL: Final = 3
 
 
 def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
-    """Raises `InvalidWrite`, which names the field."""
+    """Validates an artifact spec. Raises `InvalidWrite` with the name of the invalid field."""
     kinds = supply_chain_pb2.ArtifactKind
     if not spec.kind or spec.kind not in kinds.values():
         kind_names = ", ".join(name for name in kinds.keys()[1:])
-        raise InvalidField("spec.kind", f"is required: one of {kind_names}")
+        raise InvalidField("spec.kind", f"must be one of {kind_names}")
     for field in ("component", "version"):
         if not getattr(spec, field).strip():
             raise InvalidField(f"spec.{field}", "is required")
@@ -64,12 +63,12 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
     check_text(spec.payload_uri, "spec.payload_uri")
     check_text(spec.irreversible_reason, "spec.irreversible_reason")
     if spec.irreversible_reason.isspace():
-        raise InvalidField("spec.irreversible_reason", "must be a reason, or empty")
+        raise InvalidField("spec.irreversible_reason", "must not consist only of whitespace")
     check_text(spec.purl, "spec.purl", MAX_PURL_BYTES)
     if spec.purl and read_purl(spec.purl) is None:
         raise InvalidField(
             "spec.purl",
-            f"{spec.purl[:80]!r} is no package URL, such as pkg:deb/debian/openssl@3.0.11-1",
+            f"{spec.purl[:80]!r} is not a valid package URL, such as pkg:deb/debian/openssl@3.0.11-1",
         )
     if spec.HasField("sbom"):
         _check_sbom(spec.sbom, "spec.sbom")
@@ -80,7 +79,7 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
         signature = spec.payload_signature
         if not 1 <= len(signature.signature) <= MAX_SIGNATURE_BYTES:
             raise InvalidField(
-                "spec.payload_signature.signature", f"is 1 to {MAX_SIGNATURE_BYTES} bytes"
+                "spec.payload_signature.signature", f"must be 1 to {MAX_SIGNATURE_BYTES} bytes long"
             )
         _check_chain(signature, "spec.payload_signature")
     if spec.HasField("measurements"):
@@ -89,27 +88,29 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
 
 
 def check_envelopes(spec: artifact_pb2.ArtifactSpec) -> None:
-    """Raises `InvalidWrite`, which names the field."""
+    """Validates an artifact's envelopes, including their number and total size. Raises `InvalidWrite`."""
     if len(spec.envelopes) > MAX_ENVELOPES:
-        raise InvalidField("spec.envelopes", f"holds more than {MAX_ENVELOPES} envelopes")
-    size = sum(each.ByteSize() for each in spec.envelopes) + spec.payload_signature.ByteSize()
+        raise InvalidField("spec.envelopes", f"must have at most {MAX_ENVELOPES} envelopes")
+    size = (
+        sum(envelope.ByteSize() for envelope in spec.envelopes) + spec.payload_signature.ByteSize()
+    )
     if size > MAX_EVIDENCE_BYTES:
         raise InvalidWrite(
-            f"envelopes and signature are {size} bytes; at most {MAX_EVIDENCE_BYTES} are kept with an artifact: leave "
-            "out what no policy asks for",
+            f"the envelopes and signature total {size} bytes, which exceeds the limit of "
+            f"{MAX_EVIDENCE_BYTES} per artifact; remove evidence that no policy requires",
             field="spec.envelopes",
         )
     size = sum(blob.size_bytes for blob in referenced_blobs(spec))
     if size > MAX_BLOBS_BYTES:
         raise InvalidField(
-            "spec", f"names blobs of {size} bytes; at most {MAX_BLOBS_BYTES} are allowed"
+            "spec", f"references {size} bytes of blobs; at most {MAX_BLOBS_BYTES} are allowed"
         )
     for number, envelope in enumerate(spec.envelopes):
         check_envelope(envelope, f"spec.envelopes[{number}]")
 
 
 def check_envelope(envelope: artifact_pb2.SignedEnvelope, field: str) -> None:
-    """Raises `InvalidWrite`, which names the field."""
+    """Validates an envelope's format and size, but not its signature. Raises `InvalidWrite`."""
     _check_chain(envelope, field)
     if envelope.HasField("blob"):
         _check_envelope_blob(envelope, field)
@@ -117,14 +118,15 @@ def check_envelope(envelope: artifact_pb2.SignedEnvelope, field: str) -> None:
     if len(envelope.document) > MAX_ENVELOPE_BYTES:
         raise InvalidField(
             f"{field}.document",
-            f"is {len(envelope.document)} bytes; at most {MAX_ENVELOPE_BYTES} are allowed: use UploadEnvelope",
+            f"is {len(envelope.document)} bytes; at most {MAX_ENVELOPE_BYTES} are allowed inline, so "
+            "use UploadEnvelope",
         )
     try:
         read_envelope(envelope.document)
     except BadDocument as error:
         raise InvalidField(
             f"{field}.document",
-            f"is no DSSE envelope in JSON: {error}",
+            f"is not a valid JSON DSSE envelope: {error}",
             document_reason=error.reason,
         ) from error
 
@@ -132,43 +134,45 @@ def check_envelope(envelope: artifact_pb2.SignedEnvelope, field: str) -> None:
 def _check_envelope_blob(envelope: artifact_pb2.SignedEnvelope, field: str) -> None:
     blob = envelope.blob
     if envelope.document:
-        raise InvalidField(field, "has a document and a blob; give one of them")
+        raise InvalidField(field, "must set either document or blob, not both")
     check_digest(blob.digest, f"{field}.blob.digest")
     if not 0 < blob.size_bytes <= MAX_ATTESTATION_BYTES:
-        raise InvalidField(f"{field}.blob.size_bytes", f"is 1 to {MAX_ATTESTATION_BYTES}")
+        raise InvalidField(
+            f"{field}.blob.size_bytes", f"must be between 1 and {MAX_ATTESTATION_BYTES}"
+        )
     for number, chunk in enumerate(blob.chunks):
         check_digest(chunk.digest, f"{field}.blob.chunks[{number}].digest")
 
 
 def check_supply_policy(spec: artifact_pb2.SupplyPolicySpec) -> None:
-    """Raises `InvalidWrite`, which names the field."""
+    """Validates a supply policy spec. Raises `InvalidWrite` with the name of the invalid field."""
     check_size(spec, "spec")
     valid_requirements = artifact_pb2.Requirement.values()[1:]
     for number, requirement in enumerate(spec.requirements):
         if requirement not in valid_requirements:
             field = f"spec.requirements[{number}]"
-            raise InvalidField(field, "is none that this version knows")
+            raise InvalidField(field, "is not a supported requirement")
     if spec.min_slsa_build_level > MAX_BUILD_LEVEL:
-        raise InvalidField("spec.min_slsa_build_level", f"is 0 to {MAX_BUILD_LEVEL}")
+        raise InvalidField("spec.min_slsa_build_level", f"must be between 0 and {MAX_BUILD_LEVEL}")
     if spec.severity_limit == supply_chain_pb2.VULNERABILITY_SEVERITY_UNKNOWN:
-        raise InvalidField("spec.severity_limit", "is a known severity, such as HIGH, or absent")
+        raise InvalidField(
+            "spec.severity_limit", "must be unset or a specific severity, such as HIGH"
+        )
     if len(spec.signers) > MAX_SIGNERS:
-        raise InvalidField("spec.signers", f"holds more than {MAX_SIGNERS} signers")
+        raise InvalidField("spec.signers", f"must have at most {MAX_SIGNERS} signers")
     names = [signer.name for signer in spec.signers]
     for number, signer in enumerate(spec.signers):
         field = f"spec.signers[{number}]"
         if not signer.name or names.index(signer.name) != number:
-            raise InvalidField(f"{field}.name", "is empty, or another signer's too")
+            raise InvalidField(f"{field}.name", "must be non-empty and unique")
         _check_signer(signer, field)
     if len(spec.pin_successions) > MAX_SUCCESSIONS:
-        raise InvalidField("spec.pin_successions", f"holds more than {MAX_SUCCESSIONS}")
+        raise InvalidField("spec.pin_successions", f"must have at most {MAX_SUCCESSIONS} entries")
     for number, document in enumerate(spec.pin_successions):
         try:
             read_succession(document)
         except ValueError as error:
-            raise InvalidField(
-                f"spec.pin_successions[{number}]", f"is unusable: {error}"
-            ) from error
+            raise InvalidField(f"spec.pin_successions[{number}]", f"is invalid: {error}") from error
 
 
 def _check_signer(signer: artifact_pb2.TrustedSigner, field: str) -> None:
@@ -176,19 +180,21 @@ def _check_signer(signer: artifact_pb2.TrustedSigner, field: str) -> None:
     uses = artifact_pb2.SignerUse.values()[1:]
     if not signer.uses or any(use not in uses for use in signer.uses):
         names = ", ".join(name for name in artifact_pb2.SignerUse.keys()[1:])
-        raise InvalidField(f"{field}.uses", f"says what it is believed about: some of {names}")
+        raise InvalidField(f"{field}.uses", f"must list one or more of {names}")
     for list_name in ("components", "builder_ids"):
         entries = getattr(signer, list_name)
         if len(entries) > MAX_SIGNER_LIST_ITEMS:
-            raise InvalidField(f"{field}.{list_name}", f"holds more than {MAX_SIGNER_LIST_ITEMS}")
-        for number, word in enumerate(entries):
-            check_text(word, f"{field}.{list_name}[{number}]")
+            raise InvalidField(
+                f"{field}.{list_name}", f"must have at most {MAX_SIGNER_LIST_ITEMS} entries"
+            )
+        for number, entry in enumerate(entries):
+            check_text(entry, f"{field}.{list_name}[{number}]")
     if signer.slsa_build_level > MAX_BUILD_LEVEL:
-        raise InvalidField(f"{field}.slsa_build_level", f"is 0 to {MAX_BUILD_LEVEL}")
+        raise InvalidField(f"{field}.slsa_build_level", f"must be between 0 and {MAX_BUILD_LEVEL}")
     try:
         read_signer(signer)
     except BadAnchor as error:
-        raise InvalidField(field, f"cannot be believed: {error}") from error
+        raise InvalidField(field, f"has an invalid trust anchor: {error}") from error
 
 
 def _check_measurements(measurements: attestation_pb2.ExpectedMeasurements) -> None:
@@ -197,39 +203,42 @@ def _check_measurements(measurements: attestation_pb2.ExpectedMeasurements) -> N
     if len(measurements.files) > MAX_FILES or size > MAX_MEASUREMENTS_BYTES:
         raise InvalidField(
             field,
-            f"holds {len(measurements.files)} files and {size} bytes; at most {MAX_FILES} and {MAX_MEASUREMENTS_BYTES} "
-            "are allowed",
+            f"is too large: {len(measurements.files)} files (limit {MAX_FILES}), {size} bytes (limit "
+            f"{MAX_MEASUREMENTS_BYTES})",
         )
     for number, file in enumerate(measurements.files):
         if not file.name.startswith("/"):
-            text = f"{file.name[:80]!r} is not an absolute path on the node"
-            raise InvalidField(f"{field}.files[{number}].name", text)
+            problem = f"{file.name[:80]!r} is not an absolute path on the node"
+            raise InvalidField(f"{field}.files[{number}].name", problem)
         check_digest(file.digest, f"{field}.files[{number}].digest")
     for number, register in enumerate(measurements.registers):
         check_register(register.register, f"{field}.registers[{number}].register")
         if register.register in (FILES, CONFIGURATION):
-            text = "does not belong here: files are stated one by one, and the controller knows the configuration"
-            raise InvalidField(f"{field}.registers[{number}].register", text)
+            problem = (
+                "is computed by the controller and cannot be set; list files individually in "
+                "spec.measurements.files"
+            )
+            raise InvalidField(f"{field}.registers[{number}].register", problem)
         check_digest(register.value, f"{field}.registers[{number}].value")
     for kind in ("kernels", "boot_loaders"):
         for number, program in enumerate(getattr(measurements, kind)):
             check_digest(program.digest, f"{field}.{kind}[{number}].digest")
     for names in (
-        [e.name for e in measurements.files],
-        [e.register for e in measurements.registers],
+        [entry.name for entry in measurements.files],
+        [entry.register for entry in measurements.registers],
     ):
         if len(set(names)) < len(names):
-            raise InvalidField(field, "names a file or a register twice")
+            raise InvalidField(field, "contains a duplicate file or register")
 
 
 def _check_sbom(sbom: observation_pb2.BlobRef, field: str) -> None:
     check_digest(sbom.digest, f"{field}.digest")
     if not 0 < sbom.size_bytes <= MAX_SBOM_BYTES:
         raise InvalidField(
-            f"{field}.size_bytes", f"is {sbom.size_bytes}; an SBOM has 1 to {MAX_SBOM_BYTES} bytes"
+            f"{field}.size_bytes", f"must be between 1 and {MAX_SBOM_BYTES}, got {sbom.size_bytes}"
         )
     if sbom.media_type not in MEDIA_TYPES:
-        raise InvalidField(f"{field}.media_type", f"is not {' or '.join(MEDIA_TYPES)}")
+        raise InvalidField(f"{field}.media_type", f"must be {' or '.join(MEDIA_TYPES)}")
     for number, chunk in enumerate(sbom.chunks):
         check_digest(chunk.digest, f"{field}.chunks[{number}].digest")
 
@@ -238,9 +247,9 @@ def _check_chain(
     signed: artifact_pb2.SignedEnvelope | artifact_pb2.PayloadSignature, field: str
 ) -> None:
     if len(signed.certificates) > MAX_CHAIN or any(
-        len(each) > MAX_CERTIFICATE_BYTES for each in signed.certificates
+        len(certificate) > MAX_CERTIFICATE_BYTES for certificate in signed.certificates
     ):
         raise InvalidField(
             f"{field}.certificates",
-            f"holds more than {MAX_CHAIN}, or one larger than {MAX_CERTIFICATE_BYTES} bytes",
+            f"must have at most {MAX_CHAIN} certificates of at most {MAX_CERTIFICATE_BYTES} bytes each",
         )

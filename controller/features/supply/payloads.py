@@ -1,4 +1,4 @@
-"""PayloadService: the content of artifacts, for users, and for the machines of the subtree."""
+"""PayloadService: transfers artifact content to and from users, nodes, relays and child controllers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import grpc
 from controller.auth.caller import Caller
 from controller.auth.methods import METHODS, method_for_request
 from controller.errors.exceptions import AccessDenied, ContentNotCopied, ServiceError
-from controller.features.supply.uploads import audit_upload, owner_of_upload, record_owner
+from controller.features.supply.uploads import audit_upload, record_owner, resolve_upload_owner
 from controller.fleet.commands.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import find_node_home
 from controller.fleet.supply.other_releases import find_delta_base_digests
@@ -38,18 +38,18 @@ from souverix.payloads.rebuilding import MAX_BASES
 from souverix.payloads.transfers import MAX_RECENT
 from souverix.v1 import payload_pb2
 
-#: Time in seconds after which a silent upload ends. Its user may begin again, and would be refused until then.
-UPLOAD_SILENCE_S = 30.0
+#: Idle timeout of an upload, in seconds. Retries of a stalled upload are rejected until it times out.
+UPLOAD_IDLE_TIMEOUT_S = 30.0
 
-#: Deltas that are made for the machines of one child's subtree, or of the controller's own domain: so many at once, and
-#: then one every so many seconds. Beyond that, they get the whole payload.
+#: Token bucket limits for delta generation. Each child's subtree has a bucket, as does the controller's own domain.
+#: Callers that exceed the limit download the full payload.
 DELTA_BURST, DELTA_INTERVAL_S = 24, 60.0
 
-_MACHINES = METHODS[method_for_request(payload_pb2.DownloadPayloadRequest())].machines
+_MACHINE_KINDS = METHODS[method_for_request(payload_pb2.DownloadPayloadRequest())].machines
 
 
 class PayloadMethods(ServicePart):
-    """The payloads of one replica. `on_change` is called with the digest of each upload and deletion."""
+    """Implements the payload RPCs. `on_change` is called with the digest of each uploaded or deleted payload."""
 
     def __init__(
         self,
@@ -69,87 +69,92 @@ class PayloadMethods(ServicePart):
     async def upload_payload(
         self, requests: AsyncIterator[payload_pb2.UploadPayloadRequest], caller: Caller
     ) -> payload_pb2.UploadPayloadResponse:
-        """Takes a payload, from the position on at which an earlier upload ended.
+        """Stores an uploaded payload, resuming a partial upload if there is one.
 
-        What is here already need not be sent. The caller may download it: its role is in this controller's domain.
-        Raises `InvalidField` if the stream is empty or a piece is too large, and `ServiceError` if the offset is wrong.
+        The caller does not have to resend stored bytes to prove possession, because its role in this controller's
+        domain already allows it to download them.
+
+        Raises:
+            InvalidField: If the stream is empty or a chunk is too large.
+            ServiceError: If the offset does not match the number of stored bytes.
         """
-        first = await _next(requests)
+        first = await _next_request(requests)
         if first is None:
             raise InvalidField("digest", "is missing: the stream is empty")
         check_digest(first.digest, "digest")
-        self._replica.require_leader()  # A standby could not audit it.
-        owner = owner_of_upload(self._replica, first.domain)
+        self._replica.require_leader()  # Only the leader can write the audit record.
+        owner = resolve_upload_owner(self._replica, first.domain)
 
-        async def pieces(digest: str, stored_bytes: int) -> Pieces:
+        async def read_chunks(digest: str, stored_bytes: int) -> Pieces:
             if first.offset != stored_bytes:
                 raise ServiceError(
                     grpc.StatusCode.ABORTED,
                     "UPLOAD_OFFSET",
-                    f"{stored_bytes} bytes of {digest} are here: continue there, not at {first.offset}",
+                    f"cannot resume the upload of {digest} at offset {first.offset}; resume at offset "
+                    f"{stored_bytes}",
                 )
             request: payload_pb2.UploadPayloadRequest | None = first
             while request is not None:
                 if len(request.data) > PIECE_BYTES:
-                    raise InvalidField("data", f"has more than {PIECE_BYTES} bytes")
+                    raise InvalidField("data", f"must be at most {PIECE_BYTES} bytes")
                 yield Piece(0, request.data, first.size_bytes)
-                request = await _next(requests)
+                request = await _next_request(requests)
 
-        await self._payloads.take(first.digest, pieces)
-        lacking = self._payloads.additions.lacking()
+        await self._payloads.take(first.digest, read_chunks)
+        pending_replicas = self._payloads.additions.lacking()
         await record_owner(self._rights.owners, owner, [first.digest])
         self._on_change(first.digest)
         await audit_upload(self._replica, caller, first, owner, f"payloads/{first.digest}")
         await self._blobs.additions.copied()
         return payload_pb2.UploadPayloadResponse(
-            payload=await self._payloads.stat(first.digest), pending_replicas=lacking
+            payload=await self._payloads.stat(first.digest), pending_replicas=pending_replicas
         )
 
     async def download_payload(
         self, request: payload_pb2.DownloadPayloadRequest, caller: Caller
     ) -> AsyncGenerator[bytes]:
-        """Yields a payload in encoded pieces. It may be arriving from the parent at the same time."""
+        """Streams a payload as serialized responses, even while it is still being fetched from the parent."""
         with self._doubting_absence(request.digest):
             await self._check_download(request.digest, caller)
             arguments = (request.digest, request.offset, request.chunk_bytes)
-            async with aclosing(self._payloads.read(*arguments)) as pieces:
-                async for piece in pieces:
-                    yield _encoded(piece)
+            async with aclosing(self._payloads.read(*arguments)) as chunks:
+                async for chunk in chunks:
+                    yield _serialize_chunk(chunk)
 
     async def download_payload_paced(
         self, grants: AsyncIterator[payload_pb2.DownloadPayloadPacedRequest], caller: Caller
     ) -> AsyncGenerator[bytes]:
-        """Like `download_payload`, as far as the caller grants."""
+        """Like `download_payload`, but sends only as much data as the caller's flow-control grants allow."""
         first = await next_grant(grants)
         with self._doubting_absence(first.digest):
             await self._check_download(first.digest, caller)
-            whole = self._payloads.read(first.digest, first.offset)
-            async with aclosing(paced(whole, first, grants)) as pieces:
-                async for piece in pieces:
-                    yield _encoded(piece)
+            source = self._payloads.read(first.digest, first.offset)
+            async with aclosing(paced(source, first, grants)) as chunks:
+                async for chunk in chunks:
+                    yield _serialize_chunk(chunk)
 
     @contextmanager
     def _doubting_absence(self, digest: str) -> Iterator[None]:
-        """Raises `ContentNotCopied` in place of an absence, if another replica may have had the payload."""
-        # Asked first, because the copy may end during the look-up. The owners of payloads are copied with the blobs.
-        why = incomplete_reason(self._payloads.additions, self._blobs.additions)
+        """Converts not-found errors to `ContentNotCopied` if the payload may still be on another replica."""
+        # Check first, because replication may finish during the lookup. Payload ownership replicates with the blobs.
+        reason = incomplete_reason(self._payloads.additions, self._blobs.additions)
         try:
             yield
         except (PayloadAbsent, NotFound) as error:
-            if why:
-                raise ContentNotCopied(digest, why) from error
+            if reason:
+                raise ContentNotCopied(digest, reason) from error
             raise
 
     async def _check_download(self, digest: str, caller: Caller) -> None:
-        """Raises `InvalidField`, `AccessDenied` and `PayloadError` unless the caller may have a payload."""
+        """Authorizes a payload download. Raises `InvalidField`, `AccessDenied` or `PayloadError`."""
         check_digest(digest, "digest")
         readers = self._readers(caller)
         check_reader(self._replica, caller, PAYLOADS)
         if not readers:
             return
         for delta in self._payloads.deltas_with(digest):
-            ends = (delta.base_digest, delta.payload_digest)
-            if all([await self._rights.allows(readers, each) for each in ends]):
+            endpoints = (delta.base_digest, delta.payload_digest)
+            if all([await self._rights.allows(readers, endpoint) for endpoint in endpoints]):
                 return
         try:
             await self._rights.check(readers, digest)
@@ -160,99 +165,109 @@ class PayloadMethods(ServicePart):
     async def find_delta(
         self, request: payload_pb2.FindDeltaRequest, caller: Caller
     ) -> payload_pb2.FindDeltaResponse:
-        """Names a delta between two releases of a component. A delta tells of both, so the caller must have a right to
-        both.
+        """Finds or generates a delta between two releases of a component.
+
+        The caller needs access to both payloads, because a delta reveals information about both.
         """
         with self._doubting_absence(request.digest):
             await self._check_download(request.digest, caller)
         readers = self._readers(caller)
         domains = readers or self._state.authority.subtree_of(self._own_domain)
-        others = find_delta_base_digests(self._state, domains, request.digest)
+        valid_bases = find_delta_base_digests(self._state, domains, request.digest)
         bases = [
             base
             for base in request.base_digests[:MAX_BASES]
-            if base in others and (not readers or await self._rights.allows(readers, base))
+            if base in valid_bases and (not readers or await self._rights.allows(readers, base))
         ]
         delta = await self._payloads.find(request.digest, bases, partial(self._may_make, caller))
         return payload_pb2.FindDeltaResponse(delta=delta)
 
     def _may_make(self, caller: Caller) -> bool:
-        """Takes one delta from the budget of the caller's branch. A child cannot multiply that by creating domains."""
+        """Consumes a delta token, if available. A child's subtree shares one bucket, so new domains add no quota."""
         path = self._state.authority.path_of(caller.issued_by) or ()
-        branch = next((child for above, child in pairwise(path) if above == self._own_domain), "")
+        branch = next((child for parent, child in pairwise(path) if parent == self._own_domain), "")
         now_s = time.monotonic()
-        full = TokenBucket(1 / DELTA_INTERVAL_S, DELTA_BURST, now_s)
-        return self._delta_budgets.setdefault(branch, full).take(now_s)
+        new_bucket = TokenBucket(1 / DELTA_INTERVAL_S, DELTA_BURST, now_s)
+        return self._delta_budgets.setdefault(branch, new_bucket).take(now_s)
 
     async def get_payload_owners(
         self, request: payload_pb2.GetPayloadOwnersRequest, caller: Caller
     ) -> payload_pb2.GetPayloadOwnersResponse:
-        """Tells a child controller which domains of its subtree own a payload."""
+        """Returns the domains in the calling controller's subtree that own a payload."""
         check_digest(request.digest, "digest")
         self._check_below(caller)
         problem = await self._rights.learn(request.digest) or incomplete_reason(
             self._blobs.additions
         )
-        below = caller.issued_by or self._own_domain
+        subtree_root = caller.issued_by or self._own_domain
         return payload_pb2.GetPayloadOwnersResponse(
-            domains=await self._rights.owners_within(below, request.digest), problem=problem
+            domains=await self._rights.owners_within(subtree_root, request.digest), problem=problem
         )
 
     def _readers(self, caller: Caller) -> set[str]:
-        """Returns the domains for which a machine downloads. Raises `AccessDenied`.
+        """Returns the domains on whose behalf a machine may download. Raises `AccessDenied`.
 
-        Empty for users, who have a role in this controller's domain, and without TLS, where nobody is identified.
+        An empty set means unrestricted access. It is returned for users, who are authorized by RBAC, and when TLS is
+        off.
         """
         table, domain = self._state.authority, caller.issued_by
         kind, _, name = caller.principal.partition(":")
-        if not domain or kind not in _MACHINES:
+        if not domain or kind not in _MACHINE_KINDS:
             return set()
         self._check_below(caller)
         if kind == "controller":
             return {domain, *table.subtree_of(domain)}
-        # The certificates of a domain without a controller are those of the domain above.
+        # A domain without its own controller uses certificates issued by an ancestor.
         if kind == "relay":
-            served = set(delivered_domains(table, delivering_controller(table, domain) or ""))
+            served_domains = set(
+                delivered_domains(table, delivering_controller(table, domain) or "")
+            )
         else:
             home = find_node_home(self._state, f"nodes/{name}")
-            served = {home.domain} if home is not None else set()
-        return {domain, *(each for each in served if table.is_within(each, domain))}
+            served_domains = {home.domain} if home is not None else set()
+        return {
+            domain,
+            *(candidate for candidate in served_domains if table.is_within(candidate, domain)),
+        }
 
     def _check_below(self, caller: Caller) -> None:
-        """Raises `AccessDenied` for a machine of another part of the tree."""
+        """Raises `AccessDenied` if the caller's certificate was issued outside this controller's subtree."""
         domain = caller.issued_by
         if domain and not self._state.authority.is_within(domain, self._own_domain):
             raise AccessDenied(
-                f"{caller.principal} belongs to {domain}, which is not below {self._own_domain}: it gets payloads from "
-                "the controller of its own domain",
+                f"{caller.principal} belongs to domain {domain}, which is not a descendant of "
+                f"{self._own_domain}; it must download payloads from its own domain's controller",
                 principal=caller.principal,
             )
 
     async def get_payload(
         self, request: payload_pb2.GetPayloadRequest, caller: Caller
     ) -> payload_pb2.GetPayloadResponse:
-        """Returns how much of a payload is here."""
+        """Returns a payload's local storage status."""
         check_digest(request.digest, "digest")
         return payload_pb2.GetPayloadResponse(payload=await self._payloads.stat(request.digest))
 
     async def delete_payload(
         self, request: payload_pb2.DeletePayloadRequest, caller: Caller
     ) -> payload_pb2.DeletePayloadResponse:
-        """Deletes a payload at all replicas. Raises `NotFound` or `ContentNotCopied` if nothing is here, and
-        `WrongState` if it is in use.
+        """Deletes a payload from all replicas.
+
+        Raises `NotFound` or `ContentNotCopied` if the payload is not stored locally, and `WrongState` if it is in use.
         """
         check_digest(request.digest, "digest")
         with self._doubting_absence(request.digest):
             if not (await self._payloads.stat(request.digest)).stored_bytes:
-                raise NotFound(f"nothing of {request.digest} is here", digest=request.digest)
+                raise NotFound(
+                    f"payload {request.digest} not found on this controller", digest=request.digest
+                )
         if not request.force and (
             use := find_payload_use(self._state, self._own_domain, request.digest)
         ):
             raise WrongState(
-                f"payload {request.digest} is in use: {use}; delete it with force if you mean it",
+                f"payload {request.digest} is in use: {use}; use --force to delete it anyway",
                 digest=request.digest,
             )
-        self._replica.require_leader()  # A standby could not audit it.
+        self._replica.require_leader()  # Only the leader can write the audit record.
         await self._payloads.delete(request.digest)
         self._on_change(request.digest)
         await audit_or_log(
@@ -266,21 +281,21 @@ class PayloadMethods(ServicePart):
 
 
 @lru_cache(MAX_RECENT)
-def _encoded(piece: Piece) -> bytes:
-    """Returns a piece in its wire form, once for all who download it at the same time."""
-    return payload_pb2.DownloadPayloadResponse(**piece._asdict()).SerializeToString()
+def _serialize_chunk(chunk: Piece) -> bytes:
+    """Serializes a chunk. The cache lets concurrent downloads share the result."""
+    return payload_pb2.DownloadPayloadResponse(**chunk._asdict()).SerializeToString()
 
 
-async def _next(
+async def _next_request(
     requests: AsyncIterator[payload_pb2.UploadPayloadRequest],
 ) -> payload_pb2.UploadPayloadRequest | None:
-    """Returns the next message of an upload, or None at its end. Raises `ServiceError` if it is silent."""
+    """Returns the next upload message, or None at the end of the stream. Raises `ServiceError` on an idle timeout."""
     try:
-        async with asyncio.timeout(UPLOAD_SILENCE_S):
+        async with asyncio.timeout(UPLOAD_IDLE_TIMEOUT_S):
             return await anext(requests, None)
     except TimeoutError as error:
         raise ServiceError(
             grpc.StatusCode.DEADLINE_EXCEEDED,
             "UPLOAD_STALLED",
-            f"nothing arrived for {UPLOAD_SILENCE_S:g} s; what is here is kept, so continue the upload",
+            f"upload stalled: no data received for {UPLOAD_IDLE_TIMEOUT_S:g} s; retry to resume the upload",
         ) from error

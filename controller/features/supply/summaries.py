@@ -1,7 +1,6 @@
-"""Verification summaries: statements that somebody has verified an artifact (SLSA VSA v1).
+"""Signs and parses verification summary attestations (SLSA VSA v1), which state that an artifact was verified.
 
-A zone that trusts its region needs neither the SBOM nor the build's attestations: the summary, signed with the region's
-key, is enough.
+A zone that trusts its region needs only the region's signed summary, not the SBOM or the build attestations.
 """
 
 from __future__ import annotations
@@ -20,8 +19,8 @@ from souverix.v1 import artifact_pb2
 
 SUMMARY_TYPE: Final = "https://slsa.dev/verification_summary/v1"
 
-#: SLSA's names for levels, and our names for requirements that SLSA does not have.
-_LEVEL: Final = "SLSA_BUILD_LEVEL_"
+#: `verifiedLevels` values: SLSA build levels, and Souverix extensions for the other requirements.
+_LEVEL_PREFIX: Final = "SLSA_BUILD_LEVEL_"
 _REQUIREMENT_LEVELS: Final = {
     artifact_pb2.REQUIREMENT_SIGNATURE: "SOUVERIX_SIGNATURE",
     artifact_pb2.REQUIREMENT_PROVENANCE: "SOUVERIX_PROVENANCE",
@@ -29,18 +28,18 @@ _REQUIREMENT_LEVELS: Final = {
     artifact_pb2.REQUIREMENT_VERSION: "SOUVERIX_VERSION",
 }
 
-#: Most levels in one summary.
+#: Maximum number of `verifiedLevels` entries in a summary.
 MAX_LEVELS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
-    """The content of a summary."""
+class VerificationSummary:
+    """A parsed verification summary."""
 
     passed: bool
     fulfilled: frozenset[int]
     slsa_build_level: int
-    #: When the summary expires. None: never.
+    #: When the summary expires, or None if it does not expire.
     expire_ms: int | None
     #: The policy that was applied, and its trust digest without "sha256:".
     policy_uri: str
@@ -48,7 +47,7 @@ class Summary:
 
 
 def resource_uri(spec: artifact_pb2.ArtifactSpec) -> str:
-    """Returns the resource that a summary is about: the package URL, or a URI of our own if the artifact has none."""
+    """Returns a summary's `resourceUri`: the artifact's package URL, or a `souverix:` URI if it has none."""
     return spec.purl or _release_uri(spec)
 
 
@@ -62,9 +61,16 @@ def sign_summary(
     policy_uri: str,
     signer: Signer,
 ) -> bytes:
-    """Returns the verdict on a verified artifact as a signed summary: a DSSE envelope in JSON."""
-    levels = [_REQUIREMENT_LEVELS[each] for each in verdict.fulfilled]
-    levels.append(f"{_LEVEL}{verdict.slsa_build_level}")
+    """Returns a signed verification summary as a JSON DSSE envelope.
+
+    Args:
+        spec: The artifact that was verified.
+        verdict: The verdict, which must be VERIFIED, because the summary always states PASSED.
+        policy_uri: Identifies the supply policy that was applied.
+        signer: The controller's signing key.
+    """
+    levels = [_REQUIREMENT_LEVELS[requirement] for requirement in verdict.fulfilled]
+    levels.append(f"{_LEVEL_PREFIX}{verdict.slsa_build_level}")
     predicate: dict[str, Any] = {
         "verifier": {"id": f"souverix:controllers/{verdict.verifier}"},
         "timeVerified": verdict.verify_time.ToJsonString(),
@@ -94,49 +100,55 @@ def sign_summary(
     return json.dumps(envelope, separators=(",", ":")).encode()
 
 
-def read_summary(statement: Statement, spec: artifact_pb2.ArtifactSpec) -> Summary:
-    """Reads a summary of an artifact. Raises `BadDocument` if it is malformed or about another resource."""
+def read_summary(statement: Statement, spec: artifact_pb2.ArtifactSpec) -> VerificationSummary:
+    """Parses an artifact's summary. Raises `BadDocument` if it is malformed or is for a different resource."""
     predicate = statement.predicate
     levels = predicate.get("verifiedLevels", [])
     if not isinstance(levels, list) or len(levels) > MAX_LEVELS:
         raise BadDocument(
-            "STATEMENT_MALFORMED", f"verifiedLevels are a list of {MAX_LEVELS} at most"
+            "STATEMENT_MALFORMED", f"verifiedLevels must be a list of at most {MAX_LEVELS} entries"
         )
     if predicate.get("resourceUri") not in (resource_uri(spec), spec.purl or None):
-        raise BadDocument("RESOURCE_MISMATCH", f"it is not about {resource_uri(spec)}")
-    level = max(_levels(levels), default=0)
-    fulfilled = {each for each, level_name in _REQUIREMENT_LEVELS.items() if level_name in levels}
+        raise BadDocument(
+            "RESOURCE_MISMATCH", f"the summary's resourceUri does not match {resource_uri(spec)}"
+        )
+    level = max(_parse_build_levels(levels), default=0)
+    fulfilled = {
+        requirement
+        for requirement, level_name in _REQUIREMENT_LEVELS.items()
+        if level_name in levels
+    }
     fulfilled.add(artifact_pb2.REQUIREMENT_SIGNATURE)
-    # The author of an artifact chooses its package URL, so that tells nothing of the version.
+    # A matching package URL does not prove the version, because the artifact's author chooses the URL.
     if predicate.get("souverixRelease") != _release_uri(spec):
         fulfilled.discard(artifact_pb2.REQUIREMENT_VERSION)
     if level > 0:
         fulfilled.add(artifact_pb2.REQUIREMENT_PROVENANCE)
-    return Summary(
+    return VerificationSummary(
         predicate.get("verificationResult") == "PASSED",
         frozenset(fulfilled),
         level,
-        _expire_ms(predicate.get("souverixExpireTime")),
-        *_policy(predicate.get("policy")),
+        _parse_expire_ms(predicate.get("souverixExpireTime")),
+        *_parse_policy(predicate.get("policy")),
     )
 
 
-def _policy(value: Any) -> tuple[str, str]:
+def _parse_policy(value: Any) -> tuple[str, str]:
     policy = value if isinstance(value, dict) else {}
     digest = policy.get("digest")
     sha256 = digest.get("sha256") if isinstance(digest, dict) else None
     return str(policy.get("uri", "")), str(sha256 or "")
 
 
-def _levels(names: Iterable[Any]) -> Iterable[int]:
+def _parse_build_levels(names: Iterable[Any]) -> Iterable[int]:
     for level_name in names:
-        if isinstance(level_name, str) and level_name.startswith(_LEVEL):
-            number = level_name[len(_LEVEL) :]
+        if isinstance(level_name, str) and level_name.startswith(_LEVEL_PREFIX):
+            number = level_name[len(_LEVEL_PREFIX) :]
             if number in ("0", "1", "2", "3", "4"):
                 yield int(number)
 
 
-def _expire_ms(text: Any) -> int | None:
+def _parse_expire_ms(text: Any) -> int | None:
     if text is None:
         return None
     try:
@@ -144,5 +156,7 @@ def _expire_ms(text: Any) -> int | None:
     except ValueError:
         parsed = None
     if parsed is None or parsed.tzinfo is None:
-        raise BadDocument("STATEMENT_MALFORMED", "souverixExpireTime is no time of RFC 3339")
+        raise BadDocument(
+            "STATEMENT_MALFORMED", "souverixExpireTime is not a valid RFC 3339 timestamp"
+        )
     return int(parsed.astimezone(UTC).timestamp() * 1000)

@@ -1,4 +1,4 @@
-"""For which domain an upload is made, and the record that this domain owns the content."""
+"""Determines, records and audits which domain owns uploaded content."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_call
 
 
-def owner_of_upload(replica: Replica, domain: str) -> str:
-    """Returns the domain that will own an upload for `domain`: at most the controller's own. Raises `InvalidWrite`,
-    `NotFound`.
+def resolve_upload_owner(replica: Replica, domain: str) -> str:
+    """Returns the domain that will own an upload. Raises `InvalidWrite` or `NotFound`.
+
+    If `domain` is empty or is an ancestor, the controller's own domain is used instead.
     """
     own_domain = replica.config.controller.domain
     if not domain or replica.state.authority.is_within(own_domain, check_id(domain, "domain")):
@@ -28,20 +29,28 @@ def owner_of_upload(replica: Replica, domain: str) -> str:
 
 
 async def record_owner(owners: OwnerIndex, domain: str, digests: Iterable[str]) -> None:
-    """Records that a domain owns some content. Raises `ServiceError`."""
+    """Records that a domain owns the content with the given digests. Raises `ServiceError`."""
     try:
         await owners.add(ContentClaim(domain, digest) for digest in digests)
     except OSError as error:
         raise ServiceError(
             grpc.StatusCode.RESOURCE_EXHAUSTED,
             "BLOB_STORE_FULL",
-            f"the owner of the content cannot be recorded ({error.strerror}); make room on the disk of the blobs",
+            f"failed to record content ownership: {error.strerror}; free up space on the blob store's disk",
         ) from error
 
 
 async def audit_upload(
     replica: Replica, caller: Caller, request: Message, owner: str, resource: str
 ) -> None:
-    """Audits that a domain has got some content. Raises journal errors and `LogError`."""
+    """Writes the audit record for an upload. Raises journal errors and `LogError`.
+
+    Args:
+        replica: The leader replica.
+        caller: The uploader.
+        request: A request message, whose type identifies the RPC.
+        owner: The domain that now owns the content.
+        resource: The content's name, such as "payloads/sha256:...".
+    """
     changes = [{"field": "owner", "new_value": owner}]
     await audit_call(replica, caller, request, domain=owner, resource=resource, changes=changes)

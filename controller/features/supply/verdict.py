@@ -1,11 +1,14 @@
-"""Verifies an artifact by its evidence, such as signatures, provenance and SBOM.
+"""Verifies an artifact's evidence, such as signatures, provenance and SBOMs.
 
-Evidence counts if it was signed by a signer whom the domain trusts for this purpose, and if it names this payload by
-its SHA-256. If one piece of evidence contradicts the artifact, the artifact fails, because somebody made a mistake or
-cheated.
+Evidence is accepted only if the domain trusts its signer for that purpose and it identifies the payload by SHA-256. An
+artifact is verified only if every requirement is proved for every platform. Any contradictory evidence fails the
+artifact, because it indicates a mistake or tampering.
 
-A release may have a content for each platform, and evidence may be about one of them. A requirement is met once it is
-proved for all.
+For example, a policy requires provenance, and a release has amd64 and arm64 builds. With provenance for amd64 only, the
+release is UNVERIFIABLE. Adding provenance for arm64 makes it VERIFIED. Attaching a trusted signer's attestation for a
+different digest makes it FAILED.
+
+The evidence formats are DSSE, in-toto and SLSA. The rules for combining evidence are specific to Souverix.
 """
 
 from __future__ import annotations
@@ -18,10 +21,10 @@ from typing import Final
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 
-from controller.features.supply.evaluation import Evaluation, Proved, Subject
+from controller.features.supply.evaluation import ArtifactEvaluation, EvidenceProof, EvidenceSubject
 from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPE, read_sbom
 from controller.features.supply.sboms.sbom import MAX_VALUES as MAX_SBOM_VALUES
-from controller.features.supply.signatures import Signed, signers_of
+from controller.features.supply.signatures import VerifiedSigner, find_signers
 from controller.features.supply.summaries import SUMMARY_TYPE, read_summary
 from controller.fleet.supply.trust import Signer, SupplyTrust
 from controller.fleet.supply.verification import SummaryKey, Verification
@@ -45,7 +48,7 @@ from souverix.v1 import artifact_pb2
 PROVENANCE_TYPES: Final = ("https://slsa.dev/provenance/v1", "https://slsa.dev/provenance/v0.2")
 REFERENCE_TYPE: Final = "https://in-toto.io/attestation/reference/v0.1"
 
-#: Reasons that mean a contradiction, not only a missing proof.
+#: Finding reasons that indicate contradictory rather than missing evidence.
 CONTRADICTIONS: Final = frozenset(
     {"SIGNATURE_BROKEN", "SUBJECT_MISMATCH", "SUMMARY_FAILED", "SBOM_MISMATCH"}
 )
@@ -63,44 +66,51 @@ def verify_artifact(
     summary_keys: Sequence[SummaryKey] = (),
     policies: Mapping[str, str] = MappingProxyType({}),
 ) -> Verification:
-    """Verifies an artifact.
+    """Evaluates all of an artifact's evidence against a domain's trust policy.
 
-    `blobs` has the blobs that the spec names and that are stored here, by digest. `summary_keys` are the keys of the
-    controllers of this domain and those above: their verification summaries count like their own verdicts. `policies`
-    maps the policy URIs of these domains to trust digests, as far as known: a summary made under another digest is
-    outdated.
+    Args:
+        spec: The artifact to verify.
+        trust: The domain's trusted signers and requirements.
+        blobs: The locally stored blobs that the spec references, keyed by digest.
+        now_ms: The Unix time at which signers and certificates must be valid.
+        summary_keys: The keys of the domain's controller and its ancestors, whose verification summaries are trusted.
+        policies: Those domains' current trust digests, keyed by policy URI. A summary with a different digest is
+            outdated.
     """
-    evaluation = Evaluation(spec, trust, blobs or {}, now_ms, summary_keys, policies)
+    evaluation = ArtifactEvaluation(spec, trust, blobs or {}, now_ms, summary_keys, policies)
     if spec.HasField("sbom"):
         _verify_sbom(evaluation, "sbom", spec.sbom.digest)
     for number, content in enumerate(spec.platforms):
         if content.HasField("sbom"):
             _verify_sbom(evaluation, f"platforms[{number}].sbom", content.sbom.digest)
-    for number, signed in enumerate(spec.envelopes):
-        _verify_envelope(evaluation, f"envelopes[{number}]", signed)
+    for number, envelope in enumerate(spec.envelopes):
+        _verify_envelope(evaluation, f"envelopes[{number}]", envelope)
     if spec.HasField("payload_signature"):
         _verify_payload_signature(evaluation, spec.payload_signature)
-    return _conclude(evaluation)
+    return _build_verification(evaluation)
 
 
-def _conclude(evaluation: Evaluation) -> Verification:
+def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
     trust, spec = evaluation.trust, evaluation.spec
-    proofs = [evaluation.proved.get(each, Proved()) for each in evaluation.whole.positions]
-    fulfilled = frozenset.intersection(*(proved.requirements for proved in proofs))
-    level = min(proved.level for proved in proofs)
+    proofs = [
+        evaluation.proved.get(position, EvidenceProof()) for position in evaluation.whole.positions
+    ]
+    fulfilled = frozenset.intersection(*(proof.requirements for proof in proofs))
+    level = min(proof.level for proof in proofs)
     missing = sorted(trust.requirements - fulfilled)
     if missing:
         names = ", ".join(enum_name(artifact_pb2.Requirement.DESCRIPTOR, m) for m in missing)
-        # The text is also shown where nothing is enforced.
-        detail = f"it is not VERIFIED in domain {trust.domain} without {names}"
-        if any(proved.requirements.intersection(missing) for proved in proofs):
+        # This message is also shown in domains that do not enforce verification.
+        detail = f"verification in domain {trust.domain} requires {names}"
+        if any(proof.requirements.intersection(missing) for proof in proofs):
             detail += " for each platform"
         evaluation.reject("policy", "REQUIREMENT_MISSING", detail)
     if level < trust.min_slsa_build_level:
         evaluation.reject(
             "policy",
             "LEVEL_TOO_LOW",
-            f"SLSA build level {level} is proved, VERIFIED needs {trust.min_slsa_build_level}",
+            f"the evidence proves SLSA build level {level}, but level {trust.min_slsa_build_level} is "
+            "required",
         )
     if any(finding.reason in CONTRADICTIONS for finding in evaluation.findings):
         state = artifact_pb2.VERIFICATION_STATE_FAILED
@@ -119,13 +129,13 @@ def _conclude(evaluation: Evaluation) -> Verification:
     )
 
 
-def _verify_sbom(evaluation: Evaluation, evidence: str, digest: str) -> None:
-    """Checks that an SBOM is valid and matches its digest. The envelopes show who signed it."""
+def _verify_sbom(evaluation: ArtifactEvaluation, evidence: str, digest: str) -> None:
+    """Checks that an SBOM is valid and matches its digest. Its signature is checked with the envelopes."""
     document = evaluation.blobs.get(digest)
     if document is None:
-        evaluation.reject(evidence, "SBOM_NOT_HELD", "the document is not held by this controller")
+        evaluation.reject(evidence, "SBOM_NOT_HELD", "the SBOM is not stored on this controller")
     elif sha256_digest(document) != digest:
-        evaluation.reject(evidence, "SBOM_MISMATCH", "the document has another digest")
+        evaluation.reject(evidence, "SBOM_MISMATCH", "the SBOM does not match its digest")
     else:
         try:
             read_sbom(document)
@@ -136,200 +146,236 @@ def _verify_sbom(evaluation: Evaluation, evidence: str, digest: str) -> None:
         evaluation.accept(evidence, "", (), ())
 
 
-def _document_of(evaluation: Evaluation, signed: artifact_pb2.SignedEnvelope) -> bytes:
-    """Returns the document of an envelope. Raises `BadDocument` if it is a blob that is not stored here."""
-    if not signed.HasField("blob"):
-        return signed.document
-    document = evaluation.blobs.get(signed.blob.digest)
-    if document is None or sha256_digest(document) != signed.blob.digest:
-        raise BadDocument("ENVELOPE_NOT_HELD", "the document is not held by this controller")
+def _load_envelope(evaluation: ArtifactEvaluation, envelope: artifact_pb2.SignedEnvelope) -> bytes:
+    """Returns an envelope's bytes. Raises `BadDocument` if its blob is not stored locally."""
+    if not envelope.HasField("blob"):
+        return envelope.document
+    document = evaluation.blobs.get(envelope.blob.digest)
+    if document is None or sha256_digest(document) != envelope.blob.digest:
+        raise BadDocument("ENVELOPE_NOT_HELD", "the envelope is not stored on this controller")
     return document
 
 
 def _verify_envelope(
-    evaluation: Evaluation, evidence: str, signed: artifact_pb2.SignedEnvelope
+    evaluation: ArtifactEvaluation, evidence: str, attachment: artifact_pb2.SignedEnvelope
 ) -> None:
     try:
-        envelope = read_envelope(_document_of(evaluation, signed), MAX_ATTESTATION_BYTES)
-        certificates = signed.certificates or envelope.certificates
-        usable = evaluation.usable_signers
-        signers = signers_of(
-            evaluation.now_ms, usable, certificates, partial(is_envelope_signed_by, envelope)
+        envelope = read_envelope(_load_envelope(evaluation, attachment), MAX_ATTESTATION_BYTES)
+        certificates = attachment.certificates or envelope.certificates
+        candidates = evaluation.usable_signers
+        signers = find_signers(
+            evaluation.now_ms, candidates, certificates, partial(is_envelope_signed_by, envelope)
         )
         controllers = [
             key for key in evaluation.summary_keys if is_envelope_signed_by(envelope, key.key)
         ]
         if not signers and not controllers:
-            message = f"signed by nobody whom domain {evaluation.trust.domain} believes"
+            message = f"not signed by any signer that domain {evaluation.trust.domain} trusts"
             if not certificates and any(signer.roots for signer in evaluation.trust.signers):
-                message += "; if certificates vouch for its signer, attach it again with them"
+                message += "; if the signer uses a certificate, attach the envelope again with the certificate chain"
             evaluation.reject(evidence, "SIGNER_UNKNOWN", message)
             return
         statement = read_statement(envelope)
     except BadDocument as error:
         evaluation.reject(evidence, error.reason, str(error))
         return
-    name = signers[0].signer.name if signers else controllers[0].controller
+    signer_name = signers[0].signer.name if signers else controllers[0].controller
     subjects = evaluation.subjects_of(statement)
     if not subjects and statement.is_vague:
         detail = (
-            "it does not tell the SHA-256 of all that it is about: it may be this payload, or not"
+            "cannot determine whether the attestation covers this payload, because a subject has no "
+            "SHA-256 digest"
         )
-        evaluation.reject(evidence, "SUBJECT_NOT_COMPARABLE", detail, name)
+        evaluation.reject(evidence, "SUBJECT_NOT_COMPARABLE", detail, signer_name)
     elif not subjects:
-        evaluation.reject(evidence, "SUBJECT_MISMATCH", "it is about another payload", name)
+        evaluation.reject(
+            evidence, "SUBJECT_MISMATCH", "the attestation is for a different payload", signer_name
+        )
     elif statement.predicate_type == SUMMARY_TYPE and subjects[0].platform:
-        evaluation.reject(evidence, "RESOURCE_MISMATCH", "it is about one platform only", name)
+        evaluation.reject(
+            evidence,
+            "RESOURCE_MISMATCH",
+            "the verification summary covers a single platform, not the whole release",
+            signer_name,
+        )
     elif statement.predicate_type == SUMMARY_TYPE:
         _verify_summary(evaluation, evidence, statement, signers, controllers)
     else:
-        _verify_statement(evaluation, evidence, statement, signers, name)
+        _verify_statement(evaluation, evidence, statement, signers, signer_name)
 
 
 def _verify_statement(
-    evaluation: Evaluation,
+    evaluation: ArtifactEvaluation,
     evidence: str,
     statement: Statement,
-    signers: Sequence[Signed],
-    name: str,
+    signers: Sequence[VerifiedSigner],
+    signer_name: str,
 ) -> None:
     subjects = evaluation.subjects_of(statement)
-    use, prove = _reading(statement, subjects)
+    use, prove = _select_prover(statement, subjects)
     problems: list[tuple[str, str]] = []
-    for signed in signers:
-        if use not in signed.signer.uses:
-            problems.append(("USE_NOT_ALLOWED", f"{signed.signer.name} is not believed about that"))
+    for signature in signers:
+        if use not in signature.signer.uses:
+            problems.append(
+                (
+                    "USE_NOT_ALLOWED",
+                    (f"signer {signature.signer.name} is not trusted for this type of evidence"),
+                )
+            )
             continue
         try:
             proofs = [
-                (each, prove(evaluation, statement, signed.signer, each)) for each in subjects
+                (subject, prove(evaluation, statement, signature.signer, subject))
+                for subject in subjects
             ]
         except BadDocument as error:
             problems.append((error.reason, str(error)))
             continue
-        evaluation.accept(evidence, signed.signer.name, proofs, (signed.expire_ms,))
+        evaluation.accept(evidence, signature.signer.name, proofs, (signature.expire_ms,))
         return
     reason, message = (
-        problems[0] if problems else ("SIGNER_UNKNOWN", "a controller signs summaries only")
+        problems[0]
+        if problems
+        else ("SIGNER_UNKNOWN", ("controller keys are trusted only for verification summaries"))
     )
-    evaluation.reject(evidence, reason, message, name)
+    evaluation.reject(evidence, reason, message, signer_name)
 
 
-_Proof = Callable[[Evaluation, Statement, Signer, Subject], Proved]
+_Prover = Callable[[ArtifactEvaluation, Statement, Signer, EvidenceSubject], EvidenceProof]
 
 
-def _reading(statement: Statement, subjects: Sequence[Subject]) -> tuple[int, _Proof]:
-    """Returns the use for which the signer of a statement must be trusted, and how to interpret it."""
+def _select_prover(
+    statement: Statement, subjects: Sequence[EvidenceSubject]
+) -> tuple[int, _Prover]:
+    """Returns the `SignerUse` that a statement's type requires, and the function that evaluates the statement."""
     kind = statement.predicate_type
     if kind in PROVENANCE_TYPES:
-        return artifact_pb2.SIGNER_USE_PROVENANCE, _provenance
-    # For an artifact without an SBOM in SPDX, such a statement counts like any other, as it always did.
-    is_spdx = kind in SPDX_TYPES and any("spdx" in each.sbom.media_type for each in subjects)
+        return artifact_pb2.SIGNER_USE_PROVENANCE, _prove_provenance
+    # If the artifact has no SPDX SBOM, an SPDX attestation is treated as a plain signature.
+    is_spdx = kind in SPDX_TYPES and any("spdx" in subject.sbom.media_type for subject in subjects)
     if is_spdx or kind in (REFERENCE_TYPE, CYCLONEDX_TYPE):
-        return artifact_pb2.SIGNER_USE_SBOM, _bom
+        return artifact_pb2.SIGNER_USE_SBOM, _prove_sbom
     if statement.predicate_type == RELEASE_TYPE:
-        return artifact_pb2.SIGNER_USE_PAYLOAD, _release
-    return artifact_pb2.SIGNER_USE_PAYLOAD, _other
+        return artifact_pb2.SIGNER_USE_PAYLOAD, _prove_release
+    return artifact_pb2.SIGNER_USE_PAYLOAD, _prove_signature
 
 
-def _signature_of(evaluation: Evaluation, subject: Subject) -> set[int]:
-    """Returns the requirement of a signature if signing this subject meets it.
+def _signature_requirement(evaluation: ArtifactEvaluation, subject: EvidenceSubject) -> set[int]:
+    """Returns {REQUIREMENT_SIGNATURE} if signing `subject` satisfies it, and an empty set otherwise.
 
-    Nodes follow an image from the artifact's digest. A signature of one manifest does not tell that it is in that
-    index.
+    An image must be signed as a whole. Nodes resolve it from the artifact's digest, and a signature on one manifest
+    does not prove that the manifest belongs to that index.
     """
     is_image = any(content.image_id for content in evaluation.spec.platforms)
     return set() if is_image and subject.platform else {_SIGNATURE}
 
 
-def _provenance(
-    evaluation: Evaluation, statement: Statement, signer: Signer, subject: Subject
-) -> Proved:
+def _prove_provenance(
+    evaluation: ArtifactEvaluation, statement: Statement, signer: Signer, subject: EvidenceSubject
+) -> EvidenceProof:
     predicate = statement.predicate
     run = predicate.get("runDetails")
     builder = (run if isinstance(run, dict) else predicate).get("builder")
     builder_id = builder.get("id") if isinstance(builder, dict) else None
     if not isinstance(builder_id, str) or not builder_id:
-        raise BadDocument("STATEMENT_MALFORMED", "the provenance names no builder")
+        raise BadDocument("STATEMENT_MALFORMED", "the provenance has no builder ID")
     if signer.builder_ids and builder_id not in signer.builder_ids:
-        detail = f"{signer.name} may not speak for builder {builder_id[:120]}"
+        detail = f"signer {signer.name} is not trusted for builder {builder_id[:120]}"
         raise BadDocument("BUILDER_UNKNOWN", detail)
-    proved = {_PROVENANCE, *_signature_of(evaluation, subject)}
+    requirements = {_PROVENANCE, *_signature_requirement(evaluation, subject)}
     sbom = subject.sbom.digest
     if sbom in evaluation.valid_sboms and sbom.partition(":")[2] in statement.subjects:
-        proved.add(_SBOM)
-    return Proved(frozenset(proved), signer.slsa_build_level)
+        requirements.add(_SBOM)
+    return EvidenceProof(frozenset(requirements), signer.slsa_build_level)
 
 
-def _bom(evaluation: Evaluation, statement: Statement, signer: Signer, subject: Subject) -> Proved:
+def _prove_sbom(
+    evaluation: ArtifactEvaluation, statement: Statement, signer: Signer, subject: EvidenceSubject
+) -> EvidenceProof:
     sbom = subject.sbom
     if sbom.digest not in evaluation.valid_sboms:
-        raise BadDocument("SBOM_NOT_HELD", "it is about an SBOM that the artifact does not have")
+        raise BadDocument(
+            "SBOM_NOT_HELD",
+            "cannot check the SBOM attestation, because the artifact's SBOM is missing or invalid",
+        )
     if statement.predicate_type != REFERENCE_TYPE:
         document = read_json(
             evaluation.blobs[sbom.digest], max_bytes=MAX_SBOM_BYTES, max_values=MAX_SBOM_VALUES
         )
         if statement.predicate != document:
-            raise BadDocument("SBOM_MISMATCH", "it holds another SBOM than the artifact has")
-        return Proved(frozenset({_SBOM}))
-    listed = statement.predicate.get("references")
+            raise BadDocument("SBOM_MISMATCH", "the attested SBOM differs from the artifact's SBOM")
+        return EvidenceProof(frozenset({_SBOM}))
+    raw_references = statement.predicate.get("references")
     references = (
-        [each for each in listed if isinstance(each, dict)] if isinstance(listed, list) else []
+        [reference for reference in raw_references if isinstance(reference, dict)]
+        if isinstance(raw_references, list)
+        else []
     )
-    digests = [extract_sha256(each.get("digest")) for each in references]
+    digests = [extract_sha256(reference.get("digest")) for reference in references]
     if sbom.digest.partition(":")[2] in digests:
-        return Proved(frozenset({_SBOM}))
-    own_kind = sbom.media_type or MEDIA_TYPE
-    kinds = {str(each.get("mediaType", own_kind)).partition(";")[0] for each in references}
-    if None in digests or kinds != {own_kind}:
+        return EvidenceProof(frozenset({_SBOM}))
+    sbom_media_type = sbom.media_type or MEDIA_TYPE
+    media_types = {
+        str(reference.get("mediaType", sbom_media_type)).partition(";")[0]
+        for reference in references
+    }
+    if None in digests or media_types != {sbom_media_type}:
         message = (
-            "it tells no SHA-256 of a document of this type alone: it may mean this SBOM, or not"
+            "cannot compare the attestation with the artifact's SBOM, because it has no references, "
+            "or a reference has no SHA-256 digest or a different media type"
         )
         raise BadDocument("SBOM_NOT_COMPARABLE", message)
-    raise BadDocument("SBOM_MISMATCH", "it refers to another SBOM than the artifact has")
+    raise BadDocument(
+        "SBOM_MISMATCH", "the attestation references an SBOM other than the artifact's SBOM"
+    )
 
 
-def _release(
-    evaluation: Evaluation, statement: Statement, signer: Signer, subject: Subject
-) -> Proved:
-    stated, spec = read_release_statement(statement), evaluation.spec
-    if (stated.component, stated.version) != (spec.component, spec.version):
-        message = f"it is signed as {stated.component[:80]} {stated.version[:128]}"
+def _prove_release(
+    evaluation: ArtifactEvaluation, statement: Statement, signer: Signer, subject: EvidenceSubject
+) -> EvidenceProof:
+    release, spec = read_release_statement(statement), evaluation.spec
+    if (release.component, release.version) != (spec.component, spec.version):
+        message = f"the payload is signed as a different release: {release.component[:80]} {release.version[:128]}"
         raise BadDocument("SUBJECT_MISMATCH", message)
-    signature = _signature_of(evaluation, subject)
-    return Proved(frozenset({*signature, artifact_pb2.REQUIREMENT_VERSION} if signature else ()))
+    signature = _signature_requirement(evaluation, subject)
+    return EvidenceProof(
+        frozenset({*signature, artifact_pb2.REQUIREMENT_VERSION} if signature else ())
+    )
 
 
-def _other(
-    evaluation: Evaluation, statement: Statement, signer: Signer, subject: Subject
-) -> Proved:
-    return Proved(frozenset(_signature_of(evaluation, subject)))
+def _prove_signature(
+    evaluation: ArtifactEvaluation, statement: Statement, signer: Signer, subject: EvidenceSubject
+) -> EvidenceProof:
+    return EvidenceProof(frozenset(_signature_requirement(evaluation, subject)))
 
 
 def _verify_summary(
-    evaluation: Evaluation,
+    evaluation: ArtifactEvaluation,
     evidence: str,
     statement: Statement,
-    signers: Sequence[Signed],
+    signers: Sequence[VerifiedSigner],
     controllers: Sequence[SummaryKey],
 ) -> None:
     trusted = [s for s in signers if artifact_pb2.SIGNER_USE_SUMMARY in s.signer.uses]
     if controllers:
-        name, end = controllers[0].controller, None
+        signer_name, expire_ms = controllers[0].controller, None
     elif trusted:
-        name, end = trusted[0].signer.name, trusted[0].expire_ms
+        signer_name, expire_ms = trusted[0].signer.name, trusted[0].expire_ms
     else:
-        detail = f"{signers[0].signer.name} is not believed about that"
+        detail = f"signer {signers[0].signer.name} is not trusted for verification summaries"
         evaluation.reject(evidence, "USE_NOT_ALLOWED", detail, signers[0].signer.name)
         return
     try:
         summary = read_summary(statement, evaluation.spec)
     except BadDocument as error:
-        evaluation.reject(evidence, error.reason, str(error), name)
+        evaluation.reject(evidence, error.reason, str(error), signer_name)
         return
     if not summary.passed:
         evaluation.reject(
-            evidence, "SUMMARY_FAILED", f"{name} has verified it, and it failed", name
+            evidence,
+            "SUMMARY_FAILED",
+            f"{signer_name} reports that the artifact failed verification",
+            signer_name,
         )
         return
     current_digest = evaluation.policies.get(summary.policy_uri)
@@ -338,33 +384,37 @@ def _verify_summary(
         and current_digest is not None
         and current_digest != f"sha256:{summary.policy_digest}"
     ):
-        detail = f"{name} believed and demanded other things when it verified it"
-        evaluation.reject(evidence, "SUMMARY_OUTDATED", detail, name)
+        detail = f"the supply policy has changed since {signer_name} verified the artifact"
+        evaluation.reject(evidence, "SUMMARY_OUTDATED", detail, signer_name)
         return
     if summary.expire_ms is not None and evaluation.now_ms >= summary.expire_ms:
-        evaluation.reject(evidence, "SUMMARY_OUTDATED", "it has ended", name)
+        evaluation.reject(
+            evidence, "SUMMARY_OUTDATED", "the verification summary has expired", signer_name
+        )
         return
-    proved = Proved(summary.fulfilled, summary.slsa_build_level, is_summary=True)
-    evaluation.accept(evidence, name, [(evaluation.whole, proved)], (end, summary.expire_ms))
+    proof = EvidenceProof(summary.fulfilled, summary.slsa_build_level, is_summary=True)
+    evaluation.accept(
+        evidence, signer_name, [(evaluation.whole, proof)], (expire_ms, summary.expire_ms)
+    )
 
 
 def _verify_payload_signature(
-    evaluation: Evaluation, signature: artifact_pb2.PayloadSignature
+    evaluation: ArtifactEvaluation, signature: artifact_pb2.PayloadSignature
 ) -> None:
     evidence, digest = "payload_signature", bytes.fromhex(evaluation.digest)
-    usable = [s for s in evaluation.usable_signers if artifact_pb2.SIGNER_USE_PAYLOAD in s.uses]
+    candidates = [s for s in evaluation.usable_signers if artifact_pb2.SIGNER_USE_PAYLOAD in s.uses]
 
-    def signed(key: PublicKey) -> bool:
+    def is_signed_by(key: PublicKey) -> bool:
         return is_valid_signature(key, signature.signature, digest, Prehashed(hashes.SHA256()))
 
     try:
-        signers = signers_of(evaluation.now_ms, usable, signature.certificates, signed)
+        signers = find_signers(evaluation.now_ms, candidates, signature.certificates, is_signed_by)
     except BadDocument as error:
         evaluation.reject(evidence, error.reason, str(error))
         return
     if signers:
-        proof = (evaluation.whole, Proved(frozenset({_SIGNATURE})))
+        proof = (evaluation.whole, EvidenceProof(frozenset({_SIGNATURE})))
         evaluation.accept(evidence, signers[0].signer.name, [proof], (signers[0].expire_ms,))
     else:
-        message = f"signed by nobody whom domain {evaluation.trust.domain} believes"
+        message = f"not signed by any signer that domain {evaluation.trust.domain} trusts"
         evaluation.reject(evidence, "SIGNER_UNKNOWN", message)

@@ -1,9 +1,7 @@
-"""Verifies artifacts and writes the verdicts.
+"""Verifies artifacts and records the verdicts. Evidence is evaluated in `verdict.py`.
 
-The evidence is evaluated in `controller/features/supply/verdict.py`.
-
-The master-of-record of a domain verifies the domain's artifacts: when one is written, when the trust settings of the
-domain change, and when a verdict expires. The verdicts are replicated with the log, so a zone that is cut off has them.
+A domain's master-of-record verifies an artifact when it is written, when the domain's trust settings change, and when
+its verdict expires. Verdicts are replicated, so they remain available to a disconnected zone.
 """
 
 from __future__ import annotations
@@ -13,7 +11,11 @@ import contextlib
 from collections.abc import Iterator
 from functools import partial
 
-from controller.features.supply.image_chain import IMAGE_MISMATCH, IMAGE_NOT_HELD, ImageChains
+from controller.features.supply.image_chain import (
+    IMAGE_MISMATCH,
+    IMAGE_NOT_HELD,
+    ImageChainVerifier,
+)
 from controller.features.supply.summaries import sign_summary
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.facts import Facts, exists
@@ -49,22 +51,23 @@ from federation.state.applied import AppliedCommit
 from federation.writes.proposal import Proposal
 from souverix.v1 import artifact_pb2, observation_pb2
 
-#: Longest time between two checks of a verdict that expires or lacks a payload, in seconds: the clock may be set.
-LONGEST_WAIT_S = 30.0
+#: Maximum interval between rechecks of a verdict that can expire or awaits a payload, in seconds. Polling tolerates
+#: clock changes.
+MAX_RECHECK_INTERVAL_S = 30.0
 
-_BLOB_NOT_HELD = ("SBOM_NOT_HELD", "ENVELOPE_NOT_HELD")
+_MISSING_BLOB_REASONS = ("SBOM_NOT_HELD", "ENVELOPE_NOT_HELD")
 
 
 class ArtifactVerifier(Reconciler[tuple[str, str]]):
-    """The artifact verifier of one replica. A key is the domain and the subject of an artifact."""
+    """Keeps artifact verdicts up to date. A key is an artifact's domain and subject."""
 
-    def __init__(self, replica: Replica, blobs: BlobStore, images: ImageChains) -> None:
+    def __init__(self, replica: Replica, blobs: BlobStore, images: ImageChainVerifier) -> None:
         super().__init__(replica)
         self._blobs = blobs
         self._images = images
 
     def begin(self) -> None:
-        """Adds all artifacts."""
+        """Enqueues all artifacts."""
         self.queue.scan(self._artifacts)
 
     def _artifacts(self) -> Iterator[tuple[str, str]]:
@@ -80,31 +83,33 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
     async def reconcile(self, key: tuple[str, str]) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         domain, subject = key
-        spec = _artifact(self.state, domain, subject)
+        spec = _read_artifact(self.state, domain, subject)
         verdict = recorded_verdict(self.state, domain, subject, spec) if spec is not None else None
         now_ms = wall_clock_ms()
         if verdict is None or is_stale(self.state, domain, verdict, now_ms):
             return await self._verify(domain, subject)
         bounds = self.state.validity.bounds
         if any(
-            bounds.sealed_incarnation(finding.signer) or finding.reason in _BLOB_NOT_HELD
+            bounds.sealed_incarnation(finding.signer) or finding.reason in _MISSING_BLOB_REASONS
             for finding in verdict.findings
         ):
-            # The verdict may rely on a summary whose key has since been revoked, or lack a blob that is here now.
+            # A summary's signing key may have been revoked, or a missing blob may have arrived.
             outcome = await self._verify(domain, subject)
             if callable(outcome):
                 return outcome
-        lack = next((each for each in verdict.findings if each.reason == IMAGE_NOT_HELD), None)
-        if spec is not None and lack is not None and self.decides(domain):
-            # No commit tells that a payload has arrived.
-            is_changed = await self._images.problem_of(domain, spec) != lack
-            return await self._verify(domain, subject) if is_changed else LONGEST_WAIT_S
+        missing_image = next(
+            (finding for finding in verdict.findings if finding.reason == IMAGE_NOT_HELD), None
+        )
+        if spec is not None and missing_image is not None and self.decides(domain):
+            # Poll, because a payload's arrival does not produce a commit.
+            is_changed = await self._images.problem_of(domain, spec) != missing_image
+            return await self._verify(domain, subject) if is_changed else MAX_RECHECK_INTERVAL_S
         if not verdict.HasField("expire_time"):
             return None
-        return min(LONGEST_WAIT_S, (verdict.expire_time.ToMilliseconds() - now_ms) / 1000)
+        return min(MAX_RECHECK_INTERVAL_S, (verdict.expire_time.ToMilliseconds() - now_ms) / 1000)
 
     async def verify_now(self, domain: str, subject: str) -> None:
-        """Verifies an artifact, and writes a changed verdict. Only for the leader. Raises journal errors."""
+        """Verifies an artifact and records the verdict if it changed. Leader only. Raises journal errors."""
         outcome: ReconcileResult = None
         with self.queue.attempt((domain, subject)):
             outcome = await self._verify(domain, subject)
@@ -112,51 +117,60 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             await self.replica.journal().submit(outcome)
 
     async def verdict_of(
-        self, domain: str, spec: artifact_pb2.ArtifactSpec, now_ms: int, of_domain: str = ""
+        self, domain: str, spec: artifact_pb2.ArtifactSpec, now_ms: int, for_domain: str = ""
     ) -> artifact_pb2.ArtifactVerdict:
-        """Returns the unsigned verdict by the trust settings of `domain`, or of `of_domain`, which is below it."""
-        trust_domain = of_domain or domain
+        """Computes an unsigned verdict without recording it.
+
+        Args:
+            domain: The artifact's domain.
+            spec: The artifact's spec.
+            now_ms: The verification time, as Unix time in milliseconds.
+            for_domain: A descendant domain whose trust settings to use. Defaults to `domain`.
+        """
+        trust_domain = for_domain or domain
         trust = load_supply_trust(self.state, trust_domain)
         blobs = {
             blob.digest: document
             for blob in referenced_blobs(spec)
             if (document := await self._document(domain, blob)) is not None
         }
-        above = collect_summary_trust(self.state, trust_domain)
-        verification = await asyncio.to_thread(verify_artifact, spec, trust, blobs, now_ms, *above)
+        summary_trust = collect_summary_trust(self.state, trust_domain)
+        verification = await asyncio.to_thread(
+            verify_artifact, spec, trust, blobs, now_ms, *summary_trust
+        )
         if verification.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
             verification = await self._tied_to_release(verification, domain, spec)
         return build_verdict(verification, spec, trust.digest, self.me, now_ms)
 
     async def _tied_to_release(
-        self, verified: Verification, domain: str, spec: artifact_pb2.ArtifactSpec
+        self, verification: Verification, domain: str, spec: artifact_pb2.ArtifactSpec
     ) -> Verification:
-        """The evidence has proved a digest. Adds what that leaves open about the platforms and the version."""
+        """Checks that the declared platforms and version belong to the digest that the evidence verified."""
         unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
         if (problem := await self._images.problem_of(domain, spec)) is not None:
-            is_false = problem.reason == IMAGE_MISMATCH
-            state = artifact_pb2.VERIFICATION_STATE_FAILED if is_false else unverifiable
-            return verified.with_finding(problem, state)
-        if artifact_pb2.REQUIREMENT_VERSION in verified.fulfilled:
-            return verified
+            is_mismatch = problem.reason == IMAGE_MISMATCH
+            state = artifact_pb2.VERIFICATION_STATE_FAILED if is_mismatch else unverifiable
+            return verification.with_finding(problem, state)
+        if artifact_pb2.REQUIREMENT_VERSION in verification.fulfilled:
+            return verification
         finding = partial(artifact_pb2.Finding, evidence="policy")
         index = ReleaseIndex(self.state)
-        if reason := unsigned_version_reason(index, domain, spec, verified.fulfilled):
-            return verified.with_finding(
+        if reason := unsigned_version_reason(index, domain, spec, verification.fulfilled):
+            return verification.with_finding(
                 finding(reason="VERSION_NOT_SIGNED", message=reason), unverifiable
             )
         caveat = finding(reason="VERSION_NOT_PROVED", message=VERSION_NOT_PROVED)
-        return verified.with_finding(caveat, verified.state)
+        return verification.with_finding(caveat, verification.state)
 
     async def _verify(self, domain: str, subject: str) -> ReconcileResult:
-        """Verifies an artifact. Returns what to write, if the verdict changed."""
-        spec = _artifact(self.state, domain, subject)
+        """Verifies an artifact. Returns a write callback if the verdict changed."""
+        spec = _read_artifact(self.state, domain, subject)
         if spec is None or not self.decides(domain):
             return None
         verdict = await self.verdict_of(domain, spec, wall_clock_ms())
-        artifact_verdict = recorded_verdict(self.state, domain, subject, spec)
-        if artifact_verdict is not None and is_same_verdict(artifact_verdict, verdict):
-            return LONGEST_WAIT_S
+        previous = recorded_verdict(self.state, domain, subject, spec)
+        if previous is not None and is_same_verdict(previous, verdict):
+            return MAX_RECHECK_INTERVAL_S
         if verdict.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
             uri = f"souverix:{policy_name(domain)}"
             verdict.summary = sign_summary(spec, verdict, uri, self.replica.signer)
@@ -165,21 +179,21 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
     def _write(
         self, proposal: Proposal, domain: str, subject: str, verdict: artifact_pb2.ArtifactVerdict
     ) -> None:
-        current = _artifact(proposal, domain, subject)
+        current = _read_artifact(proposal, domain, subject)
         if current is None or spec_digest(current) != verdict.spec_digest:
             return
-        artifact_verdict = recorded_verdict(proposal, domain, subject, current)
-        if artifact_verdict is None or not is_same_verdict(artifact_verdict, verdict):
+        previous = recorded_verdict(proposal, domain, subject, current)
+        if previous is None or not is_same_verdict(previous, verdict):
             key = Key(domain, subject, ARTIFACT_VERDICT)
             proposal.write(*key, verdict, principal=self.principal)
 
     async def _document(self, domain: str, reference: observation_pb2.BlobRef) -> bytes | None:
-        """Returns a blob that an artifact names, or None if it is not stored here for the artifact's domain."""
-        table, own = self.state.authority, self.replica.config.controller.domain
-        if not table.is_within(own, domain):
+        """Reads an artifact's blob, or returns None if it is not stored locally or the domain may not access it."""
+        table, own_domain = self.state.authority, self.replica.config.controller.domain
+        if not table.is_within(own_domain, domain):
             owners = await self._blobs.owners.uploaded.of(reference.digest)
             if not can_access_content(
-                self.state, own, table.subtree_of(domain), reference.digest, owners
+                self.state, own_domain, table.subtree_of(domain), reference.digest, owners
             ):
                 return None
         with contextlib.suppress(BlobStoreError):
@@ -187,7 +201,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         return None
 
 
-def _artifact(facts: Facts, domain: str, subject: str) -> artifact_pb2.ArtifactSpec | None:
+def _read_artifact(facts: Facts, domain: str, subject: str) -> artifact_pb2.ArtifactSpec | None:
     if not exists(facts, domain, subject):
         return None
     spec: artifact_pb2.ArtifactSpec | None = ARTIFACT.read(facts, domain, subject)

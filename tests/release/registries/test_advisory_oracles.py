@@ -17,7 +17,7 @@ import pytest
 from controller.features.advisories.osv.evaluation import MatchStatus, evaluate
 from controller.features.advisories.osv.records import read_advisory
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import Component, read_sbom
+from controller.features.supply.sboms.sbom import SbomComponent, read_sbom
 from tests.advisories import affected, record
 from tests.conftest import find_program
 from tools.lab.osv_scanner import sbom_of, scan, write_archive
@@ -84,7 +84,7 @@ def test_debian_agrees_with_dpkg() -> None:
             for first, end in pairs:
                 if rank[first] <= rank[version] < rank[end] + (kind == "last_affected"):
                     expected = (MatchStatus.AFFECTED, end if kind == "fixed" else "")
-            binary = Component(Package("deb", "debian", "liboak1"), "9:9", "oak", version, "12")
+            binary = SbomComponent(Package("deb", "debian", "liboak1"), "9:9", "oak", version, "12")
             assert evaluate(advisory, binary)[:2] == expected, (version, events)
 
 

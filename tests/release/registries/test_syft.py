@@ -7,7 +7,7 @@ import json
 import zipfile
 from pathlib import Path
 
-from controller.features.supply.sboms.question import read_question
+from controller.features.supply.sboms.question import parse_package_query
 from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.sboms.store import SbomStore
 from tests.conftest import find_program
@@ -64,7 +64,7 @@ def test_both_formats_give_the_same_answers(registry: Registry, tmp_path: Path) 
         assert sbom.media_type == media_type
         store = SbomStore(tmp_path / f"{form}.sqlite")
         store.add([(form, sbom)])
-        found = {question: store.find(read_question(*question)) for question in ANSWERS}
+        found = {question: store.find(parse_package_query(*question)) for question in ANSWERS}
         store.close()
         for question, purls in ANSWERS.items():
             assert [each.purl for each in found[question].versions] == purls

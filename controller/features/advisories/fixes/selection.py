@@ -23,7 +23,7 @@ from controller.features.advisories.matching.postings import IntArray
 from controller.features.advisories.matching.survey import Survey, VulnerabilityFinding
 from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
-from controller.features.supply.sboms.sbom import Component
+from controller.features.supply.sboms.sbom import SbomComponent
 
 #: Maximum number of individual items per domain. One outdated host can have hundreds of vulnerabilities, which would
 #: crowd out all other attention items.
@@ -49,7 +49,7 @@ class AffectedNodes(NamedTuple):
     #: The affected versions of the component.
     versions: frozenset[str]
     #: Pairs of installed package and fixed version.
-    packages: frozenset[tuple[Component, str]]
+    packages: frozenset[tuple[SbomComponent, str]]
     #: False if the nodes were affected earlier and their current status is unknown.
     is_known: bool = True
 

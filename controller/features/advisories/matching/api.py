@@ -28,7 +28,13 @@ from controller.features.advisories.osv.evaluation import MatchStatus
 from controller.features.advisories.vex.live import LiveSuppressions
 from controller.features.supply.artifacts import ArtifactMethods
 from controller.features.supply.sboms.api import MAX_PURLS, exposure_counts
-from controller.features.supply.sboms.exposure import NEVER, OUTSIDE, RANK, RANKED, Ranks
+from controller.features.supply.sboms.exposure import (
+    EXPOSURES_BY_RANK,
+    NEVER,
+    RANK,
+    UNSELECTED,
+    Ranks,
+)
 from controller.features.supply.sboms.index import LiveSboms
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.fields import check_id
@@ -199,7 +205,7 @@ def find_exposure(
     ]
     messages.extend(message_without_findings(lookup, name) for name in absent_ids)
     by_use = survey.ranks(lookup, findings)
-    by_row = np.full(survey.uses.rows.max(initial=-1) + 1, OUTSIDE)
+    by_row = np.full(survey.uses.rows.max(initial=-1) + 1, UNSELECTED)
     np.maximum.at(by_row, survey.uses.rows, by_use)
     reply.counts.CopyFrom(exposure_counts(by_row))
     return ExposureResult(
@@ -232,7 +238,9 @@ def _build_node_exposures(
         for use in finding.uses[is_on_page[finding.uses]].tolist():
             purls[use].add(purl)
     nodes = {
-        row: artifact_pb2.NodeExposure(node=id_, exposure=RANKED[result.by_row.item(row)])
+        row: artifact_pb2.NodeExposure(
+            node=id_, exposure=EXPOSURES_BY_RANK[result.by_row.item(row)]
+        )
         for row, id_ in ids.items()
     }
     for use in np.flatnonzero(is_on_page).tolist():
@@ -241,7 +249,7 @@ def _build_node_exposures(
         node.purls[:] = sorted(purls[use].union(node.purls))[:MAX_PURLS]
         node.components.add(
             component=location.component if node.components else "",
-            exposure=RANKED[result.by_use.item(use)],
+            exposure=EXPOSURES_BY_RANK[result.by_use.item(use)],
             purls=sorted(purls[use])[:MAX_PURLS],
             sbom_digest=location.sbom_digest,
             artifact=location.artifact,

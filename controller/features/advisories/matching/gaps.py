@@ -11,9 +11,9 @@ import numpy.typing as npt
 from controller.features.advisories.matching.matches import Matches, PackageOrigin
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.advisories.osv.evaluation import UnknownReason
-from controller.features.supply.sboms.distributions import is_release
+from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
-from controller.features.supply.sboms.sbom import EVERY_KIND
+from controller.features.supply.sboms.sbom import ALL_TYPES
 from souverix.formatting import counted
 from souverix.v1 import advisory_feed_pb2, artifact_pb2
 from souverix.v1.artifact_pb2 import EXPOSURE_UNKNOWN_NO_FEED, EXPOSURE_UNKNOWN_NOT_COVERED
@@ -98,7 +98,7 @@ def _release_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed])
         covered for feed in feeds if feed.ecosystem == name for covered in feed.releases
     ]
     if covered_releases and all(
-        is_release(release, covered) is False for covered in covered_releases
+        matches_release(release, covered) is False for covered in covered_releases
     ):
         return Gap(EXPOSURE_UNKNOWN_NO_FEED, f"no advisories for {name} {release}", name)
     return None
@@ -110,6 +110,6 @@ def _metadata_gap(origin: PackageOrigin) -> Gap | None:
 
 def _sboms_without_coverage(matches: Matches, types: Iterable[str]) -> _Documents:
     covering = np.zeros(matches.documents, np.bool_)
-    for type_ in matches.covering.keys() & {EVERY_KIND, *types}:
+    for type_ in matches.covering.keys() & {ALL_TYPES, *types}:
         covering |= matches.covering[type_]
     return ~covering

@@ -39,8 +39,8 @@ from controller.features.advisories.osv.evaluation import (
 from controller.features.advisories.osv.records import Advisory
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
-from controller.features.supply.sboms.sbom import EVERY_KIND, Component
-from controller.features.supply.sboms.store import COVERED, Bits, SbomStore
+from controller.features.supply.sboms.sbom import ALL_TYPES, SbomComponent
+from controller.features.supply.sboms.store import COVERED, BoolMask, SbomStore
 
 #: The number of advisories or packages per feed query. Other threads can use the store between queries.
 READ_BATCH_SIZE: Final = 100
@@ -58,7 +58,7 @@ OTHER_ORIGINS: Final = PackageOrigin("other distributions and releases", "", Non
 #: Package URL types that identify the image described by an SBOM, rather than a package in the image.
 _IMAGE_TYPES: Final = frozenset({"docker", "oci"})
 
-_TYPES: Final = frozenset({EVERY_KIND, *(ecosystem.type for ecosystem in ECOSYSTEMS.values())})
+_TYPES: Final = frozenset({ALL_TYPES, *(ecosystem.type for ecosystem in ECOSYSTEMS.values())})
 
 _K = TypeVar("_K")
 
@@ -76,7 +76,7 @@ class _AdvisoryResult(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class _Package:
-    components: dict[int, Component] = dataclasses.field(default_factory=dict)
+    components: dict[int, SbomComponent] = dataclasses.field(default_factory=dict)
     #: Both dicts are keyed by advisory ID.
     evaluated: dict[str, _AdvisoryResult] = dataclasses.field(default_factory=dict)
     names: dict[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
@@ -133,7 +133,7 @@ class Matcher:
             self._touched[key].add(id_)
 
     def _evaluate(
-        self, advisory: Advisory, key: PackageKey, components: Mapping[int, Component]
+        self, advisory: Advisory, key: PackageKey, components: Mapping[int, SbomComponent]
     ) -> None:
         if advisory.is_withdrawn:
             return
@@ -166,8 +166,8 @@ class Matcher:
             )
             self._touched[key].add(id_)
 
-    def _add_components(self, components: Mapping[int, Component]) -> None:
-        added = defaultdict[PackageKey, dict[int, Component]](dict)
+    def _add_components(self, components: Mapping[int, SbomComponent]) -> None:
+        added = defaultdict[PackageKey, dict[int, SbomComponent]](dict)
         unidentified, known_releases = defaultdict(list), functools.cache(self._known_releases)
         for id_, component in components.items():
             package = component.package
@@ -206,7 +206,7 @@ class Matcher:
             for minor in ("", *_MINORS)
         }
 
-    def _evaluate_added(self, added: Mapping[PackageKey, Mapping[int, Component]]) -> None:
+    def _evaluate_added(self, added: Mapping[PackageKey, Mapping[int, SbomComponent]]) -> None:
         by_ecosystem = defaultdict(list)
         for key, components in added.items():
             self._packages.setdefault(key, _Package()).components.update(components)
@@ -292,8 +292,8 @@ class Matcher:
         )
 
     def _extended(
-        self, masks: Mapping[_K, Bits], components: Mapping[_K, Sequence[int]], documents: int
-    ) -> dict[_K, Bits]:
+        self, masks: Mapping[_K, BoolMask], components: Mapping[_K, Sequence[int]], documents: int
+    ) -> dict[_K, BoolMask]:
         """Extends each component group's mask of containing SBOMs to cover newly indexed SBOMs."""
         first = self._matches.documents
         empty_mask = np.zeros(first, np.bool_)
@@ -305,7 +305,7 @@ class Matcher:
         }
 
 
-def _package_origin(component: Component, key: PackageKey | None) -> PackageOrigin:
+def _package_origin(component: SbomComponent, key: PackageKey | None) -> PackageOrigin:
     if key is not None:
         return PackageOrigin(key.ecosystem, component.distro_release, find_metadata_gap(component))
     package = component.package

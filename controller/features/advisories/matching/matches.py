@@ -13,7 +13,7 @@ from controller.features.advisories.osv.ecosystems import PackageKey
 from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerdict, UnknownReason
 from controller.features.advisories.osv.ranges import version_key
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
-from controller.features.supply.sboms.sbom import Component
+from controller.features.supply.sboms.sbom import SbomComponent
 
 #: An unrated vulnerability may be severe, so UNKNOWN sorts before LOW.
 WORST_FIRST: Final = (
@@ -96,7 +96,7 @@ class Matches:
 
     #: The number of matched SBOMs. Documents with this number or higher are not matched yet.
     documents: int = 0
-    components: Mapping[int, Component] = field(default_factory=dict)
+    components: Mapping[int, SbomComponent] = field(default_factory=dict)
     #: The vulnerabilities that have at least one verdict, keyed by ID.
     vulnerabilities: Mapping[str, MatchedVulnerability] = field(default_factory=dict)
     #: The matched packages, and the modification times of their advisories, keyed by advisory ID.

@@ -8,32 +8,32 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 import numpy.typing as npt
 
-from controller.features.supply.sboms.store import MAP_BYTES, SEGMENT, Bits, SbomStore
+from controller.features.supply.sboms.store import BITMAP_BYTES, SEGMENT_SIZE, BoolMask, SbomStore
 
 IntArray = npt.NDArray[np.int64]
 
 
-def documents_with(store: SbomStore, components: Sequence[int], first: int, end: int) -> Bits:
+def documents_with(store: SbomStore, components: Sequence[int], first: int, end: int) -> BoolMask:
     """Returns a mask over the documents in `range(first, end)` that marks those containing any of `components`."""
-    segments = range(first // SEGMENT, end // SEGMENT + 1)
-    mask = np.zeros((len(segments), SEGMENT), np.bool_)
+    segments = range(first // SEGMENT_SIZE, end // SEGMENT_SIZE + 1)
+    mask = np.zeros((len(segments), SEGMENT_SIZE), np.bool_)
     for rows in store.postings(components, segments):
         grouped = defaultdict(list)
         for _, segment, members in rows:
-            grouped[segment - segments.start, len(members) == MAP_BYTES].append(members)
+            grouped[segment - segments.start, len(members) == BITMAP_BYTES].append(members)
         for (segment, is_bitmap), stored in grouped.items():
             if is_bitmap:
                 union = np.bitwise_or.reduce(_decode_bitmaps(stored))
                 mask[segment] |= np.unpackbits(union, bitorder="little").view(np.bool_)
             else:
                 mask[segment, _decode_lists(stored)] = True
-    return mask.reshape(-1)[first % SEGMENT :][: end - first]
+    return mask.reshape(-1)[first % SEGMENT_SIZE :][: end - first]
 
 
 def components_in(store: SbomStore, components: Iterable[int], documents: IntArray) -> set[int]:
     """Returns the subset of `components` that appear in any of `documents`."""
-    segments = int(documents.max(initial=0)) // SEGMENT + 1
-    selected = np.zeros((segments, SEGMENT), np.bool_)
+    segments = int(documents.max(initial=0)) // SEGMENT_SIZE + 1
+    selected = np.zeros((segments, SEGMENT_SIZE), np.bool_)
     selected.reshape(-1)[documents] = True
     candidate_ids, present_ids = set(components), set[int]()
     # Most components are found in the first segment, and are not read again.
@@ -42,10 +42,12 @@ def components_in(store: SbomStore, components: Iterable[int], documents: IntArr
         for rows in store.postings(
             sorted(candidate_ids - present_ids), range(segment, segment + 1)
         ):
-            if bitmaps := {id_: members for id_, _, members in rows if len(members) == MAP_BYTES}:
+            if bitmaps := {
+                id_: members for id_, _, members in rows if len(members) == BITMAP_BYTES
+            }:
                 shared = _decode_bitmaps(bitmaps.values()) & np.packbits(bits, bitorder="little")
                 present_ids.update(np.array(list(bitmaps))[shared.any(axis=1)].tolist())
-            if lists := {id_: members for id_, _, members in rows if len(members) != MAP_BYTES}:
+            if lists := {id_: members for id_, _, members in rows if len(members) != BITMAP_BYTES}:
                 starts = np.cumsum([0, *map(len, lists.values())])[:-1] // 2
                 is_found = np.logical_or.reduceat(bits[_decode_lists(lists.values())], starts)
                 present_ids.update(np.array(list(lists))[is_found].tolist())
@@ -53,7 +55,7 @@ def components_in(store: SbomStore, components: Iterable[int], documents: IntArr
 
 
 def _decode_bitmaps(stored: Iterable[bytes]) -> npt.NDArray[np.uint8]:
-    return np.frombuffer(b"".join(stored), np.uint8).reshape(-1, MAP_BYTES)
+    return np.frombuffer(b"".join(stored), np.uint8).reshape(-1, BITMAP_BYTES)
 
 
 def _decode_lists(stored: Iterable[bytes]) -> npt.NDArray[np.uint16]:

@@ -36,17 +36,17 @@ from controller.features.advisories.osv.evaluation import MatchStatus, MatchVerd
 from controller.features.advisories.osv.severity import SeverityRating
 from controller.features.advisories.vex.suppressions import Suppressions
 from controller.features.supply.sboms.exposure import (
+    EXPOSURES_BY_RANK,
     INVALID,
     NO_SBOM,
     NOT_MEASURED,
     NOT_READ,
     RANK,
-    RANKED,
     Ranks,
 )
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import Component
-from controller.features.supply.sboms.store import Bits, SbomStore
+from controller.features.supply.sboms.sbom import SbomComponent
+from controller.features.supply.sboms.store import BoolMask, SbomStore
 from souverix.v1 import advisory_feed_pb2, artifact_pb2, vex_pb2, vulnerability_pb2
 
 _WITHOUT_DOCUMENT: Final = {
@@ -77,7 +77,7 @@ class VulnerabilityFinding:
     component: str
     artifact: str
     version: str
-    package: Component
+    package: SbomComponent
     verdict: MatchVerdict
     suppression: vex_pb2.Suppression | None
     #: Indices into the survey's uses.
@@ -235,7 +235,7 @@ class Survey:
         """Returns the worst exposure to a vulnerability in this survey."""
         lookup = self.look_up(id_)
         findings = (finding for matched in lookup.matched for finding in self.findings(matched))
-        return RANKED[self.ranks(lookup, findings).max(initial=0)]
+        return EXPOSURES_BY_RANK[self.ranks(lookup, findings).max(initial=0)]
 
     def ranks(self, lookup: AdvisoryLookup, findings: Iterable[VulnerabilityFinding]) -> Ranks:
         """Returns the exposure rank of each SBOM use, given the findings for the vulnerabilities in `lookup`."""
@@ -245,7 +245,7 @@ class Survey:
         if not lookup.is_matched:
             ranks += RANK[_NOT_MATCHED.exposure]
 
-        def raise_to(exposure: artifact_pb2.Exposure, uses: IntArray | Bits) -> None:
+        def raise_to(exposure: artifact_pb2.Exposure, uses: IntArray | BoolMask) -> None:
             ranks[uses] = np.maximum(ranks[uses], RANK[exposure])
 
         ecosystems = {key.ecosystem for key in lookup.packages}
@@ -285,16 +285,16 @@ class Survey:
         return self._matched_uses[documents.argsort()], np.append(0, counts.cumsum())
 
     @cached_property
-    def _gaps(self) -> dict[Gap, Bits]:
+    def _gaps(self) -> dict[Gap, BoolMask]:
         if self.stores is None:
             return {NO_FEEDS: np.ones(len(self.uses.rows), np.bool_)}
-        gaps: dict[Gap, Bits] = {}
+        gaps: dict[Gap, BoolMask] = {}
         for gap, uses in self._by_use(general_gaps(self.matches, self.feeds)):
             if uses.any():
                 gaps[gap] = gaps.get(gap, uses) | uses
         return gaps
 
-    def _by_use(self, gaps: Iterable[tuple[Gap, Bits]]) -> Iterator[tuple[Gap, Bits]]:
+    def _by_use(self, gaps: Iterable[tuple[Gap, BoolMask]]) -> Iterator[tuple[Gap, BoolMask]]:
         """Converts per-document gap masks to per-use masks, and adds gaps for uses without a matched SBOM."""
         documents, count = self.uses.documents, self.matches.documents
         for value, gap in _WITHOUT_DOCUMENT.items():
@@ -304,7 +304,7 @@ class Survey:
         for gap, document_mask in gaps:
             yield gap, np.append(document_mask, False)[clipped]
 
-    def _places_of(self, uses: Bits) -> set[tuple[str, str]]:
+    def _places_of(self, uses: BoolMask) -> set[tuple[str, str]]:
         locations, codes = self.uses.places, np.unique(self.uses.place_codes[uses]).tolist()
         return {(locations[code].domain, locations[code].component) for code in codes}
 
@@ -320,7 +320,7 @@ class Survey:
         documents = documents_with(self.stores.sboms, components, first, last + 1)
         return ordered[concatenate_ranges(starts, first + np.flatnonzero(documents))]
 
-    def _count_nodes(self, selections: Iterable[IntArray | Bits]) -> int:
+    def _count_nodes(self, selections: Iterable[IntArray | BoolMask]) -> int:
         has_any = np.zeros(self._row_count, np.bool_)
         for uses in selections if self.uses.nodes else ():
             has_any[self.uses.rows[uses]] = True

@@ -10,9 +10,9 @@ import functools
 import re
 from typing import Final, NamedTuple
 
-from controller.features.supply.sboms.distributions import release_in
+from controller.features.supply.sboms.distributions import parse_distro_release
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES, Package, pypi_name
-from controller.features.supply.sboms.sbom import Component
+from controller.features.supply.sboms.sbom import SbomComponent
 
 
 class Ecosystem(NamedTuple):
@@ -83,7 +83,7 @@ def package_ecosystem(package: Package) -> str:
     return _NAMES.get((package.type, distribution), "")
 
 
-def package_key(component: Component) -> PackageKey | None:
+def package_key(component: SbomComponent) -> PackageKey | None:
     """Returns a component's advisory lookup key, or None if its ecosystem is not supported."""
     package = component.package
     if not (ecosystem := package_ecosystem(package)):
@@ -111,7 +111,7 @@ def parse_ecosystem(text: str) -> tuple[str, ReleaseStream]:
         return name, ReleaseStream()
     if name == "Red Hat":
         return name, _parse_red_hat_stream(suffix)
-    release = release_in(suffix, distribution)
+    release = parse_distro_release(suffix, distribution)
     if "FIPS" in suffix:
         return name, ReleaseStream(release, "fips", is_separate=True)
     return name, ReleaseStream(release, "esm" if "Pro:" in suffix else "", is_uncertain=not release)

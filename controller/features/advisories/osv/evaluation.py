@@ -30,9 +30,9 @@ from controller.features.advisories.osv.ranges import (
 )
 from controller.features.advisories.osv.records import Advisory, AffectedEntry
 from controller.features.advisories.osv.severity import SeverityRating
-from controller.features.supply.sboms.distributions import is_release
+from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES, missing_namespace
-from controller.features.supply.sboms.sbom import Component
+from controller.features.supply.sboms.sbom import SbomComponent
 
 
 class MatchStatus(enum.IntEnum):
@@ -75,14 +75,16 @@ NOT_AFFECTED: Final = MatchVerdict(MatchStatus.NOT_AFFECTED)
 _SERIES: Final = re.compile(r"(?:\d+:)?(\d+(?:\.\d+)?)")
 
 
-def evaluate(advisory: Advisory, component: Component) -> MatchVerdict:
+def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
     """Evaluates an advisory against a component. See `find_metadata_gap` for causes of false negatives."""
     key, version = _key_and_version(component)
     if key is None or advisory.is_withdrawn or not (package_entries := advisory.entries.get(key)):
         return NOT_AFFECTED
     scheme, release = component.package.type, component.distro_release
     entries = [
-        entry for entry in package_entries if is_release(release, entry.stream.release) is not False
+        entry
+        for entry in package_entries
+        if matches_release(release, entry.stream.release) is not False
     ]
     verdicts = _evaluate_entries(entries, scheme, release, version)
     if not verdicts:
@@ -94,17 +96,17 @@ def evaluate(advisory: Advisory, component: Component) -> MatchVerdict:
     return MatchVerdict(worst.status, fixed, worst.severity, worst.doubt)
 
 
-def covers_update_stream(advisory: Advisory, component: Component) -> bool:
+def covers_update_stream(advisory: Advisory, component: SbomComponent) -> bool:
     """Returns whether an advisory has an entry for the component's update stream, such as Red Hat EUS."""
     key, version = _key_and_version(component)
     return key is not None and any(
         entry.stream.has_built(version)
-        and is_release(component.distro_release, entry.stream.release)
+        and matches_release(component.distro_release, entry.stream.release)
         for entry in advisory.entries.get(key, ())
     )
 
 
-def find_metadata_gap(component: Component) -> UnknownReason | None:
+def find_metadata_gap(component: SbomComponent) -> UnknownReason | None:
     """Returns why a component's metadata is insufficient to rule out vulnerabilities, or None if it is sufficient."""
     if not (ecosystem := package_ecosystem(component.package)):
         return UnknownReason.NO_ECOSYSTEM
@@ -116,7 +118,7 @@ def find_metadata_gap(component: Component) -> UnknownReason | None:
 
 
 @functools.lru_cache(PARSED_CACHE_SIZE)
-def _key_and_version(component: Component) -> tuple[PackageKey | None, str]:
+def _key_and_version(component: SbomComponent) -> tuple[PackageKey | None, str]:
     """Returns the package key and version to compare with advisories, using the source package where required."""
     key = package_key(component)
     by_source = key and component.source and ECOSYSTEMS[key.ecosystem].names_sources
@@ -177,7 +179,7 @@ def _find_uncertainty(
     entry: AffectedEntry, interval: Interval, release: str, version: str
 ) -> UnknownReason | None:
     """Returns why an entry may not apply even though `version` is in its interval, or None if it applies."""
-    if not is_release(release, entry.stream.release):
+    if not matches_release(release, entry.stream.release):
         return UnknownReason.NO_RELEASE
     if entry.has_custom_ranges and interval.is_unbounded:
         return UnknownReason.CUSTOM_RANGE

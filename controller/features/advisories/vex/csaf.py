@@ -17,7 +17,7 @@ from controller.features.advisories.vex.statements import (
     malformed_error,
     normalize_ids,
 )
-from controller.features.supply.sboms.distributions import release_in
+from controller.features.supply.sboms.distributions import parse_distro_release
 
 #: Whether each status suppresses findings. "recommended" is omitted, because it does not imply either.
 _STATUSES: Final = {
@@ -108,6 +108,6 @@ def _parse_product(product: Json, version: str) -> tuple[str, ProductIdentity]:
             identity = identity.at_version(version)
     elif (cpe := _CPE.match(get_field(helper, "cpe", str))) and cpe[1] in _SYSTEMS:
         distribution = _SYSTEMS[cpe[1]]
-        if release := release_in(cpe[2], distribution):
+        if release := parse_distro_release(cpe[2], distribution):
             identity = ProductIdentity(system=(distribution, release))
     return get_field(product, "product_id", str), identity

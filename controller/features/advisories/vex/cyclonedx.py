@@ -20,7 +20,7 @@ from controller.features.advisories.vex.statements import (
     is_suppressing,
     normalize_ids,
 )
-from controller.features.supply.sboms.distributions import distribution_name, release_in
+from controller.features.supply.sboms.distributions import distribution_name, parse_distro_release
 from controller.features.supply.sboms.purls import Package, Purl
 
 _STATES: Final = {
@@ -96,7 +96,7 @@ def _parse_identity(component: Json) -> ProductIdentity:
     )
     if component.get("type") == "operating-system" and not purl:
         distribution = distribution_name(name.lower())
-        if release := release_in(version, distribution):
+        if release := parse_distro_release(version, distribution):
             return ProductIdentity(system=(distribution, release))
     hashes = (
         hash_ for hash_ in get_list(component, "hashes", dict) if hash_.get("alg") == "SHA-256"

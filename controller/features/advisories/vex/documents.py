@@ -16,7 +16,7 @@ from controller.features.advisories.vex.csaf import read_csaf
 from controller.features.advisories.vex.cyclonedx import read_cyclonedx
 from controller.features.advisories.vex.openvex import read_openvex
 from controller.features.advisories.vex.statements import VexStatement, malformed_error
-from controller.features.supply.signatures import Signed, signers_of
+from controller.features.supply.signatures import VerifiedSigner, find_signers
 from controller.fleet.supply.certificates import MAX_CHAIN
 from controller.fleet.supply.trust import SupplyTrust
 from souverix.trust.certificates import parse_der
@@ -56,7 +56,7 @@ class VexVerdict:
 
     #: The resource's computed status fields.
     status: vex_pb2.VexDocument
-    signers: Sequence[Signed] = ()
+    signers: Sequence[VerifiedSigner] = ()
     #: The effective statements, indexed by each of their vulnerability IDs.
     statements: Mapping[str, Sequence[VexStatement]] = field(default_factory=dict)
     subjects: frozenset[str] = frozenset()
@@ -108,7 +108,7 @@ def verify_document(spec: vex_pb2.VexDocumentSpec, trust: SupplyTrust, now_ms: i
     )
     certificates = spec.certificates or document.envelope.certificates
     changes_ms = list(_not_before_times_ms(certificates))
-    signers: list[Signed] = []
+    signers: list[VerifiedSigner] = []
     try:
         signers = _trusted_signers(document.envelope, certificates, trust, now_ms)
     except BadDocument as error:
@@ -130,9 +130,9 @@ def verify_document(spec: vex_pb2.VexDocumentSpec, trust: SupplyTrust, now_ms: i
 
 def _trusted_signers(
     envelope: Envelope, certificates: Sequence[bytes], trust: SupplyTrust, now_ms: int
-) -> list[Signed]:
+) -> list[VerifiedSigner]:
     """Returns the envelope's signers that are currently trusted for VEX. Raises `BadDocument` if there are none."""
-    signatures = signers_of(
+    signatures = find_signers(
         now_ms, trust.signers, certificates, partial(is_envelope_signed_by, envelope)
     )
     vex_signatures = [

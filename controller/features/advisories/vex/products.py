@@ -11,17 +11,17 @@ from typing import Final, NamedTuple
 
 from packageurl import PackageURL
 
-from controller.features.supply.sboms.distributions import is_release
+from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import (
     DISTRIBUTION_TYPES,
     Package,
     Purl,
-    named_range,
+    purl_version_range,
     read_purl,
     read_range,
 )
-from controller.features.supply.sboms.sbom import Component
-from controller.features.supply.sboms.version_ranges import BadRange, InRange
+from controller.features.supply.sboms.sbom import SbomComponent
+from controller.features.supply.sboms.version_ranges import InRange, InvalidRange
 from controller.features.supply.sboms.version_schemes import SCHEMES
 from controller.fleet.supply.platforms import installed_digest
 from souverix.v1 import artifact_pb2, supply_chain_pb2
@@ -83,7 +83,7 @@ class ProductIdentity(NamedTuple):
         is_same_repository = self.repository == product.repository if product.repository else None
         return all_of((result, is_same_repository))
 
-    def is_package(self, component: Component) -> bool | None:
+    def is_package(self, component: SbomComponent) -> bool | None:
         """Returns whether the identity matches a component, its source package or its distribution. None if unknown."""
         package, version = component.package, component.version
         if self.system is not None:
@@ -91,7 +91,7 @@ class ProductIdentity(NamedTuple):
             is_same_distribution = (
                 package.namespace == distribution and package.type in DISTRIBUTION_TYPES
             )
-            return is_same_distribution and is_release(component.distro_release, release)
+            return is_same_distribution and matches_release(component.distro_release, release)
         if (purl := self.purl) is None:
             return False
         if purl.is_source:
@@ -104,7 +104,7 @@ class ProductIdentity(NamedTuple):
         is_ambiguous = not purl.version and (self.digest or self.repository or self.is_module)
         if is_ambiguous or (purl.distro and not purl.distro_release):
             return None
-        return all_of((result, is_release(component.distro_release, purl.distro_release)))
+        return all_of((result, matches_release(component.distro_release, purl.distro_release)))
 
     def _is(self, package: Package, version: str) -> bool | None:
         if self.purl is None or self.purl.package != package:
@@ -115,9 +115,11 @@ class ProductIdentity(NamedTuple):
             return False
         try:
             version_range = (
-                read_range(self.versions, package) if self.versions else named_range(self.purl)
+                read_range(self.versions, package)
+                if self.versions
+                else purl_version_range(self.purl)
             )
-        except BadRange:
+        except InvalidRange:
             return None
         return {InRange.YES: True, InRange.NO: False}.get(version_range.evaluate(version))
 

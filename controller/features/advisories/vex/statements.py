@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple, TypeVar
 
 from controller.features.advisories.vex.products import Product, ProductIdentity, all_of, any_of
-from controller.features.supply.sboms.sbom import Component
+from controller.features.supply.sboms.sbom import SbomComponent
 from souverix.trust.evidence.documents import BadDocument
 
 T = TypeVar("T")
@@ -38,7 +38,7 @@ class VexStatement(NamedTuple):
         """Whether the statement identifies its product and package well enough to match a finding."""
         return self.product.is_known and (self.package is None or self.package.is_known)
 
-    def applies_to(self, component: Component, product: Product) -> bool:
+    def applies_to(self, component: SbomComponent, product: Product) -> bool:
         """Returns whether the statement applies to a component of a product.
 
         If the match is uncertain, only non-suppressing statements apply, so that no finding is hidden by mistake.

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from controller.features.advisories.vex.documents import VexVerdict
 from controller.features.advisories.vex.products import HOST, Product, parse_identity
 from controller.features.advisories.vex.statements import VexStatement
-from controller.features.supply.sboms.sbom import Component
-from controller.features.supply.signatures import Signed
+from controller.features.supply.sboms.sbom import SbomComponent
+from controller.features.supply.signatures import VerifiedSigner
 from souverix.v1 import vex_pb2
 
 
@@ -51,7 +51,7 @@ class Suppressions:
         return any(id_ in self._documents or id_ in self._exemptions for id_ in map(str.upper, ids))
 
     def of(
-        self, domain: str, ids: Iterable[str], component: Component, product: Product
+        self, domain: str, ids: Iterable[str], component: SbomComponent, product: Product
     ) -> vex_pb2.Suppression | None:
         """Returns the suppression that applies to a finding, or None.
 
@@ -90,8 +90,8 @@ class Suppressions:
         return max(exemptions, key=lambda exemption: exemption.expire_time.seconds, default=None)
 
     def _statements(
-        self, domain: str, names: Iterable[str], component: Component, product: Product
-    ) -> Iterator[tuple[VexStatement, SuppressionSource, Signed]]:
+        self, domain: str, names: Iterable[str], component: SbomComponent, product: Product
+    ) -> Iterator[tuple[VexStatement, SuppressionSource, VerifiedSigner]]:
         for name in names:
             for source, verdict in self._documents.get(name, ()):
                 is_other_product = verdict.subjects and verdict.subjects.isdisjoint(product.digests)
@@ -107,7 +107,9 @@ class Suppressions:
                         yield statement, source, signers[0]
 
 
-def _exemption_covers(spec: vex_pb2.ExemptionSpec, component: Component, product: Product) -> bool:
+def _exemption_covers(
+    spec: vex_pb2.ExemptionSpec, component: SbomComponent, product: Product
+) -> bool:
     if spec.component not in ("", product.component) or (spec.hosts_only and product != HOST):
         return False
     return not spec.purl or parse_identity(spec.purl).is_package(component) is True

@@ -1,1 +1,1 @@
-"""SBOMs: which nodes run a package, and which SBOMs a node had."""
+"""Indexes SBOMs to find the nodes that run a package, and records each node's SBOM history."""

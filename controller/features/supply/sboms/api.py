@@ -1,4 +1,4 @@
-"""Answers which nodes run a package, and which SBOMs a node had."""
+"""Implements the RPCs that find nodes by package and return a node's SBOM history (lineage)."""
 
 from __future__ import annotations
 
@@ -11,14 +11,20 @@ from typing import Final
 import numpy as np
 
 from controller.auth.caller import Caller
-from controller.features.supply.sboms.exposure import NEVER, RANK, RANKED, DocumentRanks, Ranks
+from controller.features.supply.sboms.exposure import (
+    EXPOSURES_BY_RANK,
+    NEVER,
+    RANK,
+    DocumentRanks,
+    Ranks,
+)
 from controller.features.supply.sboms.index import LiveSboms
-from controller.features.supply.sboms.lineage import history_of
+from controller.features.supply.sboms.lineage import sbom_history
 from controller.features.supply.sboms.purls import (
     Package,
 )
-from controller.features.supply.sboms.question import read_question
-from controller.features.supply.sboms.sbom import Reference, Sbom, SbomClaim
+from controller.features.supply.sboms.question import parse_package_query
+from controller.features.supply.sboms.sbom import Sbom, SbomClaim, SbomReference
 from controller.features.supply.sboms.store import PackageMatches
 from controller.fleet.facts import optional_timestamp, timestamp
 from controller.fleet.twin.fields import check_id
@@ -45,7 +51,7 @@ MAX_CHANGES: Final = 1000
 
 
 class SbomQueries(ServicePart):
-    """Answers from the SBOMs that one replica has."""
+    """Serves SBOM queries from the replica's local index."""
 
     def __init__(self, replica: Replica, sboms: LiveSboms) -> None:
         super().__init__(replica)
@@ -54,11 +60,11 @@ class SbomQueries(ServicePart):
     async def find_affected_nodes(
         self, request: artifact_pb2.FindAffectedNodesRequest, caller: Caller
     ) -> artifact_pb2.FindAffectedNodesResponse:
-        """Finds the nodes that run a component."""
-        question = read_question(request.purl, request.version_range)
+        """Finds the nodes that run a package within a version range."""
+        query = parse_package_query(request.purl, request.version_range)
         page = parse_page(request)
         domains = DomainScope(self._replica, request).domains()
-        matches = await asyncio.to_thread(self._sboms.store.find, question)
+        matches = await asyncio.to_thread(self._sboms.store.find, query)
         ranks = DocumentRanks(matches)
         selection = await select_nodes(self._replica, request, domains)
         result = self._sboms.nodes.evaluate(ranks, selection.mask)
@@ -72,11 +78,13 @@ class SbomQueries(ServicePart):
         rows = self._replica.nodes.columns.ids.next_rows(mask, page.after, page.size + 1).tolist()
         reply = artifact_pb2.FindAffectedNodesResponse(
             counts=exposure_counts(result),
-            version_scheme=question.scheme,
+            version_scheme=query.scheme,
             oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(result)),
             as_of_time=current_freshness(self._replica).oldest(domains),
         )
-        exposures = (self._exposure(row, RANKED[result.item(row)], matches, ranks) for row in rows)
+        exposures = (
+            self._exposure(row, EXPOSURES_BY_RANK[result.item(row)], matches, ranks) for row in rows
+        )
         reply.nodes.extend(takewhile(PageBudget().try_add, islice(exposures, page.size)))
         if len(rows) > len(reply.nodes):
             reply.next_page_token = page.token(reply.nodes[-1].node)
@@ -85,7 +93,7 @@ class SbomQueries(ServicePart):
     async def get_sbom_lineage(
         self, request: artifact_pb2.GetSbomLineageRequest, caller: Caller
     ) -> artifact_pb2.GetSbomLineageResponse:
-        """Returns the SBOMs that a node had. Raises `InvalidWrite` if what is to be compared is not among them."""
+        """Returns a node's SBOM history. Raises `InvalidWrite` if the requested component or digest is not in it."""
         subject = f"nodes/{check_id(request.node, 'node')}"
         if request.compare_with:
             check_digest(request.compare_with, "compare_with")
@@ -97,26 +105,26 @@ class SbomQueries(ServicePart):
             releases=lineage.releases,
             unknown_components=self._unknown_components(subject, lineage),
         )
-        versions = history_of(lineage, request.component)
+        versions = sbom_history(lineage, request.component)
         if request.component and not versions:
             raise InvalidWrite(
-                f"component {request.component[:80]!r} is not in the lineage of {subject}",
+                f"component {request.component[:80]!r} is not in the SBOM history of {subject}",
                 field="component",
                 subject=subject,
             )
-        asked = [version for version in versions if version.digest == request.compare_with]
-        if request.compare_with and not asked:
+        requested = [version for version in versions if version.digest == request.compare_with]
+        if request.compare_with and not requested:
             raise InvalidWrite(
-                f"{request.compare_with} is not in the lineage of {subject}",
+                f"{request.compare_with} is not in the SBOM history of {subject}",
                 field="compare_with",
                 subject=subject,
             )
-        if earlier := asked or versions[1:]:
+        if baselines := requested or versions[1:]:
             new = await self._document(node_at, versions[0])
-            old = await self._document(node_at, earlier[0])
+            old = await self._document(node_at, baselines[0])
             if new is not None and old is not None:
                 reply.compared = True
-                reply.changes.extend(_changes(old, new))
+                reply.changes.extend(_diff_sboms(old, new))
         return reply
 
     def _exposure(
@@ -132,9 +140,13 @@ class SbomQueries(ServicePart):
             node=columns.ids.id_of(row), domain=domain, exposure=exposure
         )
 
-        def add(document: int, digest: str, component: str = "", artifact: str = "") -> None:
-            is_read = 0 <= document < matches.documents
-            purls = {match.purl for match in matches.versions if is_read and match.is_in(document)}
+        def add_component(
+            document: int, digest: str, component: str = "", artifact: str = ""
+        ) -> None:
+            is_indexed = 0 <= document < matches.documents
+            purls = {
+                match.purl for match in matches.versions if is_indexed and match.is_in(document)
+            }
             node.components.add(
                 component=component,
                 exposure=ranks.exposure(document),
@@ -147,40 +159,53 @@ class SbomQueries(ServicePart):
             node.sbom_digest = claim.digest
             if claim.observed_ms != NEVER:
                 node.sbom_time.CopyFrom(timestamp(claim.observed_ms))
-        add(sboms.nodes.host_document(row), node.sbom_digest)
-        for each in sboms.running_on(row):
-            sbom = each.release.sbom
-            add(each.number, sbom.digest if sbom else "", each.component, each.release.artifact)
-        node.purls.extend(sorted({p for each in node.components for p in each.purls})[:MAX_PURLS])
+        add_component(sboms.nodes.host_document(row), node.sbom_digest)
+        for running in sboms.running_on(row):
+            sbom = running.release.sbom
+            add_component(
+                running.number,
+                sbom.digest if sbom else "",
+                running.component,
+                running.release.artifact,
+            )
+        node.purls.extend(
+            sorted({p for component in node.components for p in component.purls})[:MAX_PURLS]
+        )
         return node
 
     def _unknown_components(self, subject: str, lineage: facts_pb2.NodeSbom) -> Iterator[str]:
         row = self._replica.nodes.columns.ids.row_of(subject.partition("/")[2])
         for component, release, _ in self._sboms.running_on(row) if row is not None else ():
-            newest = [version.digest for version in history_of(lineage, component)[:1]]
+            newest = [version.digest for version in sbom_history(lineage, component)[:1]]
             if release.sbom is None or newest != [release.sbom.digest]:
                 yield component
 
     async def _document(self, node_at: NodeAt, version: artifact_pb2.SbomVersion) -> Sbom | None:
-        """Returns a document of a node's lineage, or None. That of a release is found while an artifact names it, an
-        older one of the host only if it is a single chunk.
+        """Loads an SBOM from a node's history, or returns None if it is unavailable.
+
+        A release SBOM is available while an artifact references it. A previous host SBOM is available only if it
+        consists of a single chunk.
         """
         domain, digest = node_at.home.domain, version.digest
         if version.component:
-            # Not by the recorded artifact: a child writes the lineage, and could name one of another domain.
+            # Ignore the recorded artifact name: a child writes the history, and could point to another domain's
+            # artifact.
             path = self._state.authority.path_of(domain) or ()
             sbom = next(
-                filter(None, (find_declared_sbom(self._state, at, digest) for at in path)), None
+                filter(
+                    None, (find_declared_sbom(self._state, ancestor, digest) for ancestor in path)
+                ),
+                None,
             )
             return await self._sboms.release_document(sbom) if sbom is not None else None
         claim = self._sboms.sbom_of(node_at.subject)
         if claim is None or claim.digest != digest:
-            claim = SbomClaim(Reference(digest, (digest,)), NEVER)
+            claim = SbomClaim(SbomReference(digest, (digest,)), NEVER)
         return await self._sboms.document(domain, claim)
 
 
 def exposure_counts(result: Ranks) -> artifact_pb2.ExposureCounts:
-    """Counts the nodes. Each exposure has a field of its name."""
+    """Counts nodes by exposure. The message has one field per `Exposure` value."""
     counts = {
         artifact_pb2.Exposure.Name(exposure).removeprefix("EXPOSURE_").lower(): int(
             np.count_nonzero(result == rank)
@@ -190,8 +215,8 @@ def exposure_counts(result: Ranks) -> artifact_pb2.ExposureCounts:
     return artifact_pb2.ExposureCounts(nodes=sum(counts.values()), **counts)
 
 
-def _changes(old: Sbom, new: Sbom) -> Iterator[artifact_pb2.ComponentChange]:
-    before, after = _versions(old), _versions(new)
+def _diff_sboms(old: Sbom, new: Sbom) -> Iterator[artifact_pb2.ComponentChange]:
+    before, after = _versions_by_package(old), _versions_by_package(new)
     changed = sorted(p for p in {*before, *after} if before.get(p) != after.get(p))
     for package in changed[:MAX_CHANGES]:
         yield artifact_pb2.ComponentChange(
@@ -201,7 +226,7 @@ def _changes(old: Sbom, new: Sbom) -> Iterator[artifact_pb2.ComponentChange]:
         )
 
 
-def _versions(sbom: Sbom) -> Mapping[Package, list[str]]:
+def _versions_by_package(sbom: Sbom) -> Mapping[Package, list[str]]:
     versions: dict[Package, list[str]] = defaultdict(list)
     for component in sbom.components:
         if component.version not in versions[component.package]:

@@ -1,7 +1,7 @@
-"""Gives one name to each Linux distribution, and to each of its releases.
+"""Normalizes the names of Linux distributions and their releases.
 
-A fix has another version in each release, so a range of versions holds for one release only. Debian 12 is "debian-12"
-for syft, "debian-12.5" for trivy, "12 (bookworm)" in /etc/os-release, "Debian:12" in OSV, and "bookworm" for people.
+Fixed versions differ between releases, so a version range applies to only one release. Debian 12 is "debian-12" in
+syft, "debian-12.5" in trivy, "12 (bookworm)" in /etc/os-release, "Debian:12" in OSV, and "bookworm" to users.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-#: Other names of distributions in /etc/os-release, scanners and advisories.
-_OTHER_NAMES: Final = {
+#: Distribution aliases used by /etc/os-release, scanners and advisories.
+_ALIASES: Final = {
     "alma": "almalinux",
     "amzn": "amazon",
     "archlinux": "arch",
@@ -28,7 +28,7 @@ _OTHER_NAMES: Final = {
     "sles": "suse",
 }
 
-#: Code names, from the package distro-info-data. Releases that are missing here are known by their numbers only.
+#: Code names from the distro-info-data package. Other releases are recognized only by number.
 _CODE_NAMES: Final = {
     "debian": {
         "jessie": "8", "stretch": "9", "buster": "10", "bullseye": "11", "bookworm": "12", "trixie": "13",
@@ -41,7 +41,7 @@ _CODE_NAMES: Final = {
     },
 }  # fmt: skip
 
-#: Distributions whose point releases share their packages. For all others, the first two numbers count.
+#: Distributions whose point releases share packages. For all others, a release is identified by major.minor.
 _WITHOUT_MINOR: Final = frozenset({"amazon", "debian", "raspbian"})
 
 _NAME: Final = re.compile(r"([a-z][a-z ._-]*?)[ :-]v?\d.*")
@@ -50,37 +50,40 @@ _WORD: Final = re.compile(r"[a-z]+")
 
 
 def distribution_name(name: str) -> str:
-    """Returns the name under which a distribution is indexed. `name` is in lower case."""
-    return _OTHER_NAMES.get(name, name)
+    """Returns the canonical name for a lowercase distribution name or alias."""
+    return _ALIASES.get(name, name)
 
 
-def distribution_in(text: str) -> str:
-    """Returns the distribution that a text such as "rhel-9.3" names. "3.19.1" and "bookworm" name none."""
+def parse_distribution(text: str) -> str:
+    """Extracts the distribution from a string such as "rhel-9.3". Returns "" for "3.19.1" or "bookworm"."""
     text = text.lower()
-    if known := next((word for word in _WORD.findall(text) if word in _CODE_NAMES), ""):
-        return known
-    named = _NAME.fullmatch(text)
-    return distribution_name(named[1].replace(" ", "-")) if named else ""
+    if distribution := next((word for word in _WORD.findall(text) if word in _CODE_NAMES), ""):
+        return distribution
+    match = _NAME.fullmatch(text)
+    return distribution_name(match[1].replace(" ", "-")) if match else ""
 
 
-def is_called(distribution: str, name: str) -> bool:
-    """Tells whether the name of an operating system, such as "Red Hat Enterprise Linux", is that of a distribution."""
+def matches_os_name(distribution: str, name: str) -> bool:
+    """Returns whether an OS name, such as "Red Hat Enterprise Linux", refers to `distribution`."""
     return distribution_name(name.lower().replace(" ", "")).startswith(distribution)
 
 
-def release_in(text: str, distribution: str) -> str:
-    """Returns the release of a distribution that a text names, such as "12" or "9.4". Empty: it names none."""
+def parse_distro_release(text: str, distribution: str) -> str:
+    """Extracts a release number, such as "12" or "9.4", or returns an empty string if there is none."""
     words = _WORD.findall(text.lower())
     if "sid" in words:
-        return ""  # "trixie/sid" is either of two.
+        return ""  # "trixie/sid" could be testing or unstable.
     code_names = _CODE_NAMES.get(distribution, {})
     if numbers := _NUMBERS.search(text):
         return numbers[1] if distribution in _WITHOUT_MINOR else numbers[0]
     return next((code_names[word] for word in words if word in code_names), "")
 
 
-def is_release(release: str, asked: str) -> bool | None:
-    """Tells whether a release is the one asked for, or None if that is not known. "9.4" is "9"; "9" may be "9.4"."""
-    if not asked or f"{release}.".startswith(f"{asked}."):
+def matches_release(release: str, expected: str) -> bool | None:
+    """Returns whether `release` matches `expected`, or None if `release` is not specific enough to tell.
+
+    For example, "9.4" matches an expected "9", but "9" may or may not be an expected "9.4".
+    """
+    if not expected or f"{release}.".startswith(f"{expected}."):
         return True
-    return None if not release or asked.startswith(f"{release}.") else False
+    return None if not release or expected.startswith(f"{release}.") else False

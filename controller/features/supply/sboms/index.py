@@ -1,10 +1,11 @@
-"""Keeps the SBOM index of a running replica: which node has which SBOMs, and what each SBOM contains.
+"""Maintains a running replica's SBOM index: each node's SBOMs, and each SBOM's packages.
 
-A node's inventory names the SBOM of its host. The digests that it measures lead to releases, and so to their SBOMs. A
-document that is not in the index is read once from the blobs, in a worker thread. Until its chunks have arrived, its
-nodes count as not read. The indexed documents are kept across restarts. A document that others have sent counts for a
-node only once the domain of the node, or of the release, has it too. Which node has which documents is read again from
-the state at each start.
+A node's inventory references its host SBOM, and its measured digests identify releases and their SBOMs. Each new
+document is parsed once, in a worker thread. Until all of its chunks have arrived, its nodes are reported as not read.
+
+An indexed document applies to a node only if the node's or release's domain has also supplied it, so knowing a digest
+does not reveal another domain's SBOM. Indexed documents persist across restarts. The mapping from nodes to documents is
+rebuilt at startup.
 """
 
 from __future__ import annotations
@@ -28,17 +29,17 @@ from controller.features.supply.sboms.exposure import (
     NOT_READ,
     NodeDocuments,
 )
-from controller.features.supply.sboms.lineage import Lineage, Observed
-from controller.features.supply.sboms.releases import ReleaseSbom, ReleaseSboms
+from controller.features.supply.sboms.lineage import LineageRecorder, SbomObservation
+from controller.features.supply.sboms.releases import ReleaseSbom, ReleaseSbomCache
 from controller.features.supply.sboms.sbom import (
     MAX_SBOM_BYTES,
-    Reference,
     Sbom,
     SbomClaim,
-    read_named,
-    sbom_claim_in,
+    SbomReference,
+    find_sbom_claim,
+    verify_and_parse,
 )
-from controller.features.supply.sboms.store import Document, SbomStore
+from controller.features.supply.sboms.store import IndexedSbom, SbomStore
 from controller.fleet.facts import find_node_home, subject_domains
 from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
 from controller.fleet.supply.installed import InstalledComponent
@@ -58,83 +59,81 @@ from federation.state.scan import StateScan
 
 _log = logging.getLogger(__name__)
 
-#: The key under which missing documents are read.
-DOCUMENTS: Final = "documents"
+#: The work queue key for indexing pending host SBOMs.
+HOST_SBOMS_KEY: Final = "documents"
 
-#: Documents added in one transaction of the index.
+#: The number of documents added per index transaction.
 BATCH_SIZE: Final = 16
 
-#: Seconds between two attempts to read missing documents.
+#: Retry interval for missing documents, in seconds.
 RETRY_S: Final = 2.0
 
-#: Missing documents tried at once.
-TRIED_AT_ONCE: Final = 256
+#: Maximum number of missing documents checked per attempt.
+MAX_CHECKS_PER_ATTEMPT: Final = 256
 
-#: Missing documents that are remembered. A node whose document is beyond this limit is checked again when its next
-#: inventory arrives.
+#: Maximum number of missing documents to track. Beyond this limit, a node is rechecked when its next inventory arrives.
 MAX_WAITING: Final = 100_000
 
-#: Documents kept in memory, by domain and digest. Most nodes share a few documents.
+#: The number of index entries cached by domain and digest. Most nodes share a few documents.
 DOCUMENT_CACHE_SIZE: Final = 65_536
 
 
-#: A domain, and a document that one of its nodes names.
-_Claim = tuple[str, Reference]
+#: A domain, and an SBOM that one of its nodes references.
+_Claim = tuple[str, SbomReference]
 
-#: Stands for the document of a release whose chunks do not match its digest.
-_MISMATCH: Final = Document(INVALID, "SBOM_MISMATCH", 0, 0)
+#: The placeholder entry for a release SBOM whose chunks do not match its digest.
+_MISMATCH: Final = IndexedSbom(INVALID, "SBOM_MISMATCH", 0, 0)
 
 
-class Running(NamedTuple):
-    """A component of a node."""
+class RunningComponent(NamedTuple):
+    """A component installed on a node, with its release and SBOM."""
 
-    #: Its name, or the node's id if it has none.
+    #: The component name, or the node ID if the component is unnamed.
     component: str
     release: ReleaseSbom
-    #: None: the release has no SBOM, or it is not read yet.
-    document: Document | None
+    #: None if the release has no SBOM or the SBOM is not indexed yet.
+    document: IndexedSbom | None
 
     @property
     def number(self) -> int:
-        """The number of its document, or the value in its place."""
+        """The SBOM's document number, or a sentinel such as `NO_SBOM`."""
         if self.release.sbom is None:
             return NO_SBOM if self.release.is_measured else NOT_MEASURED
-        return _number_of(self.document)
+        return _document_number(self.document)
 
 
 class LiveSboms:
-    """The SBOM index of one replica. `run` must be running, and `lineage.run` while the replica is leader."""
+    """A replica's SBOM index. Requires a task that executes `run` and, on the leader, another for `lineage.run`."""
 
     def __init__(
         self, replica: Replica, blobs: BlobStore, exchange: SbomExchange, path: Path
     ) -> None:
         self.nodes = NodeDocuments(replica.nodes.columns)
-        self.lineage = Lineage(replica, self._requeue_all)
+        self.lineage = LineageRecorder(replica, self._requeue_all)
         self._replica = replica
         self._blobs = blobs
         self._exchange = exchange
-        self._releases = ReleaseSboms(replica.state)
+        self._releases = ReleaseSbomCache(replica.state)
         self._path = path
         self._opened: SbomStore | None = None
         self._opening = threading.Lock()
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
-        #: Nodes to check, `DOCUMENTS` to read missing documents of hosts, SBOMs of releases to read, and artifacts that
-        #: have changed.
+        #: Keys are node subjects, release SBOMs to index, changed artifacts, and `HOST_SBOMS_KEY`.
         self._queue: WorkQueue[str | DeclaredSbom | Key] = WorkQueue(type(self).__name__, errors)
-        self._documents: OrderedDict[ContentClaim, Document] = OrderedDict()
-        #: Missing documents, and the nodes that have them.
+        self._documents: OrderedDict[ContentClaim, IndexedSbom] = OrderedDict()
+        #: Maps each missing host SBOM to the nodes that reference it.
         self._waiting: dict[_Claim, set[str]] = {}
-        self._release_documents: OrderedDict[DeclaredSbom, Document] = OrderedDict()
-        #: Missing SBOMs of releases, and the domains whose nodes have them.
+        self._release_documents: OrderedDict[DeclaredSbom, IndexedSbom] = OrderedDict()
+        #: Maps each missing release SBOM to the domains whose nodes need it.
         self._waiting_releases: dict[DeclaredSbom, set[str]] = {}
-        #: By row, the code of the column "installed" when the node was checked.
+        #: Each row's code in the "installed" column at the time when the node was last indexed.
         self._checked = np.zeros(0, np.int32)
-        #: Domains whose nodes with components must be checked again.
+        #: Domains in which all nodes with components must be reindexed.
         self._stale_domains: set[str] = set()
 
     @property
     def store(self) -> SbomStore:
-        """The indexed documents. The store is opened at the first access."""
+        """The SBOM store, opened on first access."""
         with self._opening:
             if self._opened is None:
                 self._opened = SbomStore(self._path)
@@ -142,7 +141,7 @@ class LiveSboms:
 
     @property
     def added_count(self) -> int:
-        """How many documents were added to the store since it was opened. Does not block."""
+        """The number of documents added since the store was opened. Does not block."""
         return self._opened.added_count if self._opened is not None else 0
 
     def close(self) -> None:
@@ -152,7 +151,7 @@ class LiveSboms:
             self._opened = None
 
     async def run(self) -> None:
-        """Checks all nodes, then follows the log, until cancelled."""
+        """Indexes all nodes, and then applies changes from the log until cancelled."""
         await self._replica.replayed()
         self._requeue_all()
         replica = self._replica
@@ -167,50 +166,54 @@ class LiveSboms:
             self.close()
 
     def sbom_of(self, subject: str) -> SbomClaim | None:
-        """Returns the SBOM that a node's inventory names, or None. A cold node stays cold."""
+        """Returns a node's host SBOM reference, or None. Does not load a cold node into the state cache."""
         return self.claim_of(subject)[1]
 
-    async def document(self, domain: str, named: SbomClaim) -> Sbom | None:
-        """Returns a document's contents, or None if it is not stored here for this domain, or is invalid."""
-        content = await self._content((domain, named.reference))
-        parsed = await asyncio.to_thread(read_named, content, named.digest) if content else None
+    async def document(self, domain: str, claim: SbomClaim) -> Sbom | None:
+        """Loads and parses a host SBOM. Returns None if it is invalid, or is not stored locally for `domain`."""
+        content = await self._content((domain, claim.reference))
+        parsed = (
+            await asyncio.to_thread(verify_and_parse, content, claim.digest) if content else None
+        )
         return parsed if isinstance(parsed, Sbom) else None
 
     async def release_document(self, sbom: DeclaredSbom) -> Sbom | None:
-        """Returns the contents of a release's SBOM, or None if it is not stored here, or is invalid."""
+        """Loads and parses a release SBOM. Returns None if it is invalid or is not stored locally."""
         content = await self._exchange.read(sbom)
-        parsed = await asyncio.to_thread(read_named, content, sbom.digest) if content else None
+        parsed = (
+            await asyncio.to_thread(verify_and_parse, content, sbom.digest) if content else None
+        )
         return parsed if isinstance(parsed, Sbom) else None
 
     async def release_number(self, sbom: DeclaredSbom) -> int:
-        """Returns the number of a release's SBOM in the index, or the value in its place. No node has to run it.
+        """Indexes a release SBOM, even if no node runs the release, and returns its document number or a sentinel.
 
-        Asks peers for a document that is not here, but does not wait for them. Raises `OSError`.
+        Requests a missing document from peers without waiting for it. Raises `OSError`.
         """
         document = self._release_documents.get(sbom)
         if document is None and (content := await self._exchange.read(sbom)) is not None:
             document = await self._index_release(sbom, content)
-        return _number_of(document)
+        return _document_number(document)
 
     async def fetch_releases(self, sboms: Iterable[DeclaredSbom]) -> None:
-        """Indexes the SBOMs of releases, and waits a little for those that peers must send. Raises `OSError`."""
-        missing = [each for each in sboms if each not in self._release_documents]
+        """Indexes release SBOMs, waiting briefly for peers to send missing documents. Raises `OSError`."""
+        missing = [sbom for sbom in sboms if sbom not in self._release_documents]
         for sbom in await self._exchange.stored_soon(missing):
             await self.release_number(sbom)
 
-    def running_on(self, row: int) -> list[Running]:
-        """Returns the components of the node in a row."""
+    def running_on(self, row: int) -> list[RunningComponent]:
+        """Returns the release and SBOM of each component on the node in `row`."""
         domain = self._value_of("domain", row)
-        return [self.running(domain, each) for each in self._value_of("installed", row)]
+        return [self.running(domain, installed) for installed in self._value_of("installed", row)]
 
-    def running(self, domain: str, installed: InstalledComponent) -> Running:
-        """Returns a component of the nodes of a domain."""
+    def running(self, domain: str, installed: InstalledComponent) -> RunningComponent:
+        """Resolves an installed component to its release and SBOM, as seen from `domain`."""
         release = self._releases.of(domain, installed)
         document = self._release_documents.get(release.sbom) if release.sbom else None
-        return Running(installed.component, release, document)
+        return RunningComponent(installed.component, release, document)
 
     def claim_of(self, subject: str) -> tuple[str, SbomClaim | None]:
-        """Returns the domain of a node, and the SBOM that its inventory names."""
+        """Returns a node's domain and host SBOM reference. The domain may be empty if there is no SBOM."""
         state = self._replica.state
         if not any(
             may_have_flags(state, domain, subject, HAS_BLOBS)
@@ -221,7 +224,7 @@ class LiveSboms:
         home = find_node_home(facts, subject)
         winner = facts.winner(Key(home.domain, subject, INVENTORY)) if home else None
         return (
-            (home.domain, sbom_claim_in(winner.body()))
+            (home.domain, find_sbom_claim(winner.body()))
             if home and winner is not None
             else ("", None)
         )
@@ -241,7 +244,7 @@ class LiveSboms:
             self._requeue_domains(self._releases.forget_all())
 
     def _on_rows(self, rows: npt.NDArray[np.int64], change: NodeChange) -> None:
-        """Requeues the nodes on which something else is installed. Most reports change nothing of that."""
+        """Requeues the nodes whose installed components changed. Most reports leave them unchanged."""
         columns = self._replica.nodes.columns
         if NodeChange.FACTS in change:
             changed = rows[self._checked_codes()[rows] != columns.column("installed", rows)]
@@ -275,12 +278,12 @@ class LiveSboms:
         return row if row is not None else self._replica.nodes.read_now(subject)
 
     async def _process(self, key: str | DeclaredSbom | Key) -> bool:
-        """Processes a key of the queue. Returns False if something is still missing."""
+        """Processes a work queue key. Returns False if a document is still missing and the key should be retried."""
         if isinstance(key, DeclaredSbom):
             return await self._read_release(key)
         if not isinstance(key, str):
             self._requeue_domains(self._releases.forget(key.domain, key.subject))
-        elif key == DOCUMENTS:
+        elif key == HOST_SBOMS_KEY:
             await self._read_some()
             return not self._waiting
         else:
@@ -288,9 +291,11 @@ class LiveSboms:
         return True
 
     async def _index_node(self, subject: str) -> None:
-        domain, named = self.claim_of(subject)
+        domain, host_sbom = self.claim_of(subject)
         document = (
-            await self._indexed(ContentClaim(domain, named.digest)) if named is not None else None
+            await self._indexed(ContentClaim(domain, host_sbom.digest))
+            if host_sbom is not None
+            else None
         )
         row = self._row_of(subject)
         if row is None:
@@ -298,36 +303,40 @@ class LiveSboms:
         if self._replica.nodes.is_touched(subject) and self._value_of("installed", row):
             self._replica.nodes.read_now(
                 subject
-            )  # It may have moved to a domain with other releases.
-        observed = self._index_releases(row)
-        if named is None:
+            )  # The node may have moved to a domain with different releases.
+        observations = self._index_releases(row)
+        if host_sbom is None:
             self.nodes.put_host(row, NO_SBOM, 0)
         else:
-            self.nodes.put_host(row, _number_of(document), named.observed_ms)
-            claim = (domain, named.reference)
+            self.nodes.put_host(row, _document_number(document), host_sbom.observed_ms)
+            claim = (domain, host_sbom.reference)
             if document is not None:
-                observed.append(Observed(named.digest, document, named.observed_ms))
+                observations.append(
+                    SbomObservation(host_sbom.digest, document, host_sbom.observed_ms)
+                )
             elif claim in self._waiting or len(self._waiting) < MAX_WAITING:
                 self._waiting.setdefault(claim, set()).add(subject)
-                self._queue.add(DOCUMENTS)
-        self.lineage.observe(subject, observed)
+                self._queue.add(HOST_SBOMS_KEY)
+        self.lineage.observe(subject, observations)
 
-    def _index_releases(self, row: int) -> list[Observed]:
-        """Stores the documents of a row's components, and returns those that are read."""
+    def _index_releases(self, row: int) -> list[SbomObservation]:
+        """Records the SBOMs of a node's components, queues missing SBOMs, and returns the indexed SBOMs."""
         self._checked_codes()[row] = self._replica.nodes.columns.column("installed")[row]
-        running, observed = self.running_on(row), []
-        self.nodes.put_releases(row, (each.number for each in running))
+        running, observations = self.running_on(row), []
+        self.nodes.put_releases(row, (entry.number for entry in running))
         for component, (_, artifact, version, sbom), document in running:
             if sbom is not None and document is not None:
-                observed.append(Observed(sbom.digest, document, 0, component, artifact, version))
+                observations.append(
+                    SbomObservation(sbom.digest, document, 0, component, artifact, version)
+                )
             elif sbom is not None:
                 if sbom not in self._waiting_releases:
                     self._queue.add(sbom)
                 self._waiting_releases.setdefault(sbom, set()).add(self._value_of("domain", row))
-        return observed
+        return observations
 
     async def _read_release(self, sbom: DeclaredSbom) -> bool:
-        """Reads the SBOM of a release. Returns False while it is missing, and an artifact names it."""
+        """Indexes a pending release SBOM. Returns False if it is still needed but cannot be indexed yet."""
         content = await self._exchange.read(sbom)
         if content is None:
             if find_declared_sbom(self._replica.state, sbom.domain, sbom.digest) is not None:
@@ -339,13 +348,13 @@ class LiveSboms:
         self._requeue_domains(self._waiting_releases.pop(sbom))
         return True
 
-    async def _index_release(self, sbom: DeclaredSbom, content: bytes) -> Document | None:
-        """Returns the entry of a release's SBOM, which may be new. None: the index is full."""
-        document: Document | None = _MISMATCH
+    async def _index_release(self, sbom: DeclaredSbom, content: bytes) -> IndexedSbom | None:
+        """Returns a release SBOM's index entry, adding it if necessary. Returns None if the index is full."""
+        document: IndexedSbom | None = _MISMATCH
         if content:
             document = (await asyncio.to_thread(self.store.lookup, [sbom.digest])).get(sbom.digest)
         if document is None:
-            parsed = await asyncio.to_thread(read_named, content, sbom.digest)
+            parsed = await asyncio.to_thread(verify_and_parse, content, sbom.digest)
             added = await self._add([(sbom.digest, parsed or _MISMATCH.reason)])
             if (document := added.get(sbom.digest)) is None:
                 return None
@@ -354,29 +363,29 @@ class LiveSboms:
             self._release_documents.popitem(last=False)
         return document
 
-    async def _indexed(self, owned: ContentClaim) -> Document | None:
-        """Returns a document of the index, or None if it is not there, or the domain has not sent it."""
-        if owned not in self._documents and not await self._blobs.owners.reported.unproven([owned]):
-            entries = await asyncio.to_thread(self.store.lookup, {owned.digest})
-            if owned.digest in entries:
-                self._remember(owned, entries[owned.digest])
-        return self._documents.get(owned)
+    async def _indexed(self, claim: ContentClaim) -> IndexedSbom | None:
+        """Returns a host SBOM's index entry, or None if it is not indexed or the domain has not supplied it."""
+        if claim not in self._documents and not await self._blobs.owners.reported.unproven([claim]):
+            entries = await asyncio.to_thread(self.store.lookup, {claim.digest})
+            if claim.digest in entries:
+                self._remember(claim, entries[claim.digest])
+        return self._documents.get(claim)
 
-    def _remember(self, owned: ContentClaim, document: Document) -> None:
-        self._documents[owned] = document
+    def _remember(self, claim: ContentClaim, document: IndexedSbom) -> None:
+        self._documents[claim] = document
         if len(self._documents) > DOCUMENT_CACHE_SIZE:
             self._documents.popitem(last=False)
 
     async def _read_some(self) -> None:
-        """Reads those missing documents that have arrived."""
+        """Indexes the pending host SBOMs whose chunks have arrived."""
         batch: dict[_Claim, Sbom | str] = {}
-        for claim in list(islice(self._waiting, TRIED_AT_ONCE)):
+        for claim in list(islice(self._waiting, MAX_CHECKS_PER_ATTEMPT)):
             content = await self._content(claim)
             if content is None:
-                # Moved to the end, so that the others are tried first.
+                # Move it to the back, so that other documents are tried first next time.
                 self._waiting[claim] = self._waiting.pop(claim)
                 continue
-            parsed = await asyncio.to_thread(read_named, content, claim[1].digest)
+            parsed = await asyncio.to_thread(verify_and_parse, content, claim[1].digest)
             if parsed is None:
                 self._refuse(claim)
                 continue
@@ -388,7 +397,7 @@ class LiveSboms:
             await self._index(batch)
 
     async def _content(self, claim: _Claim) -> bytes | None:
-        """Returns a document's bytes, or None while the domain lacks chunks. Returns b"" if they cannot be read."""
+        """Returns a document's bytes, None if the domain has not supplied all chunks, or b"" on a read error."""
         domain, reference = claim
         try:
             if await self._blobs.missing_for_owners(
@@ -400,30 +409,33 @@ class LiveSboms:
             return b""
 
     def _refuse(self, claim: _Claim) -> None:
-        """Marks the nodes' SBOM as invalid: its chunks do not match the digest. The real document may be valid."""
+        """Marks the waiting nodes' SBOM as invalid because its chunks do not match the digest.
+
+        The digest is not recorded as invalid, because the genuine document may be valid.
+        """
         for subject in self._waiting.pop(claim, ()):
             row = self._row_of(subject)
             if row is not None:
                 self.nodes.put_host(row, INVALID, 0)
 
     async def _index(self, batch: dict[_Claim, Sbom | str]) -> None:
-        proven = {claim: ContentClaim(claim[0], claim[1].digest) for claim in batch}
-        await self._blobs.owners.reported.add(proven.values())
-        documents = [(proven[claim].digest, parsed) for claim, parsed in batch.items()]
-        added = await self._add(documents)
-        for claim, owned in proven.items():
-            if owned.digest in added:
-                self._remember(owned, added[owned.digest])
+        content_claims = {claim: ContentClaim(claim[0], claim[1].digest) for claim in batch}
+        await self._blobs.owners.reported.add(content_claims.values())
+        documents = [(content_claims[claim].digest, parsed) for claim, parsed in batch.items()]
+        entries = await self._add(documents)
+        for claim, content_claim in content_claims.items():
+            if content_claim.digest in entries:
+                self._remember(content_claim, entries[content_claim.digest])
                 self._queue.add_all(self._waiting.pop(claim, ()))
 
-    async def _add(self, documents: list[tuple[str, Sbom | str]]) -> dict[str, Document]:
+    async def _add(self, documents: list[tuple[str, Sbom | str]]) -> dict[str, IndexedSbom]:
         added = await asyncio.to_thread(self.store.add, documents)
         if len(added) < len({digest for digest, _ in documents}):
             _log.error("SBOM index is full", extra={"path": str(self._path)})
         return added
 
 
-def _number_of(document: Document | None) -> int:
+def _document_number(document: IndexedSbom | None) -> int:
     if document is None:
         return NOT_READ
     return INVALID if document.reason else document.number

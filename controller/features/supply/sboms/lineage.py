@@ -1,4 +1,4 @@
-"""Records the SBOM history of each node as one fact: of its host, and of its releases, each the newest first."""
+"""Records each node's lineage: the history of its host and release SBOMs, newest first, in one replicated record."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from controller.features.supply.sboms.store import Document
+from controller.features.supply.sboms.store import IndexedSbom
 from controller.fleet.facts import Facts, exists, find_node_home, timestamp
 from controller.fleet.twin.component_views import (
     reported_version,
@@ -18,50 +18,51 @@ from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import artifact_pb2
 
-#: Versions kept of a host, and of all releases of a node: enough for a patch every two weeks for a year. Each needs
-#: about 150 bytes. A node has at most 16 components.
+#: The number of history entries kept for the host, and for all of a node's (at most 16) components combined. This
+#: covers a year of patching every two weeks. An entry takes about 150 bytes.
 MAX_VERSIONS: Final = 32
 
-#: Nodes that may wait to be written.
+#: Maximum number of nodes waiting for a history update.
 MAX_PENDING: Final = 100_000
 
 
-class Observed(NamedTuple):
-    """A document that a node has now."""
+class SbomObservation(NamedTuple):
+    """One of a node's current SBOMs."""
 
     digest: str
-    document: Document
-    #: When the host observed it. 0: not known.
+    document: IndexedSbom
+    #: When the node generated the SBOM, or 0 if unknown.
     observed_ms: int = 0
-    #: The component, and artifact and version of its release. Empty for the host.
+    #: The release's component, artifact and version. Empty for a host SBOM.
     component: str = ""
     artifact: str = ""
     version: str = ""
 
 
-def history_of(lineage: facts_pb2.NodeSbom, component: str) -> list[artifact_pb2.SbomVersion]:
-    """Returns the SBOMs of a component, or without one those of the host. The newest comes first."""
+def sbom_history(lineage: facts_pb2.NodeSbom, component: str) -> list[artifact_pb2.SbomVersion]:
+    """Returns a component's SBOM history, newest first. An empty `component` selects the host."""
     versions = lineage.releases if component else lineage.versions
     return [version for version in versions if version.component == component]
 
 
-class Lineage(Reconciler[str]):
-    """The SBOM histories of the nodes ("nodes/{id}") that this controller decides about. `requeue_all` must cause a
-    call of `observe` for each node.
+class LineageRecorder(Reconciler[str]):
+    """Writes the SBOM history of the nodes for which this controller is the master-of-record.
+
+    Keys are node subjects ("nodes/{id}"). `requeue_all` must cause `observe` to be called for every node.
     """
 
     def __init__(self, replica: Replica, requeue_all: Callable[[], None]) -> None:
         super().__init__(replica)
         self._requeue_all = requeue_all
-        self._pending: dict[str, Sequence[Observed]] = {}
+        self._pending: dict[str, Sequence[SbomObservation]] = {}
 
     def begin(self) -> None:
-        """Requeues all nodes, to write histories that no leader has written."""
+        """Requeues all nodes, to record changes that the previous leader missed."""
         self._pending.clear()
         self._requeue_all()
 
-    def observe(self, subject: str, observed: Sequence[Observed]) -> None:
-        """Takes the current documents of a node. Those that differ from the recorded ones are written."""
+    def observe(self, subject: str, observed: Sequence[SbomObservation]) -> None:
+        """Queues a node's current SBOMs. Only SBOMs that differ from the latest history entries are written."""
         if observed and self.replica.is_leader and len(self._pending) < MAX_PENDING:
             self._pending[subject] = observed
             self.queue.add(subject)
@@ -75,40 +76,46 @@ class Lineage(Reconciler[str]):
         return None
 
     def _due(
-        self, facts: Facts, subject: str, observed: Sequence[Observed]
-    ) -> tuple[str, list[Observed]]:
-        """Returns the node's domain, and the documents that this controller must write into its history there."""
+        self, facts: Facts, subject: str, observed: Sequence[SbomObservation]
+    ) -> tuple[str, list[SbomObservation]]:
+        """Returns the node's domain, and the SBOMs that this controller still has to add to the node's history."""
         home = find_node_home(facts, subject)
         if home is None or not self.decides(home.domain) or not exists(facts, home.domain, subject):
             return "", []
         lineage = NODE_SBOM.read(facts, home.domain, subject) or facts_pb2.NodeSbom()
-        return home.domain, [each for each in observed if not _is_newest(lineage, each)]
+        return home.domain, [sbom for sbom in observed if not _is_newest(lineage, sbom)]
 
-    def _write(self, proposal: Proposal, subject: str, observed: Sequence[Observed]) -> None:
-        domain, due = self._due(proposal, subject, observed)
-        if not due:
+    def _write(self, proposal: Proposal, subject: str, observed: Sequence[SbomObservation]) -> None:
+        domain, unrecorded = self._due(proposal, subject, observed)
+        if not unrecorded:
             return
-        earlier = NODE_SBOM.read(proposal, domain, subject) or facts_pb2.NodeSbom()
+        previous = NODE_SBOM.read(proposal, domain, subject) or facts_pb2.NodeSbom()
         actual = ACTUAL_STATE.read(proposal, domain, subject)
         spec = NODE_SPEC.read(proposal, domain, subject) or NODE_SPEC.message()
         node_version = reported_version(spec.component_type, actual) if actual is not None else ""
-        new = [_version_of(each, node_version, proposal.wall_ms) for each in due]
+        new_entries = [
+            _build_history_entry(sbom, node_version, proposal.wall_ms) for sbom in unrecorded
+        ]
         lineage = facts_pb2.NodeSbom(
-            versions=[*(v for v in new if not v.component), *earlier.versions][:MAX_VERSIONS],
-            releases=_kept(
-                [*(v for v in new if v.component), *earlier.releases],
-                (each.component for each in observed),
+            versions=[*(entry for entry in new_entries if not entry.component), *previous.versions][
+                :MAX_VERSIONS
+            ],
+            releases=_trim_history(
+                [*(entry for entry in new_entries if entry.component), *previous.releases],
+                (sbom.component for sbom in observed),
             ),
         )
         proposal.write(domain, subject, NODE_SBOM, lineage, principal=self.principal)
 
 
-def _is_newest(lineage: facts_pb2.NodeSbom, observed: Observed) -> bool:
-    newest = history_of(lineage, observed.component)[:1]
+def _is_newest(lineage: facts_pb2.NodeSbom, observed: SbomObservation) -> bool:
+    newest = sbom_history(lineage, observed.component)[:1]
     return [(v.digest, v.artifact) for v in newest] == [(observed.digest, observed.artifact)]
 
 
-def _version_of(observed: Observed, node_version: str, now_ms: int) -> artifact_pb2.SbomVersion:
+def _build_history_entry(
+    observed: SbomObservation, node_version: str, now_ms: int
+) -> artifact_pb2.SbomVersion:
     document = observed.document
     return artifact_pb2.SbomVersion(
         digest=observed.digest,
@@ -124,10 +131,10 @@ def _version_of(observed: Observed, node_version: str, now_ms: int) -> artifact_
     )
 
 
-def _kept(
+def _trim_history(
     versions: Sequence[artifact_pb2.SbomVersion], running: Iterable[str]
 ) -> list[artifact_pb2.SbomVersion]:
-    """Leaves out the oldest versions beyond the limit, but never the newest of a component that runs."""
+    """Drops the oldest entries beyond `MAX_VERSIONS`, but keeps the newest entry of every running component."""
     components = [version.component for version in versions]
     newest = {components.index(component) for component in running if component}
     by_priority = sorted(range(len(versions)), key=lambda index: index not in newest)

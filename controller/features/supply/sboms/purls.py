@@ -1,10 +1,8 @@
-"""Normalises package URLs, so that different spellings of one package compare equal.
+"""Parses version ranges, and normalises package URLs so that different spellings of a package compare equal.
 
-Also reads version ranges for them.
-
-A package is type, namespace and name, in the form of the purl specification (purl-spec, `types/`). Tools put some parts
-elsewhere: the epoch of a version, the distribution, or the path of a Go module. They are moved to their proper place.
-If a spelling is ambiguous, no package is chosen.
+A package is identified by type, namespace and name, as defined in the purl specification (purl-spec, `types/`). Tools
+disagree on where to put the epoch, the distribution and a Go module's path, so these are moved to a canonical position.
+An ambiguous spelling produces only a possible match.
 """
 
 from __future__ import annotations
@@ -16,12 +14,12 @@ from typing import Final, NamedTuple
 from packageurl import PackageURL
 
 from controller.features.supply.sboms.distributions import (
-    distribution_in,
     distribution_name,
-    release_in,
+    parse_distribution,
+    parse_distro_release,
 )
 from controller.features.supply.sboms.version_ranges import (
-    BadRange,
+    InvalidRange,
     VersionRange,
     every_version,
     one_version,
@@ -30,27 +28,27 @@ from controller.features.supply.sboms.version_ranges import (
 )
 from controller.features.supply.sboms.version_schemes import SCHEMES
 
-#: Longest package URL that is read.
+#: Maximum length of a package URL.
 MAX_PURL_BYTES: Final = 1024
 
-#: Longest version range.
+#: Maximum length of a version range.
 MAX_RANGE_BYTES: Final = 1024
 
-#: Size of the cache of parsed package URLs. The nodes of a fleet mostly have the same packages.
+#: The number of parsed package URLs to cache. Most packages are shared across the fleet.
 PURL_CACHE_SIZE: Final = 65_536
 
-#: Types whose names and namespaces are not case-sensitive. The specification keeps NuGet's names as written, but
-#: compares them without case (types/nuget-definition.json).
+#: Types with case-insensitive names and namespaces. The specification preserves the case of NuGet names, but ignores it
+#: in comparisons (types/nuget-definition.json).
 _CASELESS_NAMES: Final = frozenset({
     "alpm", "apk", "bitbucket", "bitnami", "composer", "deb", "github", "gitlab", "golang", "hex",
     "luarocks", "npm", "nuget", "oci", "pub", "pypi", "qpkg",
 })  # fmt: skip
 _CASELESS_NAMESPACES: Final = _CASELESS_NAMES | {"rpm"}
 
-#: Package types of distributions. The namespace is the distribution, and the version may have an epoch.
+#: Linux distribution package types. The namespace is the distribution, and the version may have an epoch.
 DISTRIBUTION_TYPES: Final = frozenset({"alpm", "apk", "deb", "rpm"})
 
-#: Types whose packages need a namespace, and what they call it.
+#: Types that require a namespace, and their term for it.
 _NAMESPACED: Final = {"maven": "group", "composer": "vendor"}
 
 
@@ -63,7 +61,7 @@ class Package(NamedTuple):
 
     @property
     def is_anywhere(self) -> bool:
-        """Whether this is a distribution package without a distribution. It then means that of any."""
+        """Whether this is an OS package without a namespace, which matches the package in any distribution."""
         return self.type in DISTRIBUTION_TYPES and not self.namespace
 
     def purl(self, version: str = "", distro_release: str = "") -> str:
@@ -77,28 +75,31 @@ class Purl(NamedTuple):
     """A parsed package URL."""
 
     package: Package
-    #: Empty if there is none.
+    #: Empty if the URL has no version.
     version: str
-    #: Whether it names a source package, from which others are built.
+    #: Whether the URL refers to a source package.
     is_source: bool = False
-    #: The source package of this one, from the qualifier `upstream`.
+    #: The source package, from the `upstream` qualifier.
     upstream: str = ""
-    #: Packages that other spellings would give. They may or may not be this package.
+    #: Alternative interpretations of the URL, which may or may not be the same package.
     maybe: tuple[Package, ...] = ()
-    #: The qualifier `distro` of a distribution's package, as written.
+    #: The raw `distro` qualifier of an OS package.
     distro: str = ""
 
     @property
     def distro_release(self) -> str:
-        """The release of the package's distribution that `distro` names. Empty: it names none."""
+        """The release in the `distro` qualifier. Empty if it is absent or belongs to a different distribution."""
         distribution = self.package.namespace
-        is_its_own = distribution and distribution_in(self.distro) in ("", distribution)
-        return release_in(self.distro, distribution) if is_its_own else ""
+        is_same_distribution = distribution and parse_distribution(self.distro) in (
+            "",
+            distribution,
+        )
+        return parse_distro_release(self.distro, distribution) if is_same_distribution else ""
 
 
 @functools.lru_cache(PURL_CACHE_SIZE)
 def read_purl(text: str) -> Purl | None:
-    """Parses a package URL. Returns None if the text is not valid."""
+    """Parses and normalises a package URL. Returns None if it is invalid."""
     if not text or len(text) > MAX_PURL_BYTES:
         return None
     try:
@@ -112,74 +113,76 @@ def read_purl(text: str) -> Purl | None:
     if kind in _CASELESS_NAMES:
         name = name.lower()
     version = parsed.version or ""
-    maybe, distro = [], ""
+    candidates, distro = [], ""
     if kind == "pypi":
         name = pypi_name(name)
     elif kind == "golang" and parsed.subpath:
-        # The module github.com/a/b/v2 is written with the name "v2", or with "v2" as a subpath of b. Other subpaths can
-        # also be a package within the module b.
+        # Tools write the module github.com/a/b/v2 either with the name "v2" or with "v2" as a subpath of b. Any other
+        # subpath may also be a package within module b.
         if not re.fullmatch(r"v\d+", parsed.subpath):
-            maybe.append(Package(kind, namespace, name))
+            candidates.append(Package(kind, namespace, name))
         path = f"{namespace}/{name}/{parsed.subpath.lower()}"
         namespace, _, name = path.strip("/").rpartition("/")
     elif kind in DISTRIBUTION_TYPES:
         distro = qualifiers.get("distro", "")
-        namespace = distribution_name(namespace) or distribution_in(distro)
+        namespace = distribution_name(namespace) or parse_distribution(distro)
         version = with_epoch(version, qualifiers.get("epoch", ""))
-        maybe.append(Package(kind, "", name))
+        candidates.append(Package(kind, "", name))
     is_source = kind in DISTRIBUTION_TYPES and qualifiers.get("arch", "") in ("source", "src")
     package = Package(kind, namespace, name)
-    maybe += [unidentified(namespace, name), unidentified("", name)]
-    others = tuple(dict.fromkeys(other for other in maybe if other != package))
-    return Purl(package, version, is_source, qualifiers.get("upstream", ""), others, distro)
+    candidates += [unidentified_package(namespace, name), unidentified_package("", name)]
+    alternatives = tuple(dict.fromkeys(other for other in candidates if other != package))
+    return Purl(package, version, is_source, qualifiers.get("upstream", ""), alternatives, distro)
 
 
 def pypi_name(name: str) -> str:
-    """Returns the name by which PyPI knows a package in lower case (PEP 503)."""
+    """Normalises a lowercase PyPI package name (PEP 503)."""
     return re.sub(r"[-_.]+", "-", name)
 
 
-def unidentified(group: str, name: str) -> Package:
+def unidentified_package(group: str, name: str) -> Package:
     """Returns the package for a component that has a name, but no package URL."""
     return Package("", group.lower(), name.lower())
 
 
 def with_epoch(version: str, epoch: str) -> str:
-    """Returns a distribution's version with its epoch in front. Scanners store the epoch separately."""
-    is_beside = version and ":" not in version and epoch.isdecimal() and int(epoch)
-    return f"{int(epoch)}:{version}" if is_beside else version
+    """Prefixes a version with its non-zero epoch, which scanners report separately."""
+    needs_epoch = version and ":" not in version and epoch.isdecimal() and int(epoch)
+    return f"{int(epoch)}:{version}" if needs_epoch else version
 
 
 def missing_namespace(package: Package) -> str:
-    """Returns the name of the part that a package lacks, such as "group", or an empty text."""
+    """Returns the term for a required but missing namespace, such as "group", or an empty string."""
     return "" if package.namespace else _NAMESPACED.get(package.type, "")
 
 
-def named_range(purl: Purl) -> VersionRange:
-    """Returns the range with only the version of a package URL, or with all versions if it has none."""
+def purl_version_range(purl: Purl) -> VersionRange:
+    """Returns a range that contains only the package URL's version, or all versions if it has none."""
     scheme = SCHEMES.get(purl.package.type)
     return one_version(purl.version, scheme) if purl.version else every_version(scheme)
 
 
 def read_range(text: str, package: Package) -> VersionRange:
-    """Parses a version range for a package. Raises `BadRange`. An empty text and "*" mean all versions. If the package
-    type has no known version scheme, this is not an error, but the range cannot be checked for most versions.
+    """Parses a version range for a package. Raises `InvalidRange`.
+
+    An empty string and "*" mean all versions. For a package type without a version scheme, only an exact match is
+    recognized, and all other versions evaluate to unknown.
     """
     text = " ".join(text.split())
     if len(text) > MAX_RANGE_BYTES or not text.isascii():
-        raise BadRange(f"a range is at most {MAX_RANGE_BYTES} ASCII characters, such as '<1.2.3'")
+        raise InvalidRange(f"must be at most {MAX_RANGE_BYTES} ASCII characters, such as '<1.2.3'")
     scheme = SCHEMES.get(package.type)
     scheme_name, constraints, parse = package.type, text, parse_range
     if text.lower().startswith("vers:"):
         scheme_name, _, constraints = text[len("vers:") :].lower().partition("/")
         constraints, parse = text[len(text) - len(constraints) :], parse_constraints
         if not scheme_name or not constraints:
-            raise BadRange(f"{text[:80]!r} is no vers URI, such as 'vers:deb/<1.2.3'")
+            raise InvalidRange(f"{text[:80]!r} is not a valid vers URI, such as 'vers:deb/<1.2.3'")
     if constraints in ("", "*"):
         return every_version(scheme)
     if scheme_name != package.type:
-        raise BadRange(
-            f"{text[:80]!r} is about {scheme_name} versions, and those of {package.purl()} are {package.type} versions"
+        raise InvalidRange(
+            f"{text[:80]!r} uses {scheme_name} versions, but {package.purl()} uses {package.type} versions"
         )
     if scheme is None:
         return one_version(constraints.removeprefix("="), None)

@@ -1,4 +1,4 @@
-"""Finds the SBOMs of the releases that nodes have measured. A version alone never leads to an SBOM."""
+"""Finds release SBOMs by the digests that nodes have measured. A reported version alone is never sufficient."""
 
 from __future__ import annotations
 
@@ -14,57 +14,57 @@ from federation.events.aspects import ARTIFACT
 from federation.events.identifiers import Key
 from federation.state.state import FederationState
 
-#: Results that are cached: those of a thousand domains with sixty releases each.
+#: The number of cached results: enough for 1,000 domains with 60 releases each.
 CACHE_SIZE: Final = 65_536
 
 
 class ReleaseSbom(NamedTuple):
-    """What is declared about the content of a component."""
+    """The release and SBOM that correspond to an installed component."""
 
     is_measured: bool = True
-    #: Name of the artifact, and its version. Empty: no release has this content.
+    #: The artifact's name and version. Empty if no release has the measured digest.
     artifact: str = ""
     version: str = ""
     sbom: DeclaredSbom | None = None
 
 
-class ReleaseSboms:
-    """The SBOMs by domain and installed content. Tell it of changes with `forget` and `forget_all`."""
+class ReleaseSbomCache:
+    """Caches release SBOMs by domain and installed component. The caller must invalidate it when artifacts change."""
 
     def __init__(self, state: FederationState) -> None:
         self._state = state
         self._cache: dict[tuple[str, InstalledComponent], ReleaseSbom] = {}
-        #: Domains for which a result was given that is not in the cache.
+        #: Domains whose results were evicted from the cache, and may therefore be affected by any change.
         self._uncached: set[str] = set()
 
     def of(self, domain: str, installed: InstalledComponent) -> ReleaseSbom:
-        """Returns the release and the SBOM of a component on a node of a domain."""
+        """Returns the release and SBOM of an installed component, as seen from `domain`."""
         if installed.digest in ("", CORRUPT_DIGEST):
             return ReleaseSbom(is_measured=False)
-        found = self._cache.get((domain, installed))
-        if found is None:
+        release = self._cache.get((domain, installed))
+        if release is None:
             if len(self._cache) >= CACHE_SIZE:
                 self._uncached = self.forget_all()
-            found = self._cache[domain, installed] = self._find(domain, installed)
-        return found
+            release = self._cache[domain, installed] = self._find(domain, installed)
+        return release
 
     def forget(self, domain: str, subject: str) -> set[str]:
-        """Follows a change of an artifact. Returns the domains in which nodes may have other SBOMs now."""
+        """Invalidates the entries for a changed artifact. Returns the domains whose nodes must be reindexed."""
         write = self._state.winner(Key(domain, subject, ARTIFACT))
         name, event = resource_name(domain, subject), write.raw if write is not None else b""
-        # A digest appears literally in the event.
-        stale = [
+        # Digests appear verbatim in the serialized event.
+        stale_keys = [
             key
-            for key, found in self._cache.items()
-            if found.artifact == name or key[1].digest.encode() in event
+            for key, release in self._cache.items()
+            if release.artifact == name or key[1].digest.encode() in event
         ]
-        for key in stale:
+        for key in stale_keys:
             del self._cache[key]
-        domains, self._uncached = self._uncached | {key[0] for key in stale}, set()
+        domains, self._uncached = self._uncached | {key[0] for key in stale_keys}, set()
         return domains
 
     def forget_all(self) -> set[str]:
-        """Empties the cache. Returns the domains for which results were given."""
+        """Clears the cache. Returns the domains whose nodes must be reindexed."""
         domains = self._uncached | {domain for domain, _ in self._cache}
         self._cache, self._uncached = {}, set()
         return domains

@@ -1,7 +1,7 @@
-"""Reads the packages of an SPDX 2.3 document in JSON (spdx.github.io/spdx-spec/v2.3, clause 7).
+"""Parses the packages of an SPDX 2.3 JSON document (spdx.github.io/spdx-spec/v2.3, clause 7).
 
-Only what queries use is checked: the names, versions and package URLs of packages. SPDX 2.3 cannot say that a document
-is complete, so it covers the package types that it contains.
+Only the fields that queries use are validated: package names, versions and package URLs. SPDX 2.3 cannot declare a
+document complete, so a document is assumed to cover the package types that it contains.
 """
 
 from __future__ import annotations
@@ -15,44 +15,46 @@ MEDIA_TYPE: Final = "application/spdx+json"
 
 SPEC_VERSION: Final = "SPDX-2.3"
 
-#: Values that stand for "no value".
+#: SPDX placeholders for a missing value.
 _ABSENT: Final = frozenset({"NOASSERTION", "NONE"})
 
 
-def components_in(document: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+def parse_components(document: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Yields the packages as CycloneDX components: one for each package URL. Raises `BadDocument`."""
     if document["spdxVersion"] != SPEC_VERSION:
         version = str(document["spdxVersion"])[:20]
         raise BadDocument("SBOM_VERSION_UNKNOWN", f"spdxVersion {version!r} is not {SPEC_VERSION}")
-    for place, package in _objects(document, "packages", ""):
-        # The purposes have the names of CycloneDX's types. Writers differ in "-" and "_".
-        purpose = _text(package, "primaryPackagePurpose", place, required=False)
-        version = _text(package, "versionInfo", place, required=False)
+    for path, package in _iter_objects(document, "packages", ""):
+        # SPDX purposes match CycloneDX type names. Tools use both "-" and "_" as separators.
+        purpose = _get_string(package, "primaryPackagePurpose", path, required=False)
+        version = _get_string(package, "versionInfo", path, required=False)
         component = {
             "type": purpose.lower().replace("_", "-"),
-            "name": _text(package, "name", place),
+            "name": _get_string(package, "name", path),
             "version": "" if version in _ABSENT else version,
         }
         purls = [
-            _text(reference, "referenceLocator", at)
-            for at, reference in _objects(package, "externalRefs", place)
-            if _text(reference, "referenceType", at) == "purl"
+            _get_string(reference, "referenceLocator", reference_path)
+            for reference_path, reference in _iter_objects(package, "externalRefs", path)
+            if _get_string(reference, "referenceType", reference_path) == "purl"
         ]
         yield from (component | {"purl": purl} for purl in purls or [""])
 
 
-def _objects(
-    parent: Mapping[str, Any], name: str, place: str
+def _iter_objects(
+    parent: Mapping[str, Any], name: str, path: str
 ) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yields the objects of a list that may be absent, each with its place."""
+    """Yields (path, object) for each item of an optional list field."""
     items = parent.get(name, [])
     if not isinstance(items, list) or not all(isinstance(item, dict) for item in items):
-        raise BadDocument("SBOM_INVALID", f"not valid at {place}{name}: it is no list of objects")
-    return ((f"{place}{name}/{number}/", item) for number, item in enumerate(items))
+        raise BadDocument(
+            "SBOM_INVALID", f"schema violation at {path}{name}: expected a list of objects"
+        )
+    return ((f"{path}{name}/{number}/", item) for number, item in enumerate(items))
 
 
-def _text(parent: Mapping[str, Any], name: str, place: str, *, required: bool = True) -> str:
+def _get_string(parent: Mapping[str, Any], name: str, path: str, *, required: bool = True) -> str:
     text = parent.get(name, None if required else "")
     if not isinstance(text, str):
-        raise BadDocument("SBOM_INVALID", f"not valid at {place}{name}: a text is expected")
+        raise BadDocument("SBOM_INVALID", f"schema violation at {path}{name}: expected a string")
     return text

@@ -1,13 +1,15 @@
-"""Indexes SBOM documents by component, in SQLite.
+"""An inverted index from package versions to SBOM documents, stored in SQLite.
 
-Documents are named by their digest, so no entry can be wrong. The file is a cache, and may be deleted at any time.
+Documents are identified by digest, so entries never become stale. The file is a cache that can be rebuilt.
 
-For each version of a component (and the source it was built from), the index stores the numbers of the documents that
-contain it. They are stored in segments of 8192 documents. A segment is a bitmap, or a list of 16-bit numbers if there
-are only a few (Chambi, Lemire et al., "Better bitmap performance with Roaring bitmaps", 2016). So 30 million pairs of
-component and document take about ten megabytes, and a query reads a few hundred short rows. The types of packages that
-a document covers are stored in the same way as components. Documents are added in batches. The segment that is being
-filled stays in memory until its batch is written.
+Each component (a package version and its source package) has a posting list of the documents that contain it. Posting
+lists are split into segments of 8192 documents. A dense segment is stored as a bitmap, and a sparse segment as a list
+of 16-bit offsets (Chambi, Lemire et al., "Better bitmap performance with Roaring bitmaps", 2016). For example, a
+component in documents 3 and 8200 has two rows: segment 0 with offset 3, and segment 1 with offset 8. Thirty million
+component-document pairs take about 10 MB, and a query reads a few hundred short rows.
+
+A document's covered package types are indexed as markers, which are components without a name. Documents are added in
+batches, and the current segment stays in memory until its batch is written.
 """
 
 from __future__ import annotations
@@ -26,31 +28,31 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.eventlog.disk import close_on_error, disk_unwritable_reason
-from controller.features.supply.sboms.distributions import is_release
+from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import Package, pypi_name
-from controller.features.supply.sboms.question import Question
-from controller.features.supply.sboms.sbom import EVERY_KIND, Component, Sbom
+from controller.features.supply.sboms.question import PackageQuery
+from controller.features.supply.sboms.sbom import ALL_TYPES, Sbom, SbomComponent
 from controller.features.supply.sboms.version_ranges import InRange
 
-Bits = npt.NDArray[np.bool_]
+BoolMask = npt.NDArray[np.bool_]
 
-#: Version of the tables. A file with another version is replaced by an empty one.
-LAYOUT: Final = 3
+#: A file with a different schema version is discarded and rebuilt.
+SCHEMA_VERSION: Final = 3
 
-#: Documents in one segment. Its bitmap takes one KiB.
-SEGMENT: Final = 8192
-MAP_BYTES: Final = SEGMENT // 8
+#: The number of documents per segment. A segment's bitmap is 1 KiB.
+SEGMENT_SIZE: Final = 8192
+BITMAP_BYTES: Final = SEGMENT_SIZE // 8
 
 #: Largest number of members for which a list is shorter than a bitmap.
-LIST_MEMBERS: Final = MAP_BYTES // 2 - 1
+MAX_LIST_MEMBERS: Final = BITMAP_BYTES // 2 - 1
 
-#: Largest file. Above this no documents are added, and their nodes count as not read.
+#: Maximum file size. Once it is reached, new documents are not indexed, and their nodes are reported as not read.
 MAX_FILE_BYTES: Final = 1024 * 1024 * 1024
 
-#: SQLite's page cache.
+#: SQLite page cache size.
 CACHE_KIB: Final = 32 * 1024
 
-#: Values in one query. SQLite's own limit is much higher.
+#: Maximum number of bound parameters per query, well below SQLite's limit.
 MAX_QUERY_VALUES: Final = 500
 
 _TABLES: Final = """
@@ -72,17 +74,17 @@ CREATE TABLE posting (
 """
 
 
-#: The source of a component if it is unknown what the component was built from.
+#: The source package ID of a component whose source is unknown.
 NO_SOURCE: Final = 0
 
-#: Notes about a type of packages, stored as versions. The first: the document covers this type. The second: it does not
-#: name the sources of such packages.
+#: Markers, stored in the version field. `COVERED` means that the document lists all packages of a type, and
+#: `_SOURCELESS` that it does not specify their source packages.
 COVERED: Final = "covered"
 _SOURCELESS: Final = "sourceless"
 
 
 class _Row(NamedTuple):
-    """A component with its package."""
+    """A component row joined with its package."""
 
     type: str
     namespace: str
@@ -94,7 +96,7 @@ class _Row(NamedTuple):
     distro_release: str
 
 
-class Document(NamedTuple):
+class IndexedSbom(NamedTuple):
     """The index entry of a document."""
 
     number: int
@@ -105,17 +107,17 @@ class Document(NamedTuple):
 
 
 class VersionMatch(NamedTuple):
-    """A version that is in the range, or may be, and the documents that contain it."""
+    """A package version that is or may be in the queried range, and the documents that contain it."""
 
     purl: str
-    #: The stored members, by segment.
+    #: The encoded posting list, keyed by segment.
     members: Mapping[int, bytes]
 
     def is_in(self, document: int) -> bool:
         """Returns whether a document contains this version."""
-        segment, index_in_segment = divmod(document, SEGMENT)
+        segment, index_in_segment = divmod(document, SEGMENT_SIZE)
         members = self.members.get(segment, b"")
-        if len(members) == MAP_BYTES:
+        if len(members) == BITMAP_BYTES:
             return bool(members[index_in_segment >> 3] >> (index_in_segment & 7) & 1)
         numbers = memoryview(members).cast("H")
         index = bisect_left(numbers, index_in_segment)
@@ -124,22 +126,22 @@ class VersionMatch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PackageMatches:
-    """The result of a query for a package and a range of versions. The arrays are indexed by document number."""
+    """The result of a package query. The arrays are indexed by document number."""
 
-    affected: Bits
+    affected: BoolMask
     #: Documents with a version that cannot be compared with the range.
-    unknown: Bits
-    #: Documents that do not cover this type of package, so they would not list it.
-    uncovered: Bits
+    unknown: BoolMask
+    #: Documents that do not cover this package type, so the package's absence is inconclusive.
+    uncovered: BoolMask
     versions: Sequence[VersionMatch]
     documents: int
 
 
 class SbomStore:
-    """The index in one file. All calls block on disk I/O. Calls from several threads run one after the other."""
+    """The SBOM index database. Methods block on disk I/O, and are serialized by a lock."""
 
     def __init__(self, path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
-        #: Documents that were added since the file was opened.
+        #: The number of documents added since the file was opened.
         self.added_count = 0
         self._path = path
         self._max_bytes = max_bytes
@@ -155,14 +157,14 @@ class SbomStore:
 
     @property
     def size_bytes(self) -> int:
-        """Size of the file's pages in bytes."""
+        """The database size in bytes."""
         with self._lock:
             return self._size_bytes()
 
-    def lookup(self, digests: Iterable[str]) -> dict[str, Document]:
-        """Returns the entries of those digests that are in the index."""
+    def lookup(self, digests: Iterable[str]) -> dict[str, IndexedSbom]:
+        """Returns the index entries for `digests`, omitting digests that are not indexed."""
         unique_digests = list(dict.fromkeys(digests))
-        entries: dict[str, Document] = {}
+        entries: dict[str, IndexedSbom] = {}
         with self._lock:
             for start in range(0, len(unique_digests), MAX_QUERY_VALUES):
                 chunk = unique_digests[start : start + MAX_QUERY_VALUES]
@@ -172,16 +174,16 @@ class SbomStore:
                     f" WHERE digest IN ({placeholders})",
                     chunk,
                 )
-                entries.update((row[0], Document(*row[1:])) for row in rows)
+                entries.update((row[0], IndexedSbom(*row[1:])) for row in rows)
         return entries
 
-    def add(self, documents: Sequence[tuple[str, Sbom | str]]) -> dict[str, Document]:
-        """Adds documents by digest, each with its contents or the reason why it is invalid. Uses one transaction.
+    def add(self, documents: Sequence[tuple[str, Sbom | str]]) -> dict[str, IndexedSbom]:
+        """Indexes (digest, parsed SBOM or error reason) pairs in a single transaction. Raises `sqlite3.Error`.
 
-        Adds nothing if the file has reached its largest size. Returns the entries of all documents that are now in the
-        index. Raises `sqlite3.Error`.
+        Returns the entries of the given documents, including any that were already indexed. Adds nothing if the file
+        has reached its maximum size.
         """
-        added: dict[str, Document] = {}
+        added: dict[str, IndexedSbom] = {}
         existing = self.lookup(digest for digest, _ in documents)
         with self._lock, self._db:
             if self._size_bytes() >= self._max_bytes:
@@ -191,67 +193,69 @@ class SbomStore:
             for digest, sbom in documents:
                 if digest in existing or digest in added:
                     continue
-                if number % SEGMENT == 0:
+                if number % SEGMENT_SIZE == 0:
                     self._write(number - 1, open_bitmaps)
                     open_bitmaps = {}
                 added[digest] = self._insert(number, digest, sbom)
                 if isinstance(sbom, Sbom):
-                    self._note(number, _notes(sbom), open_bitmaps)
+                    self._note(number, _components_and_markers(sbom), open_bitmaps)
                 number += 1
             self._write(number - 1, open_bitmaps)
             self.added_count += len(added)
         return existing | added
 
-    def find(self, question: Question) -> PackageMatches:
-        """Returns the documents that contain a package in a range of versions.
+    def find(self, query: PackageQuery) -> PackageMatches:
+        """Returns the documents that contain a package within a version range.
 
-        A package also matches if it was built from a source of that name. Only documents that cover all types can rule
-        out a plain name.
+        Packages built from a matching source package also match. A plain name can be ruled out only by documents that
+        cover all package types.
         """
         affected: dict[int, VersionMatch] = {}
         unknown: dict[int, VersionMatch] = {}
-        purl = question.purl
-        type_, asked_release = purl.package.type, purl.distro_release
+        purl = query.purl
+        type_, queried_release = purl.package.type, purl.distro_release
         with self._lock:
             count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
-            evaluate = functools.cache(question.evaluate)
-            for row, version, is_certain in self._candidates(question):
+            evaluate = functools.cache(query.evaluate)
+            for row, version, is_certain in self._candidates(query):
                 result = evaluate(row.type, version)
-                in_release = is_release(row.distro_release, asked_release)
+                in_release = matches_release(row.distro_release, queried_release)
                 if result is not InRange.NO and in_release is not False and row.id not in affected:
                     is_affected = result is InRange.YES and is_certain and in_release
                     (affected if is_affected else unknown)[row.id] = VersionMatch(
                         Package(*row[:3]).purl(row.version, row.distro_release),
                         self._members(row.id),
                     )
-            covered = [self._noted(each, COVERED, count) for each in (type_, EVERY_KIND)]
+            covered = [self._noted(kind, COVERED, count) for kind in (type_, ALL_TYPES)]
             uncovered = ~(covered[0] | covered[1])
             if purl.is_source:
                 uncovered |= self._noted(type_, _SOURCELESS, count)
-        certain = _documents((each.members for each in affected.values()), count)
-        doubtful = _documents((each.members for each in unknown.values()), count)
+        affected_mask = _union_postings((match.members for match in affected.values()), count)
+        unknown_mask = _union_postings((match.members for match in unknown.values()), count)
         matches = (*affected.values(), *unknown.values())
-        return PackageMatches(certain, doubtful & ~certain, uncovered, matches, count)
+        return PackageMatches(
+            affected_mask, unknown_mask & ~affected_mask, uncovered, matches, count
+        )
 
-    def _candidates(self, question: Question) -> Iterator[tuple[_Row, str, bool]]:
+    def _candidates(self, query: PackageQuery) -> Iterator[tuple[_Row, str, bool]]:
         """Yields matching components, each with the version to compare and whether the match is certain."""
-        purl = question.purl
-        for package in self._named(purl.package) if question.is_plain else [purl.package]:
-            is_anywhere = package.is_anywhere and not question.is_plain
-            for row in self._rows(package, "package", anywhere=is_anywhere):
+        purl = query.purl
+        for package in self._named(purl.package) if query.is_plain else [purl.package]:
+            any_namespace = package.is_anywhere and not query.is_plain
+            for row in self._rows(package, "package", anywhere=any_namespace):
                 if not purl.is_source or row.source == NO_SOURCE:
                     is_certain = not purl.is_source and bool(
                         package.namespace or not purl.package.namespace
                     )
                     yield row, row.version, is_certain
-            for row in self._rows(package, "source", anywhere=is_anywhere):
+            for row in self._rows(package, "source", anywhere=any_namespace):
                 yield row, row.source_version, True
-        for other in purl.maybe:
-            for row in self._rows(other, "package"):
+        for alternative in purl.maybe:
+            for row in self._rows(alternative, "package"):
                 yield row, row.version, False
 
     def _named(self, plain: Package) -> list[Package]:
-        """Returns the packages of all types that have a plain name, and its namespace or none."""
+        """Returns the packages of any type that match a plain name and its optional namespace."""
         rows = self._db.execute(
             "SELECT type, namespace, name FROM package WHERE name = ? COLLATE NOCASE"
             " UNION SELECT type, namespace, name FROM package WHERE name = ? AND type = 'pypi'",
@@ -270,22 +274,22 @@ class SbomStore:
             count: int = self._db.execute("SELECT count(*) FROM component").fetchone()[0]
         return count
 
-    def components_after(self, last: int) -> tuple[dict[int, Component], int]:
-        """Returns the components and notes with an id above `last`, by id, and the number of documents at that time."""
+    def components_after(self, last_id: int) -> tuple[dict[int, SbomComponent], int]:
+        """Returns the components and markers with an ID greater than `last_id`, and the current document count."""
         with self._lock:
             count = self._db.execute("SELECT ifnull(max(id), -1) + 1 FROM document").fetchone()[0]
             rows = self._db.execute(
                 "SELECT component.id, own.type, own.namespace, own.name, version, ifnull(origin.name, ''),"
                 " source_version, distro_release FROM component JOIN package AS own ON own.id = package"
                 " LEFT JOIN package AS origin ON origin.id = source WHERE component.id > ?",
-                (last,),
+                (last_id,),
             ).fetchall()
-        return {row[0]: Component(Package(*row[1:4]), *row[4:]) for row in rows}, count
+        return {row[0]: SbomComponent(Package(*row[1:4]), *row[4:]) for row in rows}, count
 
     def postings(
         self, components: Sequence[int], segments: range
     ) -> Iterator[list[tuple[int, int, bytes]]]:
-        """Yields batches of component, segment and stored members. Other calls can run between two batches."""
+        """Yields batches of (component ID, segment, encoded members). The lock is released between batches."""
         for start in range(0, len(components), MAX_QUERY_VALUES):
             chunk = components[start : start + MAX_QUERY_VALUES]
             with self._lock:
@@ -296,33 +300,36 @@ class SbomStore:
                 ).fetchall()
             yield rows
 
-    def packages_after(self, number: int) -> list[tuple[int, Package]]:
-        """Returns the packages that were added after one, in order, with their numbers from 1."""
+    def packages_after(self, last_id: int) -> list[tuple[int, Package]]:
+        """Returns (ID, package) for the packages with an ID greater than `last_id`, in order. IDs start at 1."""
         with self._lock:
             query = "SELECT * FROM package WHERE id > ? AND name != '' ORDER BY id"
-            return [(row[0], Package(*row[1:])) for row in self._db.execute(query, (number,))]
+            return [(row[0], Package(*row[1:])) for row in self._db.execute(query, (last_id,))]
 
     def has_any(self, packages: Iterable[int], documents: npt.NDArray[np.int32]) -> bool:
-        """Tells whether one of some documents contains one of some packages, all by number."""
-        asked = np.bincount(documents, minlength=documents.max(initial=0) + SEGMENT) > 0
+        """Returns whether any of the given documents contains any of the given package IDs."""
+        document_mask = (
+            np.bincount(documents, minlength=documents.max(initial=0) + SEGMENT_SIZE) > 0
+        )
         query = "SELECT segment, members FROM component JOIN posting ON component = id WHERE package = ?"
         for package in packages:
             with self._lock:
                 rows = self._db.execute(query, (package,)).fetchall()
             for segment, members in rows:
-                part = asked[segment * SEGMENT :][:SEGMENT]
-                if part.any() and (part & _bits(members)).any():
+                segment_mask = document_mask[segment * SEGMENT_SIZE :][:SEGMENT_SIZE]
+                if segment_mask.any() and (segment_mask & _decode_segment(members)).any():
                     return True
         return False
 
     def _open(self) -> sqlite3.Connection:
-        """Opens the file. Replaces it by an empty one if it is unreadable or has another version. If the disk accepts
-        no writes, the index is in memory until the next start.
+        """Opens the database, recreating it if it is unreadable or has a different schema version.
+
+        Falls back to an in-memory database until the next restart if the disk is not writable.
         """
         if disk_unwritable_reason(self._path.parent):
             return self._create(":memory:")
         with suppress(sqlite3.DatabaseError), close_on_error(self._connect(self._path)) as db:
-            if db.execute("PRAGMA user_version").fetchone()[0] == LAYOUT:
+            if db.execute("PRAGMA user_version").fetchone()[0] == SCHEMA_VERSION:
                 db.execute("SELECT count(*) FROM package").fetchone()
                 return db
             db.close()
@@ -332,13 +339,13 @@ class SbomStore:
             return self._create(self._path)
         return self._create(":memory:")
 
-    def _create(self, where: Path | str) -> sqlite3.Connection:
-        with close_on_error(self._connect(where)) as db:
-            db.executescript(f"{_TABLES} PRAGMA user_version = {LAYOUT};")
+    def _create(self, database: Path | str) -> sqlite3.Connection:
+        with close_on_error(self._connect(database)) as db:
+            db.executescript(f"{_TABLES} PRAGMA user_version = {SCHEMA_VERSION};")
         return db
 
-    def _connect(self, where: Path | str) -> sqlite3.Connection:
-        with close_on_error(sqlite3.connect(where, check_same_thread=False)) as db:
+    def _connect(self, database: Path | str) -> sqlite3.Connection:
+        with close_on_error(sqlite3.connect(database, check_same_thread=False)) as db:
             # After a power failure, a cache may lose its last batch, but it must not be corrupt.
             db.execute("PRAGMA journal_mode = WAL")
             db.execute("PRAGMA synchronous = NORMAL")
@@ -350,11 +357,11 @@ class SbomStore:
         size: int = self._db.execute("PRAGMA page_size").fetchone()[0]
         return pages * size
 
-    def _insert(self, number: int, digest: str, sbom: Sbom | str) -> Document:
+    def _insert(self, number: int, digest: str, sbom: Sbom | str) -> IndexedSbom:
         document = (
-            Document(number, "", sbom.component_count, sbom.unidentified_count)
+            IndexedSbom(number, "", sbom.component_count, sbom.unidentified_count)
             if isinstance(sbom, Sbom)
-            else Document(number, sbom, 0, 0)
+            else IndexedSbom(number, sbom, 0, 0)
         )
         self._db.execute(
             "INSERT INTO document VALUES (?, ?, ?, ?, ?)", (number, digest, *document[1:])
@@ -362,10 +369,10 @@ class SbomStore:
         return document
 
     def _note(
-        self, number: int, components: Iterable[Component], open_bitmaps: dict[int, bytearray]
+        self, number: int, components: Iterable[SbomComponent], open_bitmaps: dict[int, bytearray]
     ) -> None:
-        """Adds a document to the bitmaps of its components, in its segment."""
-        segment, index_in_segment = divmod(number, SEGMENT)
+        """Sets a document's bit in the open segment bitmap of each of its components."""
+        segment, index_in_segment = divmod(number, SEGMENT_SIZE)
         byte, bit = index_in_segment >> 3, 1 << (index_in_segment & 7)
         for component in components:
             id_ = self._component_id(component)
@@ -374,7 +381,7 @@ class SbomStore:
                 bits = open_bitmaps[id_] = self._map_of(id_, segment)
             bits[byte] |= bit
 
-    def _component_id(self, component: Component) -> int:
+    def _component_id(self, component: SbomComponent) -> int:
         package = self._package_id(component.package)
         source = (
             self._package_id(component.package._replace(name=component.source))
@@ -407,22 +414,20 @@ class SbomStore:
             )
         return id_
 
-    def _rows(self, package: Package, by: str, *, anywhere: bool = False) -> list[_Row]:
-        """Returns the components that belong to a package, or with `by` "source", those built from it. `anywhere`
-        ignores the namespace.
-        """
+    def _rows(self, package: Package, column: str, *, anywhere: bool = False) -> list[_Row]:
+        """Returns a package's components or, if `column` is "source", the components built from the package."""
         condition = "" if anywhere else " AND named.namespace = ?"
         rows = self._db.execute(
             "SELECT own.type, own.namespace, own.name, version, component.id, source,"  # noqa: S608 own words
             " source_version, distro_release"
-            f" FROM package AS named JOIN component ON {by} = named.id JOIN package AS own ON own.id = package"
+            f" FROM package AS named JOIN component ON {column} = named.id JOIN package AS own ON own.id = package"
             f" WHERE named.name = ? AND named.type = ?{condition}",
             (package.name, package.type, package.namespace)[: 2 + bool(condition)],
         )
         return [_Row(*row) for row in rows]
 
     def _id(self, table: str, condition: str, values: Sequence[object]) -> int:
-        """Returns the id of a row, which may be new. `table` and `condition` must be constants of this module."""
+        """Returns a row's ID, inserting the row if necessary. `table` and `condition` must be trusted SQL."""
         name = table.partition(" ")[0]
         row = self._db.execute(f"SELECT id FROM {name} WHERE {condition}", values).fetchone()  # noqa: S608
         if row is not None:
@@ -436,65 +441,70 @@ class SbomStore:
             "SELECT members FROM posting WHERE component = ? AND segment = ?", (component, segment)
         ).fetchone()
         if stored is None:
-            return bytearray(MAP_BYTES)
-        return bytearray(np.packbits(_bits(stored[0]), bitorder="little").tobytes())
+            return bytearray(BITMAP_BYTES)
+        return bytearray(np.packbits(_decode_segment(stored[0]), bitorder="little").tobytes())
 
     def _write(self, last: int, open_bitmaps: Mapping[int, bytearray]) -> None:
         """Writes the bitmaps of the segment that contains the document `last`."""
-        segment = last // SEGMENT
+        segment = last // SEGMENT_SIZE
         self._db.executemany(
             "INSERT OR REPLACE INTO posting VALUES (?, ?, ?)",
-            ((component, segment, _packed(bits)) for component, bits in open_bitmaps.items()),
+            (
+                (component, segment, _encode_segment(bits))
+                for component, bits in open_bitmaps.items()
+            ),
         )
 
     def _members(self, component: int) -> dict[int, bytes]:
-        """Returns the stored members of a component, by segment."""
+        """Returns a component's encoded posting list, keyed by segment."""
         rows = self._db.execute(
             "SELECT segment, members FROM posting WHERE component = ?", (component,)
         )
         return dict(rows.fetchall())
 
-    def _noted(self, type_: str, note: str, count: int) -> Bits:
-        """Returns the documents with a note about a type of packages."""
+    def _noted(self, type_: str, marker: str, count: int) -> BoolMask:
+        """Returns a mask of the documents that have `marker` for a package type."""
         rows = self._rows(Package(type_, "", ""), "package")
-        return _documents((self._members(row.id) for row in rows if row.version == note), count)
+        return _union_postings(
+            (self._members(row.id) for row in rows if row.version == marker), count
+        )
 
 
-def _notes(sbom: Sbom) -> Iterator[Component]:
-    """Yields the components of a document, and its notes in the form of components without a name."""
+def _components_and_markers(sbom: Sbom) -> Iterator[SbomComponent]:
+    """Yields an SBOM's components, followed by its coverage markers."""
     yield from sbom.components
     yield from sbom.doubtful
     for type_ in sbom.covers:
-        yield Component(Package(type_, "", ""), COVERED)
+        yield SbomComponent(Package(type_, "", ""), COVERED)
     for type_ in sbom.without_sources:
-        yield Component(Package(type_, "", ""), _SOURCELESS)
+        yield SbomComponent(Package(type_, "", ""), _SOURCELESS)
 
 
-def _bits(members: bytes) -> Bits:
-    """Returns the bitmap for stored members of a segment."""
-    if len(members) == MAP_BYTES:
+def _decode_segment(members: bytes) -> BoolMask:
+    """Decodes a stored segment into a boolean mask."""
+    if len(members) == BITMAP_BYTES:
         return np.unpackbits(np.frombuffer(members, np.uint8), bitorder="little").view(np.bool_)
-    bits = np.zeros(SEGMENT, np.bool_)
+    bits = np.zeros(SEGMENT_SIZE, np.bool_)
     bits[np.frombuffer(members, np.uint16)] = True
     return bits
 
 
-def _documents(stored: Iterable[Mapping[int, bytes]], count: int) -> Bits:
-    """Returns the documents that contain at least one of some components."""
-    mask = np.zeros(count + SEGMENT, np.bool_)
-    for members in stored:
+def _union_postings(posting_lists: Iterable[Mapping[int, bytes]], count: int) -> BoolMask:
+    """Returns the union of posting lists as a mask over `count` documents."""
+    mask = np.zeros(count + SEGMENT_SIZE, np.bool_)
+    for members in posting_lists:
         for segment, packed in members.items():
-            offset = segment * SEGMENT
-            if len(packed) == MAP_BYTES:
-                mask[offset : offset + SEGMENT] |= _bits(packed)
+            offset = segment * SEGMENT_SIZE
+            if len(packed) == BITMAP_BYTES:
+                mask[offset : offset + SEGMENT_SIZE] |= _decode_segment(packed)
             else:
                 mask[offset + np.frombuffer(packed, np.uint16).astype(np.int64)] = True
     return mask[:count]
 
 
-def _packed(bits: bytearray) -> bytes:
-    """Returns the stored form of a bitmap: a list of its members if they are few, else the bitmap."""
-    if int.from_bytes(bits, "little").bit_count() > LIST_MEMBERS:
+def _encode_segment(bits: bytearray) -> bytes:
+    """Encodes a segment as a list of offsets if it is sparse, and as a bitmap otherwise."""
+    if int.from_bytes(bits, "little").bit_count() > MAX_LIST_MEMBERS:
         return bytes(bits)
     members = np.flatnonzero(np.unpackbits(np.frombuffer(bits, np.uint8), bitorder="little"))
     return members.astype(np.uint16).tobytes()

@@ -85,7 +85,7 @@ async def test_a_false_manifest_image_id_platform_or_layer_fails(root: Controlle
 async def test_an_image_is_verified_once_its_documents_are_there(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(verifier, "LONGEST_WAIT_S", 0.05)
+    monkeypatch.setattr(verifier, "MAX_RECHECK_INTERVAL_S", 0.05)
     await verify_controller(root, SIGNER)
     verdict = (await create(root, signed(content(SIGNED, "amd64")))).verdict
     assert (verdict.state, verdict.findings[-1].reason) == (UNVERIFIABLE, "IMAGE_NOT_HELD")

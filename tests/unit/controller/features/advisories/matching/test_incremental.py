@@ -27,8 +27,8 @@ from controller.features.advisories.osv.records import Advisory, read_advisory
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
 from controller.features.advisories.vex.suppressions import Suppressions
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import Component, Sbom
-from controller.features.supply.sboms.store import SEGMENT, SbomStore
+from controller.features.supply.sboms.sbom import Sbom, SbomComponent
+from controller.features.supply.sboms.store import SEGMENT_SIZE, SbomStore
 from souverix.v1 import artifact_pb2
 from tests.advisories import affected, record
 from tests.examples import seeds
@@ -37,18 +37,18 @@ from tests.feeds import archive_of
 NOW_MS = 1_800_000_000_000
 
 
-def pypi(name: str, version: str) -> Component:
-    return Component(Package("pypi", "", name), version)
+def pypi(name: str, version: str) -> SbomComponent:
+    return SbomComponent(Package("pypi", "", name), version)
 
 
-def red_hat(version: str, release: str) -> Component:
-    return Component(Package("rpm", "redhat", "oak"), version, distro_release=release)
+def red_hat(version: str, release: str) -> SbomComponent:
+    return SbomComponent(Package("rpm", "redhat", "oak"), version, distro_release=release)
 
 
 CATALOGUE = [
     *(pypi(name, version) for name in "abc" for version in ("1", "2", "3", "odd")),
     *(
-        Component(Package("deb", "debian", f"{kind}{name}"), "9", name, version, release)
+        SbomComponent(Package("deb", "debian", f"{kind}{name}"), "9", name, version, release)
         for kind in ("", "lib")
         for name in "ab"
         for version in "13"
@@ -64,7 +64,7 @@ class World:
         self.stores = stores
         self.matcher = Matcher(*stores)
         self.advisories: dict[str, Advisory] = {}
-        self.documents: list[list[Component]] = []
+        self.documents: list[list[SbomComponent]] = []
 
     def learn(self, content: bytes) -> frozenset[str]:
         advisory = read_advisory(content)
@@ -72,7 +72,7 @@ class World:
         (path := self.stores.feeds.path.with_name("record.json")).write_bytes(content)
         return import_into(self.stores.feeds, path, NOW_MS).changed
 
-    def add(self, *documents: list[Component]) -> None:
+    def add(self, *documents: list[SbomComponent]) -> None:
         sboms = [Sbom("1.6", tuple(each), 0, 0, covers=frozenset("*")) for each in documents]
         self.stores.sboms.add([(str(n), each) for n, each in enumerate(sboms, len(self.documents))])
         self.documents += documents
@@ -183,11 +183,11 @@ def test_what_is_newer_than_the_matches_is_unknown(world: World) -> None:
 
 
 def test_lists_and_bitmaps_are_read_across_segments(world: World) -> None:
-    end, store = SEGMENT + 1500, world.stores.sboms
+    end, store = SEGMENT_SIZE + 1500, world.stores.sboms
     world.add(*([pypi("a", str(d)) for d in (2, 7, 101, 8200) if n % d == 1] for n in range(end)))
     components, _ = store.components_after(0)
     divisors = {id_: int(each.version) for id_, each in components.items() if each.package.name}
-    for first in (0, 17, SEGMENT, SEGMENT + 5):
+    for first in (0, 17, SEGMENT_SIZE, SEGMENT_SIZE + 5):
         for ids in ([*divisors], *([each] for each in divisors)):
             expected = [any(n % divisors[i] == 1 for i in ids) for n in range(first, end)]
             assert documents_with(store, ids, first, end).tolist() == expected

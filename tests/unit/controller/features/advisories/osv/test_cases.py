@@ -17,7 +17,7 @@ from controller.features.advisories.osv.evaluation import (
 from controller.features.advisories.osv.records import read_advisory
 from controller.features.advisories.osv.severity import SeverityLevel, SeverityRating
 from controller.features.advisories.osv.vulnerabilities import vulnerability_names
-from controller.features.supply.sboms.sbom import Component, read_sbom
+from controller.features.supply.sboms.sbom import SbomComponent, read_sbom
 from tests.advisories import CASES, case
 
 
@@ -50,7 +50,7 @@ OUTCOMES = {
 
 
 @functools.cache
-def components() -> dict[str, Component]:
+def components() -> dict[str, SbomComponent]:
     return {
         f"{path.stem.removeprefix('sbom-')} {component.package.name}": component
         for path in CASES.glob("sbom-*")

@@ -13,13 +13,13 @@ from controller.features.advisories.osv.evaluation import (
     find_metadata_gap,
 )
 from controller.features.advisories.osv.records import read_advisory
-from controller.features.supply.sboms.sbom import Component, read_contents
+from controller.features.supply.sboms.sbom import SbomComponent, read_contents
 from tests.advisories import affected, record
 
 NO, UNFIXED = "not affected", ""
 
 
-def component(purl: str) -> Component:
+def component(purl: str) -> SbomComponent:
     sbom = read_contents({}, [{"purl": f"pkg:{purl}"}])
     return (sbom.components + sbom.doubtful)[0]
 

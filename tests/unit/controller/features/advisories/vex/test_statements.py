@@ -17,7 +17,7 @@ from controller.features.advisories.vex.documents import (
 from controller.features.advisories.vex.products import HOST, Product, release_product
 from controller.features.advisories.vex.suppressions import Suppressions, SuppressionSource
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import Component
+from controller.features.supply.sboms.sbom import SbomComponent
 from controller.fleet.supply.trust import SupplyTrust, read_signer
 from souverix.trust.evidence.envelopes import PAYLOAD_TYPE
 from souverix.trust.evidence.release_statements import sign_envelope
@@ -42,9 +42,9 @@ NOW_MS = 1_800_000_000_000
 SOURCE = SuppressionSource("document", frozenset({"zone"}), "user:alice")
 IMAGE = release_product(gateway(payload_uri=f"registry.example/team/gateway@{DIGEST}"))
 NEXT_IMAGE = release_product(gateway(version="2", digest=OTHER_DIGEST))
-JAR = Component(Package("maven", "org.example.logging", "logger-core"), "2.14.1")
-DEB = Component(Package("deb", "ubuntu", "libcedar2"), "1:3.1-1", "cedar", "3.1-1", "22.04")
-RPM = Component(Package("rpm", "redhat", "elm-libs"), "1:3.0.7-27.el9", "elm", "", "9.4")
+JAR = SbomComponent(Package("maven", "org.example.logging", "logger-core"), "2.14.1")
+DEB = SbomComponent(Package("deb", "ubuntu", "libcedar2"), "1:3.1-1", "cedar", "3.1-1", "22.04")
+RPM = SbomComponent(Package("rpm", "redhat", "elm-libs"), "1:3.0.7-27.el9", "elm", "", "9.4")
 
 
 def verdict_on(spec: bytes | VexDocumentSpec, now_ms: int = NOW_MS, **signer: Any) -> VexVerdict:
@@ -54,7 +54,7 @@ def verdict_on(spec: bytes | VexDocumentSpec, now_ms: int = NOW_MS, **signer: An
 
 def suppresses(
     *documents: bytes | VexDocumentSpec,
-    package: Component = JAR,
+    package: SbomComponent = JAR,
     product: Product = IMAGE,
     **signer: Any,
 ) -> bool:
@@ -82,7 +82,7 @@ def suppresses(
     ],
 )  # fmt: skip
 def test_a_statement_counts_only_for_what_it_names(
-    package: Component, right: Any, wrong: Any
+    package: SbomComponent, right: Any, wrong: Any
 ) -> None:
     assert suppresses(openvex(right), package=package)
     assert not suppresses(openvex(wrong), package=package)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import EVERY_KIND, Component, Sbom, read_contents
+from controller.features.supply.sboms.sbom import ALL_TYPES, Sbom, SbomComponent, read_contents
 
 LIBSSL = Package("deb", "debian", "libssl3")
 
@@ -67,7 +67,7 @@ def test_where_sources_are_told_the_rest_have_their_own() -> None:
     bash = item("pkg:deb/debian/bash@5")
     musl = item("pkg:apk/alpine/musl@1.2")
     found = contents(told, bash, musl)
-    assert Component(Package("deb", "debian", "bash"), "5", "bash", "5") in found.components
+    assert SbomComponent(Package("deb", "debian", "bash"), "5", "bash", "5") in found.components
     assert found.without_sources == {"apk"}
 
 
@@ -75,7 +75,7 @@ def test_where_source_packages_are_listed_the_rest_are_none_themselves() -> None
     found = contents(
         item("pkg:deb/debian/openssl@3?arch=source"), item("pkg:deb/debian/libssl3@3?arch=amd64")
     )
-    assert Component(LIBSSL, "3") in found.components
+    assert SbomComponent(LIBSSL, "3") in found.components
     assert found.without_sources == frozenset()
 
 
@@ -87,8 +87,8 @@ def test_an_sbom_that_says_nothing_covers_the_kinds_it_holds() -> None:
 @pytest.mark.parametrize(
     ("composition", "covers"),
     [
-        ({"aggregate": "complete"}, {EVERY_KIND}),
-        ({"aggregate": "complete", "assemblies": ["root"]}, {EVERY_KIND}),
+        ({"aggregate": "complete"}, {ALL_TYPES}),
+        ({"aggregate": "complete", "assemblies": ["root"]}, {ALL_TYPES}),
         ({"aggregate": "incomplete_third_party_only", "assemblies": ["root"]}, set()),
         ({"aggregate": "incomplete", "dependencies": ["root"]}, set()),
         ({"aggregate": "complete", "dependencies": ["root"]}, {"npm"}),
@@ -117,7 +117,7 @@ def test_names_without_a_package_url_and_packages_without_a_version_are_doubtful
     file = {"type": "file", "name": "core.jar"}
     found = contents(nameless, file, item("pkg:npm/a"))
     assert found.doubtful == (
-        Component(Package("", "org", "core"), "1"),
-        Component(Package("npm", "", "a"), ""),
+        SbomComponent(Package("", "org", "core"), "1"),
+        SbomComponent(Package("npm", "", "a"), ""),
     )
     assert (found.components, found.unidentified_count) == ((), 3)

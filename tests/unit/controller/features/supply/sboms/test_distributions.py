@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.features.supply.sboms.distributions import is_release
+from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import read_purl
 from controller.features.supply.sboms.sbom import read_contents
 
@@ -62,6 +62,6 @@ def test_other_packages_have_the_release_of_their_only_system(
 
 
 def test_a_release_belongs_to_its_major_release() -> None:
-    told = [is_release(each, "9.4") for each in ("9.4", "9.40", "9.2", "8", "9", "")]
+    told = [matches_release(each, "9.4") for each in ("9.4", "9.40", "9.2", "8", "9", "")]
     assert told == [True, False, False, False, None, None]
-    assert [is_release(each, "9") for each in ("9", "9.4", "90")] == [True, True, False]
+    assert [matches_release(each, "9") for each in ("9", "9.4", "90")] == [True, True, False]

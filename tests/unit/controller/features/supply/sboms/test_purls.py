@@ -2,8 +2,13 @@ from __future__ import annotations
 
 import pytest
 
-from controller.features.supply.sboms.purls import Package, named_range, read_purl, read_range
-from controller.features.supply.sboms.version_ranges import BadRange, InRange
+from controller.features.supply.sboms.purls import (
+    Package,
+    purl_version_range,
+    read_purl,
+    read_range,
+)
+from controller.features.supply.sboms.version_ranges import InRange, InvalidRange
 
 OPENSSL = Package("deb", "debian", "openssl")
 
@@ -90,13 +95,13 @@ def test_unknown_scheme_is_unknown_and_never_outside(kind: str) -> None:
 def test_a_version_without_order_is_itself_and_nothing_more_is_known(text: str) -> None:
     purl = read_purl(text)
     assert purl is not None
-    range_ = named_range(purl)
+    range_ = purl_version_range(purl)
     assert range_.evaluate(purl.version) is InRange.YES
     assert range_.evaluate("sha256:13") is InRange.UNKNOWN
 
 
 def test_a_range_of_another_scheme_is_refused() -> None:
-    with pytest.raises(BadRange, match="about deb versions"):
+    with pytest.raises(InvalidRange, match="about deb versions"):
         read_range("vers:deb/<5", Package("npm", "", "lodash"))
 
 
@@ -111,5 +116,5 @@ def test_version_that_is_none_of_its_scheme_is_unknown() -> None:
     "text", ["<=<1", "vers:deb", "vers:/<1", "<1|" * 65 + "<1", "<" + "1" * 2000, "<é", "|", "<"]
 )
 def test_what_is_no_range_is_refused(text: str) -> None:
-    with pytest.raises(BadRange):
+    with pytest.raises(InvalidRange):
         read_range(text, OPENSSL)

@@ -193,5 +193,5 @@ def test_shared_sets_of_documents_give_what_each_document_gives(
     expected = [max(RANK[ranks.exposure(d)] for d in documents) for documents in plain.values()]
     assert nodes.evaluate(ranks, columns.in_domains({"ours"})).tolist() == [
         *expected,
-        exposure.OUTSIDE,
+        exposure.UNSELECTED,
     ]

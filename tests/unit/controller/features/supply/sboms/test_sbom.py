@@ -11,7 +11,7 @@ from packageurl import PackageURL
 
 from controller.features.supply.sboms import sbom
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.sbom import Component, read_sbom
+from controller.features.supply.sboms.sbom import SbomComponent, read_sbom
 from souverix.trust.evidence.documents import BadDocument
 
 
@@ -43,8 +43,8 @@ def test_documents_of_the_cyclonedx_library_are_read(writer: Any, version: str) 
 
     assert found.spec_version == version
     assert found.components == (
-        Component(Package("pypi", "", "requests"), "2.0"),
-        Component(Package("pypi", "", "urllib3"), "2.0"),
+        SbomComponent(Package("pypi", "", "requests"), "2.0"),
+        SbomComponent(Package("pypi", "", "urllib3"), "2.0"),
     )
 
 
@@ -173,11 +173,11 @@ def test_spdx_packages_are_read_by_their_package_urls() -> None:
         )
     )
     assert found.components == (
-        Component(Package("deb", "debian", "c"), "3", distro_release="12"),
-        Component(Package("gem", "", "a"), "2"),
-        Component(Package("npm", "", "a"), "1"),
+        SbomComponent(Package("deb", "debian", "c"), "3", distro_release="12"),
+        SbomComponent(Package("gem", "", "a"), "2"),
+        SbomComponent(Package("npm", "", "a"), "1"),
     )
-    assert found.doubtful == (Component(Package("", "", "b"), ""),)
+    assert found.doubtful == (SbomComponent(Package("", "", "b"), ""),)
     assert found.media_type == "application/spdx+json"
     assert found.covers == {"deb", "gem", "npm"}
 

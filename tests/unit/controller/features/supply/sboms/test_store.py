@@ -8,8 +8,8 @@ import pytest
 
 from controller.features.supply.sboms import store as tables
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.question import read_question
-from controller.features.supply.sboms.sbom import EVERY_KIND, Component, Sbom
+from controller.features.supply.sboms.question import parse_package_query
+from controller.features.supply.sboms.sbom import ALL_TYPES, Sbom, SbomComponent
 from controller.features.supply.sboms.store import PackageMatches, SbomStore
 
 OPENSSL = Package("deb", "debian", "openssl")
@@ -17,7 +17,7 @@ BASH = Package("deb", "debian", "bash")
 
 
 def sbom(*components: tuple[Package, str]) -> Sbom:
-    held = tuple(sorted(Component(*each) for each in components))
+    held = tuple(sorted(SbomComponent(*each) for each in components))
     return Sbom("1.6", held, len(held), 0)
 
 
@@ -31,7 +31,7 @@ def store(tmp_path: Path) -> Iterator[SbomStore]:
 def find(
     store: SbomStore, package: Package, text: str = "", qualifiers: str = ""
 ) -> PackageMatches:
-    return store.find(read_question(package.purl() + qualifiers, text))
+    return store.find(parse_package_query(package.purl() + qualifiers, text))
 
 
 def affected(store: SbomStore, text: str, package: Package = OPENSSL) -> list[int]:
@@ -72,9 +72,9 @@ def test_refused_documents_have_a_number_and_no_components(store: SbomStore) -> 
 def test_index_agrees_with_a_scan_over_segments_and_lots(
     store: SbomStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tables, "SEGMENT", 64)
-    monkeypatch.setattr(tables, "MAP_BYTES", 8)
-    monkeypatch.setattr(tables, "LIST_MEMBERS", 3)
+    monkeypatch.setattr(tables, "SEGMENT_SIZE", 64)
+    monkeypatch.setattr(tables, "BITMAP_BYTES", 8)
+    monkeypatch.setattr(tables, "MAX_LIST_MEMBERS", 3)
     chance = random.Random(5)
     packages = [Package("deb", "debian", f"p{n}") for n in range(5)]
     documents = [
@@ -106,7 +106,7 @@ def test_index_is_kept_and_one_of_another_layout_is_begun_anew(
     second = SbomStore(path)
     assert "a" in second.lookup(["a"])
     second.close()
-    monkeypatch.setattr(tables, "LAYOUT", 99)
+    monkeypatch.setattr(tables, "SCHEMA_VERSION", 99)
     third = SbomStore(path)
     assert third.lookup(["a"]) == {}
     third.close()
@@ -139,7 +139,7 @@ def test_on_a_disk_that_takes_no_writes_the_index_is_in_memory(
 
 def test_documents_are_found_by_the_source_of_a_component(store: SbomStore) -> None:
     libssl = Package("deb", "debian", "libssl3")
-    told = Component(libssl, "3.0.9+b1", "openssl", "3.0.9")
+    told = SbomComponent(libssl, "3.0.9+b1", "openssl", "3.0.9")
     store.add([("a", Sbom("1.6", (told,), 1, 0, covers=frozenset({"deb"})))])
     for qualifiers in ("", "?arch=source"):
         found = find(store, OPENSSL, "<=3.0.9", qualifiers)
@@ -151,7 +151,7 @@ def test_documents_are_found_by_the_source_of_a_component(store: SbomStore) -> N
 
 
 def test_documents_that_do_not_cover_a_kind_are_told_apart(store: SbomStore) -> None:
-    deb, all_ = frozenset({"deb"}), frozenset({EVERY_KIND})
+    deb, all_ = frozenset({"deb"}), frozenset({ALL_TYPES})
     store.add(
         [
             ("deb", Sbom("1.6", (), 0, 0, covers=deb)),

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from controller.features.supply.sboms.version_ranges import (
-    BadRange,
     InRange,
+    InvalidRange,
     parse_constraints,
     parse_range,
 )
@@ -100,7 +100,7 @@ def test_ranges_are_read_as_their_kind_of_package_means_them(
 def test_what_cannot_be_translated_is_refused_with_its_place(
     scheme: str, text: str, place: str
 ) -> None:
-    with pytest.raises(BadRange) as caught:
+    with pytest.raises(InvalidRange) as caught:
         parse_range(text, SCHEMES[scheme])
     assert place in str(caught.value)
 
@@ -134,7 +134,7 @@ def test_constraints_are_judged_as_vers_defines_them(text: str, inside: str, out
     ],
 )
 def test_constraints_that_vers_forbids_are_refused_with_their_place(text: str, place: str) -> None:
-    with pytest.raises(BadRange) as caught:
+    with pytest.raises(InvalidRange) as caught:
         parse_constraints(text, SCHEMES["deb"])
     assert place in str(caught.value)
 
