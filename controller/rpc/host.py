@@ -43,7 +43,7 @@ from controller.telemetry.catalogue import GaugeValue
 from federation.rules.keys import KEY_UNKNOWN
 from souverix.agent.v1 import nodelink_pb2_grpc, relay_pb2_grpc
 from souverix.payloads.files import PayloadStore
-from souverix.payloads.limited_link import Carry, carry_freely, limited
+from souverix.payloads.limited_link import Carry, apply_link_limits, carry_unlimited
 
 _log = logging.getLogger(__name__)
 
@@ -245,10 +245,10 @@ def _create_payload_components(
 ) -> tuple[ReplicatedPayloads, PayloadAuthorizer, Carry]:
     config, data_dir = replica.config, replica.config.controller.data_dir
     source, fetch_owners, find_delta = None, None, None
-    carry: Carry = carry_freely
+    carry: Carry = carry_unlimited
     if config.parent is not None:
         parent = ParentPayloadClient(replica, links, config.parent)
-        source, find_delta, carry = limited(
+        source, find_delta, carry = apply_link_limits(
             parent.fetch, parent.find_delta, config.uplink, data_dir
         )
         fetch_owners = parent.owners

@@ -54,8 +54,8 @@ from souverix.node.work.local_events import INFO, WARNING
 from souverix.node.work.pins import OfferedSuccessions
 from souverix.node.work.reporter import Reporter
 from souverix.node.work.scripts import Scripts
-from souverix.node.work.sent_secrets import SentSecrets
-from souverix.node.work.upcoming import UpcomingContent
+from souverix.node.work.sent_secrets import ReceivedSecrets
+from souverix.node.work.upcoming import Prefetcher
 from souverix.payloads.download import download
 from souverix.tasks import first_done
 from souverix.telemetry.port import OFF, Telemetry
@@ -193,9 +193,9 @@ class Agent:
         self._fetch_payload = fetch_payload or partial(
             payloads.fetch, source=partial(download, settings.controllers, lambda: None)
         )
-        self._upcoming = UpcomingContent(self._components, self._fetch, self._is_working)
+        self._upcoming = Prefetcher(self._components, self._fetch, self._is_working)
         fetch_now = self._upcoming.fetch_now
-        sent_secrets = SentSecrets(
+        sent_secrets = ReceivedSecrets(
             configuration, self._components, credentials, settings.secrets_directory
         )
         self._applier = Applier(

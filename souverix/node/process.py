@@ -34,7 +34,7 @@ from souverix.node.telemetry import start_telemetry
 from souverix.node.tunnels.serving import NodeTunnels
 from souverix.node.work.payloads import DeltaFetcher
 from souverix.node.work.supervision import supervise_updater
-from souverix.node.work.wiping import is_ordered, watch_for_order, wipe
+from souverix.node.work.wiping import has_wipe_order, watch_for_order, wipe
 from souverix.tasks import first_done
 from souverix.telemetry.port import Telemetry
 from souverix.trust.errors import TrustError
@@ -128,9 +128,9 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
             await asyncio.to_thread(telemetry.stop)
 
     path = Path(settings.state_dir)
-    if not is_ordered(path):
+    if not has_wipe_order(path):
         await run_with_state_dir(path, run)
-    if is_ordered(path):
+    if has_wipe_order(path):
         await wipe(settings, stop_on_signals())
 
 

@@ -1,6 +1,8 @@
-"""Payloads: the content of artifacts, as files. Controllers, relays and agents use the same code.
+"""Payloads: artifact content stored as files. Controllers, relays and agents share this code.
 
-`files` stores them, `download` gets one from a server, `limited_link` keeps this to the limits of a link, and
-`transfers` fetches each one once for all who ask. `deltas` offers and caches the differences between releases,
-`rebuilding` turns them into payloads, and `delta_codec` is the process that computes for both.
+- `files` stores payloads on disk.
+- `download` fetches a payload from a server, and `limited_link` applies uplink limits.
+- `transfers` shares one upstream download among all concurrent readers.
+- `deltas` creates and caches binary deltas between releases, and `rebuilding` reconstructs payloads from them. Both run
+  `delta_codec` as a subprocess.
 """

@@ -1,7 +1,7 @@
-"""The deltas of a controller or a relay (decision 141).
+"""Delta transfer on controllers and relays, which saves bandwidth when a receiver has an earlier release.
 
-A delta is a payload with a digest of its own, so it is fetched, cached and sent like any other. An index tells from
-which base to which payload it leads.
+A delta is a payload with its own digest, so it is downloaded, cached and served like any other payload. An index maps
+each pair of base and target payload to its delta.
 """
 
 from __future__ import annotations
@@ -18,76 +18,78 @@ from pathlib import Path
 from typing import IO
 
 from souverix.payloads.download import FindDelta, Source
-from souverix.payloads.errors import PayloadDamaged, PayloadError
+from souverix.payloads.errors import PayloadCorrupt, PayloadError
 from souverix.payloads.files import (
-    PIECE_BYTES,
+    CHUNK_BYTES,
+    PayloadChunk,
+    PayloadChunks,
     PayloadStore,
-    Piece,
-    Pieces,
     is_digest,
-    on_disk,
+    run_disk_io,
 )
-from souverix.payloads.rebuilding import MAX_BASES, Rebuilder, run_codec, tar_files
+from souverix.payloads.rebuilding import MAX_BASES, Rebuilder, find_delta_bases, run_codec
 from souverix.payloads.transfers import Payloads
 from souverix.trust.durable_files import write_durably
 from souverix.v1.payload_pb2 import Delta
 
-#: File of the index, in the directory of the store.
+#: The index file in the payload store's directory.
 INDEX_FILE = "deltas.json"
 
-#: Entries of the index. The oldest make room.
+#: Maximum number of index entries. The oldest entries are evicted first.
 MAX_INDEXED = 1024
 
-#: Deltas that may be asked for above, or wait to be made, at once. Further callers get the whole payload.
+#: Maximum number of deltas being requested upstream or created. Further callers download the full payload.
 MAX_SEARCHES = 32
 
-#: A delta that is larger than this part of its payload is not worth the memory and the disk of its receivers.
+#: A delta larger than this fraction of its payload is not worth the receivers' memory and disk space.
 MAX_RATIO = 0.9
 
 _log = logging.getLogger(__name__)
 
 
 class DeltaPayloads(Payloads):
-    """Payloads that arrive as deltas, and are offered as deltas, where possible.
+    """Payloads that are downloaded and served as deltas where possible.
 
-    `other_releases` returns the digests that may be the base of a payload. Without it, any payload may.
+    `other_releases` returns the candidate base digests for a payload. If it is None, any stored payload can be a base.
     """
 
     def __init__(
         self,
         store: PayloadStore,
         source: Source | None,
-        find_above: FindDelta | None = None,
+        find_upstream: FindDelta | None = None,
         other_releases: Callable[[str], Collection[str]] | None = None,
     ) -> None:
         super().__init__(store, source and partial(self._through_delta, source))
-        self._find_above = find_above
+        self._find_above = find_upstream
         self._other_releases = other_releases
         self._rebuilder = Rebuilder()
-        #: By base and payload, the oldest first. An entry without a digest says that there is no delta.
-        self._index = {_key(each): each for each in _read_index(store.directory)}
+        #: Keyed by base and payload digest, oldest first. An entry without a digest records that no useful delta
+        #: exists.
+        self._index = {_key(delta): delta for delta in _read_index(store.directory)}
         self._saving = asyncio.Lock()
         self._making = asyncio.Lock()
         self._searches: dict[tuple[str, ...], asyncio.Task[Delta | None]] = {}
 
     async def stop(self) -> None:
-        """Ends all searches and fetches."""
+        """Cancels all delta lookups and downloads."""
         for search in self._searches.values():
             search.cancel()
         await asyncio.gather(*self._searches.values(), return_exceptions=True)
         await super().stop()
 
     def deltas_with(self, digest: str) -> list[Delta]:
-        """Returns the deltas whose own digest this is."""
+        """Returns the index entries whose delta file has this digest."""
         return [delta for delta in self._index.values() if delta.digest == digest]
 
     async def find(
-        self, digest: str, bases: Sequence[str], may_make: Callable[[], bool] = lambda: False
+        self, digest: str, bases: Sequence[str], may_create: Callable[[], bool] = lambda: False
     ) -> Delta | None:
-        """Returns a delta to a payload from one of some bases, the best base first. None: fetch the whole payload.
+        """Returns a delta to a payload from one of `bases` (best first), or None if a full download is needed.
 
-        Who has the payload makes the delta, if `may_make` agrees. Who lacks it asks above. Raises `OSError`, and
-        `PayloadUnavailable` if neither a delta nor the payload can be fetched now.
+        If the payload is stored locally and `may_create` returns true, the delta is created on demand. If the payload is
+        not stored, the request is forwarded upstream. Raises `PayloadUnavailable` if neither a delta nor the payload
+        can be downloaded now, or `OSError`.
         """
         bases = [base for base in bases[:MAX_BASES] if is_digest(base) and base != digest]
         if not bases or not is_digest(digest):
@@ -96,18 +98,23 @@ class DeltaPayloads(Payloads):
             if delta.digest and (delta.digest in self._transfers or await self._file(delta.digest)):
                 return delta
         if await self._file(digest):
-            found = await on_disk(self._tar_files, [digest, *bases][:MAX_BASES])
-            bases = [base for base in bases if base in found and self._may_gain(base, digest)][:1]
-            if digest not in found or not bases:
+            archives = await run_disk_io(self._tar_files, [digest, *bases][:MAX_BASES])
+            bases = [base for base in bases if base in archives and self._may_gain(base, digest)][
+                :1
+            ]
+            if digest not in archives or not bases:
                 return None
-            search, may_begin = partial(self._make, found[bases[0]], found[digest]), may_make
+            search, may_start = (
+                partial(self._make, archives[bases[0]], archives[digest]),
+                may_create,
+            )
         elif self._find_above is None or self._remaining_bytes.get(digest):
             return None
         else:
-            search, may_begin = partial(self._ask, self._find_above, digest, bases), lambda: True
+            search, may_start = partial(self._ask, self._find_above, digest, bases), lambda: True
         key = (digest, *bases)
         if key not in self._searches:
-            if len(self._searches) >= MAX_SEARCHES or not may_begin():
+            if len(self._searches) >= MAX_SEARCHES or not may_start():
                 return None
             self._searches[key] = asyncio.create_task(search())
             self._searches[key].add_done_callback(partial(self._end_search, key))
@@ -116,96 +123,104 @@ class DeltaPayloads(Payloads):
     async def cache_file(self, file: IO[bytes]) -> str:
         """Stores a copy of a file that was just written. Returns its digest. Raises `PayloadError`, `OSError`."""
         size_bytes = file.tell()
-        digest = await on_disk(_digest_of, file)
-        await self._arrival(digest, partial(_pieces_of, file, size_bytes)).wait_beyond(size_bytes)
+        digest = await run_disk_io(_compute_digest, file)
+        await self._arrival(digest, partial(_read_chunks, file, size_bytes)).wait_beyond(size_bytes)
         return digest
 
     async def delete(self, digest: str) -> None:
-        """Like `Payloads.delete`, with the deltas that lead to the payload: they contain parts of it."""
+        """Deletes a payload and the deltas that produce it, because they contain parts of its content."""
         await super().delete(digest)
         deltas = [delta for delta in self._index.values() if delta.payload_digest == digest]
         for delta in deltas:
             self._index.pop(_key(delta), None)
             if delta.digest and not (await self.stat(delta.digest)).uploaded:
-                await on_disk(self.store.delete, delta.digest)
+                await run_disk_io(self.store.delete, delta.digest)
         if deltas:
             await self._save()
 
     def remember(self, digest: str, error: PayloadError | None) -> None:
-        """Like `Payloads.remember`. People know the payload of a delta, not the delta."""
-        for each in [delta.payload_digest for delta in self.deltas_with(digest)] or [digest]:
-            super().remember(each, error)
+        """Records a download result. A delta's result is recorded under its payload, which is what users know."""
+        for payload_digest in [delta.payload_digest for delta in self.deltas_with(digest)] or [
+            digest
+        ]:
+            super().remember(payload_digest, error)
 
     def _may_gain(self, base: str, digest: str) -> bool:
-        known = self._index.get((base, digest))
-        return known is None or bool(known.digest)
+        entry = self._index.get((base, digest))
+        return entry is None or bool(entry.digest)
 
     def _end_search(self, key: tuple[str, ...], search: asyncio.Task[Delta | None]) -> None:
         del self._searches[key]
         if not search.cancelled() and isinstance(error := search.exception(), PayloadError):
             self.remember(key[0], error)
 
-    async def _ask(self, find_above: FindDelta, digest: str, bases: Sequence[str]) -> Delta | None:
-        delta = await find_above(digest, bases)
+    async def _ask(
+        self, find_upstream: FindDelta, digest: str, bases: Sequence[str]
+    ) -> Delta | None:
+        delta = await find_upstream(digest, bases)
         if delta is not None:
             await self._add_to_index(delta)
             has_base = await self._file(delta.base_digest)
             self._arrival(delta.digest)
             if has_base:
-                # The payload itself is for those without a base, also while the link is down, and is the next base.
+                # Also rebuild the full payload. It serves receivers without a base, even offline, and is the next base.
                 self._arrival(digest)
         return delta
 
     async def _make(self, base: Path, payload: Path) -> Delta | None:
-        """Makes and stores a delta. One that fails or gains nothing is not tried again."""
+        """Creates and stores a delta. The pair is not retried if the codec fails or the delta is too large."""
         delta = Delta(base_digest=f"sha256:{base.name}", payload_digest=f"sha256:{payload.name}")
         async with self._making:
             try:
-                delta.payload_size_bytes = (await on_disk(payload.stat)).st_size
-                # Room for the largest delta, twice: it is named, and so stored, only when it is complete.
+                delta.payload_size_bytes = (await run_disk_io(payload.stat)).st_size
+                # Free twice the maximum delta size, because the temporary file is copied once its digest is known.
                 await self._make_room(2 * delta.payload_size_bytes, _key(delta))
                 with tempfile.TemporaryFile(dir=self.store.directory) as file:
                     async with aclosing(run_codec("make", base, payload)) as output:
                         async for data in output:
-                            await on_disk(file.write, data)
+                            await run_disk_io(file.write, data)
                     if file.tell() <= MAX_RATIO * delta.payload_size_bytes:
                         delta.size_bytes = file.tell()
                         delta.digest = await self.cache_file(file)
             except (PayloadError, OSError) as error:
                 fields = {"digest": delta.payload_digest, "base": delta.base_digest}
-                _log.warning("failed to make a delta", extra={**fields, "error": str(error)})
-                if not isinstance(error, PayloadDamaged):
-                    return None  # The disk may have room later.
+                _log.warning("failed to create a delta", extra={**fields, "error": str(error)})
+                if not isinstance(error, PayloadCorrupt):
+                    return None  # Not indexed, because a later attempt may have enough disk space.
                 delta.digest = ""
         await self._add_to_index(delta)
         return delta if delta.digest else None
 
-    def _through_delta(self, whole: Source, digest: str, offset: int) -> Pieces:
+    def _through_delta(self, whole: Source, digest: str, offset: int) -> PayloadChunks:
         return self._rebuilder.fetch(
             digest, offset, find=self._find_own, bring=self._bring, whole=whole
         )
 
     async def _find_own(self, digest: str) -> Delta | None:
-        """Returns a delta from a base that is here."""
+        """Returns a delta from a locally stored base, or None."""
         if self._find_above is None or self.deltas_with(digest):
             return None
-        known = [base for base, payload in self._index if payload == digest]
-        others = self._other_releases(digest) if self._other_releases else await self.complete()
-        bases = await on_disk(self._tar_files, known) | await on_disk(self._tar_files, others)
+        indexed_bases = [base for base, payload in self._index if payload == digest]
+        other_bases = (
+            self._other_releases(digest) if self._other_releases else await self.complete()
+        )
+        bases = await run_disk_io(self._tar_files, indexed_bases) | await run_disk_io(
+            self._tar_files, other_bases
+        )
         return await self.find(digest, list(bases))
 
     async def _bring(self, delta: Delta) -> tuple[Path, Path]:
         await self._arrival(delta.digest).wait_beyond(delta.size_bytes)
         base, file = await self._file(delta.base_digest), await self._file(delta.digest)
         if base is None or file is None:
-            raise PayloadDamaged("the base or the delta is not here")
+            raise PayloadCorrupt("the delta or its base is no longer stored")
         return base, file
 
     async def _file(self, digest: str) -> Path | None:
-        return await on_disk(self.store.file, digest)
+        return await run_disk_io(self.store.file, digest)
 
     def _tar_files(self, digests: Collection[str]) -> dict[str, Path]:
-        return tar_files(filter(None, map(self.store.file, filter(is_digest, digests))))
+        return find_delta_bases(filter(None, map(self.store.file, filter(is_digest, digests))))
 
     async def _add_to_index(self, delta: Delta) -> None:
         self._index.pop(_key(delta), None)
@@ -216,8 +231,8 @@ class DeltaPayloads(Payloads):
 
     async def _save(self) -> None:
         async with self._saving:
-            with suppress(OSError):  # After a restart, deltas are asked for or made again.
-                await on_disk(_write_index, self.store.directory, list(self._index.values()))
+            with suppress(OSError):  # If the index is lost, deltas are requested or created again.
+                await run_disk_io(_write_index, self.store.directory, list(self._index.values()))
 
 
 def _key(delta: Delta) -> tuple[str, str]:
@@ -238,16 +253,16 @@ def _read_index(directory: Path) -> list[Delta]:
     return [delta for delta in deltas if not delta.digest or is_digest(delta.digest)]
 
 
-def _digest_of(file: IO[bytes]) -> str:
+def _compute_digest(file: IO[bytes]) -> str:
     file.seek(0)
     hasher = hashlib.sha256()
-    while data := file.read(PIECE_BYTES):
+    while data := file.read(CHUNK_BYTES):
         hasher.update(data)
     return f"sha256:{hasher.hexdigest()}"
 
 
-async def _pieces_of(file: IO[bytes], size_bytes: int, _: str, offset: int) -> Pieces:
+async def _read_chunks(file: IO[bytes], size_bytes: int, _: str, offset: int) -> PayloadChunks:
     file.seek(offset)
-    while data := await on_disk(file.read, PIECE_BYTES):
-        yield Piece(offset, data, size_bytes)
+    while data := await run_disk_io(file.read, CHUNK_BYTES):
+        yield PayloadChunk(offset, data, size_bytes)
         offset += len(data)

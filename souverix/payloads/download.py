@@ -15,38 +15,38 @@ from souverix.dial.dialer import Connection, Dialer, Unreachable
 from souverix.dial.limits import chunk_bytes
 from souverix.payloads.delta_codec import MAX_BYTES
 from souverix.payloads.errors import (
-    NoRoom,
-    PayloadAbsent,
-    PayloadDamaged,
+    InsufficientSpace,
+    PayloadCorrupt,
     PayloadError,
+    PayloadNotFound,
     PayloadUnavailable,
 )
-from souverix.payloads.files import PIECE_BYTES, Piece, Pieces, is_digest
+from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks, is_digest
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.payloads.pacing import ReceiveWindow
 from souverix.trust.channels import ClientTls
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 
-#: Opens the stream of a payload (its digest) from an offset on. The first piece tells the size. Raises `PayloadError`.
-Source = Callable[[str, int], Pieces]
+#: Streams a payload, given its digest and a start offset. Chunks carry the total size. Raises `PayloadError`.
+Source = Callable[[str, int], PayloadChunks]
 
-#: Names a delta to a payload (its digest) from one of some bases. None: there is none. Raises `PayloadUnavailable`.
+#: Looks up a delta, given a payload digest and candidate bases, or returns None. Raises `PayloadUnavailable`.
 FindDelta = Callable[[str, Sequence[str]], Awaitable[payload_pb2.Delta | None]]
 
-#: Longest wait for a delta to be named, in seconds. A controller far above may have to make it, after others.
+#: Timeout for a delta lookup. A controller several levels upstream may have to queue and create the delta first.
 FIND_TIMEOUT_S = 300.0
 
 OPTIONS = (
     ("grpc.max_receive_message_length", 1024 * 1024),
-    # Notices a dead server. A server that waits for its own parent may be silent for a long time.
+    # Keepalives detect a dead server. A healthy server may send no data for a long time while it waits for its parent.
     ("grpc.keepalive_time_ms", 10_000),
 )
 
-#: An unpaced download must not run far ahead of a reader that rests: the link would carry more than it may.
+#: Limits read-ahead, so that an unpaced download cannot exceed the link limits while its reader is throttled.
 _LIMITED_OPTIONS = (*OPTIONS, ("grpc.http2.lookahead_bytes", 64 * 1024))
 
 _ERRORS: dict[grpc.StatusCode, type[PayloadError]] = {
-    error.code: error for error in (PayloadAbsent, PayloadDamaged, NoRoom)
+    error.code: error for error in (PayloadNotFound, PayloadCorrupt, InsufficientSpace)
 }
 
 
@@ -56,17 +56,24 @@ async def download(
     digest: str,
     offset: int,
     limits: LinkLimits = NO_LIMITS,
-) -> Pieces:
-    """Yields a payload from an offset on. The replicas at the addresses are tried in turn.
+) -> PayloadChunks:
+    """Yields a payload's chunks, failing over between replicas and resuming after interruptions.
 
-    `limits` are those of the link; `limited_link` keeps to them. After an interruption, the download continues. It
-    fails once nothing arrives from any address. Raises `PayloadError`.
+    Args:
+        addresses: The addresses of the replicas or relays to try.
+        tls: Returns the current TLS credentials, or None for plaintext.
+        digest: The payload digest.
+        offset: The first byte to download.
+        limits: The link limits, which determine the chunk size and read-ahead. `limited_link` enforces them.
+
+    Raises:
+        PayloadError: Once every address has failed without delivering any data.
     """
     options = OPTIONS if limits == NO_LIMITS else _LIMITED_OPTIONS
     async with Dialer(options) as dialer:
         failures = list[PayloadError]()
         while True:
-            began = offset
+            start_offset = offset
             try:
                 connection = await dialer.open(addresses, tls())
             except Unreachable as error:
@@ -74,26 +81,30 @@ async def download(
                 break
             route = connection.route
             try:
-                async with aclosing(_messages(connection, digest, offset, limits)) as messages:
+                async with aclosing(
+                    _stream_messages(connection, digest, offset, limits)
+                ) as messages:
                     async for message in messages:
-                        piece = Piece(message.offset, message.data, message.size_bytes)
-                        if piece.offset != offset:
-                            raise PayloadDamaged(f"{route} left out a part of {digest}")
-                        offset += len(piece.data)
-                        yield piece
+                        chunk = PayloadChunk(message.offset, message.data, message.size_bytes)
+                        if chunk.offset != offset:
+                            raise PayloadCorrupt(
+                                f"{route} sent a chunk of payload {digest} at an unexpected offset"
+                            )
+                        offset += len(chunk.data)
+                        yield chunk
                 return
             except grpc.aio.AioRpcError as error:
-                failure = _ERRORS.get(error.code(), PayloadUnavailable)
-                failures.append(failure(f"{route}: {error.details()}"))
+                error_type = _ERRORS.get(error.code(), PayloadUnavailable)
+                failures.append(error_type(f"{route}: {error.details()}"))
             finally:
                 await connection.close()
-            if offset > began:
+            if offset > start_offset:
                 failures.clear()
                 dialer.ended(route)
             elif not dialer.refused(route):
                 break
-    # Another replica may have the payload again later: "absent" needs all of them.
-    raise next((e for e in failures if not isinstance(e, PayloadAbsent)), failures[0])
+    # Report "not found" only if all replicas agree, because an unavailable replica may have the payload.
+    raise next((e for e in failures if not isinstance(e, PayloadNotFound)), failures[0])
 
 
 async def find_delta(
@@ -102,9 +113,10 @@ async def find_delta(
     digest: str,
     bases: Sequence[str],
 ) -> payload_pb2.Delta | None:
-    """Returns a delta to a payload from one of some bases, as the first replica that is available names it.
+    """Asks the first available replica for a delta from one of `bases` to the payload `digest`.
 
-    None: download the whole payload, which also tells what is wrong. Raises `PayloadUnavailable`.
+    Returns None if there is no valid delta or the request is rejected. The caller then downloads the full payload,
+    which surfaces any error. Raises `PayloadUnavailable` if none of the `addresses` is available.
     """
     request = payload_pb2.FindDeltaRequest(digest=digest, base_digests=bases)
     async with Dialer(OPTIONS) as dialer:
@@ -122,12 +134,12 @@ async def find_delta(
                 if not dialer.refused(connection.route):
                     raise PayloadUnavailable(f"{connection.route}: {error.details()}") from error
             else:
-                return delta if _answers(delta, request) else None
+                return delta if _is_valid_delta(delta, request) else None
             finally:
                 await connection.close()
 
 
-def _answers(delta: payload_pb2.Delta, request: payload_pb2.FindDeltaRequest) -> bool:
+def _is_valid_delta(delta: payload_pb2.Delta, request: payload_pb2.FindDeltaRequest) -> bool:
     return (
         is_digest(delta.digest)
         and delta.digest != delta.payload_digest == request.digest
@@ -136,30 +148,30 @@ def _answers(delta: payload_pb2.Delta, request: payload_pb2.FindDeltaRequest) ->
     )
 
 
-async def _messages(
+async def _stream_messages(
     connection: Connection, digest: str, offset: int, limits: LinkLimits
 ) -> AsyncGenerator[Any]:
     """Yields the messages of one paced download. Raises `grpc.aio.AioRpcError`."""
     stub = payload_pb2_grpc.PayloadServiceStub(connection.channel)
-    # A handshake has two round trips or more.
+    # A handshake takes at least two round trips.
     window = ReceiveWindow(offset, connection.handshake_s / 2, limits.chunk_bytes, time.monotonic())
-    first = window.grant()
-    first.digest, first.offset = digest, offset
-    call, has_begun = stub.DownloadPayloadPaced(), False
+    first_request = window.grant()
+    first_request.digest, first_request.offset = digest, offset
+    call, has_started = stub.DownloadPayloadPaced(), False
     try:
-        await _write(call, first)
+        await _write(call, first_request)
         while (message := await call.read()) is not grpc.aio.EOF:
-            has_begun = True
+            has_started = True
             position = message.offset + len(message.data)
             if window.arrived(position, message.size_bytes, time.monotonic()):
                 await _write(call, window.grant())
             yield message
         return
     except grpc.aio.AioRpcError as error:
-        # gRPC reports INTERNAL if a refusal overtakes the first write. The unpaced call tells the real status.
-        if has_begun or error.code() is not grpc.StatusCode.INTERNAL:
+        # gRPC reports INTERNAL if a rejection arrives before the first write. The unpaced RPC returns the real status.
+        if has_started or error.code() is not grpc.StatusCode.INTERNAL:
             raise
-    max_bytes = chunk_bytes(connection.handshake_s, limits.chunk_bytes or PIECE_BYTES)
+    max_bytes = chunk_bytes(connection.handshake_s, limits.chunk_bytes or CHUNK_BYTES)
     request = payload_pb2.DownloadPayloadRequest(
         digest=digest, offset=offset, chunk_bytes=max_bytes
     )
@@ -168,5 +180,6 @@ async def _messages(
 
 
 async def _write(call: Any, grant: payload_pb2.DownloadPayloadPacedRequest) -> None:
-    with suppress(asyncio.InvalidStateError):  # The call has ended, and reading tells how.
+    # The RPC has finished; the next read returns its status.
+    with suppress(asyncio.InvalidStateError):
         await call.write(grant)

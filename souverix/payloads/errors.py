@@ -1,4 +1,4 @@
-"""Errors of payloads, grouped by what the caller can do. The status code tells them apart on the wire."""
+"""Payload errors, grouped by how the caller can react. Each has a distinct gRPC status code."""
 
 from __future__ import annotations
 
@@ -8,35 +8,35 @@ import grpc
 
 
 class PayloadError(Exception):
-    """Base class of these errors."""
+    """Base class of payload errors."""
 
     code: ClassVar[grpc.StatusCode]
     reason: ClassVar[str]
 
 
-class PayloadAbsent(PayloadError):
-    """Nobody on the way up has the payload. Somebody must upload it."""
+class PayloadNotFound(PayloadError):
+    """Neither this process nor any upstream controller has the payload. It must be uploaded first."""
 
     code, reason = grpc.StatusCode.NOT_FOUND, "PAYLOAD_NOT_FOUND"
 
 
 class PayloadUnavailable(PayloadError):
-    """The payload cannot be delivered now. What has arrived is kept: ask again later."""
+    """The payload is temporarily unavailable. A retry resumes the partial download."""
 
     code, reason = grpc.StatusCode.UNAVAILABLE, "PAYLOAD_UNAVAILABLE"
 
 
 class PayloadPostponed(PayloadUnavailable):
-    """The limits of this process's own link forbid the download, usually for hours."""
+    """This process's uplink limits currently forbid the download, usually for hours."""
 
 
-class PayloadDamaged(PayloadError):
-    """The content does not match the digest, and was given up. Begin again."""
+class PayloadCorrupt(PayloadError):
+    """The content did not match its digest and was discarded. A retry starts from the beginning."""
 
     code, reason = grpc.StatusCode.DATA_LOSS, "PAYLOAD_CORRUPT"
 
 
-class NoRoom(PayloadError):
-    """The disk, or the limit for payloads, has too little space. Somebody must make room."""
+class InsufficientSpace(PayloadError):
+    """The payload does not fit on the disk or within the payload storage limit."""
 
     code, reason = grpc.StatusCode.RESOURCE_EXHAUSTED, "PAYLOAD_NO_SPACE"

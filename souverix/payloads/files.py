@@ -1,10 +1,10 @@
-"""The files of payloads.
+"""On-disk payload storage.
 
-A payload arrives in a draft. The draft is verified and flushed before it is renamed, so a file with its final name is
-complete. An interrupted draft is continued. A power failure may damage it; then the verification fails, and the payload
-is fetched again.
+A payload is downloaded into a partial file, which is verified and fsynced before it is renamed. A file with its final
+name is therefore always complete. An interrupted download is resumed. If a power failure corrupted the partial file,
+verification fails and the payload is downloaded again.
 
-The methods block, and raise `OSError` besides the errors that they name. Call them with `on_disk`.
+All methods block, so call them through `run_disk_io`. They raise `OSError` in addition to the documented errors.
 """
 
 from __future__ import annotations
@@ -21,31 +21,31 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
-from souverix.payloads.errors import NoRoom, PayloadAbsent, PayloadDamaged
+from souverix.payloads.errors import InsufficientSpace, PayloadCorrupt, PayloadNotFound
 from souverix.trust.durable_files import sync_directory
 
-#: Size of the pieces in which payloads are read and sent. Agents accept messages of 1 MiB.
-PIECE_BYTES = 512 * 1024
+#: Chunk size for reading and sending payloads. Agents accept messages of up to 1 MiB.
+CHUNK_BYTES = 512 * 1024
 
-#: Smallest piece that is sent alone. Each message costs CPU time.
-MIN_PIECE_BYTES = 4096
+#: Minimum chunk size, which limits the per-message CPU overhead.
+MIN_CHUNK_BYTES = 4096
 
-#: Space that payloads leave free on the disk: the event log, or the agent's database, must be able to grow.
+#: Disk space that payloads leave free, so that the event log or the agent's database can grow.
 RESERVED_BYTES = 128 * 1024 * 1024
 
 _DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 
-#: The directories of a store. Files only move to the right, so a search from left to right misses none.
-ARRIVING, CACHED, KEPT = PLACES = ("arriving", "cached", "kept")
+#: A store's subdirectories. Files only move from left to right, so searching in this order cannot miss a file.
+PARTIAL, CACHED, RETAINED = AREAS = ("arriving", "cached", "kept")
 
-#: Own threads, so that large files do not delay the commits of the event log. One disk gains nothing from more.
+#: A dedicated pool, so that large files do not delay event log commits. More threads would not speed up one disk.
 _THREADS = ThreadPoolExecutor(2, "payloads")
 
 T = TypeVar("T")
 
 
-class Piece(NamedTuple):
-    """Some bytes of a payload. Not a message, which copies its data whenever they are read."""
+class PayloadChunk(NamedTuple):
+    """A chunk of a payload. Not a protobuf message, which would copy the data on every access."""
 
     offset: int
     data: bytes
@@ -53,11 +53,11 @@ class Piece(NamedTuple):
     """Size of the whole payload."""
 
 
-Pieces = AsyncGenerator[Piece]
+PayloadChunks = AsyncGenerator[PayloadChunk]
 
 
-async def on_disk(call: Callable[..., T], *arguments: Any) -> T:
-    """Calls a blocking function in a thread. If cancelled, it still waits: the caller may close the file next."""
+async def run_disk_io(call: Callable[..., T], *arguments: Any) -> T:
+    """Runs a blocking function in a thread. Waits even if cancelled, because the caller may close the file next."""
     work = asyncio.get_running_loop().run_in_executor(_THREADS, call, *arguments)
     try:
         return await asyncio.shield(work)
@@ -67,14 +67,16 @@ async def on_disk(call: Callable[..., T], *arguments: Any) -> T:
 
 
 def is_digest(text: str) -> bool:
-    """Returns whether a text has the form of a payload's digest."""
+    """Returns whether a string is a well-formed payload digest."""
     return _DIGEST.fullmatch(text) is not None
 
 
-def name_of(digest: str) -> str:
-    """Returns the file name of a payload. Raises `PayloadAbsent` if there can be none with this digest."""
+def payload_file_name(digest: str) -> str:
+    """Returns a payload's file name. Raises `PayloadNotFound` if the digest is malformed."""
     if not is_digest(digest):
-        raise PayloadAbsent(f"{digest[:80]!r} is not of the form sha256: and 64 hexadecimal digits")
+        raise PayloadNotFound(
+            f"invalid digest {digest[:80]!r}: expected sha256: followed by 64 hexadecimal digits"
+        )
     return digest.removeprefix("sha256:")
 
 
@@ -89,66 +91,70 @@ def stat_files(directory: Path, pattern: str) -> Iterator[tuple[Path, os.stat_re
 
 
 class PartialFile:
-    """A payload that is arriving, with the bytes of earlier attempts."""
+    """A partially downloaded payload, including the bytes from earlier attempts."""
 
     def __init__(self, path: Path, digest: str) -> None:
         self.digest = digest
         self.stored_bytes = 0
         self._path = path
         self._hasher = hashlib.sha256()
-        _make_directory(path.parent)
+        _create_directory(path.parent)
         self._file = path.open("a+b", buffering=0)
         self._file.seek(0)
-        while data := self._file.read(PIECE_BYTES):
+        while data := self._file.read(CHUNK_BYTES):
             self._hasher.update(data)
             self.stored_bytes += len(data)
 
     def append(self, data: bytes, size_bytes: int) -> None:
-        """Adds the next bytes of a payload of this size. Raises `NoRoom` if the rest does not fit on the disk."""
+        """Appends to a payload of `size_bytes` in total. Raises `InsufficientSpace` if the rest does not fit."""
         remaining_bytes, free_bytes = size_bytes - self.stored_bytes, _free_bytes(self._path.parent)
         if remaining_bytes + RESERVED_BYTES > free_bytes:
-            raise NoRoom(_too_large(remaining_bytes, free_bytes, self._path.parent))
-        left = memoryview(data)
+            raise InsufficientSpace(
+                _format_space_error(remaining_bytes, free_bytes, self._path.parent)
+            )
+        unwritten = memoryview(data)
         try:
-            while left:
-                written = self._file.write(left)
-                self._hasher.update(left[:written])
-                # The disk begins to write now, not only when `finish` waits for it.
+            while unwritten:
+                written = self._file.write(unwritten)
+                self._hasher.update(unwritten[:written])
+                # Start writeback now, so that the fsync in `finish` has less to wait for.
                 os.posix_fadvise(
                     self._file.fileno(), self.stored_bytes, written, os.POSIX_FADV_DONTNEED
                 )
                 self.stored_bytes += written
-                left = left[written:]
+                unwritten = unwritten[written:]
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise NoRoom(f"the disk of {self._path.parent} is full") from error
+                raise InsufficientSpace(
+                    f"no space left on the disk that contains {self._path.parent}"
+                ) from error
             raise
 
     def finish(self, path: Path) -> None:
-        """Verifies the content and moves it to `path`, durable on return. Raises `PayloadDamaged`."""
+        """Verifies the content and durably moves the file to `path`. Raises `PayloadCorrupt`."""
         if f"sha256:{self._hasher.hexdigest()}" != self.digest:
             self.discard()
-            raise PayloadDamaged(f"what arrived as {self.digest} has another digest")
+            raise PayloadCorrupt(f"the received data does not match digest {self.digest}")
         os.fsync(self._file.fileno())
-        _make_directory(path.parent)
+        _create_directory(path.parent)
         self._path.replace(path)
         sync_directory(path.parent)
 
     def discard(self) -> None:
-        """Deletes the draft."""
+        """Deletes the partial file."""
         self._path.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Closes the file. If it is not finished, it can be continued later."""
+        """Closes the file. An unfinished download can be resumed later."""
         self._file.close()
         if not self.stored_bytes:
             self.discard()
 
 
-def _make_directory(path: Path) -> None:
-    """Makes a directory and those above it, durable on return: a payload must not be lost with its directory."""
+def _create_directory(path: Path) -> None:
+    """Durably creates a directory and its parents, so that a crash cannot lose a payload along with its directory."""
     if not path.exists():
-        _make_directory(path.parent)
+        _create_directory(path.parent)
         path.mkdir(mode=0o700, exist_ok=True)
         sync_directory(path.parent)
 
@@ -157,112 +163,117 @@ def _free_bytes(directory: Path) -> int:
     return shutil.disk_usage(directory).free
 
 
-def _too_large(size_bytes: int, free_bytes: int, directory: Path) -> str:
+def _format_space_error(size_bytes: int, free_bytes: int, directory: Path) -> str:
     return (
-        f"{size_bytes} bytes more do not fit into {directory}: {free_bytes} are free on the disk, and {RESERVED_BYTES} "
-        "are reserved for other data"
+        f"not enough space in {directory}: {size_bytes} bytes needed, {free_bytes} free on the disk, "
+        f"{RESERVED_BYTES} reserved for other data"
     )
 
 
 class StoredPayload(NamedTuple):
-    """What a store has of a payload."""
+    """A stored payload's subdirectory and current size."""
 
     place: str
     size_bytes: int
 
 
 class PayloadStore:
-    """The payloads in one directory. Those that are kept stay until they are deleted; others make room for new ones."""
+    """Stores payloads in one directory. Retained payloads stay until deleted; all others can be evicted."""
 
     def __init__(self, directory: Path, max_bytes: int) -> None:
         self.directory = directory
         self._max_bytes = max_bytes
 
     def draft(self, digest: str) -> PartialFile:
-        """Begins or continues a draft."""
-        return PartialFile(self._path(ARRIVING, digest), digest)
+        """Creates or reopens a payload's partial file."""
+        return PartialFile(self._path(PARTIAL, digest), digest)
 
-    def finish(self, draft: PartialFile, place: str) -> None:
-        """Stores a complete draft. Raises `PayloadDamaged`."""
-        draft.finish(self._path(place, draft.digest))
+    def finish(self, partial_file: PartialFile, area: str) -> None:
+        """Verifies a completed partial file and moves it to the subdirectory `area`. Raises `PayloadCorrupt`."""
+        partial_file.finish(self._path(area, partial_file.digest))
 
     def keep(self, digest: str) -> None:
-        """Keeps a cached payload until it is deleted."""
-        target = self._path(KEPT, digest)
-        _make_directory(target.parent)
+        """Retains a cached payload, so that it is never evicted."""
+        target = self._path(RETAINED, digest)
+        _create_directory(target.parent)
         self._path(CACHED, digest).replace(target)
         sync_directory(target.parent)
 
     def open(self, digest: str) -> BinaryIO:
-        """Opens a payload that is complete or arriving. Raises `FileNotFoundError`."""
-        for place in PLACES:
+        """Opens a complete or partial payload. Raises `FileNotFoundError`."""
+        for area in AREAS:
             with suppress(FileNotFoundError):
-                file = self._path(place, digest).open("rb", buffering=0)
-                with suppress(OSError):  # A read-only disk can still be read.
-                    os.utime(file.fileno())  # `make_room` removes the least recently used first.
+                file = self._path(area, digest).open("rb", buffering=0)
+                with suppress(OSError):  # Keep serving from a read-only disk.
+                    os.utime(file.fileno())  # The mtime determines the LRU eviction order.
                 return file
         raise FileNotFoundError(digest)
 
     def stat(self, digest: str) -> StoredPayload | None:
-        """Returns what is here of a payload."""
-        for place in PLACES:
+        """Returns a payload's location and stored size, or None if it is not stored."""
+        for area in AREAS:
             with suppress(FileNotFoundError):
-                return StoredPayload(place, self._path(place, digest).stat().st_size)
+                return StoredPayload(area, self._path(area, digest).stat().st_size)
         return None
 
     def file(self, digest: str) -> Path | None:
-        """Returns the file of a payload, if it is complete."""
-        paths = (self._path(place, digest) for place in (CACHED, KEPT))
+        """Returns the path of a complete payload, or None."""
+        paths = (self._path(area, digest) for area in (CACHED, RETAINED))
         return next(filter(Path.exists, paths), None)
 
     def complete(self) -> list[str]:
-        """Returns the digests of all payloads that are complete."""
-        places = (self.directory / place for place in (CACHED, KEPT))
-        return sorted(f"sha256:{path.name}" for place in places for path in place.glob("*"))
+        """Returns the digests of all complete payloads."""
+        directories = (self.directory / directory for directory in (CACHED, RETAINED))
+        return sorted(
+            f"sha256:{path.name}" for directory in directories for path in directory.glob("*")
+        )
 
     def kept(self) -> dict[str, int]:
-        """Returns the payloads that are kept until they are deleted, with their sizes in bytes."""
-        files = sorted(stat_files(self.directory / KEPT, "*"))
+        """Returns the size in bytes of each retained payload, by digest."""
+        files = sorted(stat_files(self.directory / RETAINED, "*"))
         sizes = {f"sha256:{path.name}": status.st_size for path, status in files}
         return {digest: size_bytes for digest, size_bytes in sizes.items() if is_digest(digest)}
 
-    def delete(self, digest: str, damaged: BinaryIO | None = None) -> None:
-        """Deletes what is here of a payload; only the `damaged` file, if one is given: it may be replaced already."""
-        for place in PLACES:
-            path = self._path(place, digest)
+    def delete(self, digest: str, corrupt_file: BinaryIO | None = None) -> None:
+        """Deletes a payload. If `corrupt_file` is given, deletes only that file and not a newer replacement."""
+        for area in AREAS:
+            path = self._path(area, digest)
             with suppress(FileNotFoundError):
-                if damaged is None or os.path.samestat(path.stat(), os.fstat(damaged.fileno())):
+                if corrupt_file is None or os.path.samestat(
+                    path.stat(), os.fstat(corrupt_file.fileno())
+                ):
                     path.unlink()
 
     def excess_bytes(self, size_bytes: int) -> int:
-        """Returns how much must be removed so that so many bytes fit. Not positive: nothing."""
-        _make_directory(self.directory)
+        """Returns how many bytes must be evicted for `size_bytes` to fit. The result is not positive if they fit."""
+        _create_directory(self.directory)
         stored_bytes = sum(status.st_size for _, status in stat_files(self.directory, "*/*"))
-        room_bytes = min(
+        available_bytes = min(
             self._max_bytes - stored_bytes, _free_bytes(self.directory) - RESERVED_BYTES
         )
-        return size_bytes - room_bytes
+        return size_bytes - available_bytes
 
     def make_room(self, size_bytes: int, in_use: Container[str]) -> None:
-        """Removes payloads until so many bytes fit: the least recently used first, none that are kept or in use.
+        """Evicts the least recently used payloads until `size_bytes` fit. Skips retained and `in_use` payloads.
 
-        Raises `NoRoom`.
+        Raises `InsufficientSpace`, without evicting anything, if not enough space can be freed.
         """
         excess_bytes, free_bytes = self.excess_bytes(size_bytes), _free_bytes(self.directory)
-        removable = sorted(
+        evictable_files = sorted(
             (status.st_mtime_ns, path, status.st_size)
             for path, status in stat_files(self.directory, "*/*")
-            if path.parent.name != KEPT and f"sha256:{path.name}" not in in_use
+            if path.parent.name != RETAINED and f"sha256:{path.name}" not in in_use
         )
-        if excess_bytes > sum(size for _, _, size in removable):
-            raise NoRoom(
-                f"{_too_large(size_bytes, free_bytes, self.directory)}; payloads may take {self._max_bytes}"
+        if excess_bytes > sum(size for _, _, size in evictable_files):
+            raise InsufficientSpace(
+                f"{_format_space_error(size_bytes, free_bytes, self.directory)}; the payload storage limit is "
+                f"{self._max_bytes} bytes"
             )
-        for _, path, size in removable:
+        for _, path, size in evictable_files:
             if excess_bytes <= 0:
                 return
             path.unlink(missing_ok=True)
             excess_bytes -= size
 
-    def _path(self, place: str, digest: str) -> Path:
-        return self.directory / place / name_of(digest)
+    def _path(self, area: str, digest: str) -> Path:
+        return self.directory / area / payload_file_name(digest)

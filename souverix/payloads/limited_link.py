@@ -1,4 +1,4 @@
-"""Keeps payloads and tunnels to the limits of a link. What was carried is remembered over restarts."""
+"""Enforces uplink limits for payloads and tunnels. Usage persists across restarts."""
 
 from __future__ import annotations
 
@@ -15,25 +15,25 @@ from typing import NamedTuple
 
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadPostponed
-from souverix.payloads.files import Pieces, on_disk
+from souverix.payloads.files import PayloadChunks, run_disk_io
 from souverix.payloads.link_limits import MIB, NO_LIMITS, LinkBudget, LinkLimits
 from souverix.trust.durable_files import write_durably
 from souverix.v1.payload_pb2 import Delta
 
-#: File in the data directory of a controller, or in the state directory of an agent or relay.
+#: The usage file in a controller's data directory, or in an agent's or relay's state directory.
 FILE_NAME = "uplink.json"
 
-#: Bytes after which the volume of the day is written down during a transfer. A crash forgets at most these.
+#: The daily usage is saved after this many bytes, which is the most that a crash can leave uncounted.
 SAVE_EVERY_BYTES = MIB
 
-#: Counts bytes of a tunnel (`LimitedLink.carry`).
+#: Charges tunnel traffic to the link (`LimitedLink.carry`).
 Carry = Callable[[int], Awaitable[None]]
 
 _log = logging.getLogger(__name__)
 
 
-class Usage(NamedTuple):
-    """What a link has carried on one day, and what waits for it now, with the reason."""
+class LinkUsage(NamedTuple):
+    """The bytes that a link has transferred on one day, and the currently postponed payload with its reason."""
 
     day: str = ""
     carried_bytes: int = 0
@@ -41,7 +41,7 @@ class Usage(NamedTuple):
 
 
 class LimitedLink:
-    """The link of one process to its controller. `directory` is where it notes its usage."""
+    """A process's rate-limited uplink to its controller. Usage is saved in `directory`."""
 
     def __init__(self, source: Source, limits: LinkLimits, directory: Path) -> None:
         self._source = source
@@ -49,27 +49,27 @@ class LimitedLink:
         self._saved = read_usage(directory)
         self._budget = LinkBudget(limits, self._saved.day, self._saved.carried_bytes)
 
-    async def fetch(self, digest: str, offset: int) -> Pieces:
-        """Yields a payload from an offset on (`souverix.payloads.download.Source`).
+    async def fetch(self, digest: str, offset: int) -> PayloadChunks:
+        """Yields a payload's chunks starting at `offset`. Implements `souverix.payloads.download.Source`.
 
-        Raises `OSError` and `PayloadError`, also if a limit forbids the transfer or ends it.
+        Raises `PayloadPostponed` if a limit prevents or interrupts the transfer, another `PayloadError`, or `OSError`.
         """
         await self.check(digest)
         try:
-            async with aclosing(self._source(digest, offset)) as pieces:
-                async for piece in pieces:
-                    pause_s = self._budget.carried(len(piece.data), time.monotonic())
-                    yield piece
-                    if piece.offset + len(piece.data) < piece.size_bytes:
+            async with aclosing(self._source(digest, offset)) as chunks:
+                async for chunk in chunks:
+                    delay_s = self._budget.carried(len(chunk.data), time.monotonic())
+                    yield chunk
+                    if chunk.offset + len(chunk.data) < chunk.size_bytes:
                         await self.check(digest)
-                        await asyncio.sleep(pause_s)
+                        await asyncio.sleep(delay_s)
         finally:
             await self._save(self._saved.waits, 1)
 
     async def carry(self, size_bytes: int) -> None:
-        """Counts bytes of a tunnel, and waits until the link may carry them. With 0, the usage is written down.
+        """Charges tunnel traffic to the link and waits for the rate limit. A size of 0 saves the usage to disk.
 
-        Raises `PayloadPostponed` if a limit forbids it, and `OSError`.
+        Raises `PayloadPostponed` if a limit forbids the traffic, or `OSError`.
         """
         blocker = self._budget.blocker(datetime.now(UTC))
         await self._save(self._saved.waits, SAVE_EVERY_BYTES if size_bytes else 1)
@@ -79,52 +79,60 @@ class LimitedLink:
             await asyncio.sleep(self._budget.carried(size_bytes, time.monotonic()))
 
     async def check(self, digest: str) -> None:
-        """Raises `PayloadPostponed` if a limit forbids to fetch a payload now, and `OSError`."""
+        """Raises `PayloadPostponed` if a limit currently forbids downloads, or `OSError` if saving the usage fails."""
         blocker = self._budget.blocker(datetime.now(UTC))
         await self._save(f"{digest}: {blocker}" if blocker else "", SAVE_EVERY_BYTES)
         if blocker:
             raise PayloadPostponed(blocker)
 
-    async def _save(self, waits: str, min_bytes: int) -> None:
-        """Writes the usage down if it is another day, something else waits, or so many bytes more were carried."""
-        saved, usage = self._saved, Usage(self._budget.day, self._budget.used_bytes, waits)
+    async def _save(self, wait_reason: str, min_bytes: int) -> None:
+        """Saves the usage if the day or the wait reason has changed, or if it has grown by `min_bytes`."""
+        saved, usage = (
+            self._saved,
+            LinkUsage(self._budget.day, self._budget.used_bytes, wait_reason),
+        )
         if usage[::2] != saved[::2] or usage.carried_bytes >= saved.carried_bytes + min_bytes:
             self._saved = usage
-            await on_disk(write_durably, self._file, json.dumps(usage._asdict()).encode())
+            await run_disk_io(write_durably, self._file, json.dumps(usage._asdict()).encode())
 
 
-async def carry_freely(size_bytes: int) -> None:
-    """The `Carry` of a link without limits."""
+async def carry_unlimited(size_bytes: int) -> None:
+    """The no-op `Carry` for a link without limits."""
 
 
-def limited(
-    source: Callable[..., Pieces], find_delta: FindDelta, limits: LinkLimits, directory: Path
+def apply_link_limits(
+    source: Callable[..., PayloadChunks], find_delta: FindDelta, limits: LinkLimits, directory: Path
 ) -> tuple[Source, FindDelta, Carry]:
-    """Returns a source, its search for deltas, and a count for tunnels, which share the limits of their link.
+    """Returns a payload source, delta lookup and tunnel meter that share one set of link limits.
 
-    The given source gets the limits, too, as `souverix.payloads.download.download` does. `directory` is as for
-    `LimitedLink`.
+    Args:
+        source: The source to wrap. Must accept a `limits` keyword, like `souverix.payloads.download.download`.
+        find_delta: The delta lookup to wrap.
+        limits: The limits to enforce.
+        directory: Where the link's usage is saved.
     """
     if limits == NO_LIMITS:
-        return source, find_delta, carry_freely
+        return source, find_delta, carry_unlimited
     link = LimitedLink(partial(source, limits=limits), limits, directory)
 
     async def find_if_open(digest: str, bases: Sequence[str]) -> Delta | None:
-        # Callers ask again and again while the link is closed, and each question would cost a handshake.
+        # Callers keep retrying while transfers are blocked, and each lookup would cost a TLS handshake.
         await link.check(digest)
         return await find_delta(digest, bases)
 
     return link.fetch, find_if_open, link.carry
 
 
-def read_usage(directory: Path) -> Usage:
-    """Returns the usage that a process has noted in its directory."""
+def read_usage(directory: Path) -> LinkUsage:
+    """Reads the saved link usage. Returns zero usage if the file is missing or unreadable."""
     file = directory / FILE_NAME
     try:
-        day, carried_bytes, waits = json.loads(file.read_bytes()).values()
-        return Usage(str(day), int(carried_bytes), str(waits))
+        day, carried_bytes, wait_reason = json.loads(file.read_bytes()).values()
+        return LinkUsage(str(day), int(carried_bytes), str(wait_reason))
     except FileNotFoundError:
-        return Usage()
+        return LinkUsage()
     except (OSError, ValueError, AttributeError, TypeError) as error:
-        _log.warning("uplink usage file unreadable", extra={"path": str(file), "error": str(error)})
-        return Usage()
+        _log.warning(
+            "failed to read the uplink usage file", extra={"path": str(file), "error": str(error)}
+        )
+        return LinkUsage()

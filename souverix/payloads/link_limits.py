@@ -1,4 +1,4 @@
-"""How many bytes of payloads a link may carry, and when. Pure logic: the caller tells the time, and waits."""
+"""Rate, volume and time limits for a link. Free of I/O: the caller provides the time and does the waiting."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ KIB, MIB = 1024, 1024**2
 
 @dataclass(frozen=True, slots=True)
 class LinkLimits:
-    """Limits for payloads and tunnels on the link to the controller above. Everything else is never held back."""
+    """Limits for payload and tunnel traffic on the link to the upstream controller. Other traffic is never limited."""
 
-    #: Most bytes of payloads and tunnels in a second, in KiB. 0: no limit.
+    #: Maximum combined rate of payloads and tunnels, in KiB per second. 0 means no limit.
     max_kib_per_s: Annotated[float, at_least(0, 1_000_000)] = 0.0
-    #: Most bytes of both in a day, in MiB. The day begins at midnight in the window's time zone. 0: no limit.
+    #: Maximum combined volume per day, in MiB. A day starts at midnight in the window's time zone. 0 means no limit.
     max_mib_per_day: float = 0.0
-    #: When payloads are fetched, such as "Mon-Fri 01:00-05:00, Sat-Sun 00:00-24:00 Europe/Berlin". Without a time zone,
-    #: it is UTC. Empty: always.
+    #: When payloads may be downloaded, such as "Mon-Fri 01:00-05:00, Sat-Sun 00:00-24:00 Europe/Berlin". The time zone
+    #: defaults to UTC. If empty, downloads are always allowed.
     window: Annotated[
         str,
         Rule(
@@ -33,7 +33,7 @@ class LinkLimits:
 
     @property
     def chunk_bytes(self) -> int:
-        """Size of the pieces in which a payload should arrive: four a second. 0: as large as possible."""
+        """The chunk size that yields four chunks per second at the rate limit, or 0 if there is no limit."""
         return math.ceil(self.max_kib_per_s * KIB / 4)
 
 
@@ -41,7 +41,7 @@ NO_LIMITS = LinkLimits()
 
 
 class LinkBudget:
-    """What the limits of a link still allow. `day` and `used_bytes` are those of the process before."""
+    """Tracks a link's usage against its limits. `day` and `used_bytes` restore the usage after a restart."""
 
     def __init__(self, limits: LinkLimits, day: str = "", used_bytes: int = 0) -> None:
         self.day = day
@@ -49,27 +49,31 @@ class LinkBudget:
         self._limits = limits
         self._windows = parse_windows(limits.window)
         self._zone = self._windows.zone if self._windows else UTC
-        #: When the link would have carried everything so far at the highest rate allowed.
+        #: The monotonic time at which all bytes so far would have been transferred at the maximum rate.
         self._free_s = 0.0
 
     def blocker(self, now: datetime) -> str:
-        """Returns why no payload may be fetched now, and until when, for people; empty if it may."""
+        """Returns why and until when transfers are blocked, or an empty string if they are allowed."""
         self._begin_day(now)
         max_mib = self._limits.max_mib_per_day
         if max_mib and self.used_bytes >= max_mib * MIB:
             midnight = datetime.combine(now.astimezone(self._zone), time(), self._zone)
-            opening = midnight + timedelta(days=1)
-            reason = f"the {max_mib:g} MiB of this day are used up"
+            resume_time = midnight + timedelta(days=1)
+            reason = f"the daily transfer limit of {max_mib:g} MiB is used up"
         else:
-            opening, reason = now, f"payloads are fetched at {self._limits.window} only"
+            resume_time, reason = now, f"transfers are allowed only during {self._limits.window}"
         if self._windows:
-            opening = max(opening, self._windows.period(opening).begin.astimezone(self._zone))
+            resume_time = max(
+                resume_time, self._windows.period(resume_time).begin.astimezone(self._zone)
+            )
         return (
-            f"{reason}: it waits until {opening.isoformat('T', 'minutes')}" if opening > now else ""
+            f"{reason}; postponed until {resume_time.isoformat('T', 'minutes')}"
+            if resume_time > now
+            else ""
         )
 
     def carried(self, size_bytes: int, now_s: float) -> float:
-        """Counts bytes that have arrived. Returns for how many seconds the link must rest. `now_s` is monotonic."""
+        """Records transferred bytes and returns the seconds to wait for the rate limit. `now_s` is monotonic."""
         self.used_bytes += size_bytes
         if not self._limits.max_kib_per_s:
             return 0.0

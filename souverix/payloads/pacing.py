@@ -1,7 +1,12 @@
-"""Keeps a download from filling a thin link: the receiver tells the sender how far it may send.
+"""Receiver-driven flow control that keeps a download from clogging a slow link.
 
-A stream accepts megabytes long before they arrive, and the heartbeats on the same line wait behind them. So the
-receiver measures the rate, and grants what the link carries in a round trip and a little more.
+A gRPC stream buffers megabytes, and heartbeats on the same link queue behind them. The receiver therefore measures the
+throughput, and grants the sender a window of rate * (1.5 * round trip + `QUEUE_S`) bytes.
+
+Invariant: the sender never sends beyond the last granted offset.
+
+Example: at 16 KiB/s with a round trip of 2 s, the window converges to 64 KiB. Half of that is in flight, so a heartbeat
+queues for about 2 s. The algorithm is specific to Souverix.
 """
 
 from __future__ import annotations
@@ -11,74 +16,76 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 
 from souverix.payloads.errors import PayloadUnavailable
-from souverix.payloads.files import MIN_PIECE_BYTES, PIECE_BYTES, Piece, Pieces
+from souverix.payloads.files import CHUNK_BYTES, MIN_CHUNK_BYTES, PayloadChunk, PayloadChunks
 from souverix.v1.payload_pb2 import DownloadPayloadPacedRequest as Grant
 
-#: Smallest window: two pieces, so that one travels while the other is granted.
-MIN_WINDOW_BYTES = 2 * MIN_PIECE_BYTES
+#: Minimum window: two chunks, so that one can be in flight while the other is granted.
+MIN_WINDOW_BYTES = 2 * MIN_CHUNK_BYTES
 
-#: Largest window. gRPC's own is smaller, so that a fast link is never held back here.
+#: Maximum window. It exceeds gRPC's own window, so pacing never slows down a fast link.
 MAX_WINDOW_BYTES = 32 * 1024 * 1024
 
-#: Largest factor by which the window grows in one round. A few bytes may pass faster than the link's rate.
+#: Maximum window growth factor per round, because a short burst can exceed the link's sustained rate.
 MAX_GROWTH = 4
 
-#: Time in seconds that bytes may wait in queues, in addition to half a round trip.
+#: Tolerated queueing delay, in addition to half a round trip.
 QUEUE_S = 1.0
 
-#: Time in seconds that a piece should take. What has arrived of one is lost at a cut.
-PIECE_S = 0.25
+#: Target transfer time per chunk. A partially received chunk is lost when the connection drops.
+CHUNK_DURATION_S = 0.25
 
-#: Time in seconds after which a sender gives up a receiver that grants nothing. It has few places for receivers.
+#: How long a sender waits for a grant before dropping the receiver, because download slots are limited.
 GRANT_TIMEOUT_S = 120.0
 
 
 class ReceiveWindow:
-    """Decides how far a sender may be ahead, and in which pieces. It is sans-IO: times are monotonic seconds.
+    """Computes the flow control window and chunk size for a download. Sans-IO; times are monotonic seconds.
 
-    `round_trip_s` may be too long, but not too short. `max_piece_bytes` is 0 for no limit.
+    `round_trip_s` must be an upper bound on the round-trip time. A `max_chunk_bytes` of 0 selects the default maximum.
     """
 
     def __init__(
         self,
         offset: int,
         round_trip_s: float,
-        max_piece_bytes: int,
+        max_chunk_bytes: int,
         now_s: float,
         max_window_bytes: int = MAX_WINDOW_BYTES,
     ) -> None:
         self._max_window_bytes = max_window_bytes
         self._round_trip_s = round_trip_s
-        self._max_piece_bytes = max_piece_bytes or PIECE_BYTES
-        self._piece_bytes = MIN_PIECE_BYTES
+        self._max_piece_bytes = max_chunk_bytes or CHUNK_BYTES
+        self._piece_bytes = MIN_CHUNK_BYTES
         self._window_bytes = 2 * MIN_WINDOW_BYTES
-        #: The position up to which the sender may send.
+        #: The offset up to which the sender may send.
         self.end = offset + self._window_bytes
-        #: A round lasts until all has arrived that was granted at its beginning.
+        #: The current measurement round: its start offset, end offset and start time. A round covers one window.
         self._round = (offset, self.end, now_s)
 
     def grant(self) -> Grant:
-        """Returns the message that tells the sender."""
+        """Returns the grant message for the current window."""
         return Grant(end=self.end, chunk_bytes=min(self._piece_bytes, self._max_piece_bytes))
 
     def arrived(self, position: int, size_bytes: int, now_s: float) -> bool:
-        """Notes that a payload of this size has arrived up to `position`. Returns whether a new grant is due."""
+        """Records that `position` of `size_bytes` bytes have arrived. Returns whether to send a new grant."""
         start, end, since_s = self._round
-        took_s = max(now_s - since_s, 0.001)
-        if position == start:  # The first piece is empty.
-            self._round_trip_s = min(self._round_trip_s, took_s)
-            # The first window follows it without a gap, so it shows the line's rate, however far the sender is.
+        elapsed_s = max(now_s - since_s, 0.001)
+        if position == start:  # The first chunk is empty.
+            self._round_trip_s = min(self._round_trip_s, elapsed_s)
+            # The first window follows immediately, so timing it from here measures throughput without latency.
             self._round = (start, end, now_s)
-        elif position >= end or took_s > 2 * self._span_s:
-            rate = (position - start) / took_s
-            largest = min(MAX_GROWTH * self._window_bytes, self._max_window_bytes)
-            self._window_bytes = int(min(max(rate * self._span_s, MIN_WINDOW_BYTES), largest))
-            self._piece_bytes = int(max(min(rate * PIECE_S, largest / 2), MIN_PIECE_BYTES))
+        elif position >= end or elapsed_s > 2 * self._span_s:
+            rate = (position - start) / elapsed_s
+            limit_bytes = min(MAX_GROWTH * self._window_bytes, self._max_window_bytes)
+            self._window_bytes = int(min(max(rate * self._span_s, MIN_WINDOW_BYTES), limit_bytes))
+            self._piece_bytes = int(
+                max(min(rate * CHUNK_DURATION_S, limit_bytes / 2), MIN_CHUNK_BYTES)
+            )
             self._round = (position, position + self._window_bytes, now_s)
-        wanted = position + self._window_bytes
-        is_due = self.end < size_bytes and wanted - self.end >= self._window_bytes // 8
+        new_end = position + self._window_bytes
+        is_due = self.end < size_bytes and new_end - self.end >= self._window_bytes // 8
         if is_due:
-            self.end = wanted
+            self.end = new_end
         return is_due
 
     @property
@@ -86,26 +93,32 @@ class ReceiveWindow:
         return 1.5 * self._round_trip_s + QUEUE_S
 
 
-async def paced(pieces: Pieces, grant: Grant, later: AsyncIterator[Grant]) -> Pieces:
-    """Yields pieces as far as the receiver has granted, in the size that it wants. Raises `PayloadError`."""
-    async with aclosing(pieces):
-        async for piece in pieces:
-            if not piece.data:
-                yield piece
-            at = 0
-            while at < len(piece.data):
-                while (room_bytes := grant.end - piece.offset - at) <= 0:
-                    grant = await next_grant(later)
-                size_bytes = min(max(grant.chunk_bytes, MIN_PIECE_BYTES), room_bytes)
-                # A slice of everything is the same object, so receivers on fast links still share their pieces.
-                yield Piece(piece.offset + at, piece.data[at : at + size_bytes], piece.size_bytes)
-                at += size_bytes
+async def pace_chunks(
+    chunks: PayloadChunks, grant: Grant, later_grants: AsyncIterator[Grant]
+) -> PayloadChunks:
+    """Yields chunks within the receiver's grants, split to the requested size. Raises `PayloadError`."""
+    async with aclosing(chunks):
+        async for chunk in chunks:
+            if not chunk.data:
+                yield chunk
+            position = 0
+            while position < len(chunk.data):
+                while (granted_bytes := grant.end - chunk.offset - position) <= 0:
+                    grant = await next_grant(later_grants)
+                size_bytes = min(max(grant.chunk_bytes, MIN_CHUNK_BYTES), granted_bytes)
+                # A full slice returns the same object, so receivers on fast links still share chunk memory.
+                yield PayloadChunk(
+                    chunk.offset + position,
+                    chunk.data[position : position + size_bytes],
+                    chunk.size_bytes,
+                )
+                position += size_bytes
 
 
 async def next_grant(grants: AsyncIterator[Grant]) -> Grant:
-    """Returns the receiver's next message. Raises `PayloadUnavailable` if none comes."""
+    """Returns the receiver's next grant. Raises `PayloadUnavailable` on timeout or at the end of the stream."""
     try:
         async with asyncio.timeout(GRANT_TIMEOUT_S):
             return await anext(grants)
     except (TimeoutError, StopAsyncIteration) as error:
-        raise PayloadUnavailable("the receiver asks for no more") from error
+        raise PayloadUnavailable("the receiver stopped requesting data") from error

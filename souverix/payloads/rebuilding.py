@@ -1,4 +1,4 @@
-"""Rebuilds a payload from a delta and a base that the receiver has. If that fails, the whole payload is fetched."""
+"""Reconstructs a payload from a delta and a local base, falling back to a full download on failure."""
 
 from __future__ import annotations
 
@@ -13,60 +13,60 @@ from pathlib import Path
 
 from souverix.payloads import delta_codec
 from souverix.payloads.download import Source
-from souverix.payloads.errors import PayloadDamaged, PayloadError, PayloadUnavailable
-from souverix.payloads.files import PIECE_BYTES, Piece, Pieces, is_digest
+from souverix.payloads.errors import PayloadCorrupt, PayloadError, PayloadUnavailable
+from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks, is_digest
 from souverix.v1.payload_pb2 import Delta
 
-#: Most bases that a receiver offers.
+#: Maximum number of candidate bases that a receiver offers.
 MAX_BASES = 16
 
-#: Number of payloads for which it is remembered that their delta has failed.
+#: Number of payloads whose delta failure is remembered, so that the delta is not retried.
 MAX_FAILED = 64
 
-#: Where the header of a tar file says what it is (POSIX.1, "ustar Interchange Format"). GNU's format has it, too.
+#: The magic number in a tar header (POSIX.1, "ustar Interchange Format"), also present in the GNU format.
 _MAGIC_OFFSET, _MAGIC = 257, b"ustar"
 
 _log = logging.getLogger(__name__)
 
 
-def tar_files(paths: Iterable[Path]) -> dict[str, Path]:
-    """Returns the payloads among some files that deltas are made for, by digest: the newest `MAX_BASES`. Blocks."""
-    found = []
+def find_delta_bases(paths: Iterable[Path]) -> dict[str, Path]:
+    """Returns the newest `MAX_BASES` uncompressed tar payloads that are small enough for deltas, by digest. Blocks."""
+    archives = []
     for path in paths:
-        with suppress(OSError):  # It was removed meanwhile.
+        with suppress(OSError):  # The file was removed concurrently.
             status = path.stat()
             if is_digest(f"sha256:{path.name}") and status.st_size <= delta_codec.MAX_BYTES:
                 with path.open("rb") as file:
                     if file.read(_MAGIC_OFFSET + len(_MAGIC))[_MAGIC_OFFSET:] == _MAGIC:
-                        found.append((status.st_mtime_ns, path))
-    return {f"sha256:{path.name}": path for _, path in sorted(found, reverse=True)[:MAX_BASES]}
+                        archives.append((status.st_mtime_ns, path))
+    return {f"sha256:{path.name}": path for _, path in sorted(archives, reverse=True)[:MAX_BASES]}
 
 
 async def run_codec(*arguments: object) -> AsyncGenerator[bytes]:
-    """Yields the output of `souverix.payloads.delta_codec`. Raises `PayloadDamaged` if it fails, and `OSError`."""
+    """Yields the output of `souverix.payloads.delta_codec`. Raises `PayloadCorrupt` if it fails, and `OSError`."""
     command = (sys.executable, "-P", "-m", delta_codec.__name__, *map(str, arguments))
     pipe = asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(
-        *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe, limit=PIECE_BYTES
+        *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe, limit=CHUNK_BYTES
     )
     try:
-        while process.stdout and (data := await process.stdout.read(PIECE_BYTES)):
+        while process.stdout and (data := await process.stdout.read(CHUNK_BYTES)):
             yield data
     except BaseException:
         with suppress(ProcessLookupError):
             process.kill()
         raise
     finally:
-        _, problem = await process.communicate()
+        _, stderr = await process.communicate()
     if process.returncode == -signal.SIGALRM:
-        raise PayloadDamaged(f"it took more than {delta_codec.TIMEOUT_S} s")
+        raise PayloadCorrupt(f"delta processing timed out after {delta_codec.TIMEOUT_S} s")
     if process.returncode:
-        last_line = problem.decode(errors="replace").strip().rpartition("\n")[2]
-        raise PayloadDamaged(last_line or f"exit code {process.returncode}")
+        last_line = stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise PayloadCorrupt(last_line or f"exit code {process.returncode}")
 
 
 class Rebuilder:
-    """Applies the deltas of one process, one at a time."""
+    """Applies deltas one at a time, to limit memory use."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -80,11 +80,21 @@ class Rebuilder:
         find: Callable[[str], Awaitable[Delta | None]],
         bring: Callable[[Delta], Awaitable[tuple[Path, Path]]],
         whole: Source,
-    ) -> Pieces:
-        """Yields a payload from an offset on: from a delta if that is less to fetch, otherwise from `whole`.
+    ) -> PayloadChunks:
+        """Yields a payload's chunks, using a delta if that is smaller than the rest of the payload.
 
-        `bring` fetches a delta, and returns the files of its base and of itself. Raises `PayloadError` and `OSError`.
-        A link that is down is no reason for the whole payload: the next call continues the delta.
+        A network failure does not trigger a full download, because the next call can resume the delta.
+
+        Args:
+            digest: The payload digest.
+            offset: The first byte to yield.
+            find: Looks up a delta for a payload digest.
+            download_delta: Downloads a delta, and returns the paths of the base and the delta.
+            full_source: The fallback source for the full payload.
+
+        Raises:
+            PayloadError: If the download fails.
+            OSError: If disk access fails.
         """
         delta = None if digest in self._failed else await find(digest)
         if delta is not None and delta.size_bytes < delta.payload_size_bytes - offset:
@@ -96,16 +106,16 @@ class Rebuilder:
                     async for data in output:
                         position += len(data)
                         if position > offset:
-                            yield Piece(offset, data[offset - position :], size_bytes)
+                            yield PayloadChunk(offset, data[offset - position :], size_bytes)
                             offset = position
             except PayloadUnavailable:
                 raise
             except (PayloadError, OSError) as error:
                 self._failed.append(digest)
                 fields = {"digest": digest, "base": delta.base_digest, "error": str(error)}
-                _log.warning("delta unusable; fetching the whole payload", extra=fields)
+                _log.warning("failed to use delta; downloading the full payload", extra=fields)
             else:
                 return
-        async with aclosing(whole(digest, offset)) as pieces:
-            async for piece in pieces:
-                yield piece
+        async with aclosing(whole(digest, offset)) as chunks:
+            async for chunk in chunks:
+                yield chunk

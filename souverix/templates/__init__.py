@@ -1,1 +1,1 @@
-"""Templates of configuration files. Nodes, controllers and `souverixctl` fill them by the same code."""
+"""Configuration file templates. Nodes, controllers and `souverixctl` render them with the same code."""

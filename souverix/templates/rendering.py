@@ -1,4 +1,4 @@
-"""Checks and fills templates in a short-lived child process, `sandbox`. The caller never loads the template library."""
+"""Checks and renders templates in a short-lived `sandbox` subprocess, so that the caller never imports Jinja2."""
 
 from __future__ import annotations
 
@@ -14,31 +14,31 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 MAX_OUTPUT_BYTES: Final = 2**20
-"""Of all files of one call. A node keeps them in memory."""
+"""Maximum combined size of the files rendered in one call. Nodes keep them in memory."""
 
-MAX_PROCESSOR_TIME_S: Final = 2
-"""A file of the largest size needs a small part of this."""
+MAX_CPU_TIME_S: Final = 2
+"""CPU time limit. Even a file of the maximum size needs only a fraction of it."""
 
 _TIMEOUT_S: Final = 60.0
-"""For a child that gets no processor time."""
+"""Wall-clock timeout, for a subprocess that is starved of CPU time."""
 
-_MAX_ANSWER_BYTES: Final = 8 * MAX_OUTPUT_BYTES
-"""JSON needs up to six bytes for one."""
+_MAX_RESPONSE_BYTES: Final = 8 * MAX_OUTPUT_BYTES
+"""JSON escaping expands one byte to at most six."""
 
 
 class TemplateError(ValueError):
-    """The templates cannot be filled. The text names file, line and cause, and contains no value."""
+    """Rendering failed. The message gives the file, line and cause, and never contains values."""
 
 
 class RendererFailed(TemplateError):
-    """The child process has failed. The templates may be right, so another attempt can succeed."""
+    """The renderer subprocess failed. The templates may be valid, so a retry can succeed."""
 
 
 @dataclass(frozen=True, slots=True)
-class Rendered:
-    """The text of each file by its path, and the sorted names of the labels that the templates can read.
+class RenderedFiles:
+    """The rendered files by path, and the sorted names of the labels that the templates can read.
 
-    These include labels that the node lacks, and may be just ALL_LABELS.
+    The names include labels that the node does not have, or consist of just `ALL_LABELS`.
     """
 
     files: dict[str, str]
@@ -47,52 +47,53 @@ class Rendered:
 
 def render(
     templates: Mapping[str, str], values: Mapping[str, Any], labels: Mapping[str, str]
-) -> Rendered:
-    """Fills templates, given by the paths of their files. Equal input gives equal output.
+) -> RenderedFiles:
+    """Renders templates, keyed by output path. Rendering is deterministic.
 
-    Blocks while the child runs; without templates there is none. Raises TemplateError.
+    Blocks while the subprocess runs. Raises TemplateError.
     """
     if not templates:
-        return Rendered({}, ())
-    answer = _ask(templates, {"values": dict(values), "labels": dict(labels)})
-    # The paths are the caller's: the child cannot add one.
-    return Rendered(
-        dict(zip(sorted(templates), answer["texts"], strict=True)), tuple(answer["labels"])
+        return RenderedFiles({}, ())
+    response = _query_sandbox(templates, {"values": dict(values), "labels": dict(labels)})
+    # Use the caller's paths, so that the subprocess cannot add files.
+    return RenderedFiles(
+        dict(zip(sorted(templates), response["texts"], strict=True)), tuple(response["labels"])
     )
 
 
 def check(templates: Mapping[str, str]) -> None:
-    """Raises TemplateError if a template is wrong whatever the values are. Blocks as `render` does."""
+    """Compiles templates without values. Blocks while the subprocess runs, and raises TemplateError."""
     if templates:
-        _ask(templates, None)
+        _query_sandbox(templates, None)
 
 
-def _ask(templates: Mapping[str, str], context: dict[str, Any] | None) -> Any:
-    # Sorted, because the fields of a protobuf Struct have another order in each process.
-    question = json.dumps({"templates": dict(templates), "context": context}, sort_keys=True)
+def _query_sandbox(templates: Mapping[str, str], context: dict[str, Any] | None) -> Any:
+    # Sort the keys, because the field order of a protobuf Struct differs between processes.
+    request = json.dumps({"templates": dict(templates), "context": context}, sort_keys=True)
     try:
-        code, output = _run(question.encode())
-        answer = json.loads(output) if code == 0 else None
+        code, output = _run_sandbox(request.encode())
+        response = json.loads(output) if code == 0 else None
     except (OSError, ValueError) as error:
-        raise RendererFailed(f"the process that fills templates has failed: {error}") from error
+        raise RendererFailed(f"the template renderer failed: {error}") from error
     if code == -signal.SIGXCPU:
         raise TemplateError(
-            f"the templates need more than {MAX_PROCESSOR_TIME_S} s of processor time: shorten their loops"
+            f"rendering the templates exceeded the CPU time limit of {MAX_CPU_TIME_S} s; check "
+            "for long loops"
         )
-    if answer is None:
-        raise RendererFailed(f"the process that fills templates has ended with code {code}")
-    if "error" in answer:
-        raise TemplateError(answer["error"])
-    return answer
+    if response is None:
+        raise RendererFailed(f"the template renderer exited with code {code}")
+    if "error" in response:
+        raise TemplateError(response["error"])
+    return response
 
 
-def _run(question: bytes) -> tuple[int, bytes]:
+def _run_sandbox(request: bytes) -> tuple[int, bytes]:
     inherited = {"LD_LIBRARY_PATH", "PYTHONPATH", "PYTHONDONTWRITEBYTECODE"} & os.environ.keys()
     with subprocess.Popen(
         (sys.executable, "-P", "-m", "souverix.templates.sandbox"),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,  # a traceback can show values
+        stderr=subprocess.DEVNULL,  # A traceback could reveal secret values.
         env={name: os.environ[name] for name in inherited} | {"PYTHONHASHSEED": "0"},
     ) as child:
         assert child.stdin and child.stdout  # noqa: S101, PT018 for the type checker
@@ -100,9 +101,9 @@ def _run(question: bytes) -> tuple[int, bytes]:
         timer.start()
         try:
             with contextlib.suppress(BrokenPipeError), child.stdin:
-                child.stdin.write(question)
+                child.stdin.write(request)
             with child.stdout:
-                output = child.stdout.read(_MAX_ANSWER_BYTES)
+                output = child.stdout.read(_MAX_RESPONSE_BYTES)
             return child.wait(), output
         finally:
             timer.cancel()

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from souverix.dial.limits import READ_AHEAD_BYTES, STALL_TIMEOUT_S
-from souverix.payloads.files import MIN_PIECE_BYTES, PIECE_BYTES
+from souverix.payloads.files import CHUNK_BYTES, MIN_CHUNK_BYTES
 from souverix.payloads.pacing import ReceiveWindow
 from souverix.tasks import first_done
 from souverix.tunnels.frames import Stream, TunnelError
@@ -46,7 +46,7 @@ def local_socket(connection: socket.socket) -> Iterator[Local]:
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        yield Local(partial(loop.sock_recv, connection, PIECE_BYTES), write)
+        yield Local(partial(loop.sock_recv, connection, CHUNK_BYTES), write)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 0, 0))
 
 
@@ -120,8 +120,8 @@ class Endpoint:
                 while (room_bytes := self._grant.total_bytes - sent_bytes - at) <= 0:
                     self._granted.clear()
                     await self._granted.wait()
-                chunk_bytes = max(self._grant.chunk_bytes, MIN_PIECE_BYTES)
-                piece = data[at : at + min(room_bytes, chunk_bytes, PIECE_BYTES)]
+                chunk_bytes = max(self._grant.chunk_bytes, MIN_CHUNK_BYTES)
+                piece = data[at : at + min(room_bytes, chunk_bytes, CHUNK_BYTES)]
                 await self._stream.send(TunnelFrame(data=piece))
                 at += len(piece)
             sent_bytes += at

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from souverix.payloads.files import PIECE_BYTES
+from souverix.payloads.files import CHUNK_BYTES
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import (
     command_pb2,
@@ -140,7 +140,7 @@ def test_a_lost_controller_is_restored_on_an_empty_host(fleet: Fleet, tmp_path: 
     root, zone = fleet.root, fleet.add_controller("zone", settings={"log.budget_mib": 1})
     backup, key = tmp_path / "zone.tar.age", ("--key-file", fleet.offline_dir / "backup-key.txt")
     settings, payload = zone.settings_file.read_text(), tmp_path / "image"
-    payload.write_bytes(bytes(3 * PIECE_BYTES + 1))
+    payload.write_bytes(bytes(3 * CHUNK_BYTES + 1))
     zone.ctl("create payload", payload)
     fleet.add_node("edge-1", zone).stop()
     blob = zone.node("edge-1").inventory.blobs[0]

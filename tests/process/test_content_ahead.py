@@ -7,7 +7,7 @@ import tarfile
 from datetime import UTC, datetime
 from pathlib import Path
 
-from souverix.payloads.files import name_of
+from souverix.payloads.files import payload_file_name
 from souverix.trust.documents import sha256_digest
 from tests.process.ctl import Ctl
 from tools.lab.federation import LocalFederation
@@ -48,7 +48,7 @@ def offer(top: Ctl, directory: Path, version: str) -> str:
     top("create", "payload", str(archive))
     kind = ("--kind", "package", "--component", "gateway", "--component-version", version)
     top("create", "artifact", f"{TOP}/gateway-{version}", *kind, "--payload", str(archive))
-    return name_of(sha256_digest(archive.read_bytes()))
+    return payload_file_name(sha256_digest(archive.read_bytes()))
 
 
 def test_content_comes_before_the_wave_and_before_the_window(tmp_path: Path) -> None:

@@ -17,8 +17,8 @@ import pytest
 from souverix.node.link.certificates import load_agent_certificate
 from souverix.node.work.payloads import DeltaFetcher
 from souverix.payloads.download import download, find_delta
-from souverix.payloads.errors import NoRoom, PayloadDamaged, PayloadUnavailable
-from souverix.payloads.files import PIECE_BYTES, name_of
+from souverix.payloads.errors import InsufficientSpace, PayloadCorrupt, PayloadUnavailable
+from souverix.payloads.files import CHUNK_BYTES, payload_file_name
 from souverix.trust.documents import sha256_digest
 from souverix.trust.files import TrustFiles
 from souverix.trust.identity import Kind
@@ -57,8 +57,8 @@ class Tree:
             yield payload_pb2.UploadPayloadRequest(
                 digest=digest, size_bytes=len(content), domain=ZONE
             )
-            for at in range(0, len(content), PIECE_BYTES):
-                yield payload_pb2.UploadPayloadRequest(data=content[at : at + PIECE_BYTES])
+            for at in range(0, len(content), CHUNK_BYTES):
+                yield payload_pb2.UploadPayloadRequest(data=content[at : at + CHUNK_BYTES])
 
         reply = self.top.stub.UploadPayload(pieces(), timeout=DEADLINE_S)
         assert reply.payload.state == payload_pb2.PAYLOAD_STATE_PRESENT
@@ -175,9 +175,11 @@ def test_a_zone_that_was_killed_continues_where_it_stopped(tree: Tree) -> None:
 def test_content_that_was_tampered_with_is_refused_and_fetched_again(tree: Tree) -> None:
     digest = tree.upload()
     tree.fetch(digest, "n1")
-    with (tree.federation.data_dir(ZONE) / "payloads/cached" / name_of(digest)).open("r+b") as file:
+    with (tree.federation.data_dir(ZONE) / "payloads/cached" / payload_file_name(digest)).open(
+        "r+b"
+    ) as file:
         file.write(b"tampered")
-    with pytest.raises(PayloadDamaged):
+    with pytest.raises(PayloadCorrupt):
         tree.fetch(digest, "n2")
     tree.fetch(digest, "n2")
 
@@ -187,7 +189,7 @@ def test_a_full_disk_refuses_payloads_and_nothing_else(tree: Tree, tmp_path: Pat
         pytest.skip("a disk to fill can be mounted by root only")
     digest = tree.upload()
     with SmallDisk(tree.federation.data_dir(ZONE) / "payloads", 2 * SIZE_BYTES):
-        with pytest.raises(NoRoom, match="are reserved for other data"):
+        with pytest.raises(InsufficientSpace, match="are reserved for other data"):
             tree.fetch(digest, "n1")
         assert tree.stored_bytes(digest) == 0
     tree.fetch(digest, "n1")

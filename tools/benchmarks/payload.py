@@ -21,7 +21,7 @@ import uvloop
 
 from souverix.node.work.payloads import fetch
 from souverix.payloads.download import OPTIONS, download
-from souverix.payloads.files import PIECE_BYTES
+from souverix.payloads.files import CHUNK_BYTES
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 from tools.benchmarks import next_release
@@ -103,8 +103,8 @@ async def _upload(address: str, content: bytes) -> str:
 
     async def pieces() -> AsyncIterator[payload_pb2.UploadPayloadRequest]:
         yield payload_pb2.UploadPayloadRequest(digest=digest, size_bytes=len(content))
-        for at in range(0, len(content), PIECE_BYTES):
-            yield payload_pb2.UploadPayloadRequest(data=content[at : at + PIECE_BYTES])
+        for at in range(0, len(content), CHUNK_BYTES):
+            yield payload_pb2.UploadPayloadRequest(data=content[at : at + CHUNK_BYTES])
 
     async with open_channel(address, OPTIONS, None) as channel:
         await payload_pb2_grpc.PayloadServiceStub(channel).UploadPayload(pieces())

@@ -29,7 +29,7 @@ from souverix.formats.backup.encryption import create_encryptor
 from souverix.formats.backup.keys import format_recipient, parse_recipient
 from souverix.formats.backup.layout import BLOBS, FILES, FORMAT_VERSION, LOG, OWNERS, PAYLOADS
 from souverix.formats.backup.writer import BackupWriter
-from souverix.payloads.files import PIECE_BYTES, PayloadStore, on_disk
+from souverix.payloads.files import CHUNK_BYTES, PayloadStore, run_disk_io
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.keys import EncryptionKey
 from souverix.v1.backup_pb2 import Backup, BackupOmission
@@ -106,7 +106,7 @@ class BackupBuilder:
         await replica.keys.fetch()  # A standby may not have the keys for the latest commits yet.
         backup.omissions.extend(await asyncio.to_thread(self._read_files))
         self._digests = await asyncio.to_thread(sources.blobs.digests)
-        payload_digests = await on_disk(sources.payloads.kept)
+        payload_digests = await run_disk_io(sources.payloads.kept)
         if self._with_payloads:
             self._payloads = payload_digests
         elif payload_digests:
@@ -138,8 +138,8 @@ class BackupBuilder:
             recipients = (self._recipient, self.key.public_key().public_bytes_raw())
             with closing(create_encryptor(recipients)) as stream:
                 async for chunk in chunks:
-                    for start in range(0, len(chunk), PIECE_BYTES):
-                        yield stream.update(chunk[start : start + PIECE_BYTES])
+                    for start in range(0, len(chunk), CHUNK_BYTES):
+                        yield stream.update(chunk[start : start + CHUNK_BYTES])
                         await asyncio.sleep(0)
                 yield stream.update(b"")
 
@@ -216,24 +216,24 @@ class BackupBuilder:
     async def _payload(self, digest: str, size_bytes: int) -> AsyncGenerator[bytes, None]:
         """Yields a payload as an archive member. Skips payloads that are corrupt or have been deleted."""
         try:
-            file = await on_disk(self._sources.payloads.open, digest)
+            file = await run_disk_io(self._sources.payloads.open, digest)
         except FileNotFoundError:
             return
         with file:
-            if await on_disk(_compute_file_digest, file) != digest:
+            if await run_disk_io(_compute_file_digest, file) != digest:
                 _log.error("skipping a corrupt payload in the backup", extra={"digest": digest})
                 return
             yield self.writer.begin_member(
                 f"{PAYLOADS}{digest.removeprefix('sha256:')}", size_bytes
             )
-            while data := await on_disk(file.read, PIECE_BYTES):
+            while data := await run_disk_io(file.read, CHUNK_BYTES):
                 yield self.writer.put(data)
 
 
 def _compute_file_digest(file: BinaryIO) -> str:
     """Computes a file's SHA-256 digest and rewinds the file."""
     hasher = hashlib.sha256()
-    while data := file.read(PIECE_BYTES):
+    while data := file.read(CHUNK_BYTES):
         hasher.update(data)
     file.seek(0)
     return f"sha256:{hasher.hexdigest()}"

@@ -42,7 +42,7 @@ from souverix.formats.backup.layout import (
     PAYLOADS,
 )
 from souverix.formats.backup.reader import BackupMember, BackupReader
-from souverix.payloads.files import ARRIVING, KEPT, PayloadStore, on_disk
+from souverix.payloads.files import PARTIAL, RETAINED, PayloadStore, run_disk_io
 from souverix.trust.durable_files import write_durably
 from souverix.v1.backup_pb2 import Backup
 
@@ -200,7 +200,7 @@ class _BackupExtractor:
             data = member.content(MAX_CHUNK_BYTES)
             await self._blobs.put(f"sha256:{name.removeprefix(BLOBS)}", data)
         elif name.startswith(PAYLOADS):
-            await on_disk(self._put_payload, f"sha256:{name.removeprefix(PAYLOADS)}", member)
+            await run_disk_io(self._put_payload, f"sha256:{name.removeprefix(PAYLOADS)}", member)
         elif name.startswith(FILES):
             destination = self._files_by_setting.get(name.removeprefix(FILES))
             if destination is not None:
@@ -208,13 +208,13 @@ class _BackupExtractor:
 
     def _put_payload(self, digest: str, member: BackupMember) -> None:
         stored_payload = self._payloads.stat(digest)
-        if stored_payload is not None and stored_payload.place != ARRIVING:
+        if stored_payload is not None and stored_payload.place != PARTIAL:
             return
         self._payloads.delete(digest)
         with closing(self._payloads.draft(digest)) as draft:
             for chunk in member.pieces:
                 draft.append(chunk, member.size)
-            self._payloads.finish(draft, KEPT)
+            self._payloads.finish(draft, RETAINED)
 
     def _put_file(self, destination: ReferencedFile, data: bytes) -> None:
         if destination.path.exists():

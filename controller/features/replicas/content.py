@@ -19,7 +19,7 @@ from controller.sync.content.kept_payloads import ReplicatedPayloads
 from controller.sync.feeds import FeedExchange
 from federation.errors import InvalidField, NotFound, WrongState
 from souverix.internal.v1 import content_pb2
-from souverix.payloads.files import PIECE_BYTES, on_disk
+from souverix.payloads.files import CHUNK_BYTES, run_disk_io
 
 #: How long a replica may be missing content before an attention item is raised. Longer than a restart takes.
 NOTICE_AFTER_S = 120.0
@@ -96,8 +96,8 @@ class ContentMethods(ServicePart):
                     yield content_pb2.DownloadContentResponse(data=data, size_bytes=size_bytes)
             return
         data = await self._small_file(request)
-        for start in range(0, len(data), PIECE_BYTES):
-            chunk = data[start : start + PIECE_BYTES]
+        for start in range(0, len(data), CHUNK_BYTES):
+            chunk = data[start : start + CHUNK_BYTES]
             yield content_pb2.DownloadContentResponse(data=chunk, size_bytes=len(data))
 
     async def _small_file(self, request: content_pb2.DownloadContentRequest) -> bytes:
@@ -114,7 +114,7 @@ class ContentMethods(ServicePart):
 
     async def _index(self, store: int) -> AsyncIterator[list[Item]]:
         if store == content_pb2.CONTENT_STORE_PAYLOADS:
-            yield await on_disk(self._payloads.index)
+            yield await run_disk_io(self._payloads.index)
             return
         # Scan by digest prefix to limit memory use and avoid blocking the blob owner index for long.
         for prefix in (f"{digit:x}?" for digit in range(16)):

@@ -29,8 +29,8 @@ from controller.sync.feeds import FeedExchange
 from souverix.dial.dialer import Connection, Dialer
 from souverix.internal.v1 import content_pb2, content_pb2_grpc
 from souverix.payloads.download import OPTIONS
-from souverix.payloads.errors import PayloadAbsent, PayloadError
-from souverix.payloads.files import Piece, Pieces
+from souverix.payloads.errors import PayloadError, PayloadNotFound
+from souverix.payloads.files import PayloadChunk, PayloadChunks
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError
 from souverix.trust.files import Credentials
@@ -116,7 +116,7 @@ class ContentReplicator:
         """
         for address in filter(None, (await self._others()).values()):
             await self._replica.keys.fetch()
-            with suppress(*_LINK_ERRORS, PayloadAbsent):
+            with suppress(*_LINK_ERRORS, PayloadNotFound):
                 async with (
                     Dialer(OPTIONS) as dialer,
                     await self._open(dialer, address) as connection,
@@ -236,7 +236,7 @@ class ContentReplicator:
         (self._payloads if is_payloads else self._blobs).additions.note_compared(source)
 
     async def _copy(self, stub: Any, store: int, items: Sequence[Item]) -> None:
-        def download_payload(digest: str, offset: int) -> Pieces:
+        def download_payload(digest: str, offset: int) -> PayloadChunks:
             return self._pieces(stub, payload=digest, offset=offset)
 
         if store == content_pb2.CONTENT_STORE_PAYLOADS:
@@ -247,24 +247,24 @@ class ContentReplicator:
                 entry.digest for entry in items if entry.kind == content_pb2.CONTENT_KIND_CHUNK
             ]
             for digest in await self._blobs.missing(chunks):
-                with suppress(PayloadAbsent):  # The source's copy was corrupt.
+                with suppress(PayloadNotFound):  # The source's copy was corrupt.
                     await self._blobs.put(digest, await self._whole(stub, chunk=digest))
             await self._blobs.owners.copy(items)
 
     async def _whole(self, stub: Any, **file: Any) -> bytes:
         return b"".join([chunk.data async for chunk in self._pieces(stub, **file)])
 
-    async def _pieces(self, stub: Any, **file: Any) -> Pieces:
-        """Downloads a file in chunks. Raises `PayloadAbsent` if the source replica does not have it."""
+    async def _pieces(self, stub: Any, **file: Any) -> PayloadChunks:
+        """Downloads a file in chunks. Raises `PayloadNotFound` if the source replica does not have it."""
         call = stub.DownloadContent(content_pb2.DownloadContentRequest(replica=self._own, **file))
         try:
             async with aclosing(_read_with_timeout(call)) as messages:
                 async for message in messages:
-                    yield Piece(0, message.data, message.size_bytes)
+                    yield PayloadChunk(0, message.data, message.size_bytes)
         except grpc.aio.AioRpcError as error:
             if error.code() != grpc.StatusCode.NOT_FOUND:
                 raise
-            raise PayloadAbsent(str(error.details())) from error
+            raise PayloadNotFound(str(error.details())) from error
 
 
 def _format_link_error(error: grpc.aio.AioRpcError | TimeoutError) -> str:

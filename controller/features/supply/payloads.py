@@ -31,11 +31,11 @@ from controller.sync.content.kept_payloads import ReplicatedPayloads
 from controller.sync.content.payload_rights import PayloadAuthorizer
 from federation.errors import InvalidField, NotFound, WrongState
 from federation.state.data_policy import PAYLOADS
-from souverix.payloads.errors import PayloadAbsent, PayloadError
-from souverix.payloads.files import PIECE_BYTES, Piece, Pieces
-from souverix.payloads.pacing import next_grant, paced
+from souverix.payloads.errors import PayloadError, PayloadNotFound
+from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks
+from souverix.payloads.pacing import next_grant, pace_chunks
 from souverix.payloads.rebuilding import MAX_BASES
-from souverix.payloads.transfers import MAX_RECENT
+from souverix.payloads.transfers import MAX_CACHED_CHUNKS
 from souverix.v1 import payload_pb2
 
 #: Idle timeout of an upload, in seconds. Retries of a stalled upload are rejected until it times out.
@@ -85,7 +85,7 @@ class PayloadMethods(ServicePart):
         self._replica.require_leader()  # Only the leader can write the audit record.
         owner = resolve_upload_owner(self._replica, first.domain)
 
-        async def read_chunks(digest: str, stored_bytes: int) -> Pieces:
+        async def read_chunks(digest: str, stored_bytes: int) -> PayloadChunks:
             if first.offset != stored_bytes:
                 raise ServiceError(
                     grpc.StatusCode.ABORTED,
@@ -95,9 +95,9 @@ class PayloadMethods(ServicePart):
                 )
             request: payload_pb2.UploadPayloadRequest | None = first
             while request is not None:
-                if len(request.data) > PIECE_BYTES:
-                    raise InvalidField("data", f"must be at most {PIECE_BYTES} bytes")
-                yield Piece(0, request.data, first.size_bytes)
+                if len(request.data) > CHUNK_BYTES:
+                    raise InvalidField("data", f"must be at most {CHUNK_BYTES} bytes")
+                yield PayloadChunk(0, request.data, first.size_bytes)
                 request = await _next_request(requests)
 
         await self._payloads.take(first.digest, read_chunks)
@@ -129,7 +129,7 @@ class PayloadMethods(ServicePart):
         with self._doubting_absence(first.digest):
             await self._check_download(first.digest, caller)
             source = self._payloads.read(first.digest, first.offset)
-            async with aclosing(paced(source, first, grants)) as chunks:
+            async with aclosing(pace_chunks(source, first, grants)) as chunks:
                 async for chunk in chunks:
                     yield _serialize_chunk(chunk)
 
@@ -140,7 +140,7 @@ class PayloadMethods(ServicePart):
         reason = incomplete_reason(self._payloads.additions, self._blobs.additions)
         try:
             yield
-        except (PayloadAbsent, NotFound) as error:
+        except (PayloadNotFound, NotFound) as error:
             if reason:
                 raise ContentNotCopied(digest, reason) from error
             raise
@@ -280,8 +280,8 @@ class PayloadMethods(ServicePart):
         return payload_pb2.DeletePayloadResponse()
 
 
-@lru_cache(MAX_RECENT)
-def _serialize_chunk(chunk: Piece) -> bytes:
+@lru_cache(MAX_CACHED_CHUNKS)
+def _serialize_chunk(chunk: PayloadChunk) -> bytes:
     """Serializes a chunk. The cache lets concurrent downloads share the result."""
     return payload_pb2.DownloadPayloadResponse(**chunk._asdict()).SerializeToString()
 

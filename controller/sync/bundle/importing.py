@@ -56,7 +56,7 @@ from souverix.formats.bundle.errors import BundleErrorReason, InvalidBundle
 from souverix.formats.bundle.reader import BundleReader
 from souverix.internal.v1 import bundle_pb2, event_pb2, feeds_pb2
 from souverix.payloads.errors import PayloadUnavailable
-from souverix.payloads.files import Piece, Pieces
+from souverix.payloads.files import PayloadChunk, PayloadChunks
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import controller_pb2, payload_pb2
 
@@ -386,12 +386,12 @@ class BundleImporter:
 
     async def _pieces(
         self, reader: BundleReader, contents: _Contents, part: bundle_pb2.PayloadPart
-    ) -> Pieces:
+    ) -> PayloadChunks:
         position = part.offset
         while position < part.offset + part.length:
             content = await asyncio.to_thread(next, contents)
             self.done = reader.read_bytes
-            yield Piece(position, content.payload, part.size_bytes)
+            yield PayloadChunk(position, content.payload, part.size_bytes)
             position += len(content.payload)
 
     async def _apply(
@@ -544,7 +544,7 @@ def _add_counts(results: Iterable[_RunResult], result: controller_pb2.ImportResu
             result.rejected_batches += 1
 
 
-async def _skip_bytes(chunks: Pieces, digest: str, stored_bytes: int) -> Pieces:
+async def _skip_bytes(chunks: PayloadChunks, digest: str, stored_bytes: int) -> PayloadChunks:
     """Yields a payload's chunks, skipping the first `stored_bytes` bytes so that a partial import can resume."""
     async for chunk in chunks:
         yield chunk._replace(data=chunk.data[max(0, stored_bytes - chunk.offset) :])

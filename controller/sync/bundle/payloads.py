@@ -9,7 +9,7 @@ from controller.fleet.supply.platforms import required_payloads
 from controller.replica.owners import ContentClaim
 from controller.sync.bundle.needed import ReleaseContent
 from federation.errors import NotFound
-from souverix.payloads.errors import PayloadAbsent, PayloadError
+from souverix.payloads.errors import PayloadError, PayloadNotFound
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import payload_pb2, release_pb2
 
@@ -99,5 +99,5 @@ async def _try_fetch(payloads: Payloads, digest: str) -> bool:
     try:
         await payloads.fetch(digest)
     except PayloadError as error:
-        return isinstance(error, PayloadAbsent)
+        return isinstance(error, PayloadNotFound)
     return True

@@ -18,8 +18,8 @@ from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD, ContentKind
 from souverix.payloads.deltas import DeltaPayloads
 from souverix.payloads.download import FindDelta, Source
-from souverix.payloads.errors import PayloadAbsent
-from souverix.payloads.files import PayloadStore, is_digest, name_of, on_disk
+from souverix.payloads.errors import PayloadNotFound
+from souverix.payloads.files import PayloadStore, is_digest, payload_file_name, run_disk_io
 from souverix.trust.durable_files import sync_directory, write_durably
 
 
@@ -51,7 +51,7 @@ class ReplicatedPayloads(DeltaPayloads):
     async def take(self, digest: str, source: Source) -> None:
         """Stores an uploaded payload and waits for it to be replicated."""
         # Record the upload first, so that it wins over an older deletion that arrives during the transfer.
-        item = await on_disk(self._record_now, CONTENT_KIND_PAYLOAD, digest)
+        item = await run_disk_io(self._record_now, CONTENT_KIND_PAYLOAD, digest)
         try:
             await super().take(digest, source)
         finally:
@@ -62,17 +62,17 @@ class ReplicatedPayloads(DeltaPayloads):
     async def delete(self, digest: str) -> None:
         """Deletes a payload and waits for the deletion to be replicated."""
         await super().delete(digest)
-        self.additions.add([await on_disk(self._record_now, CONTENT_KIND_DELETED, digest)])
+        self.additions.add([await run_disk_io(self._record_now, CONTENT_KIND_DELETED, digest)])
         await self.additions.copied()
 
     async def is_deleted(self, digest: str) -> bool:
         """Returns whether a user has deleted a payload since its last upload."""
-        return (await on_disk(self._last, digest)).kind == CONTENT_KIND_DELETED
+        return (await run_disk_io(self._last, digest)).kind == CONTENT_KIND_DELETED
 
     async def copy(self, item: Item, source: Source) -> None:
         """Applies an upload or deletion from another replica, unless a newer change supersedes it."""
         async with self._copying:
-            digest, last_change = item.digest, await on_disk(self._last, item.digest)
+            digest, last_change = item.digest, await run_disk_io(self._last, item.digest)
             is_later = item.change_ms > last_change.change_ms
             if not is_later and CONTENT_KIND_DELETED in (item.kind, last_change.kind):
                 return
@@ -81,11 +81,11 @@ class ReplicatedPayloads(DeltaPayloads):
             elif not (await self.stat(digest)).uploaded:
                 try:
                     await super().take(digest, source)
-                except PayloadAbsent:
+                except PayloadNotFound:
                     return  # The upload failed, or the payload has been deleted.
             elif not is_later:
                 return
-            last_change = await on_disk(self._record, item)
+            last_change = await run_disk_io(self._record, item)
             if (item.kind, last_change.kind) == (CONTENT_KIND_PAYLOAD, CONTENT_KIND_DELETED):
                 await super().delete(digest)  # The payload was deleted locally during the copy.
             self.additions.add([last_change])
@@ -105,7 +105,7 @@ class ReplicatedPayloads(DeltaPayloads):
 
     def _last(self, digest: str) -> Item:
         with suppress(FileNotFoundError, DecodeError):
-            item = Item.FromString((self._records / name_of(digest)).read_bytes())
+            item = Item.FromString((self._records / payload_file_name(digest)).read_bytes())
             if item.digest == digest:
                 return item
         return Item(kind=CONTENT_KIND_PAYLOAD, digest=digest)
@@ -121,5 +121,7 @@ class ReplicatedPayloads(DeltaPayloads):
         if not self._records.exists():
             self._records.mkdir(mode=0o700, exist_ok=True)
             sync_directory(self._records.parent)
-        write_durably(self._records / name_of(item.digest), item.SerializeToString(), private=True)
+        write_durably(
+            self._records / payload_file_name(item.digest), item.SerializeToString(), private=True
+        )
         return item

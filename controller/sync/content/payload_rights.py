@@ -9,7 +9,7 @@ from controller.fleet.supply.content_rights import can_access_content
 from controller.replica.owners import ContentClaim, OwnerIndex
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
-from souverix.payloads.errors import PayloadAbsent, PayloadError, PayloadUnavailable
+from souverix.payloads.errors import PayloadError, PayloadNotFound, PayloadUnavailable
 from souverix.tasks import spawn
 from souverix.v1 import payload_pb2
 
@@ -55,7 +55,7 @@ class PayloadAuthorizer:
             raise PayloadUnavailable(query_error)
         table = self._state.authority
         domain = min(readers, key=lambda reader: len(table.path_of(reader) or ()))
-        raise PayloadAbsent(
+        raise PayloadNotFound(
             f"payload {digest} has not been uploaded for domain {domain}, and no ancestor domain "
             f"shares it through an artifact; run `souverixctl create payload FILE --domain {domain}`"
         )

@@ -17,7 +17,7 @@ from controller.sync.strategy import effective_sync_strategy
 from souverix.dial.dialer import Dialer
 from souverix.payloads.download import OPTIONS, download, find_delta
 from souverix.payloads.errors import PayloadUnavailable
-from souverix.payloads.files import Pieces
+from souverix.payloads.files import PayloadChunks
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls
 from souverix.v1 import authority_pb2, payload_pb2, payload_pb2_grpc
@@ -38,7 +38,9 @@ class ParentPayloadClient:
         self._parent = parent
         self._tls = partial(tls_to_parent, replica)
 
-    async def fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> Pieces:
+    async def fetch(
+        self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS
+    ) -> PayloadChunks:
         """Streams a payload from `offset`, subject to the link's `limits`. Raises `PayloadError`."""
         self._check_may_connect()
         chunks = download(await self.addresses(), self._tls, digest, offset, limits)

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 from souverix.node.settings import Settings
 from souverix.payloads.download import download, find_delta
-from souverix.payloads.files import Pieces
-from souverix.payloads.limited_link import limited
+from souverix.payloads.files import PayloadChunks
+from souverix.payloads.limited_link import apply_link_limits
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls
 from souverix.tunnels.attaching import Attacher, Work
@@ -85,7 +85,7 @@ class Uplink:
         self._kbps = 0
         #: Payload download and delta lookup within the uplink limits (`Source` and `FindDelta` in
         #: `souverix.payloads.download`).
-        self.fetch, self.find_delta, carry = limited(
+        self.fetch, self.find_delta, carry = apply_link_limits(
             self._fetch, self._find_delta, settings.uplink, state_dir
         )
         self._attacher = Attacher(settings.node, tls, carry)
@@ -117,7 +117,9 @@ class Uplink:
     def _addresses(self) -> list[str]:
         return sorted(self._controllers, key=lambda address: address != self._preferred)
 
-    async def _fetch(self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> Pieces:
+    async def _fetch(
+        self, digest: str, offset: int, limits: LinkLimits = NO_LIMITS
+    ) -> PayloadChunks:
         """Yields a payload's chunks, and measures the throughput unless the download is rate-limited."""
         start_s, size_bytes = 0.0, 0
         chunks = download(self._addresses(), self._tls, digest, offset, limits)

@@ -14,7 +14,7 @@ from souverix.payloads.deltas import DeltaPayloads
 from souverix.payloads.download import FindDelta, Source
 from souverix.payloads.errors import PayloadError, PayloadUnavailable
 from souverix.payloads.files import PayloadStore
-from souverix.payloads.pacing import next_grant, paced
+from souverix.payloads.pacing import next_grant, pace_chunks
 from souverix.v1 import payload_pb2, payload_pb2_grpc
 
 MAX_CACHE_BYTES = 4 * 1024**3
@@ -61,7 +61,7 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
         async with _abort_on_error(context):
             first = await next_grant(grants)
             source = self._payloads.read(first.digest, first.offset)
-            async with aclosing(paced(source, first, grants)) as chunks:
+            async with aclosing(pace_chunks(source, first, grants)) as chunks:
                 async for chunk in chunks:
                     yield payload_pb2.DownloadPayloadPacedResponse(**chunk._asdict())
 

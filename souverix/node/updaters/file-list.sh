@@ -1,11 +1,11 @@
-# Functions that list the files of a release, so that damage is noticed. `files` and `apt` include this file.
+# Functions that list a release's files so that corruption can be detected. Sourced by `files` and `apt`.
 # shellcheck shell=sh
 #
-# The first line of a list names the content from which the files came. docs/reference/updaters.md has the format.
-# MUTABLE has patterns, separated by spaces, for the files that the component changes by itself. They are left out.
+# A list starts with the digest of the artifact that the files came from; see docs/reference/updaters.md for the format.
+# MUTABLE contains space-separated patterns of files that the component modifies itself, which are excluded.
 
 is_mutable() { # NAME
-    # Python writes its byte code anew when it is stale.
+    # Python regenerates stale bytecode.
     for pattern in '__pycache__/*' '*/__pycache__/*' ${MUTABLE:-}; do
         # shellcheck disable=SC2254 # it is a pattern
         case $1 in ./${pattern#/}) return ;; esac
@@ -13,7 +13,7 @@ is_mutable() { # NAME
     return 1
 }
 
-# Reads names that begin with "./", one a line, and prints the entries of those that are files or links below ROOT.
+# Reads paths that start with "./", one per line, and prints list entries for the files and symlinks under ROOT.
 entries_in() ( # ROOT
     set -f
     cd "$1" || exit
@@ -34,7 +34,7 @@ digest_of() { # FILE
     digest=$(sha256sum < "$1") && printf 'sha256:%s\n' "${digest%% *}"
 }
 
-# Reads names, and writes the list of a content that is unpacked in ROOT.
+# Reads paths from stdin and writes the file list of the artifact that is unpacked in ROOT.
 write_list() { # LIST DIGEST ROOT
     { printf '# %s\n' "$2" && entries_in "$3"; } > "$1" && sync "$1"
 }
@@ -43,18 +43,18 @@ is_list_of() { # LIST DIGEST
     [ "$(head -n 1 "$1" 2> /dev/null)" = "# $2" ]
 }
 
-# Reads names, and fails unless they are below ROOT as the list says.
+# Reads paths from stdin, and fails unless the files under ROOT match the list.
 matches_list() { # LIST ROOT
     entries_in "$2" | awk 'FILENAME == "-" { found[$0]; next } !/^#/ && !($0 in found) { exit 1 }' - "$1"
 }
 
-# A component that was installed without a list may always have changed its own files. Until its owner sets MUTABLE, a
-# change makes its content unknown, and is no damage.
+# A component that was installed without a file list may legitimately modify its own files. Until MUTABLE is set, a
+# modification makes its digest unknown instead of counting as corruption.
 note_if_unlisted() { # LIST
     [ -e "$1" ] || touch "$SOUVERIX_DIR/unlisted"
 }
 
-# Prints the lines of `inspect` about the content.
+# Prints the digest and file list fields for `inspect`.
 print_list() { # LIST ROOT
     if [ -e "$1" ] && read -r _ digest < "$1"; then
         printf 'digest=%s\nfile_list=%s\nfile_root=%s\n' "$digest" "$1" "$2"

@@ -1,10 +1,10 @@
-# What the updater `helm` finds out from values, and from the objects of a cluster.
+# jq functions with which the `helm` updater analyses chart values and cluster objects.
 
-# From values: why those are refused that the text of `allowed-values` does not allow. It never shows a value.
+# Input: values. Outputs a reason for each value that `allowed-values` ($text) rejects, without revealing the value.
 def refused_values($text):
     [$text | split("\n")[] | capture("^\\s*(?<name>[^#\\s]\\S*)\\s*(?<pattern>.*?)\\s*$")
         | .path = (.name | split(".") | map(if . == "*" then 0 else . end))
-        # No character of these can end a text in YAML or in a shell, or begin a template.
+        # None of these characters can terminate a YAML or shell string, or start a template.
         | .pattern |= if . == "" then "[A-Za-z0-9._/@=+-]*" else . end
     ] as $rules
     | select(. != {}) | tostream | select(length == 2) | .[1] as $value
@@ -14,29 +14,29 @@ def refused_values($text):
     | (if $value == [] then $path + [0] elif $value == {} then $path else null end) as $parent
     | if $parent and any($rules[]; .path[:$parent | length] == $parent) then empty
       elif $patterns == [] then "the release does not list the value \($name) in allowed-values"
-      # With null, Helm deletes the chart's own value.
+      # Reject null, which would make Helm delete the chart's default value.
       elif $value != null and any($patterns[]; . as $each | $value | tostring | test("\\A(?:\($each))\\z")) then empty
       else "the value \($name) does not match its pattern in the release's allowed-values" end;
 
-# From a message: the same without the texts in $values. Shorter ones are in too many words.
+# Input: a message. Masks the strings in $values, except very short ones, which would match ordinary words.
 def without($values):
     reduce ([$values | .. | strings | select(length > 3) | ., @base64, tojson[1:-1]] | sort_by(-length))[] as $text
         (.; split($text) | join("***"));
 
-# From all that kubectl has printed: a list of objects.
+# Input: slurped kubectl output. Outputs a flat list of objects.
 def listed: map(if .kind == "List" then .items[] else . end);
 
 def title: "\(.kind) \(.metadata.name)";
 
 def identity: [.apiVersion, .kind, .metadata.namespace, .metadata.name];
 
-# From an entry of managedFields. Restarts, added labels and added annotations do not count.
+# Input: a managedFields entry. Restarts, added labels and added annotations do not count as manual edits.
 def is_by_hand:
     (.manager | test("^kubectl(?!-rollout)")) and .subresource == null and (.fieldsV1 | keys != ["f:metadata"]);
 
 def edited: select(any(.metadata.managedFields[]?; is_by_hand));
 
-# From an object: the same, but Helm owns what was set by hand. Helm removes only fields that it owns.
+# Input: an object. Transfers manually edited fields to Helm, which removes only fields that it owns.
 def owned_by_helm:
     def is_taken: is_by_hand or (.manager == "helm" and .operation == "Apply");
     .apiVersion as $version | .metadata.managedFields |= map(select(is_taken | not)) + [{
@@ -44,22 +44,22 @@ def owned_by_helm:
         fieldsV1: (reduce (.[] | select(is_taken).fieldsV1) as $fields ({}; . * $fields))
     }];
 
-# From an object as applying the chart would leave it: how it differs from the one in $live.
+# Input: an object from a dry-run apply of the chart. Outputs how it differs from its counterpart in $live.
 def difference($live):
     def content: del(.status, (select(.aggregationRule) | .rules),
         (.metadata | .managedFields, .generation, .labels["app.kubernetes.io/managed-by"]));
     identity as $identity | ($live | map(select(identity == $identity))[0]) as $found
     | if $found == null then select(.spec.ttlSecondsAfterFinished == null) | "\(title) is missing"
-      # It was written between the two readings. The next inspection decides.
+      # The object changed between the two reads, so leave it to the next inspection.
       elif .metadata.resourceVersion != $found.metadata.resourceVersion then empty
       else select(content != ($found | content)) | "\(title) was changed" end;
 
-# From an object that is not healthy: an exit code of CHECK, and the reason.
+# Input: an object. If it is unhealthy, outputs the CHECK exit code and the reason.
 def illness:
     def has_condition($type; $status): any(.status.conditions[]?; .type == $type and .status == $status);
     def pods($wanted; $ready; $updated; $all):
         if $ready < $wanted then "\(if $ready == 0 then 1 else 75 end) \(title) has \($ready) of \($wanted) pods ready"
-        # Pods of the previous version are ready, too.
+        # Ready pods may still belong to the previous version.
         elif .status.observedGeneration != .metadata.generation or (.spec.updateStrategy.type != "OnDelete"
             and $updated < $all - (.spec.updateStrategy.rollingUpdate.partition // 0))
         then "75 \(title) is not rolled out"

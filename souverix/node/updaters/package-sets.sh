@@ -1,10 +1,10 @@
-# Functions for sets of Debian packages. `apt` includes this file.
+# Functions for sets of Debian packages. Sourced by `apt`.
 # shellcheck shell=sh
 #
-# A set is a directory with a file NAME.deb for each package. An empty file says that the package is not installed.
+# A set is a directory with one NAME.deb file per package. An empty file means that the package is not installed.
 
 file_in() { # SET NAME
-    # If a path contains a colon, apt installs nothing and reports success. No name contains an underscore.
+    # If a path contains a colon, apt installs nothing and reports success. Package names never contain underscores.
     printf '%s/%s.deb\n' "$1" "$(printf '%s' "$2" | tr : _)"
 }
 
@@ -31,18 +31,18 @@ unpacked_version() { # NAME: prints the version whose files are there, if any
         awk '$1 != "not-installed" && $1 != "config-files" { print $2 }'
 }
 
-# With OFFLINE, apt gets no sources.
+# If OFFLINE is set, apt runs without any package sources.
 apt_install() { # ARGUMENT...
     if [ -n "$OFFLINE" ]; then
         set -- -o Dir::Etc::SourceList=/dev/null -o Dir::Etc::SourceParts=/dev/null -o Dir::Cache::pkgcache= \
             -o Dir::Cache::srcpkgcache= "$@"
     fi
-    # Without a terminal of its own, dpkg is killed together with the updater, and does not go on alone.
+    # Without its own pty, dpkg is killed together with the updater instead of continuing as an orphan.
     apt-get install -qq --yes --reinstall --allow-downgrades -o DPkg::Use-Pty=0 \
         -o DPkg::Lock::Timeout=30 -o DPkg::Options::=--force-confold "$@"
 }
 
-# The packages that the set does not have are removed, unless others need them by now. No other package is ever removed.
+# Installs a set. Packages with an empty file are removed unless others now depend on them. Nothing else is removed.
 # shellcheck disable=SC2086 # `removals` are several words
 install_set() { # SET ARGUMENT...
     directory=$1 removals=''
@@ -68,7 +68,7 @@ download() { # NAME VERSION FILE
         (cd "$3.parts" && apt-get download -qq "$1=$2") && mv "$3.parts/"*.deb "$3" && rmdir "$3.parts"
 }
 
-# Makes a package from what is installed of it.
+# Rebuilds a package from its installed files.
 repack() ( # NAME FILE
     name=$(dpkg_name "$1") root=$2.parts
     umask 022
@@ -78,7 +78,8 @@ repack() ( # NAME FILE
     for part in $(dpkg-query --control-list "$name"); do
         cp -p "$(dpkg-query --control-path "$name" "$part")" "DEBIAN/$part" || exit
     done
-    # A link with files below it, such as /lib, is a directory for the package. A diverted file is in another place.
+    # A symlink with packaged files under it, such as /lib, is packaged as a directory. Diverted files are read from
+    # their diverted path.
     LC_ALL=C dpkg-query --listfiles "$name" | awk '
         /^(locally diverted|diverted by)/ { sub(/^[^\/]*/, ""); place[path] = $0; next }
         /^\// { path = listed[++count] = $0; sub(/\/[^\/]*$/, ""); parents[$0] }
@@ -99,8 +100,8 @@ repack() ( # NAME FILE
             case $path in *' obsolete') rm -f ".${path% *}" && continue ;; esac
             printf '%s\n' "$path" >> DEBIAN/conffiles || exit
             [ ! -f "$path" ] || [ "$(md5sum < "$path")" != "$digest  -" ] || continue
-            # The owner has changed it. If the package had the same, the next update would take it for the package's own
-            # file, and replace it.
+            # The conffile was modified locally. Make the packaged copy differ, or the next update would treat the file
+            # as unmodified and replace it.
             [ ! -L ".$path" ] || rm ".$path" || exit
             mkdir -p ".${path%/*}" && echo >> ".$path" || exit
         done || exit

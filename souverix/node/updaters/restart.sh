@@ -1,4 +1,4 @@
-# Functions for versions that need a restart of the machine. `rauc` and `fwupd` include this file.
+# Functions for updates that need a reboot. Sourced by `rauc` and `fwupd`.
 # shellcheck shell=sh
 
 attempt=$SOUVERIX_DIR/attempt
@@ -11,7 +11,7 @@ restart_for() { # VERSION
     exit 75 # the agent calls again after the restart
 }
 
-# Continues if the machine has not restarted for this version yet. It restarts once only, not again and again.
+# Returns only if no reboot has been requested for this version yet. Prevents reboot loops.
 not_restarted_for() { # VERSION
     case $(cat "$attempt" 2> /dev/null) in
     "$1 $boot") restart_for "$1" ;;

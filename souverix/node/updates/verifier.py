@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from souverix.node.updates.records import EffectivePins, Grade, Release, Target
 from souverix.node.updates.verdicts import ReleaseProof, VerifierRequest, VerifierResponse
-from souverix.payloads.platforms import files_in, oci_architecture, platform_name
+from souverix.payloads.platforms import oci_architecture, parse_platform_list, platform_name
 from souverix.settings.declaration import from_table
 from souverix.trust.evidence.documents import read_json
 from souverix.trust.evidence.envelopes import (
@@ -111,7 +111,7 @@ def _require_signed_release(target: Target, hardware_model: str) -> Release:
     digest = f"sha256:{hashlib.sha256(platform_list.encode(errors='replace')).hexdigest()}"
     if release.digest != digest or not _PLATFORM_LIST.fullmatch(platform_list):
         raise _Rejected("the artifact does not match the signed digest")
-    architecture, files = oci_architecture(os.uname().machine), files_in(platform_list)
+    architecture, files = oci_architecture(os.uname().machine), parse_platform_list(platform_list)
     platform = platform_name(architecture, hardware_model or _read_hardware_model())
     if target.payload != files.get(platform, files.get(architecture)):
         raise _Rejected(f"the artifact does not match the signed file for platform {platform}")

@@ -1,1 +1,1 @@
-"""What an agent does: it carries out commands, applies the desired state, and reports."""
+"""The agent's workers, which run commands, apply the desired state and report the node's state."""

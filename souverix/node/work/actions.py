@@ -1,7 +1,6 @@
-"""The actions that a controller can request from a node.
+"""The actions that a controller can request from a node, with their validation and output.
 
-For each action: which parameters are accepted, what it does, and what it returns. Every action is idempotent, because
-an interrupted command may run again. Delivery is in `ledger` and `commands`.
+Every action is idempotent, because an interrupted command may run again. `ledger` and `commands` handle delivery.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from souverix.node.work.targets import check_apply_config
 from souverix.v1 import lifecycle_pb2
 
 MAX_PING_BYTES = 1024
-"""Longest payload of a ping, in bytes, by the protocol."""
+"""The protocol's size limit for a ping payload."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,33 +31,33 @@ class Workers:
     programs: DecommissionHooks
     scripts: Scripts
     logs: CollectedLogs
-    #: Restarts the agent once the present command has its result. Raises CommandRefused.
+    #: Restarts the agent after the current command's result is recorded. Raises CommandRefused.
     restart: Callable[[], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Handler:
-    """One kind of action. `check` raises CommandRefused, `run` performs the action, or raises an AgentError."""
+class ActionHandler:
+    """Implements one action type. `check` raises CommandRefused for invalid input, and `run` raises AgentError."""
 
     run: Callable[[Workers, action_pb2.ResolvedAction, int], Coroutine[None, None, Output]]
     check: Callable[[action_pb2.ResolvedAction], None] = lambda action: None
-    #: Whether it can take days. Then other commands run meanwhile.
+    #: Whether the action can take days. If so, it does not block other commands.
     is_long: bool = False
 
 
-def handler_of(action: action_pb2.ResolvedAction) -> Handler:
-    """The handler of an action. Raises CommandRefused if this agent does not know the action."""
+def get_handler(action: action_pb2.ResolvedAction) -> ActionHandler:
+    """Returns the handler for an action. Raises CommandRefused if this agent does not support it."""
     handler = HANDLERS.get(action.WhichOneof("action") or "")
     if handler is None:
         raise CommandRefused(
-            f"this agent does not know the action; it knows {', '.join(sorted(HANDLERS))}"
+            f"this agent does not support the action (supported: {', '.join(sorted(HANDLERS))})"
         )
     return handler
 
 
 def _check_ping(action: action_pb2.ResolvedAction) -> None:
     if len(action.ping.payload.encode()) > MAX_PING_BYTES:
-        raise CommandRefused(f"the payload of a ping has at most {MAX_PING_BYTES} bytes")
+        raise CommandRefused(f"the ping payload must not exceed {MAX_PING_BYTES} bytes")
 
 
 async def _ping(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
@@ -100,9 +99,9 @@ async def _apply_config(
 
 
 def _check_complete_step(action: action_pb2.ResolvedAction) -> None:
-    # Commands are not signed, so whoever is between node and controller could send one.
+    # Commands are not signed, so a relay between the node and its controller could forge one.
     if action.complete_step.step == lifecycle_pb2.DECOMMISSION_STEP_WIPED:
-        raise CommandRefused("a node does not wipe itself by command")
+        raise CommandRefused("a node cannot be wiped by a command")
 
 
 async def _complete_step(
@@ -140,21 +139,21 @@ async def _run_script(
 
 
 def _check_apply_desired_state(action: action_pb2.ResolvedAction) -> None:
-    raise CommandRefused(
-        "nothing is declared for this node: neither a configuration nor a policy governs it"
-    )
+    raise CommandRefused("this node has no desired state: no configuration or policy applies to it")
 
 
 HANDLERS = {
-    "ping": Handler(_ping, _check_ping),
-    "refresh_inventory": Handler(_refresh_inventory),
-    "apply_config": Handler(_apply_config, lambda action: check_apply_config(action.apply_config)),
+    "ping": ActionHandler(_ping, _check_ping),
+    "refresh_inventory": ActionHandler(_refresh_inventory),
+    "apply_config": ActionHandler(
+        _apply_config, lambda action: check_apply_config(action.apply_config)
+    ),
     # If a configuration or policy applies to the node, the controller sends it as apply_config. Otherwise it sends this
     # action.
-    "apply_desired_state": Handler(_apply_config, _check_apply_desired_state),
-    "complete_step": Handler(_complete_step, _check_complete_step, is_long=True),
-    "restart": Handler(_restart),
-    "collect_logs": Handler(_collect_logs),
-    "run_script": Handler(_run_script),
+    "apply_desired_state": ActionHandler(_apply_config, _check_apply_desired_state),
+    "complete_step": ActionHandler(_complete_step, _check_complete_step, is_long=True),
+    "restart": ActionHandler(_restart),
+    "collect_logs": ActionHandler(_collect_logs),
+    "run_script": ActionHandler(_run_script),
 }
-"""Handlers by the name of the field that is set in Action."""
+"""Action handlers, keyed by the name of the oneof field in `Action`."""

@@ -1,4 +1,4 @@
-"""Puts configurations, policies and versions in force: by command, or because the node's domain corrects drift.
+"""Applies configurations, policies and versions, either on command or to correct drift.
 
 The updater service changes managed components (`souverix.node.work.components`). For a component without an updater,
 the agent only stores the configuration as a file (`souverix.node.storage.configuration`).
@@ -27,11 +27,11 @@ from souverix.node.work.components import Components
 from souverix.node.work.local_events import WARNING
 from souverix.node.work.payloads import stored_bytes
 from souverix.node.work.reporter import Reporter
-from souverix.node.work.sent_secrets import SentSecrets
-from souverix.node.work.targets import targets_of
+from souverix.node.work.sent_secrets import ReceivedSecrets
+from souverix.node.work.targets import build_targets
 from souverix.payloads.errors import (
-    PayloadAbsent,
     PayloadError,
+    PayloadNotFound,
     PayloadPostponed,
     PayloadUnavailable,
 )
@@ -39,29 +39,31 @@ from souverix.tasks import first_done
 from souverix.trust.documents import Json
 from souverix.trust.secret_messages import desired_state_digest
 
-CHECK_S = 30.0
-"""Seconds between two checks whether the node still has its desired state."""
+RECONCILE_INTERVAL_S = 30.0
+"""Interval between reconciliations of the desired state."""
 
-MAX_FETCH_PAUSE_S = 15.0
-"""Longest pause before a command asks again for content that did not arrive. The first one is a second."""
+MAX_FETCH_BACKOFF_S = 15.0
+"""Maximum backoff between a command's download attempts. The backoff starts at one second."""
 
 MAX_STALL_S = 600.0
-"""How long a command waits for the next byte of content while the node is linked. Later commands wait behind it."""
+"""How long a command waits for download progress while connected. Later commands are blocked meanwhile."""
 
 MAX_OUTAGE_S = 3600.0
-"""The same while the node is cut off. It learns of no freeze meanwhile, and its maintenance window may end."""
+"""How long a command waits for download progress while disconnected. The wait is limited because the node cannot learn
+about a freeze, and its maintenance window may close.
+"""
 
 Output = dict[str, Json]
 
-#: Brings a payload (its digest) into a directory. Raises PayloadError, OSError.
+#: Downloads a payload by digest into a directory. Raises PayloadError or OSError.
 Fetch = Callable[[str, Path], Awaitable[object]]
 
-#: Brings the named component to a target.
-Change = Callable[[str, Target], Awaitable[object]]
+#: Changes the named component to match a target.
+ChangeComponent = Callable[[str, Target], Awaitable[object]]
 
 
 class Applier:
-    """Applies what is wanted of one node."""
+    """Applies commands and desired state to one node."""
 
     def __init__(
         self,
@@ -69,92 +71,95 @@ class Applier:
         components: Components,
         fetch: Fetch,
         is_linked: Callable[[], bool],
-        secrets: SentSecrets | None = None,
+        secrets: ReceivedSecrets | None = None,
     ) -> None:
         self.reporter = reporter
         self._components = components
-        self.secrets = secrets or SentSecrets(reporter.configuration, components)
+        self.secrets = secrets or ReceivedSecrets(reporter.configuration, components)
         self._fetch = fetch
         self._is_linked = is_linked
         self._log = EventLog(reporter.identity.node)
         self._desired: action_pb2.ResolvedConfig | None = None
         self._received = asyncio.Event()
-        #: One change at a time: the desired state must not replace what a command is doing.
+        #: Serializes changes, so that reconciliation cannot replace the target of a running command.
         self._lock = asyncio.Lock()
         self._is_report_due = False
 
     @property
     def has_desired_state(self) -> bool:
-        """Whether the node keeps to a desired state that it received, also before a restart."""
+        """Whether the node is enforcing a desired state, including one received before a restart."""
         if self._desired is not None:
             return bool(self._desired.ByteSize())
         return any(map(self._components.persistent_target, self._components.names))
 
     @property
     def desired_state_digest(self) -> bytes:
-        """The digest of the desired state that was received last; empty if none was, or it is needed again."""
+        """The digest of the last received desired state. Empty if there is none or it must be sent again."""
         desired = None if self.secrets.was_undecrypted else self._desired
         return b"" if desired is None else desired_state_digest(desired)
 
     @property
     def is_working(self) -> bool:
-        """Whether a change is being made, or a desired state has arrived that was not looked at yet."""
+        """Whether a change is in progress, or a new desired state is waiting to be processed."""
         return self._lock.locked() or self._received.is_set()
 
     async def apply(self, request: action_pb2.ResolvedConfig, command: str) -> Output:
-        """Does what a command asks for, once. `command` identifies it, also after a restart.
+        """Applies a command's configuration once. `command` is an ID that is stable across restarts.
 
-        Raises CommandRefused, StateUnavailable, UpdateFailed.
+        Raises CommandRefused, StateUnavailable or UpdateFailed.
         """
         async with self._lock:
-            refusal = self._admit_applications(request)
+            rejection = self._admit_applications(request)
             targets = self._targets(request, command)
-            effective = {
-                name: each
-                for name, each in targets.items()
-                if name in self._components.names or each.config
+            effective_targets = {
+                name: target
+                for name, target in targets.items()
+                if name in self._components.names or target.config
             }
-            has_updater = any(each.updater for each in request.components.values())
-            if not (effective or has_updater or request.policy):
+            has_updater = any(component.updater for component in request.components.values())
+            if not (effective_targets or has_updater or request.policy):
                 names = ", ".join(sorted(request.components))
                 raise UpdateFailed(f"this node has no updater for {names}")
             await self.secrets.wait_for(request)
             for target in targets.values():
                 self._check_secrets(target.config)
             with self._applying(request, targets if request.is_desired_state else {}):
-                # No member of a group can begin without the content of the others.
-                await _for_each(
-                    {name: each for name, each in targets.items() if each.group}, self._fetched
+                # Download first, because no group member can start until all members have their payloads.
+                await _change_concurrently(
+                    {name: target for name, target in targets.items() if target.group},
+                    self._fetched,
                 )
                 await self._change_all(targets, self._update)
-        if refusal:
-            raise UpdateFailed(refusal)
-        return self._output(request, effective)
+        if rejection:
+            raise UpdateFailed(rejection)
+        return self._output(request, effective_targets)
 
     async def restart(self, name: str, command: str) -> None:
-        """Has the updater of a component restart it, once. `command` identifies the command, also after a restart.
+        """Restarts a component once through its updater. `command` is an ID that is stable across restarts.
 
-        Raises CommandRefused, StateUnavailable, UpdateFailed.
+        Raises CommandRefused, StateUnavailable or UpdateFailed.
         """
         if name not in self._components.names:
-            known = ", ".join(self._components.names) or "none"
-            raise CommandRefused(f"this node has no component {name[:63]!r}; it has: {known}")
+            available_names = ", ".join(self._components.names) or "none"
+            raise CommandRefused(
+                f"this node has no component {name[:63]!r} (available: {available_names})"
+            )
         async with self._lock:
             current = self._components.target(name)
             base = current if self._components.fits(name, current) else Target()
             restart = replace(base.without_terms(), command=f"{RESTART_PREFIX}{command}")
             update = await self._update(name, restart)
         if update is None:
-            raise UpdateFailed(f"the updater service has not restarted {name}")
+            raise UpdateFailed(f"the updater service did not restart {name}")
 
     def receive(self, desired: action_pb2.ResolvedConfig) -> None:
-        """Takes the desired state to which the node keeps from now on. Empty: none."""
+        """Sets the desired state to enforce. An empty message stops enforcement."""
         if desired != self._desired:
             self._desired = desired
             self._received.set()
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Keeps the node to its desired state until `stop` is set."""
+        """Reconciles the node with its desired state until `stop` is set."""
         last_cause = ""
         while not stop.is_set():
             self._received.clear()
@@ -162,7 +167,7 @@ class Applier:
                 cause = ""
                 try:
                     async with self._lock:
-                        # The content of a version can take hours to arrive.
+                        # A download can take hours, so cancel it when the desired state changes.
                         replaced = wait_for_any(stop, self._received, timeout_s=None)
                         await first_done(self._reconcile(self._desired), replaced)
                 except AgentError as error:
@@ -172,18 +177,18 @@ class Applier:
                     events = self.reporter.events
                     events.emit("desired_state_not_applied", cause, severity=WARNING)
                 last_cause = cause
-            await wait_for_any(stop, self._received, timeout_s=CHECK_S)
+            await wait_for_any(stop, self._received, timeout_s=RECONCILE_INTERVAL_S)
 
     async def _reconcile(self, desired: action_pb2.ResolvedConfig) -> None:
-        """Brings the node to its desired state where it differs."""
+        """Updates the components that differ from the desired state."""
         await self.secrets.take(desired)
-        refusal = self._admit_applications(desired)
+        rejection = self._admit_applications(desired)
         targets = self._targets(desired)
-        withdrawn = dict.fromkeys(self._components.names, Target())
+        empty_targets = dict.fromkeys(self._components.names, Target())
         with self._applying(desired, targets):
-            await self._change_all(withdrawn | targets, self._set_target)
-        if refusal:
-            raise UpdateFailed(refusal)
+            await self._change_all(empty_targets | targets, self._set_target)
+        if rejection:
+            raise UpdateFailed(rejection)
 
     @contextmanager
     def _applying(
@@ -216,32 +221,50 @@ class Applier:
         is_managed = name in self._components.names
         return (self._components if is_managed else self.reporter.configuration).config_hash(name)
 
-    async def _change_all(self, targets: Mapping[str, Target], change_managed: Change) -> None:
+    async def _change_all(
+        self, targets: Mapping[str, Target], change_managed: ChangeComponent
+    ) -> None:
         async def change(name: str, target: Target) -> None:
             if name in self._components.names:
                 await change_managed(name, target)
             else:
                 self._store_document(name, target)
 
-        await _for_each(targets, change)
+        await _change_concurrently(targets, change)
 
     def _admit_applications(self, request: action_pb2.ResolvedConfig) -> str:
-        """Takes the components that are to be added. Returns why some cannot be added or removed; empty if all can."""
-        wanted = {name: each.updater for name, each in request.components.items() if each.updater}
-        self._components.forget_purged({name: Target(updater=e) for name, e in wanted.items()})
-        refusal = self._components.applications.admit(wanted)
-        for name, updater in wanted.items():
+        """Registers the applications that a request adds. Returns any rejection reasons as one string."""
+        updaters = {
+            name: component.updater
+            for name, component in request.components.items()
+            if component.updater
+        }
+        self._components.forget_purged(
+            {
+                name: Target(updater=requested_updater)
+                for name, requested_updater in updaters.items()
+            }
+        )
+        rejection = self._components.applications.admit(updaters)
+        for name, updater in updaters.items():
             if self._components.followed(name, Target(updater=updater)) == Target():
-                refusal = refusal or f"{name}: it is installed by another updater: remove it first"
-        return refusal
+                rejection = rejection or (
+                    f"{name}: the application was installed with a different updater; remove it first"
+                )
+        return rejection
 
     def _targets(self, request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:
-        """What those components should be that this node has, with the terms of a rollout. Raises CommandRefused."""
-        wanted, terms = targets_of(request, command), request.terms
-        followed = {name: self._components.followed(name, wanted[name]) for name in sorted(wanted)}
-        targets = {name: each for name, each in followed.items() if each is not None}
-        named = dict.fromkeys(terms.components)
-        group = tuple(name for name in named if name in targets and not targets[name].is_empty)
+        """Returns the targets of this node's components, including any rollout parameters. Raises CommandRefused."""
+        requested_targets, terms = build_targets(request, command), request.terms
+        accepted_targets = {
+            name: self._components.followed(name, requested_targets[name])
+            for name in sorted(requested_targets)
+        }
+        targets = {name: target for name, target in accepted_targets.items() if target is not None}
+        rollout_components = dict.fromkeys(terms.components)
+        group = tuple(
+            name for name in rollout_components if name in targets and not targets[name].is_empty
+        )
         for name in group if terms.attempt else ():
             targets[name] = replace(
                 targets[name],
@@ -250,7 +273,9 @@ class Applier:
                 group=group if len(group) > 1 else (),
             )
         return targets | {
-            name: each for name, each in wanted.items() if self._is_for_unmanaged(name, each)
+            name: target
+            for name, target in requested_targets.items()
+            if self._is_for_unmanaged(name, target)
         }
 
     def _is_for_unmanaged(self, name: str, target: Target) -> bool:
@@ -280,19 +305,19 @@ class Applier:
             raise UpdateFailed(reason)
 
     def _await_secrets(self, name: str, target: Target) -> None:
-        """Raises UpdateFailed if a secret is missing. The update only waits, because a key may be on its way."""
+        """Raises UpdateFailed if a secret is missing, but reports the update as pending, because a key may arrive."""
         if reason := self.secrets.why_missing(target.config):
             self._components.fetching[name] = replace(self._waiting(name, target), reason=reason)
             raise UpdateFailed(reason)
 
     def _waiting(self, name: str, target: Target) -> Update:
-        """Returns the update that is reported while the agent cannot hand a target over."""
-        waiting = self._components.fetching.get(name)
-        if waiting is None or waiting.target != target:
+        """Returns the placeholder update that is reported until the target can be passed to the updater service."""
+        update = self._components.fetching.get(name)
+        if update is None or update.target != target:
             now_us = self.reporter.clock.wall_us()
-            waiting = Update(target=target, previous=Target(), start_us=now_us, change_us=now_us)
-            self._components.fetching[name] = waiting
-        return waiting
+            update = Update(target=target, previous=Target(), start_us=now_us, change_us=now_us)
+            self._components.fetching[name] = update
+        return update
 
     def _store_document(self, name: str, target: Target) -> None:
         store = self.reporter.configuration
@@ -309,7 +334,7 @@ class Applier:
             self.reporter.events.emit("configuration_applied", name, values)
 
     async def _update(self, name: str, target: Target) -> Update | None:
-        """Brings a component to a target once. Afterwards, the desired state of the domain holds again.
+        """Applies a one-off target to a component, then restores the target from the desired state.
 
         Returns the update, or None if none was needed. Raises UpdateFailed.
         """
@@ -323,24 +348,25 @@ class Applier:
         return update
 
     async def _fetched(self, name: str, target: Target) -> Target:
-        """Returns what a command can have of a target, once its content is here. Raises UpdateFailed."""
+        """Downloads a command's payloads and returns the applicable part of its target. Raises UpdateFailed."""
         try:
             return await self._wait_for_content(name, self._without_refused_version(name, target))
         finally:
             self._components.fetching.pop(name, None)
 
     def _without_refused_version(self, name: str, target: Target) -> Target:
-        """Returns what is left of a target whose version the controller cannot give to this node.
+        """Removes the version from a target if the controller withholds that version from this node.
 
-        Raises UpdateFailed unless that version runs already: its configuration is not for another one.
+        Raises UpdateFailed unless the version is already running, because the target's configuration may not suit any
+        other version.
         """
         if target.release is None or not target.release.refusal:
             return target
         if self._components.fits(name, Target(version=target.version)):
             return replace(target, version="", payload="", release=None, irreversible_reason="")
-        reason = f"version {target.version} is held back: {target.release.refusal}"
-        refused = self._components.fetching.get(name)
-        if refused is None or refused.target != target:
+        reason = f"version {target.version} is blocked: {target.release.refusal}"
+        reported_update = self._components.fetching.get(name)
+        if reported_update is None or reported_update.target != target:
             now_us = self.reporter.clock.wall_us()
             self._components.fetching[name] = Update(
                 target=target,
@@ -353,46 +379,49 @@ class Applier:
         raise UpdateFailed(reason)
 
     async def _wait_for_content(self, name: str, target: Target) -> Target:
-        """Like `_with_content`, but outlasts a cut, or the restart of a relay or controller. Raises UpdateFailed."""
+        """Downloads a target's payloads, retrying through partitions and upstream restarts. Raises UpdateFailed."""
         directory = self._components.payloads(name)
-        furthest, pause_s, stalled_s, progress_s = (-math.inf, 0), 0.0, 0.0, 0.0
-        counted_s = time.monotonic()
+        best_progress, backoff_s, stalled_s, last_progress_s = (-math.inf, 0), 0.0, 0.0, 0.0
+        last_check_s = time.monotonic()
         while True:
             try:
                 return await self._with_content(name, target)
             except UpdateFailed as error:
                 now_s = time.monotonic()
-                stalled_s, counted_s = stalled_s + (now_s - counted_s) * self._is_linked(), now_s
+                stalled_s, last_check_s = (
+                    stalled_s + (now_s - last_check_s) * self._is_linked(),
+                    now_s,
+                )
                 missing = self._components.missing_payloads(name, target)
-                reached = -len(missing), sum(stored_bytes(each, directory) for each in missing)
-                if reached > furthest:
-                    furthest, pause_s, stalled_s, progress_s = reached, 0.5, 0.0, now_s
-                is_over = stalled_s > MAX_STALL_S or now_s - progress_s > MAX_OUTAGE_S
+                progress = -len(missing), sum(stored_bytes(digest, directory) for digest in missing)
+                if progress > best_progress:
+                    best_progress, backoff_s, stalled_s, last_progress_s = progress, 0.5, 0.0, now_s
+                has_timed_out = stalled_s > MAX_STALL_S or now_s - last_progress_s > MAX_OUTAGE_S
                 cause = error.__cause__
-                may_come = isinstance(cause, PayloadUnavailable)
-                if is_over or not may_come or isinstance(cause, PayloadPostponed):
+                is_retryable = isinstance(cause, PayloadUnavailable)
+                if has_timed_out or not is_retryable or isinstance(cause, PayloadPostponed):
                     raise
-            pause_s = min(2 * pause_s, MAX_FETCH_PAUSE_S)
-            await asyncio.sleep(pause_s)
+            backoff_s = min(2 * backoff_s, MAX_FETCH_BACKOFF_S)
+            await asyncio.sleep(backoff_s)
 
     async def _with_content(self, name: str, target: Target) -> Target:
-        """Fetches the content of a version that the component does not have.
+        """Downloads a target's payloads if the component needs them. Raises UpdateFailed.
 
-        If nobody has uploaded it and it is not required, the target is returned without it: the updater may get it by
-        itself. Raises UpdateFailed.
+        If a payload was never uploaded and is optional, returns the target without it, so that the updater can obtain
+        the version itself.
         """
         if not target.payload or not self._components.needs_content(name, target):
             return target
         self._components.remove_old_payloads(name, target)
-        fetching = self._waiting(name, target)
+        pending_update = self._waiting(name, target)
         try:
             for digest in target.payloads:
                 await self._fetch(digest, self._components.payloads(name))
         except (PayloadError, OSError) as error:
-            if isinstance(error, PayloadAbsent) and not target.requires_content:
+            if isinstance(error, PayloadNotFound) and not target.requires_content:
                 return replace(target, payload="")
-            reason = f"the content of {target.version} is not here: {error}"
-            self._components.fetching[name] = replace(fetching, reason=reason)
+            reason = f"failed to download version {target.version}: {error}"
+            self._components.fetching[name] = replace(pending_update, reason=reason)
             raise UpdateFailed(reason) from error
         return target
 
@@ -408,18 +437,18 @@ class Applier:
             output |= {"policy": request.policy, "policy_version": request.policy_version}
         ignored = sorted(
             name
-            for name, each in request.components.items()
-            if not (each.updater or name in applied)
+            for name, component in request.components.items()
+            if not (component.updater or name in applied)
         )
         if ignored:
             output["ignored_components"] = [*ignored]
         return output
 
 
-async def _for_each(targets: Mapping[str, Target], change: Change) -> None:
-    """Changes components at the same time, because the content of a version can take hours to arrive.
+async def _change_concurrently(targets: Mapping[str, Target], change: ChangeComponent) -> None:
+    """Applies `change` to all components concurrently, because a download can take hours.
 
-    Raises UpdateFailed, which names those that failed, and other errors as they are.
+    Raises one UpdateFailed that lists all failed components. Other exceptions propagate unchanged.
     """
     changes = (change(name, target) for name, target in targets.items())
     failures = []

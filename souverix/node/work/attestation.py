@@ -1,8 +1,8 @@
-"""Answers attestation challenges: measures the host, and signs the measurements with a key in a file or in the TPM.
+"""Answers attestation challenges by measuring the host and signing the result with a file-based or TPM key.
 
-It handles one challenge at a time, and only the newest. The link sends the statement when it may. The signed form is
-described in docs/design/node-protocol.md. The signature proves that the statement comes from the node, but
-not that the host is honest. Only the PCRs in a quote do not depend on that.
+Only the latest challenge is handled. The node link sends the statement when it can; docs/design/node-protocol.md
+describes the signed format. The signature proves that a statement comes from the node, but a compromised host can still
+lie. Only the PCRs in a TPM quote are independent of the host.
 """
 
 from __future__ import annotations
@@ -39,20 +39,20 @@ from souverix.trust.files import Credentials, write_file
 
 KEY_FILE = "attestation.key"
 
-#: Pauses before a TPM that is unavailable is asked again. Together they fit into the 30 s of a challenge.
-RETRY_PAUSES_S = (0.25, 0.5, 1, 2, 4, 8, 8)
+#: Retry delays for an unavailable TPM. Their sum fits within a challenge's 30 s lifetime.
+RETRY_DELAYS_S = (0.25, 0.5, 1, 2, 4, 8, 8)
 
 
 def add_registers(statement: AttestationStatement, registers: Iterable[Register]) -> None:
-    """Adds the registers with their parts, in the order of their names."""
+    """Adds measurement registers and their events to a statement, sorted by register name."""
     for register in sorted(registers, key=lambda register: register.name):
-        added = statement.registers.add(name=register.name, value=register.value)
+        message = statement.registers.add(name=register.name, value=register.value)
         for part in register.parts:
-            added.events.add(name=part.name, digest=part.digest)
+            message.events.add(name=part.name, digest=part.digest)
 
 
 def sign(key_file: Path, attester: Attester, statement: AttestationStatement) -> None:
-    """Adds scheme, key and signature. Makes the key if it is missing. Raises StateUnavailable."""
+    """Signs a statement with the file-based key, creating the key if needed. Raises StateUnavailable."""
     key = _load_or_create_key(key_file)
     statement.scheme = SOFTWARE_SCHEME
     statement.public_key = key.public_key().public_bytes_raw()
@@ -79,21 +79,21 @@ class Attestations:
         self._challenge: tuple[str, AttestationChallenge] | None = None
         self._challenged = asyncio.Event()
         self._statement = AttestationStatement()
-        #: Whether a challenge has arrived whose statement is not made yet.
+        #: Whether a challenge is waiting for its statement.
         self.is_working = False
 
     def challenged(self, controller: str, challenge: AttestationChallenge) -> None:
-        """Start on a controller's challenge. It replaces an earlier one that was not answered yet."""
+        """Queues a controller's challenge, replacing any unanswered one."""
         self._challenge = (controller, challenge)
         self.is_working = True
         self._challenged.set()
 
     def statement(self, nonce: bytes) -> AttestationStatement | None:
-        """The statement for a challenge, or None if it is no longer there."""
+        """Returns the statement for a challenge nonce, or None if it has been superseded."""
         return self._statement if self._statement.nonce == nonce else None
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Answer challenges until `stop` is set."""
+        """Answers challenges until `stop` is set."""
         while not stop.is_set():
             await wait_for_any(stop, self._challenged, timeout_s=None)
             self._challenged.clear()
@@ -116,7 +116,7 @@ class Attestations:
         statement = AttestationStatement(
             nonce=challenge.nonce, time=timestamp(self.clock.wall_us())
         )
-        # Read here, because the database may only be used in this thread.
+        # Read outside the worker thread, because the database may only be used from this thread.
         configuration = await self._measured_configuration()
 
         def measure() -> None:
@@ -126,14 +126,14 @@ class Attestations:
             add_registers(statement, registers)
 
         await asyncio.to_thread(measure)
-        pauses_s = list(RETRY_PAUSES_S)
+        delays_s = list(RETRY_DELAYS_S)
         while True:
             try:
                 await self._sign(attester, statement, challenge.boot_digest)
             except TpmUnavailableError:
-                if not pauses_s:
+                if not delays_s:
                     raise
-                await wait_for_any(stop, self._challenged, timeout_s=pauses_s.pop(0))
+                await wait_for_any(stop, self._challenged, timeout_s=delays_s.pop(0))
                 if stop.is_set() or self._challenged.is_set():
                     raise
             else:
@@ -146,7 +146,7 @@ class Attestations:
         if keys is None:
             await asyncio.to_thread(sign, self.key_file, attester, statement)
             return
-        # Nodes without a TPM do not load its modules.
+        # Imported lazily to save memory on nodes without a TPM.
         from souverix.node.work.quoting import quote
 
         log_file = Path(self.settings.boot_log)
@@ -163,37 +163,37 @@ class Attestations:
             if config != ""
         ]
         parts += [
-            RegisterPart(name, _bytes_of(self.configuration.config_hash(name)) or UNREADABLE)
+            RegisterPart(name, _digest_bytes(self.configuration.config_hash(name)) or UNREADABLE)
             for name in self.configuration.names
             if name not in managed
         ]
         return Register("configuration", tuple(sorted(parts, key=lambda part: part.name)))
 
     def _measured_packages(self) -> Register:
-        """The digest of the host's SBOM."""
+        """Returns a register that contains the digest of the host's SBOM."""
         sbom = build_sbom_blob(self.host.packages(), self.host.inventory().os)
-        digest = UNREADABLE if sbom is None else _bytes_of(sbom.reference.digest)
+        digest = UNREADABLE if sbom is None else _digest_bytes(sbom.reference.digest)
         return Register("packages", (RegisterPart("sbom", digest),))
 
 
-def _bytes_of(digest: str) -> bytes:
+def _digest_bytes(digest: str) -> bytes:
     return bytes.fromhex(digest.removeprefix("sha256:"))
 
 
 def _load_or_create_key(file: Path) -> Ed25519PrivateKey:
-    """Reads the key from a file, or makes one that only the owner can read. Raises StateUnavailable."""
+    """Loads the attestation key, or creates one that only its owner can read. Raises StateUnavailable."""
     try:
         if file.exists():
             return Ed25519PrivateKey.from_private_bytes(file.read_bytes())
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     except (OSError, ValueError) as error:
         raise StateUnavailable(
-            f"the attestation key {file} cannot be used: {error}; move it away to have another made, which a "
-            "domain-admin must accept"
+            f"failed to load attestation key {file}: {error}; move the file away to generate a new "
+            "key, which a domain-admin must then accept"
         ) from error
     key = Ed25519PrivateKey.generate()
     try:
         write_file(file, key.private_bytes_raw(), private=True)
     except FilesUnusable as error:
-        raise StateUnavailable(f"{error}: make room on its disk, or look for its errors") from error
+        raise StateUnavailable(f"{error}; check the disk for free space and I/O errors") from error
     return key

@@ -1,4 +1,4 @@
-"""Collects the logs that the node's owner named into one archive, which the node's inventory names as a blob."""
+"""Collects the node's configured logs into an archive, which the node inventory references as a blob."""
 
 from __future__ import annotations
 
@@ -12,16 +12,17 @@ from souverix.node.host.packages import Blob, split_into_chunks
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.trust.durable_files import write_durably
 
-VALUE_NAME = "logs"
+BLOB_NAME = "logs"
 MEDIA_TYPE = "application/gzip"
 
 FILE = "logs.tar.gz"
-"""The archive in the agent's state directory. It is kept until the next collection, because a controller that lost the
-blob asks for it again."""
+"""The archive's name in the agent's state directory. The file is retained until the next collection, because a
+controller that loses the blob requests it again.
+"""
 
 
 class CollectedLogs:
-    """The logs of one node. `sources` are paths of files, and names of systemd units."""
+    """Collects one node's logs. `sources` contains file paths and systemd unit names."""
 
     def __init__(self, sources: Sequence[str], state_dir: Path) -> None:
         self._sources = sources
@@ -29,13 +30,15 @@ class CollectedLogs:
         self._secrets = NodeSecrets(state_dir)
 
     def collect(self) -> Blob:
-        """Replaces the archive. Blocks on the disk. A log that cannot be read contains the reason instead.
+        """Replaces the archive, using blocking I/O. The entry for an unreadable log contains the error instead.
 
-        Raises CommandRefused if the owner named no logs, DiskUnwritable.
+        Raises CommandRefused if no logs are configured, or DiskUnwritable.
         """
         if not self._sources:
-            raise CommandRefused("the owner of this node named no `logs` in the agent's settings")
-        import tarfile  # Here, because most agents never need its 0.4 MiB.
+            raise CommandRefused(
+                "no logs are configured on this node; set `logs` in the agent's configuration file"
+            )
+        import tarfile  # Imported lazily to save 0.4 MiB in most agents.
 
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w:gz") as tar:
@@ -48,12 +51,12 @@ class CollectedLogs:
         try:
             write_durably(self._file, archive.getvalue(), private=True)
         except OSError as error:
-            raise DiskUnwritable(f"{self._file} cannot be written: {error.strerror}") from error
-        return split_into_chunks(archive.getvalue(), VALUE_NAME, MEDIA_TYPE)
+            raise DiskUnwritable(f"failed to write {self._file}: {error.strerror}") from error
+        return split_into_chunks(archive.getvalue(), BLOB_NAME, MEDIA_TYPE)
 
     def kept(self) -> Blob | None:
-        """The archive of the last collection. None: there is none, or it cannot be read."""
+        """Returns the last collected archive, or None if it is missing or unreadable."""
         try:
-            return split_into_chunks(self._file.read_bytes(), VALUE_NAME, MEDIA_TYPE)
+            return split_into_chunks(self._file.read_bytes(), BLOB_NAME, MEDIA_TYPE)
         except OSError:
             return None

@@ -1,8 +1,7 @@
-"""Accepts commands, runs them in order, and makes sure that each has exactly one result.
+"""Accepts commands, runs them in order, and ensures that each has exactly one result, even across restarts.
 
-It decides which commands are accepted or refused, and what happens to commands that a restart interrupted.
-
-The controller repeats nothing over a link that lives. So a command or a cancel that cannot be recorded waits in memory.
+The controller does not retransmit while a connection is alive, so a command or cancellation that cannot be written to
+the ledger is buffered in memory.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from souverix.node.errors import (
 )
 from souverix.node.logs import EventLog
 from souverix.node.storage.ledger import INTERRUPTED, MAX_OPEN, Entry, EntryState, Ledger, outcome
-from souverix.node.work.actions import Handler, Workers, handler_of
+from souverix.node.work.actions import ActionHandler, Workers, get_handler
 from souverix.node.work.applier import Output
 from souverix.node.work.local_events import WARNING
 from souverix.telemetry.context import parse
@@ -31,32 +30,33 @@ from souverix.trust.documents import document_to_struct
 from souverix.v1 import command_pb2
 
 MAX_COMMAND_ID_BYTES = 200
-"""Longest command id accepted. Ids are digests, so they are short; the limit also bounds the size of the ledger."""
+"""Maximum length of a command ID. Real IDs are short digests; the limit caps the size of the ledger."""
 
 LAST_VALID_SECOND = 253_402_300_799
 """The end of the year 9999, the last valid second of a protobuf Timestamp."""
 
 STOP_GRACE_S = 5.0
-"""How long the agent waits for the running command when it stops. Updates of components can take minutes. They continue
-after the restart, and the command gets its result then."""
+"""How long a stopping agent waits for the running command. A longer component update resumes after the restart, and its
+command completes then.
+"""
 
 STORAGE_RETRY_S = 2.0
-"""Pause before the next write to the ledger after the disk refused one."""
+"""Delay before retrying a failed ledger write."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Arrival:
-    """A command as it has arrived. Times are microseconds since 1970 by the agent's clock."""
+class _ReceivedCommand:
+    """A received command. Timestamps are microseconds since the Unix epoch on the agent's clock."""
 
     frame: nodelink_pb2.CommandFrame
     receive_us: int
-    #: None: the frame has no valid times.
+    #: None if the frame's timestamps are invalid.
     expire_us: int | None
 
 
 @dataclass(eq=False)
 class Commands:
-    """One node's commands. `finished` is called with the id of each command whose result is ready to be sent."""
+    """Runs one node's commands. `finished` is called with the ID of each command whose result is ready to send."""
 
     ledger: Ledger
     workers: Workers
@@ -64,10 +64,10 @@ class Commands:
     telemetry: Telemetry = OFF
 
     def __post_init__(self) -> None:
-        #: The traceparent of each waiting command. Lost at a restart; a repeat of the command brings it again.
+        #: The traceparent of each pending command. Not persisted across restarts.
         self._traces: dict[str, str] = {}
-        #: What the ledger has not taken yet: commands in the order of arrival, and the ids of cancelled ones.
-        self._unrecorded: dict[str, _Arrival] = {}
+        #: Commands, in arrival order, and cancellations that have not been written to the ledger yet.
+        self._unrecorded: dict[str, _ReceivedCommand] = {}
         self._cancels: set[str] = set()
         self._reporter = self.workers.applier.reporter
         self._clock = self._reporter.clock
@@ -76,10 +76,10 @@ class Commands:
         self._wake = asyncio.Event()
 
     def recover(self) -> None:
-        """Decide what happens to the commands that the last stop interrupted. Call once, before `run`.
+        """Handles the commands that were interrupted when the agent last stopped. Call once, before `run`.
 
-        It is unknown whether such a command took effect. So an at-most-once command has failed, and others run again.
-        Raises StateUnavailable.
+        An interrupted command may or may not have taken effect, so at-most-once commands fail and all others are
+        requeued. Raises StateUnavailable.
         """
         for entry in self.ledger.begun():
             if not entry.at_most_once:
@@ -92,10 +92,11 @@ class Commands:
             self._log.warning("command_interrupted", command=entry.command_id)
 
     def receive(self, frame: nodelink_pb2.CommandFrame, delay_s: float = 0.0) -> None:
-        """Record a new command, or answer a repeated one from the ledger.
+        """Records a new command, or answers a duplicate from the ledger.
 
-        `delay_s` is the time that the frame was under way. It counts, or a relay could outlast the expiry. Raises
-        StateUnavailable if the command can be neither recorded nor kept. The agent must then leave the stream.
+        `delay_s` is the frame's transit time. It is deducted from the command's lifetime, so that a relay cannot extend
+        the expiry by delaying the frame. Raises StateUnavailable if the command can be neither recorded nor buffered;
+        the agent must then close the stream.
         """
         command_id = frame.command_id
         if not command_id or len(command_id.encode()) > MAX_COMMAND_ID_BYTES:
@@ -109,20 +110,22 @@ class Commands:
         now_us, expire_us = self._clock.wall_us(), None
         times = (frame.send_time.seconds, frame.expire_time.seconds)
         if 0 < min(times) <= max(times) <= LAST_VALID_SECOND:
-            left_us = frame.expire_time.ToMicroseconds() - frame.send_time.ToMicroseconds()
-            expire_us = now_us + left_us - round(delay_s * US_PER_S)
-        self._unrecorded.setdefault(command_id, _Arrival(frame, now_us, expire_us))
+            lifetime_us = frame.expire_time.ToMicroseconds() - frame.send_time.ToMicroseconds()
+            expire_us = now_us + lifetime_us - round(delay_s * US_PER_S)
+        self._unrecorded.setdefault(command_id, _ReceivedCommand(frame, now_us, expire_us))
         self._wake.set()
         if cause := self._record_arrivals():
             self._log.error("command_write_failed", command=command_id, cause=cause)
         if len(self._unrecorded) > MAX_OPEN:
             self._unrecorded.popitem()
-            raise StateUnavailable(f"{MAX_OPEN} commands cannot be recorded: {cause}")
+            raise StateUnavailable(
+                f"too many commands are waiting to be written to disk (limit {MAX_OPEN}): {cause}"
+            )
 
     def cancel(self, command_id: str) -> None:
-        """Cancel a command if it still waits. Otherwise its result tells what happened.
+        """Cancels a command if it is still pending. A command that has started is unaffected.
 
-        Raises StateUnavailable. No command begins then before the cancel is recorded.
+        Raises StateUnavailable if the cancellation cannot be recorded. No command starts until it has been recorded.
         """
         if command_id in self._unrecorded or self.ledger.knows(command_id):
             self._cancels.add(command_id)
@@ -130,17 +133,17 @@ class Commands:
             self._record_cancels()
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Run commands in the order of arrival until `stop` is set. A running command may finish first.
+        """Runs commands in arrival order until `stop` is set. A running command gets a grace period to finish.
 
-        They run one at a time, except those that can take days.
+        Commands run one at a time, except for long-running actions.
         """
         async with asyncio.TaskGroup() as long_running:
             while not stop.is_set():
                 self._wake.clear()
-                pause_s: float | None = None
+                retry_s: float | None = None
                 try:
                     if self._record_arrivals():
-                        pause_s = STORAGE_RETRY_S
+                        retry_s = STORAGE_RETRY_S
                     self._record_cancels()
                     entry = self.ledger.next_pending()
                     if entry is not None:
@@ -148,8 +151,8 @@ class Commands:
                         continue
                 except StateUnavailable as error:
                     self._log.error("ledger_unavailable", cause=error)
-                    pause_s = STORAGE_RETRY_S
-                await wait_for_any(stop, self._wake, timeout_s=pause_s)
+                    retry_s = STORAGE_RETRY_S
+                await wait_for_any(stop, self._wake, timeout_s=retry_s)
 
     async def _execute(
         self, entry: Entry, stop: asyncio.Event, long_running: asyncio.TaskGroup
@@ -158,10 +161,10 @@ class Commands:
             self._end(entry.command_id, command_pb2.DELIVERY_STATE_EXPIRED)
             return
         try:
-            handler = handler_of(entry.action)
+            handler = get_handler(entry.action)
             handler.check(entry.action)
-        except CommandRefused as refusal:
-            self._end(entry.command_id, command_pb2.DELIVERY_STATE_REJECTED, str(refusal))
+        except CommandRefused as error:
+            self._end(entry.command_id, command_pb2.DELIVERY_STATE_REJECTED, str(error))
             return
         if not self.ledger.begin(entry.command_id):
             return
@@ -170,8 +173,8 @@ class Commands:
         else:
             await self._perform(handler, entry, stop)
 
-    async def _perform(self, handler: Handler, entry: Entry, stop: asyncio.Event) -> None:
-        """Runs a command that was recorded as begun, and records its result."""
+    async def _perform(self, handler: ActionHandler, entry: Entry, stop: asyncio.Event) -> None:
+        """Runs a command that is marked as started in the ledger, and records its result."""
         attributes = {
             "souverix.command.id": entry.command_id,
             "souverix.node": self._node,
@@ -186,9 +189,9 @@ class Commands:
                 if output is None:
                     return
                 result.output.CopyFrom(document_to_struct(output))
-            except CommandRefused as refusal:
+            except CommandRefused as rejection:
                 result.state = command_pb2.DELIVERY_STATE_REJECTED
-                result.error_message = str(refusal)
+                result.error_message = str(rejection)
             except (StateUnavailable, StepFailed, UpdateFailed) as failure:
                 span.failed(type(failure).__name__)
                 result.state = command_pb2.DELIVERY_STATE_FAILED
@@ -198,9 +201,9 @@ class Commands:
             await self._store_result(result, stop)
 
     async def _output_of(
-        self, handler: Handler, entry: Entry, stop: asyncio.Event
+        self, handler: ActionHandler, entry: Entry, stop: asyncio.Event
     ) -> Output | None:
-        """Runs a command. None: the agent stops, and the command takes too long to wait for its end."""
+        """Runs a command and returns its output, or None if the agent is stopping and the grace period has expired."""
         work = asyncio.create_task(handler.run(self.workers, entry.action, entry.receive_us))
         stopped = asyncio.create_task(stop.wait())
         try:
@@ -212,7 +215,7 @@ class Commands:
             work.cancel()
 
     async def _store_result(self, result: nodelink_pb2.CommandResult, stop: asyncio.Event) -> None:
-        """Record the result of a command that ran, before any other runs. Retries while the disk refuses."""
+        """Records a command's result before the next command starts, retrying on disk errors."""
         while True:
             try:
                 self._finish(EntryState.BEGUN, result)
@@ -224,7 +227,7 @@ class Commands:
             await asyncio.sleep(STORAGE_RETRY_S)
 
     def _record_arrivals(self) -> str:
-        """Records the commands that wait in memory, in order. Returns why some are left; empty if none is."""
+        """Writes buffered commands to the ledger in order. Returns an error message, or an empty string on success."""
         now_us = self._clock.wall_us()
         try:
             for command_id, arrival in list(self._unrecorded.items()):
@@ -239,26 +242,30 @@ class Commands:
             return str(error)
         return ""
 
-    def _record(self, arrival: _Arrival, now_us: int) -> None:
-        """Records a command as waiting or as rejected. Raises DiskUnwritable, also if the ledger is full."""
+    def _record(self, arrival: _ReceivedCommand, now_us: int) -> None:
+        """Records a command as pending or rejected. Raises DiskUnwritable on a disk error or if the ledger is full."""
         frame = arrival.frame
         if self.ledger.knows(frame.command_id):
             return
         self.ledger.purge(now_us)
         if not self.ledger.has_room(now_us):
-            raise DiskUnwritable("the ledger is full of commands that have not expired")
+            raise DiskUnwritable("the command ledger is full of unexpired commands")
         if frame.traceparent and len(self._traces) < MAX_OPEN:
             self._traces[frame.command_id] = parse(frame.traceparent)
         if arrival.expire_us is None:
-            self._reject(frame, now_us, "a command needs a send_time and an expire_time")
+            self._reject(frame, now_us, "a command requires a valid send_time and expire_time")
         elif self.ledger.open_commands() >= MAX_OPEN:
-            self._reject(frame, now_us, f"{MAX_OPEN} commands wait already; issue it later")
+            self._reject(
+                frame,
+                now_us,
+                f"too many pending commands on the node (limit {MAX_OPEN}); retry later",
+            )
         else:
             self.ledger.record(frame, arrival.receive_us, arrival.expire_us)
             self._log.info("command_accepted", command=frame.command_id, attempt=frame.attempt)
 
     def _record_cancels(self) -> None:
-        """Cancels the recorded commands for which this was asked. Raises StateUnavailable."""
+        """Applies the buffered cancellations to recorded commands. Raises StateUnavailable."""
         for command_id in self._cancels - self._unrecorded.keys():
             granted = self._end(command_id, command_pb2.DELIVERY_STATE_CANCELLED)
             self._cancels.remove(command_id)
@@ -269,18 +276,18 @@ class Commands:
         self._end(frame.command_id, command_pb2.DELIVERY_STATE_REJECTED, reason)
 
     def _end(self, command_id: str, state: command_pb2.DeliveryState, reason: str = "") -> bool:
-        """Ends a command that has not run. Returns False if it no longer waits."""
+        """Finishes a command without running it. Returns False if it is no longer pending."""
         result = outcome(command_id, state, self._clock.wall_us(), reason)
-        ended = self._finish(EntryState.PENDING, result)
-        if ended and state == command_pb2.DELIVERY_STATE_REJECTED:
+        was_pending = self._finish(EntryState.PENDING, result)
+        if was_pending and state == command_pb2.DELIVERY_STATE_REJECTED:
             values = {"command": command_id}
             self._reporter.events.emit("command_refused", reason, values, WARNING)
-        return ended
+        return was_pending
 
-    def _finish(self, before: EntryState, result: nodelink_pb2.CommandResult) -> bool:
-        """Records a result and announces it. Returns False if the command is not in the state `before`."""
+    def _finish(self, expected_state: EntryState, result: nodelink_pb2.CommandResult) -> bool:
+        """Records a result and calls `finished`. Returns False if the command is not in `expected_state`."""
         result.traceparent = result.traceparent or self._traces.get(result.command_id, "")
-        if not self.ledger.finish(before, result):
+        if not self.ledger.finish(expected_state, result):
             return False
         self._traces.pop(result.command_id, None)
         state = command_pb2.DeliveryState.Name(result.state).removeprefix("DELIVERY_STATE_")

@@ -1,6 +1,6 @@
-"""The components of this node as the agent sees them: what they are, what they should be, and their updating process.
+"""The agent's view of the node's components: their targets, observed state and updates.
 
-The process itself is `souverix.node.updates`. The agent gives it targets, and reads its records.
+The agent writes targets for the updater service (`souverix.node.updates`) and reads the service's records.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from souverix.node.updates.records import (
 )
 from souverix.node.work.applications import ApplicationNames
 from souverix.node.work.pins import verification_message
-from souverix.payloads.files import name_of
+from souverix.payloads.files import payload_file_name
 from souverix.settings.applications import PURGED, REMOVALS
 from souverix.trust.documents import document_to_struct, sha256_digest
 from souverix.trust.durable_files import write_durably
@@ -44,20 +44,21 @@ from souverix.v1 import node_pb2
 T = TypeVar("T")
 
 POLL_S = 1.0
-"""Seconds between two reads of the records."""
+"""Interval at which the records are polled."""
 
 MAX_UPDATER_DOWN_S = 60.0
-"""How long a command waits for an updating process. The agent starts one again after seconds, a service manager too."""
+"""How long a command waits for the updater service, which is normally restarted within seconds."""
 
 INSPECTION_WAIT_S = 10.0
 """How long an attestation waits until a component can be inspected. A challenge is valid for 30 s."""
 
 STEADY_S = 300.0
-"""A measured value that was the same for so long is reported at once when it changes. Others wait for the next report:
-a counter or a temperature would cause one after each inspection."""
+"""A value that was stable for this long is reported immediately when it changes. Other values wait for the next report,
+because a counter or temperature would otherwise trigger a report after every inspection.
+"""
 
 MAX_REPORTED_UPDATES = 3
-"""Newest updates of a component in a report."""
+"""Maximum number of recent updates per component in a report."""
 
 _OK, _UNKNOWN = node_pb2.RUNTIME_HEALTH_OK, node_pb2.RUNTIME_HEALTH_UNKNOWN
 
@@ -76,7 +77,7 @@ _WORST_FIRST = (
 
 
 class Components:
-    """The components that the settings declare, and the applications. Without any, nothing here has an effect."""
+    """The components from the configuration file, and the added applications. Does nothing if there are none."""
 
     def __init__(
         self,
@@ -85,86 +86,92 @@ class Components:
         updaters: Sequence[str] = (),
     ) -> None:
         self._directory = state_dir / COMPONENTS_DIRECTORY
-        #: For each component, when the last update began whose end was reported.
+        #: Stores the start time of each component's last update that was reported as finished.
         self._reported_file = state_dir / "told_updates.json"
         self._own = sorted(declared)
         self.applications = ApplicationNames(state_dir, declared, updaters)
-        #: Whether the node has components, or may get some.
+        #: Whether the node has components or allows applications to be added.
         self.is_used = bool(self.names or updaters)
-        #: For each component, the update for which the content is not here yet.
+        #: Each component's pending update while its payloads are not available yet.
         self.fetching: dict[str, Update] = {}
-        #: For each component, the version whose content is fetched ahead (`souverix.node.work.upcoming`).
+        #: Each component's upcoming target, whose payloads are prefetched (`souverix.node.work.upcoming`).
         self.upcoming: dict[str, Target] = {}
         self._log = EventLog()
 
     @property
     def names(self) -> list[str]:
-        """The names of all components, in order."""
+        """The sorted names of all components."""
         return sorted((*self._own, *self.applications.names))
 
     def followed(self, name: str, target: Target) -> Target | None:
-        """What the node follows of a target. None: nothing, because it neither has the component nor may add it.
+        """Returns the part of a target that applies, or None if the component is absent and cannot be added.
 
-        What is installed ignores another updater. Otherwise that would be a way to keep an enforced version off.
+        For an installed component, a different updater is ignored rather than rejected. Otherwise, specifying one would
+        be a way to evade an enforced version.
         """
         if name not in self.names:
             return None
         if name in self._own:
             return replace(target, updater="")
-        measured, allowed = self._record(name).measured, self.applications.updaters
+        measured, allowed_updaters = self._record(name).measured, self.applications.updaters
         if measured is None or measured.updater in REMOVALS:
-            is_taken = target.updater in (*allowed, *REMOVALS) or not (measured or target.updater)
-            return target if allowed and is_taken else None
+            is_accepted = target.updater in (*allowed_updaters, *REMOVALS) or not (
+                measured or target.updater
+            )
+            return target if allowed_updaters and is_accepted else None
         return (
             target
             if target.updater in (measured.updater, *REMOVALS)
             else replace(target, updater="")
         )
 
-    def forget_purged(self, wanted: Mapping[str, Target]) -> None:
-        """Forgets the applications of which nothing is there, unless they are to be added."""
+    def forget_purged(self, requested_targets: Mapping[str, Target]) -> None:
+        """Drops applications that were purged or never installed, unless a target is about to add them."""
         for name in self.applications.names:
             record, targets = (
                 self._complete_record(name),
-                (wanted.get(name), self.persistent_target(name)),
+                (requested_targets.get(name), self.persistent_target(name)),
             )
-            is_wanted = any(each and each.updater and not each.is_removal for each in targets)
+            is_wanted = any(
+                target and target.updater and not target.is_removal for target in targets
+            )
             is_purged = record == ComponentRecord() or self.fits(name, Target(updater=PURGED))
             if is_purged and not (is_wanted or record.update or record.soaking):
                 self.applications.forget(name)
                 self.fetching.pop(name, None)
 
     def target(self, name: str) -> Target:
-        """What a component should be. Raises StateUnavailable."""
+        """Returns a component's target. Raises StateUnavailable."""
         return self._read(name, Target) or Target()
 
     def persistent_target(self, name: str) -> Target | None:
-        """What a component should be until something else is desired; after a command, if one is in progress.
-
-        None: nothing.
-        """
+        """Returns the target that is enforced when no command overrides it, or None if there is none."""
         target = self._known_target(name)
         persistent = target.standing if target.command else target
         return None if persistent is None or persistent.is_empty else persistent
 
     def missing_content(self, name: str, target: Target) -> bool:
-        """Whether a component may need the content of a target, and does not have it."""
+        """Returns whether the component may need the target's payloads and some are not downloaded yet."""
         if not target.payload or not self.needs_content(name, target):
             return False
         return bool(self.missing_payloads(name, target))
 
     def missing_payloads(self, name: str, target: Target) -> list[str]:
-        """The payloads of a target that have not arrived."""
+        """Returns the digests of the target's payloads that are not downloaded yet."""
         directory = self.payloads(name)
-        return [each for each in target.payloads if not (directory / name_of(each)).exists()]
+        return [
+            digest
+            for digest in target.payloads
+            if not (directory / payload_file_name(digest)).exists()
+        ]
 
     def needs_content(self, name: str, target: Target) -> bool:
-        """Whether the content of a target may have to be installed, also to repair the version that is there."""
+        """Returns whether the target's payload may have to be installed, either as an update or as a repair."""
         measured = self._record(name).measured
         return measured is None or measured.needs_content(target)
 
     def fits(self, name: str, target: Target) -> bool:
-        """Whether a component is like a target, whatever has happened to its files."""
+        """Returns whether a component matches a target, ignoring its rendered files."""
         measured = self._record(name).measured
         return measured is not None and replace(measured, files=None).fits(target)
 
@@ -183,86 +190,96 @@ class Components:
 
         Waits up to INSPECTION_WAIT_S for pending inspections. A component that is still unknown maps to None.
         """
-        end_s = time.monotonic() + INSPECTION_WAIT_S
+        deadline_s = time.monotonic() + INSPECTION_WAIT_S
         while True:
-            found = {
+            configs = {
                 name: record.measured.config if record.measured else None
                 for name, record in self._records().items()
             }
-            if None not in found.values() or time.monotonic() > end_s:
-                return found
+            if None not in configs.values() or time.monotonic() > deadline_s:
+                return configs
             await asyncio.sleep(POLL_S)
 
     def configurations_in_use(self) -> Iterator[str]:
-        """Yields the configurations that the components have, are to get, or may go back to. Some are empty."""
+        """Yields the current, desired and rollback configurations of all components. Some may be empty."""
         for name, record in self._records().items():
             target = self._known_target(name)
-            yield from (each.config for each in (target, target.standing, record.measured) if each)
+            yield from (
+                source.config for source in (target, target.standing, record.measured) if source
+            )
             for update in filter(None, (record.update, record.soaking)):
                 yield from (update.target.config, update.previous.config)
 
     def payloads(self, name: str) -> Path:
-        """The directory for the content of a component's versions."""
+        """Returns a component's payload directory."""
         return self._directory / name / PAYLOADS_DIRECTORY
 
     def remove_old_payloads(self, name: str, next_target: Target) -> None:
-        """Deletes the content of versions to which a component will not be brought again.
+        """Deletes the payloads that a component no longer needs.
 
-        Of the next target, a part may be here already. The last releases stay for the way back, and for the layers
-        that images share.
+        Partial downloads for `next_target` are kept. So are the latest releases, for rollback and because images share
+        layers.
         """
         record = self._record(name)
-        needed = [next_target, self.target(name), *retained_releases(record.history)]
-        needed.append(self.upcoming.get(name, next_target))
-        # An undo by the name of a version has no payload of its own, but the update after it knows that one.
-        installed = [each for each in record.history if each.has_come_up and each.changes_release]
-        for update in filter(None, (record.update, record.soaking, *installed[:1])):
-            needed += [update.target, update.previous]
-        in_use = {name_of(digest) for target in needed for digest in target.payloads}
-        with contextlib.suppress(OSError):  # The next time, then.
+        needed_targets = [next_target, self.target(name), *retained_releases(record.history)]
+        needed_targets.append(self.upcoming.get(name, next_target))
+        # A rollback by version name has no payload of its own, but the following update records that payload.
+        installations = [
+            update for update in record.history if update.has_come_up and update.changes_release
+        ]
+        for update in filter(None, (record.update, record.soaking, *installations[:1])):
+            needed_targets += [update.target, update.previous]
+        in_use = {
+            payload_file_name(digest) for target in needed_targets for digest in target.payloads
+        }
+        with contextlib.suppress(OSError):  # Retried on the next call.
             for file in self.payloads(name).iterdir():
                 if file.stem not in in_use:
                     file.unlink()
 
     def set_target(self, name: str, target: Target) -> None:
-        """Sets what a component should be; durable on return. Raises DiskUnwritable."""
+        """Durably sets a component's target. Raises DiskUnwritable."""
         directory = self._directory / name
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_record(directory, target)
         except OSError as error:
-            raise DiskUnwritable(f"{directory} cannot be written: {error.strerror}") from error
+            raise DiskUnwritable(f"failed to write to {directory}: {error.strerror}") from error
 
     async def update_to(self, name: str, target: Target) -> Update | None:
-        """Sets what a component should be, and waits until that was tried, but not for a soak. None: it was so already.
+        """Sets a component's target and waits until the update has finished or started soaking.
 
-        Raises DiskUnwritable, and UpdateFailed if it cannot be tried now. Then it is not tried later either.
+        Returns the finished update, if any. There is none if the component already matched the target.
+
+        Raises:
+            DiskUnwritable: If the target cannot be written.
+            UpdateFailed: If the update cannot be attempted now. The target is withdrawn, so it does not run later.
         """
         self.set_target(name, target)
-        updated_s = time.monotonic()
+        last_alive_s = time.monotonic()
         while True:
             record = self._complete_record(name)
             if record.compared_with == target.key and record.update is None:
-                tried = record.last_try(target)
-                if tried or record.measured is not None:
-                    return tried
+                update = record.last_try(target)
+                if update or record.measured is not None:
+                    return update
                 problem = f"the component cannot be inspected: {record.problem}"
                 break
-            # A process that was started with other settings never looks at the component.
+            # An updater service that was started with a different configuration never processes this component.
             is_seen = record != ComponentRecord() or any(
-                each.update for each in map(self._complete_record, self.names)
+                other_record.update for other_record in map(self._complete_record, self.names)
             )
             if is_seen and self._is_updater_running():
-                updated_s = time.monotonic()
-            elif time.monotonic() - updated_s > MAX_UPDATER_DOWN_S:
-                problem = "no process updates the components"
+                last_alive_s = time.monotonic()
+            elif time.monotonic() - last_alive_s > MAX_UPDATER_DOWN_S:
+                problem = "the updater service is not running, or does not manage this component"
                 break
             await asyncio.sleep(POLL_S)
         self.set_target(name, target.standing or Target())
         raise UpdateFailed(problem)
 
     def is_updating(self) -> bool:
-        """Whether the updating process changes a component, or is about to compare one with a new target."""
+        """Returns whether the updater service is changing a component, or has a new target to process."""
         for name in self.names:
             record, target = self._complete_record(name), self._known_target(name)
             is_new = not target.is_empty and record.compared_with != target.key
@@ -281,14 +298,14 @@ class Components:
         for name in self.names:
             record = self._record(name)
             component = state.components.add(name=name, is_application=name not in self._own)
-            _fill(component, record)
+            _fill_component_state(component, record)
             if not is_updater_running:
-                component.digest = ""  # Nobody would notice a change.
+                component.digest = ""  # A change would go undetected.
                 component.health = _UNKNOWN
-                component.health_reason = "no process updates the components"
-            last = record.soaking or next(iter(record.history), None)
-            if last and last.change_us > state.last_applied_time.ToMicroseconds():
-                state.last_applied_time.CopyFrom(timestamp(last.change_us))
+                component.health_reason = "the updater service is not running"
+            last_update = record.soaking or next(iter(record.history), None)
+            if last_update and last_update.change_us > state.last_applied_time.ToMicroseconds():
+                state.last_applied_time.CopyFrom(timestamp(last_update.change_us))
         _aggregate_health(state)
 
     async def run(
@@ -296,11 +313,14 @@ class Components:
     ) -> None:
         """Watches the components until `stop` is set.
 
-        Calls `changed` whenever something is worth a report at once, and `ended` with the name of a component whose
-        update has ended, also if the agent did not run then.
+        Calls `changed` whenever a change should be reported immediately. Calls `ended` with the component name and each
+        finished update, including updates that finished while the agent was down.
         """
         records = self._records()
-        known, values = self._fingerprint(records), SteadyValues(_values_in(records))
+        last_fingerprint, values = (
+            self._fingerprint(records),
+            SteadyValues(_collect_values(records)),
+        )
         self._report_ended(records, ended)
         while self.is_used and not stop.is_set():
             await wait_for_any(stop, timeout_s=POLL_S)
@@ -308,34 +328,35 @@ class Components:
                 self.applications.reload()
             records = self._records()
             fingerprint = self._fingerprint(records)
-            has_new_value = values.have_changed(_values_in(records), time.monotonic())
-            if fingerprint == known and not has_new_value:
+            has_new_value = values.have_changed(_collect_values(records), time.monotonic())
+            if fingerprint == last_fingerprint and not has_new_value:
                 continue
-            known = fingerprint
+            last_fingerprint = fingerprint
             self._report_ended(records, ended)
             changed()
 
     def _report_ended(
         self, records: Mapping[str, ComponentRecord], ended: Callable[[str, Update], None]
     ) -> None:
-        """Calls `ended` for each update that has ended since the last call, also while the agent did not run."""
+        """Calls `ended` for each update that finished since the last call, even before an agent restart."""
         reported: dict[str, int] = {}
-        with contextlib.suppress(OSError, ValueError):  # None was reported yet.
+        with contextlib.suppress(OSError, ValueError):  # Nothing has been reported yet.
             reported = json.loads(self._reported_file.read_bytes())
         newest = dict(reported)
         for name, record in records.items():
-            for update in reversed(_since(record.history, reported.get(name))):
+            for update in reversed(_updates_since(record.history, reported.get(name))):
                 ended(name, update)
                 newest[name] = update.start_us
         if newest != reported:
-            with contextlib.suppress(OSError):  # They are reported again at the next change.
+            # At worst, the updates are reported again on the next change.
+            with contextlib.suppress(OSError):
                 write_durably(self._reported_file, json.dumps(newest).encode())
 
     def _records(self) -> dict[str, ComponentRecord]:
         return {name: self._record(name) for name in self.names}
 
     def _fingerprint(self, records: Mapping[str, ComponentRecord]) -> object:
-        """What is always reported at once when it changes."""
+        """Returns the fields whose changes always trigger an immediate report."""
         return self._is_updater_running(), [
             (
                 record.measured and replace(record.measured, values={}),
@@ -354,25 +375,25 @@ class Components:
             raise StateUnavailable(f"component {name}: {error}") from error
 
     def _known_target(self, name: str) -> Target:
-        """The target of a component; an empty one if it cannot be read. The updating process then removes it."""
+        """Returns a component's target, or an empty target if unreadable. The updater service removes corrupt files."""
         try:
             return self.target(name)
         except StateUnavailable:
             return Target()
 
     def _record(self, name: str) -> ComponentRecord:
-        """What is known of a component. Its restarts are no updates."""
+        """Returns a component's record as reported: with any pending download, and without restarts."""
         record = self._complete_record(name)
         update = record.update or self.fetching.get(name)
         return replace(
             record,
             update=None if update is None or update.target.is_restart else update,
-            history=tuple(each for each in record.history if not each.target.is_restart),
+            history=tuple(entry for entry in record.history if not entry.target.is_restart),
         )
 
     def _complete_record(self, name: str) -> ComponentRecord:
         if not self.applications.updaters and name in self.applications.names:
-            return ComponentRecord(problem="the node's settings allow no applications any more")
+            return ComponentRecord(problem="the node's configuration no longer allows applications")
         try:
             return self._read(name, ComponentRecord) or ComponentRecord()
         except StateUnavailable as error:
@@ -380,7 +401,7 @@ class Components:
             return ComponentRecord()
 
     def _is_updater_running(self) -> bool:
-        """Whether an updating process runs: it holds the lock."""
+        """Returns whether the updater service is running, by probing its lock file."""
         try:
             with (self._directory / "lock").open() as lock:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -392,32 +413,32 @@ class Components:
 
 
 class SteadyValues:
-    """Tells the changes of values that rarely change from those of values that always do."""
+    """Detects changes in normally stable values, and ignores values that change constantly."""
 
     def __init__(self, values: Mapping[tuple[str, str], str]) -> None:
         #: Each value, and when it last changed.
         self._previous = {name: (value, -math.inf) for name, value in values.items()}
 
     def have_changed(self, values: Mapping[tuple[str, str], str], now_s: float) -> bool:
-        """Whether one of the present values has changed since the last call, after it was the same for STEADY_S."""
-        before, self._previous = self._previous, {}
+        """Returns whether a value has changed since the last call after being stable for at least `STEADY_S`."""
+        previous, self._previous = self._previous, {}
         has_changed = False
         for name, value in values.items():
-            known, changed_s = before.get(name, (value, -math.inf))
-            if value != known:
+            previous_value, changed_s = previous.get(name, (value, -math.inf))
+            if value != previous_value:
                 has_changed = has_changed or now_s - changed_s >= STEADY_S
                 changed_s = now_s
             self._previous[name] = value, changed_s
         return has_changed
 
 
-def _since(history: Sequence[Update], reported_us: int | None) -> list[Update]:
-    """The updates after the one that began at `reported_us`, the newest first."""
+def _updates_since(history: Sequence[Update], reported_us: int | None) -> list[Update]:
+    """Returns the updates that are newer than the one that started at `reported_us`, newest first."""
     return list(takewhile(lambda update: update.start_us != reported_us, history))
 
 
-def _values_in(records: Mapping[str, ComponentRecord]) -> dict[tuple[str, str], str]:
-    """The measured values, by component and name."""
+def _collect_values(records: Mapping[str, ComponentRecord]) -> dict[tuple[str, str], str]:
+    """Returns the measured values, keyed by component and value name."""
     return {
         (name, key): text
         for name, record in records.items()
@@ -426,11 +447,14 @@ def _values_in(records: Mapping[str, ComponentRecord]) -> dict[tuple[str, str], 
     }
 
 
-def _fill(component: node_pb2.ComponentState, record: ComponentRecord) -> None:
+def _fill_component_state(component: node_pb2.ComponentState, record: ComponentRecord) -> None:
     measured = record.measured
     if measured is None:
-        why = f": {record.problem}" if record.problem else " yet"
-        component.health, component.health_reason = _UNKNOWN, f"it cannot be inspected{why}"
+        detail = f": {record.problem}" if record.problem else " yet"
+        component.health, component.health_reason = (
+            _UNKNOWN,
+            f"the component cannot be inspected{detail}",
+        )
     else:
         component.version, component.digest = measured.version, measured.digest
         component.damage = measured.damage
@@ -465,9 +489,12 @@ def _fill(component: node_pb2.ComponentState, record: ComponentRecord) -> None:
 
 
 def _aggregate_health(state: node_pb2.ActualState) -> None:
-    """Sets the node's health to the worst of its host's and its components'."""
+    """Sets the node's health to the worst health among its host and components."""
     healths = [(state.runtime.health, state.runtime.health_reason)]
-    healths += [(each.health, f"{each.name}: {each.health_reason}") for each in state.components]
-    known = [each for each in healths if each[0] in _WORST_FIRST]
-    worst = min(known, key=lambda each: _WORST_FIRST.index(each[0]), default=healths[0])
+    healths += [
+        (component.health, f"{component.name}: {component.health_reason}")
+        for component in state.components
+    ]
+    known_healths = [entry for entry in healths if entry[0] in _WORST_FIRST]
+    worst = min(known_healths, key=lambda entry: _WORST_FIRST.index(entry[0]), default=healths[0])
     state.runtime.health, state.runtime.health_reason = worst

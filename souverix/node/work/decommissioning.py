@@ -1,7 +1,7 @@
-"""Calls the programs that the node's owner named for its decommissioning (docs/deploy/nodes.md).
+"""Runs the decommissioning hooks configured by the node owner (docs/deploy/nodes.md).
 
-They are called like updaters (docs/reference/updaters.md), with the step as the verb. A program may be called
-again, because the node may have lost its power in the middle of it.
+Hooks are invoked like updaters (docs/reference/updaters.md), with the step as the verb. They must be idempotent,
+because a hook that is interrupted by a power loss runs again.
 """
 
 from __future__ import annotations
@@ -19,21 +19,21 @@ from souverix.node.work.hooks import HookRunner
 from souverix.trust.documents import Json
 from souverix.v1 import lifecycle_pb2
 
-#: Directory in the agent's state directory, in which the programs run.
+#: The hooks' working directory, relative to the agent's state directory.
 DIRECTORY: Final = "decommissioning"
 
-#: Pause before a program is called again that said "not now".
-TEMPFAIL_PAUSE_S = 60.0
+#: Delay before retrying a hook that reported a temporary failure.
+TEMPFAIL_RETRY_S = 60.0
 
 
 class DecommissionHooks:
-    """The programs of one node. `state_dir` is the agent's state directory."""
+    """One node's decommissioning hooks. `state_dir` is the agent's state directory."""
 
     def __init__(self, settings: DecommissioningSettings, state_dir: Path, node: str) -> None:
         self._timeout_s = settings.timeout_s
         self._caller = HookRunner(state_dir / DIRECTORY)
         self._log = EventLog(node)
-        #: Verb and program of each step.
+        #: The verb and hook path for each step.
         self._programs = {
             lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED: (
                 "move-workload",
@@ -44,21 +44,21 @@ class DecommissionHooks:
         }
 
     async def complete(self, step: lifecycle_pb2.DecommissionStep) -> dict[str, Json]:
-        """Does a step, and returns the evidence. This takes as long as the program says "not now".
+        """Runs a step's hook and returns the evidence. Retries indefinitely while the hook exits with code 75.
 
-        Raises CommandRefused if there is no program for the step, StepFailed, StateUnavailable.
+        Raises CommandRefused if the step has no hook, StepFailed or StateUnavailable.
         """
         verb, program = self._programs.get(step, ("", ""))
         if not program:
             name = lifecycle_pb2.DecommissionStep.Name(step) if verb else str(step)
             raise CommandRefused(
-                f"this node has no program for {name}: do it by hand, and confirm the step"
+                f"this node has no hook for {name}; perform the step manually and confirm it"
             )
         while (
             result := await self._caller.call(Path(program), verb, self._timeout_s)
         ).exit_code == EXIT_TEMPFAIL:
             self._log.info("step_postponed", step=verb, cause=result.reason)
-            await asyncio.sleep(TEMPFAIL_PAUSE_S)
+            await asyncio.sleep(TEMPFAIL_RETRY_S)
         if result.exit_code != 0:
             raise StepFailed(f"{verb} failed: {result.reason}")
         evidence: dict[str, Json] = {"program": program}
@@ -67,15 +67,15 @@ class DecommissionHooks:
         return evidence
 
     def _exported(self, output: str) -> dict[str, Json]:
-        """Returns path, size and digest of the file that `export-data` printed."""
+        """Returns the path, size and digest of the file reported by `export-data`."""
         names = [line.removeprefix("file=") for line in output.splitlines() if "file=" in line]
         if not names:
-            raise StepFailed("export-data printed no file=PATH")
+            raise StepFailed("export-data did not print a file=PATH line")
         path = self._caller.directory / names[-1].strip()
         try:
             with path.open("rb") as file:
                 digest = hashlib.file_digest(file, "sha256").hexdigest()
                 size_bytes = file.tell()
         except OSError as error:
-            raise StepFailed(f"the export {path} cannot be read: {error.strerror}") from error
+            raise StepFailed(f"failed to read export file {path}: {error.strerror}") from error
         return {"file": str(path), "size_bytes": size_bytes, "digest": f"sha256:{digest}"}

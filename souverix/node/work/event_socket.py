@@ -1,7 +1,7 @@
-"""The Unix socket on which programs of the node send events to the agent.
+"""The Unix socket through which local programs send events to the agent.
 
-A program sends an event as one line of JSON. The agent answers each with one line: "ok" once the event is durable, or
-"error: " and the reason. An event that is refused does not affect others. docs/use/commands.md describes the
+A client sends each event as one line of JSON. The agent replies with one line: "ok" once the event is durable, or
+"error: " followed by the reason. A rejected event does not affect other events. docs/use/commands.md describes the
 fields.
 """
 
@@ -22,35 +22,35 @@ from souverix.tasks import spawn
 from souverix.v1 import observation_pb2
 
 DEFAULT_SOCKET = "/run/souverix-node/events.sock"
-"""Where programs look for the agent. The systemd unit makes the agent listen there."""
+"""The path that clients connect to by default, and that the agent's systemd unit configures."""
 
 SEVERITIES = {"info": INFO, "warning": WARNING, "error": ERROR}
 
 MAX_LINE_BYTES = 64 * 1024
-"""Longest line: the largest event in JSON, with every character escaped."""
+"""Maximum line length, enough for the largest event with every character escaped."""
 
 MAX_CONNECTIONS = 64
-"""Most connections at a time, so that programs cannot use up the agent's file descriptors."""
+"""Maximum number of concurrent connections, so that clients cannot exhaust the agent's file descriptors."""
 
 MAX_IDLE_S = 60.0
-"""A connection without an event for this time is closed, so that a forgotten one does not keep others out."""
+"""Idle timeout, so that abandoned connections do not use up the connection limit."""
 
-REFUSAL_PAUSE_S = 0.1
-"""Pause before an error is answered. It slows down a program that sends events in a loop."""
+REJECTION_DELAY_S = 0.1
+"""Delay before an error response, to slow down clients that send in a tight loop."""
 
-ANSWER_TIMEOUT_S = 10.0
-"""How long a program waits for the answer. The agent answers as soon as its disk has the event."""
+RESPONSE_TIMEOUT_S = 10.0
+"""How long a client waits for the response, which the agent sends once the event is on disk."""
 
 
 async def serve_events(path: str, events: LocalEvents, stop: asyncio.Event) -> None:
-    """Take events on the socket until `stop` is set. If it cannot be opened, log that and go on without it.
+    """Accepts events on the socket until `stop` is set. If the socket cannot be opened, logs the error and returns.
 
-    Everybody who may enter the socket's directory may send events.
+    Any user with access to the socket's directory can send events.
     """
     log = EventLog()
     open_connections: set[asyncio.Task[None]] = set()
 
-    def connected(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def accept_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(open_connections) >= MAX_CONNECTIONS:
             writer.write(b"error: too many programs are connected; try again later\n")
             writer.close()
@@ -61,7 +61,7 @@ async def serve_events(path: str, events: LocalEvents, stop: asyncio.Event) -> N
         task.add_done_callback(lambda _: writer.close())
 
     try:
-        server = await asyncio.start_unix_server(connected, path, limit=MAX_LINE_BYTES)
+        server = await asyncio.start_unix_server(accept_connection, path, limit=MAX_LINE_BYTES)
         os.chmod(path, 0o666)  # noqa: S103 the directory decides who may connect
     except OSError as error:
         log.error("event_socket_unusable", path=path, cause=error)
@@ -76,36 +76,36 @@ async def serve_events(path: str, events: LocalEvents, stop: asyncio.Event) -> N
 async def _serve_connection(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, events: LocalEvents
 ) -> None:
-    """Answers the events of one connection until it is closed, idle, or sends a line that is too long."""
+    """Serves one connection until it is closed, times out or sends an oversized line."""
     try:
         while True:
             async with asyncio.timeout(MAX_IDLE_S):
-                await writer.drain()  # The program may not read its answers.
+                await writer.drain()  # Blocks if the client does not read its responses.
                 line = await reader.readline()
             if not line:
                 return
             try:
-                events.submit(_event(line))
-                answer = "ok"
+                events.submit(_parse_event(line))
+                response = "ok"
             except (EventRefused, StateUnavailable) as error:
-                answer = f"error: {' '.join(str(error).split())}"
-                await asyncio.sleep(REFUSAL_PAUSE_S)
-            writer.write(f"{answer}\n".encode())
+                response = f"error: {' '.join(str(error).split())}"
+                await asyncio.sleep(REJECTION_DELAY_S)
+            writer.write(f"{response}\n".encode())
     except ValueError:
-        writer.write(f"error: a line has at most {MAX_LINE_BYTES} bytes\n".encode())
+        writer.write(f"error: a line must not exceed {MAX_LINE_BYTES} bytes\n".encode())
     except (TimeoutError, ConnectionError):
-        # Not only closed: answers that nobody reads would keep its file descriptor.
+        # Abort instead of closing, because unread responses would keep the file descriptor open.
         writer.transport.abort()
 
 
-def _event(line: bytes) -> observation_pb2.LocalEvent:
-    """Reads an event from a line. Raises EventRefused."""
+def _parse_event(line: bytes) -> observation_pb2.LocalEvent:
+    """Parses an event from a JSON line. Raises EventRefused."""
     try:
         fields = json.loads(line)
     except (ValueError, RecursionError) as error:
-        raise EventRefused("this line is not JSON") from error
+        raise EventRefused("the line is not valid JSON") from error
     if not isinstance(fields, dict):
-        raise EventRefused("an event is a JSON object")
+        raise EventRefused("an event must be a JSON object")
     severity = SEVERITIES.get(str(fields.pop("severity", "info")))
     if severity is None:
         raise EventRefused(f"severity must be one of {', '.join(SEVERITIES)}")
@@ -114,7 +114,7 @@ def _event(line: bytes) -> observation_pb2.LocalEvent:
     except (ParseError, ValueError) as error:
         raise EventRefused(str(error)) from error
     if event.HasField("event_time"):
-        raise EventRefused("the agent sets the time of an event")
+        raise EventRefused("event_time must not be set; the agent assigns it")
     return event
 
 
@@ -122,18 +122,19 @@ def send_event(path: str, **fields: object) -> None:
     """Sends an event to the agent that listens on the socket. Raises `EventNotAccepted`."""
     try:
         with socket.socket(socket.AF_UNIX) as connection:
-            connection.settimeout(ANSWER_TIMEOUT_S)
+            connection.settimeout(RESPONSE_TIMEOUT_S)
             connection.connect(path)
             with contextlib.suppress(
                 BrokenPipeError
-            ):  # Refused before it was read: the answer says why.
+            ):  # If the agent closed the connection early, its response explains why.
                 connection.sendall(json.dumps(fields).encode() + b"\n")
-            answer = connection.makefile(encoding="utf-8").readline().strip()
+            response = connection.makefile(encoding="utf-8").readline().strip()
     except OSError as error:
         raise EventNotAccepted(
-            f"no agent answers at {path}: {error.strerror or error}; --socket must be the agent's --event-socket"
+            f"failed to reach the agent at {path}: {error.strerror or error}; --socket must match the "
+            "agent's --event-socket"
         ) from error
-    if answer != "ok":
+    if response != "ok":
         raise EventNotAccepted(
-            answer.removeprefix("error: ") or "the agent stopped before it answered"
+            response.removeprefix("error: ") or "the agent closed the connection without responding"
         )

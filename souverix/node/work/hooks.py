@@ -1,4 +1,4 @@
-"""Calls programs that the node's owner named. A call ends with the agent, also if the agent is killed."""
+"""Runs hooks configured by the node owner. Hooks are killed when the agent stops, or restarts after a crash."""
 
 from __future__ import annotations
 
@@ -14,27 +14,27 @@ from souverix.trust.durable_files import write_durably
 
 
 class HookRunner:
-    """Calls programs in `directory`, each like an updater: with a verb. What a killed agent left is ended.
+    """Runs hooks in `directory` with a verb as their argument, and kills hooks orphaned by a previous agent.
 
-    `directory` is directly in the agent's state directory. The node's secrets are masked in what the programs print.
+    `directory` must be a direct child of the agent's state directory. The node's secrets are masked in hook output.
     """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        for running in directory.glob("*.running"):
-            kill_orphans(running.read_text())
-            running.unlink()
+        for marker_file in directory.glob("*.running"):
+            kill_orphans(marker_file.read_text())
+            marker_file.unlink()
 
     async def call(self, program: Path, verb: str, timeout_s: float) -> CallResult:
-        """Waits for the end of a program. Two calls at a time need different verbs. Raises StateUnavailable."""
-        running, run = self.directory / f"{verb}.running", secrets.token_hex(8)
+        """Runs a hook and waits for it to exit. Concurrent calls must use different verbs. Raises StateUnavailable."""
+        marker_file, run_id = self.directory / f"{verb}.running", secrets.token_hex(8)
         try:
             self.directory.mkdir(mode=0o700, exist_ok=True)
-            write_durably(running, run.encode())
+            write_durably(marker_file, run_id.encode())
         except OSError as error:
-            raise StateUnavailable(f"{running} cannot be written: {error.strerror}") from error
-        environment = {RUN_VARIABLE: run, "SOUVERIX_DIR": str(self.directory)}
-        own = NodeSecrets(self.directory.parent)
+            raise StateUnavailable(f"failed to write {marker_file}: {error.strerror}") from error
+        environment = {RUN_VARIABLE: run_id, "SOUVERIX_DIR": str(self.directory)}
+        node_secrets = NodeSecrets(self.directory.parent)
         try:
             result = await asyncio.to_thread(
                 run_updater,
@@ -43,11 +43,11 @@ class HookRunner:
                 environment,
                 self.directory,
                 timeout_s,
-                in_memory=own.is_in_tpm,
+                in_memory=node_secrets.is_in_tpm,
             )
         except asyncio.CancelledError:
-            kill_orphans(run)
+            kill_orphans(run_id)
             raise
         finally:
-            running.unlink()
-        return replace(result, output=own.masked(result.output))
+            marker_file.unlink()
+        return replace(result, output=node_secrets.masked(result.output))

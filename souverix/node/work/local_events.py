@@ -1,7 +1,7 @@
-"""Events of the node: what its programs send to the agent, and what the agent decides by itself.
+"""Node events, submitted by local programs or emitted by the agent.
 
-Events wait in the backlog with the other reports. An event that was accepted always arrives. So when there are too
-many, new ones are refused, and no old ones are dropped.
+Events are queued in the backlog with other reports. An accepted event is always delivered, so under overload new events
+are rejected and old ones are never dropped.
 """
 
 from __future__ import annotations
@@ -21,35 +21,37 @@ from souverix.trust.event_limits import MAX_NAME, MAX_TEXT, MAX_VALUE, MAX_VALUE
 from souverix.v1 import observation_pb2
 
 AGENT = "souverix-node"
-"""The program of the agent's own events. No other program may use this name."""
+"""The program name that is reserved for the agent's own events."""
 
 INFO = observation_pb2.EVENT_SEVERITY_INFO
 WARNING = observation_pb2.EVENT_SEVERITY_WARNING
 ERROR = observation_pb2.EVENT_SEVERITY_ERROR
 
 EVENT_COST_S = 60.0
-"""Each event costs its program a minute. Controllers keep events for good, and people read them."""
+"""The sustained rate limit is one event per minute and program, because controllers retain events permanently."""
 
 MAX_DEBT_S = 3600.0
-"""A program may send the events of this time at once, because a fault often causes many."""
+"""Allows a burst of one hour's worth of events, because a single failure often causes many."""
 
 MAX_PROGRAMS = 64
-"""Most programs that may be in debt: more than send events on a node, unless one changes its name each time."""
+"""Maximum number of programs tracked by the rate limiter. Normally reached only if a program keeps changing
+its name.
+"""
 
 OTHERS = "others"
-"""In counts of refused events: all programs above `MAX_PROGRAMS`."""
+"""The key under which rejected events are counted for programs beyond `MAX_PROGRAMS`."""
 
 MAX_WAITING = 1024
-"""Most events in the backlog. A program may use half of the room that the others leave, so there is always some."""
+"""Maximum number of events in the backlog. A program may use half of the capacity left by others, so none starves."""
 
 LONG_OUTAGE_S = 300.0
-"""Shorter outages are not reported: when a controller restarts, all its nodes are away for some time."""
+"""Shorter outages are not reported, because every controller restart briefly disconnects all of its nodes."""
 
 _NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{MAX_NAME}}}")
 
 
 class _Outage(NamedTuple):
-    """A time without a controller. `began_s` is monotonic. `dropped` is how many reports had been dropped before."""
+    """An outage's monotonic and wall-clock start times, its cause, and the dropped-report count at its start."""
 
     began_s: float
     began_us: int
@@ -58,7 +60,7 @@ class _Outage(NamedTuple):
 
 
 class LocalEvents:
-    """The events of one node. `on_append` is called after each event that was stored."""
+    """One node's events. `on_append` is called after each event is stored."""
 
     def __init__(
         self, node: str, backlog: Backlog, clock: Clock, on_append: Callable[[], None]
@@ -67,14 +69,14 @@ class LocalEvents:
         self._clock = clock
         self._on_stored = on_append
         self._log = EventLog(node)
-        #: When the events of each program that is in debt will be paid for, in monotonic seconds.
+        #: The monotonic time at which each program's burst allowance is fully replenished.
         self._paid_at_s: dict[str, float] = {}
         self._refused: Counter[str] = Counter()
         self._outage: _Outage | None = None
 
     def submit(self, event: observation_pb2.LocalEvent) -> None:
-        """Store an event of a program; durable on return. Raises EventRefused, StateUnavailable."""
-        _check(event)
+        """Durably stores an event from a local program. Raises EventRefused or StateUnavailable."""
+        _validate_event(event)
         self._store(event, event.program)
 
     def emit(
@@ -84,45 +86,51 @@ class LocalEvents:
         values: Mapping[str, object] = MappingProxyType({}),
         severity: observation_pb2.EventSeverity = INFO,
     ) -> None:
-        """Report what the agent decided or noticed. Long texts are cut.
+        """Emits an event from the agent itself. If the event cannot be stored, it is only logged.
 
-        If the event cannot be stored, it is only logged.
+        Args:
+            event_type: The machine-readable type, such as "configuration_applied".
+            text: The human-readable message, truncated to `MAX_TEXT` characters.
+            values: Named details, converted to strings and truncated to `MAX_VALUE` characters.
+            severity: `INFO`, `WARNING` or `ERROR`.
         """
         event = observation_pb2.LocalEvent(
             program=AGENT,
             severity=severity,
             type=event_type,
-            text=_line(text, MAX_TEXT),
-            values={name: _line(str(value), MAX_VALUE) for name, value in values.items()},
+            text=_sanitize_line(text, MAX_TEXT),
+            values={name: _sanitize_line(str(value), MAX_VALUE) for name, value in values.items()},
         )
         try:
-            # Each type is limited on its own, so that one that repeats does not keep out the others.
+            # Rate-limit each type separately, so that a noisy type cannot starve the others.
             self._store(event, f"{AGENT} {event_type}")
         except (EventRefused, StateUnavailable) as error:
             self._log.warning("event_write_failed", type=event_type, text=text, cause=error)
 
     def report_refused(self) -> None:
-        """Report which programs sent too many events since the last call, and how many were refused."""
+        """Emits an event with the number of rejected events per program since the last call."""
         if self._refused:
-            refused, self._refused = self._refused, Counter()
-            text = f"{refused.total()} events were refused, because there were too many"
-            self.emit("events_refused", text, dict(refused.most_common(MAX_VALUES)), WARNING)
+            rejected_counts, self._refused = self._refused, Counter()
+            text = f"{rejected_counts.total()} events were rejected by the rate or backlog limit"
+            self.emit(
+                "events_refused", text, dict(rejected_counts.most_common(MAX_VALUES)), WARNING
+            )
 
     def outage_began(self, cause: str) -> None:
-        """Note that the link to the controller was lost. Does nothing until the outage has ended."""
+        """Records that the controller connection was lost. Does nothing if an outage is already in progress."""
         if self._outage is None:
             now_s, now_us = self._clock.monotonic_s(), self._clock.wall_us()
             self._outage = _Outage(now_s, now_us, cause, self._backlog.superseded)
 
     def outage_ended(self) -> bool:
-        """Report an outage that has ended, if it was long. Returns whether it was."""
+        """Ends the current outage, and emits an event if it was long. Returns whether it was long."""
         outage, self._outage = self._outage, None
         if outage is None or self._clock.monotonic_s() - outage.began_s < LONG_OUTAGE_S:
             return False
         values = {"since": timestamp(outage.began_us).ToJsonString()}
         if dropped := self._backlog.superseded - outage.dropped:
             values["dropped_reports"] = str(dropped)
-        text = f"the node ran without a controller: {outage.cause}"
+        text = f"the node was disconnected from its controller: {outage.cause}"
         self.emit("absence_ended", text, values, WARNING)
         return True
 
@@ -138,52 +146,53 @@ class LocalEvents:
         self._on_stored()
 
     def _charge(self, rate_key: str) -> str:
-        """Charges a program for an event. Returns why it may not send any now, or an empty text."""
+        """Counts an event against its rate limit. Returns a rejection reason, or an empty string if it is allowed."""
         now_s = self._clock.monotonic_s()
         self._paid_at_s = {name: at_s for name, at_s in self._paid_at_s.items() if at_s > now_s}
         is_new = rate_key not in self._paid_at_s and not rate_key.startswith(f"{AGENT} ")
         if is_new and len(self._paid_at_s) >= MAX_PROGRAMS:
-            return f"{MAX_PROGRAMS} programs sent events recently; no more are allowed"
+            return f"too many different programs sent events recently (limit {MAX_PROGRAMS})"
         paid_at_s = self._paid_at_s.get(rate_key, now_s) + EVENT_COST_S
         if paid_at_s > now_s + MAX_DEBT_S:
             return (
-                f"too many events of {rate_key}: {MAX_DEBT_S / EVENT_COST_S:.0f} are allowed at once, "
-                f"and then one every {EVENT_COST_S:.0f} seconds"
+                f"too many events from {rate_key}: the limit is a burst of "
+                f"{MAX_DEBT_S / EVENT_COST_S:.0f}, then one every {EVENT_COST_S:.0f} seconds"
             )
         self._paid_at_s[rate_key] = paid_at_s
         return ""
 
     def _backlog_full_reason(self, program: str) -> str:
-        """Returns why no event of a program can wait now, or an empty text."""
-        waiting = self._backlog.events_waiting()
-        if waiting[program] < MAX_WAITING - waiting.total():
+        """Returns why the backlog cannot accept another event from `program`, or an empty string if it can."""
+        queued_counts = self._backlog.events_waiting()
+        if queued_counts[program] < MAX_WAITING - queued_counts.total():
             return ""
-        return f"{waiting[program]} events of {program} wait for a controller already"
+        return (
+            f"the backlog is full: {queued_counts[program]} events from {program} are waiting to be sent to a "
+            "controller"
+        )
 
 
-def _check(event: observation_pb2.LocalEvent) -> None:
-    """Raises EventRefused if a program may not send this event."""
-    for what, name in (("program", event.program), ("type", event.type)):
+def _validate_event(event: observation_pb2.LocalEvent) -> None:
+    """Validates an event from a local program. Raises EventRefused."""
+    for field, name in (("program", event.program), ("type", event.type)):
         if not _NAME.fullmatch(name):
-            raise EventRefused(f"{what} must be 1 to 64 letters, digits, '.', '_' or '-'")
+            raise EventRefused(f"{field} must be 1 to 64 letters, digits, '.', '_' or '-'")
     if event.program == AGENT:
-        raise EventRefused(f"{AGENT} is the agent itself; use another name for the program")
+        raise EventRefused(f"program name {AGENT} is reserved for the agent")
     if len(event.values) > MAX_VALUES:
-        raise EventRefused(f"an event has at most {MAX_VALUES} values")
+        raise EventRefused(f"an event must not have more than {MAX_VALUES} values")
     _check_line("text", event.text, MAX_TEXT)
     for name, value in event.values.items():
         if not _NAME.fullmatch(name):
-            raise EventRefused(
-                "the name of a value must be 1 to 64 letters, digits, '.', '_' or '-'"
-            )
+            raise EventRefused("value names must be 1 to 64 letters, digits, '.', '_' or '-'")
         _check_line(f"value {name}", value, MAX_VALUE)
 
 
-def _check_line(what: str, line: str, limit: int) -> None:
-    if line != _line(line, limit):
-        raise EventRefused(f"{what} must be one line of at most {limit} printable characters")
+def _check_line(field: str, line: str, limit: int) -> None:
+    if line != _sanitize_line(line, limit):
+        raise EventRefused(f"{field} must be one line of at most {limit} printable characters")
 
 
-def _line(text: str, limit: int) -> str:
-    """The text as one line that a terminal can show, with at most `limit` characters."""
-    return "".join(letter if letter.isprintable() else " " for letter in text[:limit])
+def _sanitize_line(text: str, limit: int) -> str:
+    """Truncates text to `limit` characters and replaces non-printable characters with spaces."""
+    return "".join(character if character.isprintable() else " " for character in text[:limit])

@@ -1,4 +1,4 @@
-"""Brings payloads, the content of artifacts, to the node."""
+"""Downloads payloads (artifact content) to the node."""
 
 from __future__ import annotations
 
@@ -8,24 +8,30 @@ from functools import partial
 from pathlib import Path
 
 from souverix.payloads.download import FindDelta, Source
-from souverix.payloads.errors import PayloadDamaged
-from souverix.payloads.files import PartialFile, Pieces, name_of, on_disk, stat_files
-from souverix.payloads.rebuilding import Rebuilder, tar_files
-from souverix.payloads.transfers import fill
+from souverix.payloads.errors import PayloadCorrupt
+from souverix.payloads.files import (
+    PartialFile,
+    PayloadChunks,
+    payload_file_name,
+    run_disk_io,
+    stat_files,
+)
+from souverix.payloads.rebuilding import Rebuilder, find_delta_bases
+from souverix.payloads.transfers import download_missing
 from souverix.v1.payload_pb2 import Delta
 
 
 async def fetch(digest: str, directory: Path, source: Source) -> Path:
-    """Brings a payload into a directory, unless it is there already. Returns the path of the verified file.
+    """Downloads a payload into a directory unless it is already there. Returns the path of the verified file.
 
-    Raises `PayloadError` and `OSError`. What has arrived is kept, and the next call continues there. Do not fetch the
-    same payload twice at the same time. The caller deletes files that the node no longer needs.
+    Raises `PayloadError` or `OSError`; the next call resumes the partial download. Do not download the same payload
+    concurrently. The caller deletes files that the node no longer needs.
     """
-    return await _fetch_as(directory / name_of(digest), digest, source)
+    return await _fetch_as(directory / payload_file_name(digest), digest, source)
 
 
 class DeltaFetcher:
-    """Like `fetch`, but as a delta from another payload in the directory, where the server has one."""
+    """Like `fetch`, but downloads a delta against another payload in the directory if the server offers one."""
 
     def __init__(self, source: Source, find_delta: FindDelta) -> None:
         self._source = source
@@ -34,54 +40,60 @@ class DeltaFetcher:
 
     async def fetch(self, digest: str, directory: Path) -> Path:
         """Returns the path of the verified file. Raises `PayloadError` and `OSError`."""
-        find, bring = partial(self._find, directory), partial(self._bring, directory)
-        source = partial(self._rebuilder.fetch, find=find, bring=bring, whole=self._source)
+        find, download_delta = partial(self._find, directory), partial(self._bring, directory)
+        source = partial(self._rebuilder.fetch, find=find, bring=download_delta, whole=self._source)
         path = await fetch(digest, directory, source)
-        await on_disk(_remove_deltas, path)
+        await run_disk_io(_remove_deltas, path)
         return path
 
     async def _find(self, directory: Path, digest: str) -> Delta | None:
-        found = await on_disk(lambda: tar_files(directory.glob("*")))
-        bases = [base for base in found if base != digest]
+        archives = await run_disk_io(lambda: find_delta_bases(directory.glob("*")))
+        bases = [base for base in archives if base != digest]
         return await self._find_delta(digest, bases) if bases else None
 
     async def _bring(self, directory: Path, delta: Delta) -> tuple[Path, Path]:
-        async def source(digest: str, offset: int) -> Pieces:
-            async with aclosing(self._source(digest, offset)) as pieces:
-                async for piece in pieces:
-                    if piece.size_bytes != delta.size_bytes:
-                        raise PayloadDamaged(f"{digest} has another size than was announced")
-                    yield piece
+        async def source(digest: str, offset: int) -> PayloadChunks:
+            async with aclosing(self._source(digest, offset)) as chunks:
+                async for chunk in chunks:
+                    if chunk.size_bytes != delta.size_bytes:
+                        raise PayloadCorrupt(
+                            f"the size of delta {digest} differs from the announced size"
+                        )
+                    yield chunk
 
-        # It has the stem of its payload, and so is deleted with that.
-        payload = directory / name_of(delta.payload_digest)
-        path = payload.with_suffix(f".delta-{name_of(delta.digest)}")
-        await on_disk(_remove_deltas, payload, path.name)
+        # The delta file shares its payload's stem, so cleanup deletes them together.
+        payload = directory / payload_file_name(delta.payload_digest)
+        path = payload.with_suffix(f".delta-{payload_file_name(delta.digest)}")
+        await run_disk_io(_remove_deltas, payload, path.name)
         await _fetch_as(path, delta.digest, source, "-part")
-        return directory / name_of(delta.base_digest), path
+        return directory / payload_file_name(delta.base_digest), path
 
 
-def _remove_deltas(payload: Path, needed: str = "") -> None:
+def _remove_deltas(payload: Path, keep_name: str = "") -> None:
     for path in payload.parent.glob(f"{payload.name}.delta-*"):
-        if path.name.removesuffix("-part") != needed:
+        if path.name.removesuffix("-part") != keep_name:
             path.unlink(missing_ok=True)
 
 
 async def _fetch_as(path: Path, digest: str, source: Source, suffix: str = ".part") -> Path:
-    if await on_disk(_is_intact, path, digest):
+    if await run_disk_io(_is_intact, path, digest):
         return path
-    with closing(await on_disk(PartialFile, path.with_name(path.name + suffix), digest)) as draft:
-        async with aclosing(fill(draft, source)) as steps:
-            async for _ in steps:
+    with closing(
+        await run_disk_io(PartialFile, path.with_name(path.name + suffix), digest)
+    ) as partial_file:
+        async with aclosing(download_missing(partial_file, source)) as progress:
+            async for _ in progress:
                 pass
-        await on_disk(draft.finish, path)
+        await run_disk_io(partial_file.finish, path)
     return path
 
 
 def stored_bytes(digest: str, directory: Path) -> int:
-    """Returns how much of an incomplete payload, and of a delta to it, is in a directory."""
+    """Returns the combined size of a payload's partial download and its deltas in a directory."""
     with suppress(OSError):
-        return sum(status.st_size for _, status in stat_files(directory, f"{name_of(digest)}.*"))
+        return sum(
+            status.st_size for _, status in stat_files(directory, f"{payload_file_name(digest)}.*")
+        )
     return 0
 
 

@@ -1,4 +1,4 @@
-"""The agent's part in verifying releases: it keeps successions of pins for the updating process, and reports."""
+"""The agent's part in release verification: storing key successions for the updater service and reporting results."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from souverix.v1.node_verification_pb2 import NodeVerification, PinSuccessions
 
 
 class OfferedSuccessions:
-    """The successions that the controller has sent. The agent does not read them."""
+    """Stores the pin successions sent by the controller. The agent does not interpret them."""
 
     def __init__(self, state_dir: Path) -> None:
         self._file = state_dir / OFFERED_FILE
 
     def digest(self) -> bytes:
-        """Returns the digest of those that are stored. A damaged file holds none, so that they are sent again."""
-        held = PinSuccessions()
+        """Returns the digest of the stored successions. A corrupt file counts as empty, so they are sent again."""
+        successions = PinSuccessions()
         with contextlib.suppress(OSError, ValueError):
             documents = parse_successions(self._file.read_bytes())
-            held.documents.extend(each.encode() for each in documents)
-        return message_digest(held)
+            successions.documents.extend(document.encode() for document in documents)
+        return message_digest(successions)
 
     def store(self, successions: PinSuccessions) -> None:
-        """Replaces those that are stored; durable on return. Raises DiskUnwritable."""
-        documents = (each.decode(errors="replace") for each in successions.documents)
+        """Durably replaces the stored successions. Raises DiskUnwritable."""
+        documents = (document.decode(errors="replace") for document in successions.documents)
         try:
             write_durably(self._file, encode_successions(documents), private=True)
         except OSError as error:
-            raise DiskUnwritable(f"{self._file} cannot be written: {error.strerror}") from error
+            raise DiskUnwritable(f"failed to write {self._file}: {error.strerror}") from error
 
 
 def verification_message(verification: Verification) -> NodeVerification:
-    """Returns what the updating process has written down, for a report."""
-    pins, refusal = verification.pins, verification.refusal
+    """Converts the updater service's verification status to a report message."""
+    pins, rejection = verification.pins, verification.refusal
     message = NodeVerification(
         pinned=pins.is_pinned,
         pins=pins.name,
@@ -51,9 +51,9 @@ def verification_message(verification: Verification) -> NodeVerification:
         counter=verification.counter,
         highest_counter=verification.highest_counter,
     )
-    if refusal is not None:
-        refused = message.rejected
-        refused.version, refused.digest = refusal.version, refusal.payload
-        refused.reason = refusal.reason
-        refused.reject_time.CopyFrom(timestamp(refusal.time_us))
+    if rejection is not None:
+        rejected_release = message.rejected
+        rejected_release.version, rejected_release.digest = rejection.version, rejection.payload
+        rejected_release.reason = rejection.reason
+        rejected_release.reject_time.CopyFrom(timestamp(rejection.time_us))
     return message

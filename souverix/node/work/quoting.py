@@ -1,4 +1,4 @@
-"""Has a node's TPM sign an attestation statement, by a quote of the PCRs that the boot has extended."""
+"""Signs an attestation statement with a TPM quote of the boot PCRs."""
 
 from __future__ import annotations
 
@@ -28,31 +28,33 @@ def quote(
     log_file: Path,
     known_boot: bytes,
 ) -> None:
-    """Adds the quote; also boot log and PCR values, unless `known_boot` is their digest.
+    """Adds a TPM quote to `statement`, plus the boot log and PCR values unless their digest is `known_boot`.
 
-    Blocks, and raises TpmError. Then it can be called again.
+    This call blocks. It is safe to retry after it raises TpmError.
     """
-    by_number = key.tpm.read_pcrs(_SELECTION)["sha256"]
-    values = [by_number[pcr] for pcr in sorted(by_number)]
-    log, described = _read(log_file)
+    pcrs = key.tpm.read_pcrs(_SELECTION)["sha256"]
+    values = [pcrs[pcr] for pcr in sorted(pcrs)]
+    log, quote_message = _read_boot_log(log_file)
     statement.scheme, statement.public_key = QUOTE_SCHEME, hashlib.sha256(key.public.data).digest()
-    statement.quote.CopyFrom(described)
+    statement.quote.CopyFrom(quote_message)
     digest = hashlib.sha256(statement_message(statement, attester)).digest()
-    signed = key.tpm.quote(key.wrapped, _SELECTION, digest)
+    signed_quote = key.tpm.quote(key.wrapped, _SELECTION, digest)
     try:
-        pcr_digest = verify_attest(key.public, *signed).digest
+        pcr_digest = verify_attest(key.public, *signed_quote).digest
     except StructureError as error:
-        raise TpmUnavailableError(f"the TPM at {key.tpm.path} gave a bad quote: {error}") from error
+        raise TpmUnavailableError(
+            f"the TPM at {key.tpm.path} returned an invalid quote: {error}"
+        ) from error
     if pcr_digest != hashlib.sha256(b"".join(values)).digest():
         raise TpmUnavailableError(f"the PCRs of the TPM at {key.tpm.path} changed during a quote")
-    statement.quote.attest, statement.signature = signed
-    if len(values) == len(QUOTED_PCRS) and boot_digest(described, pcr_digest) != known_boot:
+    statement.quote.attest, statement.signature = signed_quote
+    if len(values) == len(QUOTED_PCRS) and boot_digest(quote_message, pcr_digest) != known_boot:
         statement.quote.pcr_values.extend(values)
         statement.boot_log = log
 
 
-def _read(log_file: Path) -> tuple[bytes, TpmQuote]:
-    """Returns the boot log, and what a quote says of it."""
+def _read_boot_log(log_file: Path) -> tuple[bytes, TpmQuote]:
+    """Returns the boot log, and a quote message that contains the log's digest or the read error."""
     try:
         with log_file.open("rb") as file:
             log = file.read(MAX_BOOT_LOG_BYTES + 1)
@@ -64,5 +66,5 @@ def _read(log_file: Path) -> tuple[bytes, TpmQuote]:
     if not log:
         return b"", TpmQuote(boot_log_error=f"{log_file} is empty", is_boot_log_missing=True)
     if len(log) > MAX_BOOT_LOG_BYTES:
-        return b"", TpmQuote(boot_log_error=f"{log_file} is above {MAX_BOOT_LOG_BYTES // 1024} KiB")
+        return b"", TpmQuote(boot_log_error=f"{log_file} exceeds {MAX_BOOT_LOG_BYTES // 1024} KiB")
     return log, TpmQuote(boot_log_digest=hashlib.sha256(log).digest())

@@ -1,8 +1,8 @@
-"""Decides whether a node's state is worth a report.
+"""Decides whether a node's state has changed enough to be reported.
 
-Controllers at every level keep each report in their logs. So the state is reported when something has changed that
-matters, and otherwise only after a long time. Some quantities always vary a little. Small changes of these do not
-matter, and do not add up unnoticed: they are compared with what was reported last, not with what was seen last.
+Controllers at every level store each report in their logs, so the state is reported only after a significant change or
+when the last report is old. Small fluctuations in noisy values are ignored. Values are compared with the last report
+rather than the last observation, so gradual drift is still reported eventually.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from souverix.node.clock import US_PER_S, to_seconds
 from souverix.v1 import node_pb2, options_pb2
 
 MIN_CLOCK_STEP_S = 60
-"""Smallest step of the clock that is reported: half of what it may be ahead before its controller says so."""
+"""Smallest clock step that triggers a report: half the clock skew at which the controller raises a warning."""
 
 
 class _Quantity(NamedTuple):
-    """A value that varies. A change matters if it is at least `min_change`, and this share of the larger value."""
+    """A noisy value. A change is significant if it reaches both `min_change` and `min_share` of the larger value."""
 
     read: Callable[[node_pb2.ActualState], float | None]
     min_change: float = 0.0
@@ -29,7 +29,7 @@ class _Quantity(NamedTuple):
 
 
 def _host_start_s(state: node_pb2.ActualState) -> float | None:
-    """When the host was started, by its own clock. It moves when the host is started again, or its clock is set."""
+    """Returns the host's boot time on its own clock. It changes on a reboot or when the clock is set."""
     if not state.runtime.HasField("uptime"):
         return None
     return state.report_time.ToMicroseconds() / US_PER_S - to_seconds(state.runtime.uptime)
@@ -54,7 +54,7 @@ _QUANTITIES: Mapping[str, _Quantity] = {
         name: _Quantity(partial(_runtime_value, name), min_change)
         for name, min_change in _MIN_CHANGES.items()
     },
-    # Both are measured from what the link happens to carry.
+    # Loss and bandwidth are estimated passively from existing traffic, so they are noisy.
     "loss_pct": _Quantity(lambda s: s.link_quality.loss_pct, min_change=2, min_share=0.5),
     "bandwidth_kbps": _Quantity(lambda s: s.link_quality.bandwidth_kbps, min_share=0.5),
     "relay.nodes": _Quantity(lambda s: s.relay.nodes, min_share=0.1),
@@ -62,42 +62,46 @@ _QUANTITIES: Mapping[str, _Quantity] = {
 }
 
 
-def fingerprint_of(state: node_pb2.ActualState) -> str:
-    """Returns what must be remembered of a reported state, for `needs_report`: a short text."""
-    steady = node_pb2.ActualState()
-    steady.CopyFrom(state)
+def compute_fingerprint(state: node_pb2.ActualState) -> str:
+    """Returns a compact summary of a state, to be stored and later passed to `needs_report`."""
+    stable_fields = node_pb2.ActualState()
+    stable_fields.CopyFrom(state)
     for field in ("report_time", "link_quality"):
-        steady.ClearField(field)
+        stable_fields.ClearField(field)
     for field in ("uptime", *_MIN_CHANGES):
-        steady.runtime.ClearField(field)
-    if steady.HasField("relay"):
+        stable_fields.runtime.ClearField(field)
+    if stable_fields.HasField("relay"):
         for field in ("nodes", "buffered_reports", "buffered_bytes", "oldest_buffered_time"):
-            steady.relay.ClearField(field)
+            stable_fields.relay.ClearField(field)
     return json.dumps({
-        "digest": hashlib.sha256(steady.SerializeToString(deterministic=True)).hexdigest(),
+        "digest": hashlib.sha256(stable_fields.SerializeToString(deterministic=True)).hexdigest(),
         "report_s": state.report_time.ToMicroseconds() / US_PER_S,
         **{name: quantity.read(state) for name, quantity in _QUANTITIES.items()},
     })  # fmt: skip
 
 
 def needs_report(fingerprint: str, reported: str, max_age_s: float) -> bool:
-    """Whether a state is worth a report. `reported` is the fingerprint of the last reported one; empty: none was."""
+    """Returns whether a state should be reported. `reported` is the last reported fingerprint, or empty if none."""
     if not reported:
         return True
-    now, before = json.loads(fingerprint), json.loads(reported)
+    current, previous = json.loads(fingerprint), json.loads(reported)
     return (
-        now["digest"] != before["digest"]
-        # Without its sign, because the clock may have been set back.
-        or abs(now["report_s"] - before["report_s"]) >= max_age_s
+        current["digest"] != previous["digest"]
+        # Use the absolute value, because the clock may have moved backwards.
+        or abs(current["report_s"] - previous["report_s"]) >= max_age_s
         or any(
-            _differs(quantity, now[name], before.get(name))
+            _is_significant_change(quantity, current[name], previous.get(name))
             for name, quantity in _QUANTITIES.items()
         )
     )
 
 
-def _differs(quantity: _Quantity, now: float | None, before: float | None) -> bool:
-    if now is None or before is None:
-        return now is not before
-    change = abs(now - before)
-    return change > 0 and change >= max(quantity.min_change, quantity.min_share * max(now, before))
+def _is_significant_change(
+    quantity: _Quantity, current: float | None, previous: float | None
+) -> bool:
+    if current is None or previous is None:
+        return current is not previous
+    change = abs(current - previous)
+    return change > 0 and change >= max(
+        quantity.min_change, quantity.min_share * max(current, previous)
+    )

@@ -1,7 +1,4 @@
-"""Makes reports of the node's state and of its host's inventory, and puts them in the backlog.
-
-It works the same with and without a link.
-"""
+"""Creates node state and host inventory reports, and queues them in the backlog whether or not the node is online."""
 
 from __future__ import annotations
 
@@ -27,31 +24,31 @@ from souverix.node.storage.configuration import ConfigurationStore
 from souverix.node.storage.identity import Identity
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import LocalEvents
-from souverix.node.work.reported_state import MIN_CLOCK_STEP_S, fingerprint_of, needs_report
+from souverix.node.work.reported_state import MIN_CLOCK_STEP_S, compute_fingerprint, needs_report
 from souverix.trust.documents import document_to_struct
 from souverix.v1 import node_pb2
 
 INTERVAL_JITTER = 0.1
-"""Random variation of an interval, as a fraction, so that a fleet started together does not report together."""
+"""Random jitter, as a fraction of the interval, so that nodes that start together do not report together."""
 
 MAX_STATE_BYTES = 240 * 1024
-"""Largest reported state. Controllers refuse reports above 252 KiB, and no later report would ever arrive."""
+"""Maximum size of a reported state. Controllers reject reports above 252 KiB, which would block all later reports."""
 
 
 @dataclass(eq=False)
 class Reporter:
-    """Makes one node's reports.
+    """Creates one node's reports.
 
     An unchanged state is reported again after `max_report_age_s`. `on_append` is called after each report. `describe`
-    adds what else runs on the node to the reported state. `collected_logs` returns the blob of collected logs, or None.
-    It may block on the disk.
+    lets other parts of the agent add to the reported state. `collected_logs` returns the blob of collected logs or
+    None, and may block on disk I/O.
     """
 
     host: Host
     identity: Identity
     backlog: Backlog
     configuration: ConfigurationStore
-    #: The components without an updater that the settings declare, with their versions.
+    #: The versions of the configured components that have no updater.
     unmanaged_versions: Mapping[str, str]
     clock: Clock
     chance: Callable[[], float]
@@ -67,13 +64,13 @@ class Reporter:
         self._health = (node_pb2.RUNTIME_HEALTH_UNSPECIFIED, "")
         self._requested = asyncio.Event()
         self._has_reconnected = False
-        #: The result of `_clock_origin_s` when the state was last looked at.
+        #: The result of `_clock_origin_s` at the last state check.
         self._seen_origin_s = self._clock_origin_s()
         #: Whether the node is being inspected.
         self.is_working = True
 
     async def run(self, stop: asyncio.Event, interval_s: float) -> None:
-        """Look at the node at the start, after each interval, and on request, until `stop` is set."""
+        """Inspects the node at startup, every `interval_s` and on request, until `stop` is set."""
         while not stop.is_set():
             has_reconnected, self._has_reconnected = self._has_reconnected, False
             self._requested.clear()
@@ -88,18 +85,18 @@ class Reporter:
             except StateUnavailable as error:
                 self._log.error("report_write_failed", cause=error)
             self.is_working = False
-            pause_s = interval_s * (1 + INTERVAL_JITTER * (2 * self.chance() - 1))
-            await wait_for_any(stop, self._requested, timeout_s=pause_s)
+            delay_s = interval_s * (1 + INTERVAL_JITTER * (2 * self.chance() - 1))
+            await wait_for_any(stop, self._requested, timeout_s=delay_s)
 
     def report_soon(self) -> None:
-        """Look at the node soon, and not only after the interval."""
+        """Triggers an inspection without waiting for the interval."""
         self._requested.set()
 
     def on_reconnected(self) -> None:
-        """Report a long outage, and the state after it, even if nothing has changed.
+        """Triggers a report after a long outage, even if nothing has changed, or after a clock step.
 
-        The controllers above learn only from events that the node was there. A host often gets its time together with
-        its network, and its last report then says that its clock is wrong.
+        Upstream controllers learn only from events that the node is back. A host also often syncs its clock when its
+        network returns, and its last report would otherwise keep showing clock skew.
         """
         if self.events.outage_ended():
             self._has_reconnected = True
@@ -108,11 +105,11 @@ class Reporter:
             self.report_soon()
 
     def _clock_origin_s(self) -> float:
-        """Returns the date at which the monotonic clock began. It moves when the wall clock is set."""
+        """Returns the wall-clock time at which the monotonic clock was zero. It changes when the wall clock is set."""
         return self.clock.wall_us() / US_PER_S - self.clock.monotonic_s()
 
     async def report_inventory(self, *, always: bool = False) -> ObservedInventory:
-        """Inspect the host, and report it if it has changed or `always` is set. Raises StateUnavailable."""
+        """Inspects the host, and reports its inventory if it changed or `always` is set. Raises StateUnavailable."""
         observed = await asyncio.to_thread(self._observe)
         self._health = evaluate_health(observed.inventory)
         digest = change_digest(observed.inventory)
@@ -130,28 +127,25 @@ class Reporter:
         return observed
 
     def _report_firmware(self, version: str) -> None:
-        before = self.identity.reported_firmware()
-        if before and version not in ("", before):
-            versions = {"version": version, "previous_version": before}
+        previous_version = self.identity.reported_firmware()
+        if previous_version and version not in ("", previous_version):
+            versions = {"version": version, "previous_version": previous_version}
             self.events.emit("firmware_updated", values=versions)
 
     def report_actual_state(self, *, always: bool = False) -> None:
-        """Report what the node runs, and its health, if they have changed or `always` is set.
-
-        Raises StateUnavailable.
-        """
+        """Reports the node's components and health if they changed or `always` is set. Raises StateUnavailable."""
         self._seen_origin_s = self._clock_origin_s()
         state = self._actual_state()
-        fingerprint = fingerprint_of(state)
+        fingerprint = compute_fingerprint(state)
         if always or needs_report(
             fingerprint, self.identity.reported_state(), self.max_report_age_s
         ):
-            good = extract_known_good_state(state)
-            if good is None and (good := self.identity.known_good()) is not None:
-                state.last_known_good.CopyFrom(good)
+            known_good = extract_known_good_state(state)
+            if known_good is None and (known_good := self.identity.known_good()) is not None:
+                state.last_known_good.CopyFrom(known_good)
             self._truncate(state)
             self._append(nodelink_pb2.Report(actual_state=state), {})
-            self.identity.store_reported_state(fingerprint, good)
+            self.identity.store_reported_state(fingerprint, known_good)
 
     def _actual_state(self) -> node_pb2.ActualState:
         health, reason = self._health
@@ -198,7 +192,9 @@ class Reporter:
         size_bytes = state.ByteSize()
         if size_bytes <= MAX_STATE_BYTES:
             return
-        for component in sorted(state.components, key=lambda each: -each.configuration.ByteSize()):
+        for component in sorted(
+            state.components, key=lambda component: -component.configuration.ByteSize()
+        ):
             if state.ByteSize() > MAX_STATE_BYTES:
                 component.ClearField("configuration")
         if state.ByteSize() > MAX_STATE_BYTES:

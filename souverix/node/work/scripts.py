@@ -1,4 +1,4 @@
-"""Runs the scripts that the node's owner allowed by name. No text of a command becomes part of what runs."""
+"""Runs scripts from the node owner's allowlist. A command selects a script by name, and cannot pass code or input."""
 
 from __future__ import annotations
 
@@ -10,34 +10,34 @@ from souverix.node.work.hooks import HookRunner
 from souverix.trust.documents import Json
 
 DIRECTORY = "scripts"
-"""Directory in the agent's state directory, in which the scripts run."""
+"""The scripts' working directory, relative to the agent's state directory."""
 
 TIMEOUT_S = 300.0
-"""How long a script may run. The node's other commands wait meanwhile."""
+"""Script timeout. The node's other commands are blocked while a script runs."""
 
 MAX_OUTPUT_BYTES = 4096
-"""The end of the output that is returned: about a page. A command can have thousands of answers."""
+"""Size of the output tail that is returned. It is small because one command can have thousands of results."""
 
 
 class Scripts:
-    """The scripts of one node. `allowed` has the path of each by its name."""
+    """One node's scripts. `allowed` maps script names to paths."""
 
     def __init__(self, allowed: Mapping[str, str], state_dir: Path) -> None:
         self._allowed = allowed
         self._caller = HookRunner(state_dir / DIRECTORY)
 
     async def run(self, name: str) -> dict[str, Json]:
-        """Runs a script to its end, and returns what it printed last.
+        """Runs a script to completion and returns the tail of its output.
 
-        Raises CommandRefused if it is not allowed, StepFailed, StateUnavailable.
+        Raises CommandRefused if the script is not allowed, StepFailed or StateUnavailable.
         """
         if name not in self._allowed:
-            known = ", ".join(sorted(self._allowed)) or "none"
+            allowed_names = ", ".join(sorted(self._allowed)) or "none"
             raise CommandRefused(
-                f"the owner of this node has not allowed a script {name[:63]!r}; allowed are: {known}"
+                f"script {name[:63]!r} is not allowed on this node (allowed: {allowed_names})"
             )
         result = await self._caller.call(Path(self._allowed[name]), name, TIMEOUT_S)
         if result.exit_code != 0:
             raise StepFailed(f"{name} failed: {result.reason}")
-        end = result.output.encode()[-MAX_OUTPUT_BYTES:]
-        return {"script": name, "output": end.decode(errors="ignore").strip()}
+        tail = result.output.encode()[-MAX_OUTPUT_BYTES:]
+        return {"script": name, "output": tail.decode(errors="ignore").strip()}

@@ -1,6 +1,6 @@
-"""Takes the secrets that come with a configuration, before it is put in force.
+"""Stores the secrets that are delivered with a configuration, before the configuration is applied.
 
-With keys in a TPM, it also brings the secrets back after a boot, and takes them off the disk after a move.
+On a TPM-backed node, it also restores secrets after a reboot, and removes them from disk when keys move to the TPM.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ if TYPE_CHECKING:
     from souverix.node.storage.tpm_secrets import TpmSecrets
 
 CHECK_S = 5.0
-"""Pause between two checks whether the node has other keys, and before a TPM that has failed is asked again."""
+"""Interval for detecting key changes and for retrying a failed TPM."""
 
 MAX_TPM_WAIT_S = 600.0
-"""How long a command waits for the TPM. Later commands wait behind it."""
+"""How long a command waits for the TPM. Later commands are blocked meanwhile."""
 
-END_WAIT_S = 5.0
-"""How long it still waits when the agent is stopped. Its unit kills it after 30 s."""
+STOP_GRACE_S = 5.0
+"""How long a command keeps waiting once the agent is stopping. systemd kills the agent after 30 s."""
 
 
-class SentSecrets:
-    """The secrets of the request that a node is working on."""
+class ReceivedSecrets:
+    """The secrets of the configuration request that the node is applying."""
 
     def __init__(
         self,
@@ -50,21 +50,21 @@ class SentSecrets:
     ) -> None:
         self._credentials, self._secrets_directory = credentials, secrets_directory
         self._state_dir = store.secrets.state_dir
-        #: Why secrets of the request could not be decrypted, by id.
+        #: Decryption errors, keyed by secret ID.
         self._errors: dict[str, Exception] = {}
         self._problem = ""
         self._stopped = asyncio.Event()
         self._store, self._components = store, components
-        #: Why a secret is not here, by its text.
+        #: Why each missing secret is unavailable, keyed by its ciphertext in the configuration.
         self._missing: dict[str, str] = {}
 
     @property
     def was_undecrypted(self) -> bool:
-        """Whether a secret of the request could not be decrypted. The TPM may have another key since it was sent."""
+        """Whether any secret failed to decrypt, for example because the TPM key changed after it was sent."""
         return bool(self._errors)
 
     async def run(self, stop: asyncio.Event, report: Callable[[], None]) -> None:
-        """Calls `restore` until `stop` is set, and `report` if that has changed something."""
+        """Calls `restore` periodically until `stop` is set, and `report` whenever a document was restored."""
         while self._credentials is not None and not stop.is_set():
             await wait_for_any(stop, timeout_s=CHECK_S)
             if await first_done(stop.wait(), self.restore()) and not stop.is_set():
@@ -72,12 +72,12 @@ class SentSecrets:
         self._stopped.set()
 
     async def restore(self) -> bool:
-        """Puts the local keys and the node's documents on tmpfs. Returns whether it wrote a document."""
+        """Restores the local keys and configuration documents to tmpfs. Returns whether a document was written."""
         secrets = self._store.secrets
         try:
             if (tpm := self._tpm()) is None:
                 if self._credentials is not None and secrets.is_in_tpm:
-                    secrets.read_or_make_key()  # Its certificate has a key in a file now.
+                    secrets.read_or_make_key()  # The node has switched back to a file-based key.
                 return False
             await tpm.device.run(partial(tpm.prepare, is_needed=secrets.is_used))
         except (OSError, TrustError, TpmError) as error:
@@ -89,40 +89,46 @@ class SentSecrets:
         return secrets.is_used and self._store.restore()
 
     async def wait_for(self, request: ResolvedConfig) -> None:
-        """Like `take`, but outlasts a TPM that is gone for a while. Raises StateUnavailable."""
+        """Stores a request's secrets, retrying while the TPM is temporarily unavailable. Raises StateUnavailable."""
         await first_done(self._keep_trying(request), self._fail_at_end())
 
     async def _fail_at_end(self) -> None:
         await self._stopped.wait()
-        await asyncio.sleep(END_WAIT_S)
-        raise StateUnavailable("the agent was stopped while secrets waited for the TPM: try again")
+        await asyncio.sleep(STOP_GRACE_S)
+        raise StateUnavailable(
+            "the agent stopped while waiting for the TPM to decrypt secrets; retry the command"
+        )
 
     async def _keep_trying(self, request: ResolvedConfig) -> None:
-        end_s = time.monotonic() + MAX_TPM_WAIT_S
+        deadline_s = time.monotonic() + MAX_TPM_WAIT_S
         await self.take(request)
-        while SecretNotDelivered in map(type, self._errors.values()) and time.monotonic() < end_s:
+        while (
+            SecretNotDelivered in map(type, self._errors.values()) and time.monotonic() < deadline_s
+        ):
             await asyncio.sleep(CHECK_S)
             await self.take(request)
 
     async def take(self, request: ResolvedConfig) -> None:
-        """Stores the secrets of a request, so that the node needs no controller to go back. Raises StateUnavailable."""
-        sent: dict[str, tuple[SecretPath, str]] = {}
+        """Stores a request's secrets locally, so that a rollback needs no controller. Raises StateUnavailable."""
+        received_secrets: dict[str, tuple[SecretPath, str]] = {}
         self._missing, self._errors = {}, {}
         declared = declared_secrets(request)
         for names, text in declared:
             secret_id = compute_secret_id(text)
-            own = request.secrets.get(secret_id) if parse_key_name(text) else text
-            if own and secret_id not in request.withheld_secrets:
-                sent[secret_id] = names, own
+            node_ciphertext = request.secrets.get(secret_id) if parse_key_name(text) else text
+            if node_ciphertext and secret_id not in request.withheld_secrets:
+                received_secrets[secret_id] = names, node_ciphertext
             else:
                 self._missing[text] = request.withheld_secrets.get(secret_id) or (
-                    f"the controller has not sent the secret {'.'.join(names)}: this node has "
-                    f"more than {MAX_SECRETS} secrets, or more than {MAX_SECRET_BYTES // 1024} KiB of them"
+                    f"the controller did not send secret {'.'.join(names)}: this node exceeds the "
+                    f"limit of {MAX_SECRETS} secrets or {MAX_SECRET_BYTES // 1024} KiB in total"
                 )
-        if sent and (tpm := self._tpm()):
+        if received_secrets and (tpm := self._tpm()):
             try:
-                sent, errors = await tpm.device.run(partial(tpm.for_local_key, sent))
-            except TpmError as error:  # Too many calls wait.
+                received_secrets, errors = await tpm.device.run(
+                    partial(tpm.for_local_key, received_secrets)
+                )
+            except TpmError as error:  # The TPM's request queue is full.
                 raise StateUnavailable(str(error)) from error
             self._missing |= {
                 t: str(errors[compute_secret_id(t)])
@@ -131,12 +137,12 @@ class SentSecrets:
             }
             self._errors = errors
         try:
-            self._store.secrets.keep(sent, self._in_use)
+            self._store.secrets.keep(received_secrets, self._in_use)
         except OSError as error:
-            raise StateUnavailable(f"the secrets cannot be stored: {error}") from error
+            raise StateUnavailable(f"failed to store the secrets: {error}") from error
 
     def why_missing(self, config: str) -> str:
-        """Why a configuration of the request, in JSON, lacks a secret; empty if it has all."""
+        """Returns why a secret in a JSON configuration is missing, or an empty string if all are available."""
         declared = iter_secrets(json.loads(config)) if config and self._missing else ()
         return next((self._missing[text] for _, text in declared if text in self._missing), "")
 
@@ -144,7 +150,7 @@ class SentSecrets:
         keys = self._credentials().tpm_keys if self._credentials else None
         if keys is None:
             return None
-        # Imported here, so that other nodes need no memory for it.
+        # Imported lazily to save memory on nodes without a TPM.
         from souverix.node.storage.tpm_secrets import TpmSecrets
 
         return TpmSecrets(self._state_dir, self._secrets_directory, keys.secrets)

@@ -1,4 +1,4 @@
-"""Keeps the updating process running, where no service does."""
+"""Supervises the updater service as a child process, on nodes where no service manager runs it."""
 
 from __future__ import annotations
 
@@ -10,28 +10,28 @@ from souverix.node.clock import wait_for_any
 from souverix.node.logs import EventLog
 
 RESTART_S = 5.0
-"""Pause before the updating process is started again after it ended unexpectedly."""
+"""Delay before restarting the updater service after an unexpected exit."""
 
-END_GRACE_S = 5.0
-"""How long the agent waits for the end of the updating process. An update can take longer, and goes on."""
+STOP_GRACE_S = 5.0
+"""How long a stopping agent waits for the updater service to exit. A longer update step keeps running."""
 
 
 async def supervise_updater(settings_file: Path, state_dir: Path, stop: asyncio.Event) -> None:
-    """Runs the updating process until `stop` is set. It then ends after the step that it is doing."""
-    program = (sys.executable, "-P", "-m", "souverix.node.updates")
+    """Runs the updater service until `stop` is set. The service then exits after its current step."""
+    command = (sys.executable, "-P", "-m", "souverix.node.updates")
     arguments = (str(settings_file), str(state_dir), "--with-agent")
     while not stop.is_set():
         process = await asyncio.create_subprocess_exec(
-            *program, *arguments, stdin=asyncio.subprocess.PIPE, start_new_session=True
+            *command, *arguments, stdin=asyncio.subprocess.PIPE, start_new_session=True
         )
-        ended = asyncio.create_task(process.wait())
+        exited = asyncio.create_task(process.wait())
         stopped = asyncio.create_task(stop.wait())
-        await asyncio.wait((ended, stopped), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((exited, stopped), return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()
-        if ended.done():
+        if exited.done():
             EventLog().error("updater_exited", exit_code=process.returncode)
             await wait_for_any(stop, timeout_s=RESTART_S)
         elif process.stdin is not None:
-            process.stdin.close()  # This program may go on for long, to wipe the node.
-            await asyncio.wait((ended,), timeout=END_GRACE_S)
-        ended.cancel()
+            process.stdin.close()  # The agent may keep running for a long time to wipe the node.
+            await asyncio.wait((exited,), timeout=STOP_GRACE_S)
+        exited.cancel()

@@ -21,63 +21,65 @@ MAX_NAME_BYTES = 128
 
 def check_apply_config(request: action_pb2.ResolvedConfig) -> None:
     """Raises CommandRefused if no node could apply the request."""
-    if all(target.is_empty for target in targets_of(request).values()) and not request.policy:
+    if all(target.is_empty for target in build_targets(request).values()) and not request.policy:
         raise CommandRefused(
             "apply_config needs a document, a version or an updater for a component"
         )
 
 
-def targets_of(request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:
+def build_targets(request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:
     """Returns each component's target. `command` identifies the requesting command, if any. Raises CommandRefused."""
     _check_names(request)
     return {
         name: Target(
-            version=part.target_version,
-            payload=part.payload_digest,
-            updater=part.updater,
-            release=_release_in(part),
-            irreversible_reason=part.release.irreversible_reason[:MAX_REASON_CHARS],
+            version=component.target_version,
+            payload=component.payload_digest,
+            updater=component.updater,
+            release=_convert_release(component),
+            irreversible_reason=component.release.irreversible_reason[:MAX_REASON_CHARS],
             irreversible_versions={
                 version: reason[:MAX_REASON_CHARS]
-                for version, reason in part.irreversible_versions.items()
+                for version, reason in component.irreversible_versions.items()
             },
-            config=_canonical(part.document) if part.HasField("document") else "",
+            config=_to_canonical_json(component.document) if component.HasField("document") else "",
             labels=dict(request.labels.values) if request.HasField("labels") else None,
             command=command,
         )
-        for name, part in sorted(request.components.items())
+        for name, component in sorted(request.components.items())
     }
 
 
 def _check_names(request: action_pb2.ResolvedConfig) -> None:
     """Rejects strings that cannot be passed to an updater, or that would name a file outside its directory."""
-    versions = (part.target_version for part in request.components.values())
+    versions = (component.target_version for component in request.components.values())
     for text in (request.policy, request.policy_version, *versions):
         if len(text.encode()) > MAX_NAME_BYTES or not text.isprintable():
             raise CommandRefused(
-                f"policies and versions have at most {MAX_NAME_BYTES} bytes each, all printable"
+                f"policy names and versions must be printable and at most {MAX_NAME_BYTES} bytes long"
             )
-    for name, part in request.components.items():
+    for name, component in request.components.items():
         if not is_component_name(name):
             raise CommandRefused(f"{name[:80]!r} is not a valid component name")
-        content = part.release.content
-        named = filter(None, (part.payload_digest, part.release.digest, content.image_id))
-        for digest in (*named, *(payload.digest for payload in content.payloads)):
+        content = component.release.content
+        digests = filter(
+            None, (component.payload_digest, component.release.digest, content.image_id)
+        )
+        for digest in (*digests, *(payload.digest for payload in content.payloads)):
             if not is_digest(digest):
-                raise CommandRefused(f"{digest[:80]!r} is not a digest of a payload")
+                raise CommandRefused(f"{digest[:80]!r} is not a valid payload digest")
 
 
-def _canonical(document: Struct) -> str:
+def _to_canonical_json(document: Struct) -> str:
     try:
         return check_document(struct_to_document(document)).decode()
     except ValueError as error:
-        raise CommandRefused(f"the document cannot be stored: {error}") from error
+        raise CommandRefused(f"invalid configuration document: {error}") from error
 
 
-def _release_in(part: action_pb2.ResolvedComponent) -> Release | None:
-    if not part.HasField("release"):
+def _convert_release(component: action_pb2.ResolvedComponent) -> Release | None:
+    if not component.HasField("release"):
         return None
-    release = part.release
+    release = component.release
     return Release(
         digest=release.digest,
         image_id=release.content.image_id,

@@ -1,4 +1,4 @@
-"""Fetches the content of versions that the node will get later, such as in its window. It changes nothing."""
+"""Prefetches the payloads of upcoming versions, for example before a maintenance window. Installs nothing."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from souverix.node.logs import EventLog
 from souverix.node.updates.states import FINAL_STATES
 from souverix.node.work.applier import Fetch
 from souverix.node.work.components import Components
-from souverix.node.work.targets import targets_of
+from souverix.node.work.targets import build_targets
 from souverix.payloads.errors import PayloadError
 from souverix.tasks import first_done
 
-BUSY_PAUSE_S = 1.0
-"""Seconds between two checks whether the change that the node is making has ended."""
+BUSY_POLL_S = 1.0
+"""Polling interval while the node is busy with a change."""
 
-FIRST_PAUSE_S, MAX_PAUSE_S = 30.0, 900.0
-"""Pauses after a failure. They grow, because many nodes may wait, and none is in a hurry."""
+INITIAL_BACKOFF_S, MAX_BACKOFF_S = 30.0, 900.0
+"""Exponential backoff after a failure. Prefetching is not urgent, and many nodes may be retrying."""
 
 
-class UpcomingContent:
-    """Fetches one payload at a time, and only while no change needs the link or the disk.
+class Prefetcher:
+    """Prefetches one payload at a time, and only while no change needs the network or disk.
 
-    `is_working` tells whether the node has other work. A change must fetch with `fetch_now`.
+    `is_working` returns whether the node is busy. Changes must download their payloads through `fetch_now`.
     """
 
     def __init__(
@@ -38,42 +38,43 @@ class UpcomingContent:
         self._components, self._fetch, self._is_working = components, fetch, is_working
         self._log = EventLog()
         self._interrupted = asyncio.Event()
-        #: Held while content is fetched ahead.
+        #: Held while prefetching.
         self._fetching = asyncio.Lock()
 
     def receive(self, upcoming: action_pb2.ResolvedConfig | None = None) -> None:
-        """Takes the versions to fetch, in place of the earlier ones. None: nothing."""
+        """Replaces the set of versions to prefetch. None clears it."""
         components, targets = self._components, {}
-        with suppress(AgentError):  # It is refused with a reason when it is desired.
-            targets = targets_of(upcoming) if upcoming is not None else {}
+        # The error is reported once the version becomes the desired state.
+        with suppress(AgentError):
+            targets = build_targets(upcoming) if upcoming is not None else {}
         components.upcoming = {name: targets[name] for name in components.names if name in targets}
         self._interrupted.set()
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Fetches until `stop` is set."""
-        pause_s = FIRST_PAUSE_S
+        """Prefetches payloads until `stop` is set."""
+        backoff_s = INITIAL_BACKOFF_S
         while not stop.is_set():
             self._interrupted.clear()
             wait_s = None
             if self._components.upcoming and self._is_busy():
-                wait_s = BUSY_PAUSE_S
+                wait_s = BUSY_POLL_S
             elif self._components.upcoming:
                 try:
                     async with self._fetching:
-                        ended = wait_for_any(stop, self._interrupted, timeout_s=None)
-                        await first_done(self._fetch_all(), ended)
-                    pause_s = FIRST_PAUSE_S
+                        interrupted = wait_for_any(stop, self._interrupted, timeout_s=None)
+                        await first_done(self._fetch_all(), interrupted)
+                    backoff_s = INITIAL_BACKOFF_S
                 except (PayloadError, OSError, AgentError) as error:
                     self._log.warning("upcoming_content_not_fetched", cause=error)
-                    wait_s = random.uniform(pause_s / 2, pause_s)  # noqa: S311 it is no secret
-                    pause_s = min(2 * pause_s, MAX_PAUSE_S)
+                    wait_s = random.uniform(backoff_s / 2, backoff_s)  # noqa: S311 it is no secret
+                    backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
             await wait_for_any(stop, self._interrupted, timeout_s=wait_s)
 
     def _is_busy(self) -> bool:
-        missing_content = any(
-            each.state not in FINAL_STATES for each in self._components.fetching.values()
+        has_pending_update = any(
+            update.state not in FINAL_STATES for update in self._components.fetching.values()
         )
-        return missing_content or self._is_working()
+        return has_pending_update or self._is_working()
 
     async def _fetch_all(self) -> None:
         components = self._components
@@ -88,7 +89,7 @@ class UpcomingContent:
                 self._log.info("upcoming_content_fetched", component=name, version=target.version)
 
     async def fetch_now(self, digest: str, directory: Path) -> object:
-        """Fetches a payload that a change needs. What is fetched ahead stops first: it may be the same file."""
+        """Downloads a payload for a change. Stops prefetching first, because it may be writing the same file."""
         self._interrupted.set()
         async with self._fetching:
             pass

@@ -1,11 +1,11 @@
-"""Wipes a node that was decommissioned in an emergency (docs/deploy/nodes.md).
+"""Wipes a node after an emergency decommissioning (docs/deploy/nodes.md).
 
-Its certificate is revoked, so the node asks at the enrollment listener whether it must wipe itself. The server must
-prove to be the controller of the node's domain. The order is only its answer on this connection, so nobody can record
-it and use it again, at this node or another.
+The node's certificate is revoked, so it polls the enrollment listener for a wipe order. The server must authenticate as
+the controller of the node's domain. An order is valid only as the response on that connection, so it cannot be replayed
+against this node or another.
 
-The order is written down before anything is deleted, with the signed confirmation, because the keys are deleted first.
-From then on, the program only wipes, also after a restart.
+The keys are deleted first, so the order and a pre-signed confirmation are written to disk before any deletion. From
+then on the agent does nothing but wipe, even after a restart.
 """
 
 from __future__ import annotations
@@ -49,37 +49,37 @@ from souverix.trust.errors import TrustError
 from souverix.trust.keys import sign_with_tls_key
 from souverix.v1 import lifecycle_pb2
 
-#: What stays in the state directory.
-_KEPT: Final = frozenset({WIPE_FILE, FORMAT_FILE, "lock"})
+#: The entries of the state directory that survive a wipe.
+_PRESERVED_FILES: Final = frozenset({WIPE_FILE, FORMAT_FILE, "lock"})
 
-#: Pause between two questions for an order.
+#: Interval between polls for a wipe order.
 ORDER_POLL_S = 30.0
 
-#: Pause before a part of the wipe that failed is tried again.
+#: Delay before retrying a failed wipe step.
 RETRY_S = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Order:
-    """An order that this node has received, with all that is needed to carry it out without the keys."""
+class StoredWipeOrder:
+    """A received wipe order, with everything needed to complete it after the keys are deleted."""
 
-    #: The node's domain, whose controller gave it.
+    #: The node's domain, whose controller issued the order.
     domain: str
-    #: Enrollment listeners of this controller.
+    #: The addresses of the controller's enrollment listeners.
     enrollment: tuple[str, ...]
-    #: The trusted roots, in PEM.
+    #: The trusted root certificates, in PEM format.
     roots: str
-    #: The files of the node's certificate and its key, which can be one file.
+    #: The paths of the node certificate and private key, which may be the same file.
     certificate: str
     key: str
     #: The signed `ConfirmWipeRequest`, in hexadecimal.
     confirmation: str
-    #: Whether the controller has the confirmation, or will never get one: the TPM has not signed it.
+    #: Whether the confirmation was delivered, or was skipped because the TPM failed to sign it.
     is_confirmed: bool = False
 
 
-def is_ordered(state_dir: Path) -> bool:
-    """Whether the node must wipe itself, or has done so."""
+def has_wipe_order(state_dir: Path) -> bool:
+    """Returns whether the node has received a wipe order, completed or not."""
     return (state_dir / WIPE_FILE).exists()
 
 
@@ -90,13 +90,13 @@ async def watch_for_order(
     refused: asyncio.Event,
     stop: asyncio.Event,
 ) -> None:
-    """Asks for an order whenever a controller has refused the node's identity. Sets `stop` once there is one."""
+    """Checks for a wipe order whenever a controller rejects the node's identity. Sets `stop` once one is stored."""
     while not stop.is_set():
         await wait_for_any(stop, refused, timeout_s=None)
         refused.clear()
         try:
             order, domain = await fetch_wipe_order(enrollment, certificate.current())
-            _write(
+            _write_order(
                 Path(settings.state_dir),
                 await _build_order(order, domain, settings, enrollment, certificate),
             )
@@ -116,7 +116,7 @@ async def _build_order(
     settings: Settings,
     enrollment: Sequence[str],
     certificate: AgentCertificate,
-) -> Order:
+) -> StoredWipeOrder:
     credentials, files = certificate.current(), certificate.files
     data_wiped = bool(settings.decommissioning.wipe_data)
     confirmation = join_pb2.ConfirmWipeRequest(
@@ -131,7 +131,7 @@ async def _build_order(
         )
     except TpmError as error:  # The wipe matters more than its confirmation.
         EventLog(settings.node).error("wipe_not_confirmable", cause=error)
-    return Order(
+    return StoredWipeOrder(
         domain=domain,
         enrollment=tuple(enrollment),
         roots=to_pem(credentials.roots).decode(),
@@ -142,32 +142,34 @@ async def _build_order(
 
 
 async def wipe(settings: Settings, stop: asyncio.Event) -> None:
-    """Carries out the order until `stop` is set. Raises StateDirUnusable if that was done before, or if the machine has
-    another certificate since: the order does not apply to it.
+    """Executes the stored wipe order until it is complete or `stop` is set.
+
+    Raises StateDirUnusable if the wipe is already complete, or if the machine has since enrolled with a new
+    certificate, to which the order does not apply.
     """
     state_dir = Path(settings.state_dir)
-    order = _read(state_dir)
+    order = _read_order(state_dir)
     if order.is_confirmed or _is_enrolled_again(order):
         raise StateDirUnusable(
-            f"{state_dir} is of a node that was to wipe itself. To use the machine again, delete the directory, and "
-            "enroll the machine with a new token"
+            f"{state_dir} belongs to a node that received a wipe order. To reuse the machine, delete "
+            "the directory and enroll it with a new token"
         )
     await first_done(_wipe(settings, state_dir, order), stop.wait())
 
 
-def _is_enrolled_again(order: Order) -> bool:
+def _is_enrolled_again(order: StoredWipeOrder) -> bool:
     confirmation = join_pb2.ConfirmWipeRequest.FromString(bytes.fromhex(order.confirmation))
     try:
         current = parse_pem(Path(order.certificate).read_bytes())[0]
-    except (OSError, TrustError):  # It is deleted, or partly overwritten.
+    except (OSError, TrustError):  # The certificate was deleted or partially overwritten.
         return False
     return to_der(current) != confirmation.certificate
 
 
-async def _wipe(settings: Settings, state_dir: Path, order: Order) -> None:
+async def _wipe(settings: Settings, state_dir: Path, order: StoredWipeOrder) -> None:
     log = EventLog(settings.node)
     log.warning("wipe_started")
-    programs = DecommissionHooks(settings.decommissioning, state_dir, settings.node)
+    hooks = DecommissionHooks(settings.decommissioning, state_dir, settings.node)
     confirmation = join_pb2.ConfirmWipeRequest.FromString(bytes.fromhex(order.confirmation))
 
     async def delete_files() -> None:
@@ -180,49 +182,49 @@ async def _wipe(settings: Settings, state_dir: Path, order: Order) -> None:
             await asyncio.to_thread(
                 purge_all, UpdaterServiceSettings(applications=settings.applications)
             )
-        elif left := settings.applications.added():
-            raise OSError(f"the updating service has not purged {', '.join(left)} yet")
+        elif remaining := settings.applications.added():
+            raise OSError(f"the updater service has not purged {', '.join(remaining)} yet")
 
     async def delete_data() -> None:
         if confirmation.data_wiped:
-            await programs.complete(lifecycle_pb2.DECOMMISSION_STEP_WIPED)
+            await hooks.complete(lifecycle_pb2.DECOMMISSION_STEP_WIPED)
 
     async def confirm() -> None:
         roots = parse_pem(order.roots.encode())
         if confirmation.signature:
             await confirm_wipe(order.enrollment, order.domain, roots, confirmation)
 
-    # The program of the owner leaves files in the state directory, too.
-    for part in (delete_files, delete_data, purge_applications, delete_files, confirm):
-        await _until_done(part, log)
-    _write(state_dir, replace(order, is_confirmed=True))
+    # Delete files twice, because the wipe-data hook creates new files in the state directory.
+    for step in (delete_files, delete_data, purge_applications, delete_files, confirm):
+        await _retry_until_done(step, log)
+    _write_order(state_dir, replace(order, is_confirmed=True))
     log.warning("wiped")
 
 
-async def _until_done(part: Callable[[], Awaitable[None]], log: EventLog) -> None:
+async def _retry_until_done(step: Callable[[], Awaitable[None]], log: EventLog) -> None:
     while True:
         try:
-            return await part()
+            return await step()
         except (OSError, AgentError, JoinRefused, JoinUnavailable, TrustError) as error:
             log.error("wipe_failed", cause=error)
         await asyncio.sleep(RETRY_S)
 
 
-def _delete_files(order: Order, state_dir: Path) -> None:
-    """Deletes the node's keys, then everything in the state directory but the order.
+def _delete_files(order: StoredWipeOrder, state_dir: Path) -> None:
+    """Deletes the node's keys, then everything in the state directory except the wipe order.
 
-    What cannot be deleted does not keep the others. Raises the first OSError.
+    Continues after failures, and then raises the first OSError.
     """
-    for running in state_dir.glob(f"{COMPONENTS_DIRECTORY}/*/{RUNNING_FILE}"):
-        kill_orphans(running.read_text())  # It would install again what is deleted.
-    stored = [path for path in state_dir.iterdir() if path.name not in _KEPT]
-    # The files of the certificate may be links to those that have the content.
+    for marker_file in state_dir.glob(f"{COMPONENTS_DIRECTORY}/*/{RUNNING_FILE}"):
+        kill_orphans(marker_file.read_text())  # A running updater could recreate deleted files.
+    state_files = [path for path in state_dir.iterdir() if path.name not in _PRESERVED_FILES]
+    # The key and certificate paths may be symlinks.
     keys = [Path(name).resolve() for name in (order.key, order.certificate)]
     with contextlib.suppress(TrustError):
-        memory = NodeSecrets(state_dir).tmpfs_directory()
-        keys += [memory] if memory and memory.exists() else []
+        tmpfs_directory = NodeSecrets(state_dir).tmpfs_directory()
+        keys += [tmpfs_directory] if tmpfs_directory and tmpfs_directory.exists() else []
     failures = []
-    for path in (*keys, *sorted(stored, key=Path.is_dir)):
+    for path in (*keys, *sorted(state_files, key=Path.is_dir)):
         try:
             erase(path)
         except OSError as error:
@@ -231,14 +233,14 @@ def _delete_files(order: Order, state_dir: Path) -> None:
         raise failures[0]
 
 
-def _read(state_dir: Path) -> Order:
-    """Raises StateDirUnusable."""
+def _read_order(state_dir: Path) -> StoredWipeOrder:
+    """Reads the stored wipe order. Raises StateDirUnusable."""
     file = state_dir / WIPE_FILE
     try:
-        return from_table(Order, json.loads(file.read_bytes()))
+        return from_table(StoredWipeOrder, json.loads(file.read_bytes()))
     except (OSError, ValueError) as error:
         raise StateDirUnusable(f"{file} cannot be read: {error}") from error
 
 
-def _write(state_dir: Path, order: Order) -> None:
+def _write_order(state_dir: Path, order: StoredWipeOrder) -> None:
     write_durably(state_dir / WIPE_FILE, json.dumps(asdict(order)).encode(), private=True)

@@ -11,7 +11,7 @@ import pytest
 from controller.auth.caller import Caller
 from controller.features.supply import payloads
 from controller.features.supply.payloads import PayloadMethods
-from souverix.payloads.errors import PayloadAbsent
+from souverix.payloads.errors import PayloadNotFound
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, payload_pb2
 from tests.tar_releases import release
@@ -75,11 +75,11 @@ async def test_a_delta_is_only_for_those_who_may_have_both_releases(top: Top) ->
     deltas = [await top.find(THEIRS, shared, secret), await top.find(THEIRS, secret, shared)]
 
     assert not (await top.find(OURS, shared, secret)).digest
-    with pytest.raises(PayloadAbsent):
+    with pytest.raises(PayloadNotFound):
         await top.find(OURS, secret, shared)
     for delta in deltas:
         await top.download(THEIRS, delta.digest)
-        with pytest.raises(PayloadAbsent):
+        with pytest.raises(PayloadNotFound):
             await top.download(OURS, delta.digest)
 
 

@@ -39,7 +39,7 @@ async def test_an_export_is_named_with_its_digest(tmp_path: Path) -> None:
 async def test_a_program_that_says_later_is_called_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(decommissioning, "TEMPFAIL_PAUSE_S", 0.01)
+    monkeypatch.setattr(decommissioning, "TEMPFAIL_RETRY_S", 0.01)
     script = 'echo "$1" >>calls; [ "$(wc -l <calls)" -ge 3 ] || exit 75'
     await programs(tmp_path, script).complete(MOVED)
     calls = tmp_path / "decommissioning" / "calls"

@@ -19,8 +19,14 @@ from souverix.node.work.payloads import DeltaFetcher, stored_bytes
 from souverix.payloads import delta_codec
 from souverix.payloads.deltas import DeltaPayloads
 from souverix.payloads.errors import PayloadUnavailable
-from souverix.payloads.files import MIN_PIECE_BYTES, PayloadStore, Piece, Pieces, name_of
-from souverix.payloads.rebuilding import tar_files
+from souverix.payloads.files import (
+    MIN_CHUNK_BYTES,
+    PayloadChunk,
+    PayloadChunks,
+    PayloadStore,
+    payload_file_name,
+)
+from souverix.payloads.rebuilding import find_delta_bases
 from souverix.trust.documents import sha256_digest
 from souverix.v1.payload_pb2 import Delta
 from tests.tar_releases import release, tar_of
@@ -48,8 +54,8 @@ class Level:
         )
 
     async def upload(self, content: bytes) -> str:
-        async def source(digest: str, offset: int) -> Pieces:
-            yield Piece(0, content, len(content))
+        async def source(digest: str, offset: int) -> PayloadChunks:
+            yield PayloadChunk(0, content, len(content))
 
         await self.payloads.take(sha256_digest(content), source)
         return sha256_digest(content)
@@ -62,8 +68,8 @@ class Level:
         self._check_link()
         return await self.payloads.find(digest, bases, may_make)
 
-    async def send(self, digest: str, offset: int) -> Pieces:
-        async with aclosing(self.payloads.read(digest, offset, MIN_PIECE_BYTES * 2)) as pieces:
+    async def send(self, digest: str, offset: int) -> PayloadChunks:
+        async with aclosing(self.payloads.read(digest, offset, MIN_CHUNK_BYTES * 2)) as pieces:
             async for piece in pieces:
                 self._check_link()
                 self.sent_bytes += len(piece.data)
@@ -87,13 +93,13 @@ class Node:
         self._fetcher = DeltaFetcher(above.send, above.find)
         directory.mkdir()
         for content in releases:
-            (directory / name_of(sha256_digest(content))).write_bytes(content)
+            (directory / payload_file_name(sha256_digest(content))).write_bytes(content)
 
     async def fetch(self, digest: str = NEW_DIGEST) -> bytes:
         return (await self._fetcher.fetch(digest, self.directory)).read_bytes()
 
     def damage(self, digest: str) -> None:
-        damage(self.directory / name_of(digest))
+        damage(self.directory / payload_file_name(digest))
 
     def files(self) -> set[str]:
         return {f"sha256:{path.name}" for path in self.directory.iterdir()}
@@ -162,7 +168,7 @@ async def test_a_cut_loses_nothing_of_a_delta(root: Level, tmp_path: Path) -> No
 
 async def test_a_delta_completes_a_part_of_the_whole_payload(root: Level, tmp_path: Path) -> None:
     node = Node(tmp_path / "node", root, OLD)
-    (node.directory / f"{name_of(NEW_DIGEST)}.part").write_bytes(NEW[:600_001])
+    (node.directory / f"{payload_file_name(NEW_DIGEST)}.part").write_bytes(NEW[:600_001])
     assert await node.fetch() == NEW
     assert root.sent_bytes < MAX_DELTA_BYTES
 
@@ -210,7 +216,7 @@ async def test_a_false_delta_gives_way_to_the_whole_payload(
     gives = {"other content": NEXT, "longer": NEW + bytes(2**22)}.get(lie, NEW)
     files = map(root.payloads.store.file, (OLD_DIGEST, await root.upload(gives)))
     base, payload = filter(None, files)
-    delta_codec.make(base, payload, frame.append)
+    delta_codec.create_delta(base, payload, frame.append)
     content = {"cut": b"".join(frame)[:-9], "no frame": b"text"}.get(lie, b"".join(frame))
     delta = Delta(
         digest=await root.upload(content),
@@ -251,18 +257,18 @@ async def test_a_deleted_payload_takes_its_deltas_with_it(root: Level) -> None:
 def test_deltas_are_for_uncompressed_tar_files_up_to_a_size(tmp_path: Path) -> None:
     contents = [tar_of(b"x", form) for form in (tarfile.GNU_FORMAT, tarfile.PAX_FORMAT)]
     for content in (*contents, gzip.compress(OLD), b"", NEW):
-        (tmp_path / name_of(sha256_digest(content))).write_bytes(content)
-    os.truncate(tmp_path / name_of(NEW_DIGEST), delta_codec.MAX_BYTES + 1)
-    assert set(tar_files(tmp_path.iterdir())) == set(map(sha256_digest, contents))
+        (tmp_path / payload_file_name(sha256_digest(content))).write_bytes(content)
+    os.truncate(tmp_path / payload_file_name(NEW_DIGEST), delta_codec.MAX_BYTES + 1)
+    assert set(find_delta_bases(tmp_path.iterdir())) == set(map(sha256_digest, contents))
 
 
 def test_zstd_finds_all_of_a_base_that_is_far_beyond_its_usual_window(tmp_path: Path) -> None:
     contents = [release(number, 24 * 1024 * 1024) for number in (1, 2)]
-    base, payload = (tmp_path / name_of(sha256_digest(content)) for content in contents)
+    base, payload = (tmp_path / payload_file_name(sha256_digest(content)) for content in contents)
     base.write_bytes(contents[0])
     payload.write_bytes(contents[1])
     frame: list[bytes] = []
-    delta_codec.make(base, payload, frame.append)
+    delta_codec.create_delta(base, payload, frame.append)
     assert sum(map(len, frame)) < 2 * MAX_DELTA_BYTES
 
 

@@ -119,7 +119,7 @@ async def test_an_agent_runs_without_a_socket_that_cannot_be_opened(tmp_path: Pa
 async def test_a_program_that_reads_no_answers_is_cut_off(
     socket: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(event_socket, "REFUSAL_PAUSE_S", 0)
+    monkeypatch.setattr(event_socket, "REJECTION_DELAY_S", 0)
     monkeypatch.setattr(event_socket, "MAX_IDLE_S", 0.5)
     with sockets.socket(sockets.AF_UNIX) as connection:
         connection.connect(socket)

@@ -12,7 +12,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.node.settings import Settings
 from souverix.node.updates.declaration import WIPE_FILE, ApplicationSettings, UpdaterServiceSettings
 from souverix.node.updates.installation import Installation, ReleaseSetups
-from souverix.node.work.wiping import Order, wipe
+from souverix.node.work.wiping import StoredWipeOrder, wipe
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
@@ -33,7 +33,7 @@ async def test_a_wipe_ends_updates_and_deletes_keys_behind_links(
     link.symlink_to(keys)
     (component / "running").write_text("a-call")
     updater = await asyncio.create_subprocess_exec("sleep", "600", env={"SOUVERIX_RUN": "a-call"})
-    order = Order(
+    order = StoredWipeOrder(
         domain=ROOT,
         enrollment=(),
         roots="",

@@ -21,13 +21,13 @@ from souverix.node.work.applier import MAX_OUTAGE_S, MAX_STALL_S, Applier
 from souverix.node.work.payloads import fetch
 from souverix.node.work.reporter import MAX_STATE_BYTES
 from souverix.payloads.errors import (
-    NoRoom,
-    PayloadAbsent,
+    InsufficientSpace,
     PayloadError,
+    PayloadNotFound,
     PayloadPostponed,
     PayloadUnavailable,
 )
-from souverix.payloads.files import Piece, Pieces
+from souverix.payloads.files import PayloadChunk, PayloadChunks
 from souverix.trust.secret_values import compute_secret_id
 from souverix.v1 import node_pb2
 from tests.images import Blobs
@@ -57,7 +57,7 @@ async def test_the_content_of_a_version_that_runs_is_fetched_only_if_it_is_not_t
     node = Node(tmp_path)
     directory = node.components.payloads("gateway").parent
     directory.mkdir(parents=True)
-    node.error = NoRoom("the disk is full")
+    node.error = InsufficientSpace("the disk is full")
     for measured, is_fetched in (
         (Measurement(version="2", digest=QUICK), False),
         (Measurement(version="2", is_adoptable=True), False),
@@ -77,7 +77,7 @@ async def test_a_required_content_that_nobody_has_is_not_left_to_the_updater(
     tmp_path: Path,
 ) -> None:
     node, request = Node(tmp_path), wanted("2", QUICK)
-    node.error = PayloadAbsent("nobody has uploaded it")
+    node.error = PayloadNotFound("nobody has uploaded it")
     request.components["gateway"].release.content_required = True
     with pytest.raises(UpdateFailed, match="nobody has uploaded it"):
         await node.applier.apply(request, "command")
@@ -103,7 +103,7 @@ async def test_what_has_arrived_of_a_content_is_kept_for_the_next_attempt(tmp_pa
     ("error", "is_linked", "waits_s"),
     [
         (PayloadPostponed("it waits until 22:00"), True, 0.0),
-        (NoRoom("the disk is full"), True, 0.0),
+        (InsufficientSpace("the disk is full"), True, 0.0),
         (PayloadUnavailable("the parent is away"), True, MAX_STALL_S),
         (PayloadUnavailable("the relay is away"), False, MAX_OUTAGE_S),
     ],
@@ -191,9 +191,9 @@ async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(
 ) -> None:
     node, blobs, sent = Node(tmp_path), Blobs(), list[str]()
 
-    async def source(digest: str, offset: int) -> Pieces:
+    async def source(digest: str, offset: int) -> PayloadChunks:
         sent.append(digest)
-        yield Piece(offset, blobs[digest][offset:], len(blobs[digest]))
+        yield PayloadChunk(offset, blobs[digest][offset:], len(blobs[digest]))
 
     applier = Applier(
         node.applier.reporter, node.components, partial(fetch, source=source), lambda: True

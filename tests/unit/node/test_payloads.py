@@ -16,13 +16,13 @@ from souverix.node.link.uplink import Uplink
 from souverix.node.settings import Settings
 from souverix.node.work.payloads import fetch
 from souverix.payloads.download import Source, download, find_delta
-from souverix.payloads.errors import PayloadAbsent, PayloadUnavailable
-from souverix.payloads.files import PIECE_BYTES, name_of
+from souverix.payloads.errors import PayloadNotFound, PayloadUnavailable
+from souverix.payloads.files import CHUNK_BYTES, payload_file_name
 from souverix.payloads.link_limits import LinkLimits
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import connectivity_pb2, node_pb2, payload_pb2, payload_pb2_grpc
 
-CONTENT = random.Random(1).randbytes(3 * PIECE_BYTES)
+CONTENT = random.Random(1).randbytes(3 * CHUNK_BYTES)
 DIGEST = sha256_digest(CONTENT)
 
 
@@ -38,9 +38,9 @@ class Replica(payload_pb2_grpc.PayloadServiceServicer):
     async def DownloadPayloadPaced(self, grants: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802 the contract's name
         request = await anext(grants)
         self.offsets.append(request.offset)
-        for at in range(request.offset, self.ends_at, PIECE_BYTES):
+        for at in range(request.offset, self.ends_at, CHUNK_BYTES):
             yield payload_pb2.DownloadPayloadPacedResponse(
-                offset=at, data=CONTENT[at : at + PIECE_BYTES], size_bytes=len(CONTENT)
+                offset=at, data=CONTENT[at : at + CHUNK_BYTES], size_bytes=len(CONTENT)
             )
         if self.ends_at < len(CONTENT):
             await context.abort(self._code, "no more")
@@ -78,26 +78,26 @@ async def serving() -> AsyncIterator[Any]:
 
 async def test_replicas_are_tried_in_turn_and_each_continues(serving: Any, tmp_path: Path) -> None:
     absent = Replica(0, grpc.StatusCode.NOT_FOUND)
-    first, second = Replica(PIECE_BYTES), Replica(len(CONTENT))
+    first, second = Replica(CHUNK_BYTES), Replica(len(CONTENT))
     path = await fetch(DIGEST, tmp_path, replicas(await serving(absent, first, second)))
     assert path.read_bytes() == CONTENT
-    assert (absent.offsets, first.offsets, second.offsets) == ([0], [0], [PIECE_BYTES])
+    assert (absent.offsets, first.offsets, second.offsets) == ([0], [0], [CHUNK_BYTES])
     await fetch(DIGEST, tmp_path, replicas([absent.address]))
     assert absent.offsets == [0]
 
 
 async def test_what_arrived_is_kept_for_the_next_call(serving: Any, tmp_path: Path) -> None:
-    replica = Replica(2 * PIECE_BYTES)
+    replica = Replica(2 * CHUNK_BYTES)
     addresses = await serving(replica)
     with pytest.raises(PayloadUnavailable, match="no more"):
         await fetch(DIGEST, tmp_path, replicas(addresses))
     replica.ends_at = len(CONTENT)
     assert (await fetch(DIGEST, tmp_path, replicas(addresses))).read_bytes() == CONTENT
-    assert replica.offsets == [0, 2 * PIECE_BYTES, 2 * PIECE_BYTES]
+    assert replica.offsets == [0, 2 * CHUNK_BYTES, 2 * CHUNK_BYTES]
 
 
 async def test_a_damaged_file_is_replaced(serving: Any, tmp_path: Path) -> None:
-    (tmp_path / name_of(DIGEST)).write_bytes(b"damaged")
+    (tmp_path / payload_file_name(DIGEST)).write_bytes(b"damaged")
     addresses = await serving(Replica(len(CONTENT)))
     assert (await fetch(DIGEST, tmp_path, replicas(addresses))).read_bytes() == CONTENT
 
@@ -105,11 +105,11 @@ async def test_a_damaged_file_is_replaced(serving: Any, tmp_path: Path) -> None:
 async def test_a_payload_is_absent_only_if_no_replica_has_it(serving: Any, tmp_path: Path) -> None:
     absent, away = Replica(0, grpc.StatusCode.NOT_FOUND), Replica(0)
     addresses = await serving(absent, away)
-    with pytest.raises(PayloadAbsent):
+    with pytest.raises(PayloadNotFound):
         await fetch(DIGEST, tmp_path, replicas(addresses[:1]))
     with pytest.raises(PayloadUnavailable):
         await fetch(DIGEST, tmp_path, replicas(addresses))
-    with pytest.raises(PayloadAbsent, match="not of the form"):
+    with pytest.raises(PayloadNotFound, match="not of the form"):
         await fetch("sha256:../../etc/passwd", tmp_path, replicas(addresses))
     assert not files_in(tmp_path)
 

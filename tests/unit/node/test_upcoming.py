@@ -9,8 +9,8 @@ from souverix.agent.v1 import action_pb2
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.records import Target
 from souverix.node.work.components import Components
-from souverix.node.work.upcoming import UpcomingContent
-from souverix.payloads.files import name_of
+from souverix.node.work.upcoming import Prefetcher
+from souverix.payloads.files import payload_file_name
 from tools.lab.waiting import until
 
 
@@ -34,7 +34,7 @@ async def test_a_change_takes_over_and_one_version_is_kept(tmp_path: Path) -> No
         running.append(wanted)
         try:
             await arrived.wait()
-            (into / name_of(wanted)).touch()
+            (into / payload_file_name(wanted)).touch()
         finally:
             running.clear()
 
@@ -42,7 +42,7 @@ async def test_a_change_takes_over_and_one_version_is_kept(tmp_path: Path) -> No
         return {int(file.name, 16) for file in directory.iterdir()}
 
     change: asyncio.Task[object] | None = None
-    upcoming = UpcomingContent(components, fetch, lambda: bool(change and not change.done()))
+    upcoming = Prefetcher(components, fetch, lambda: bool(change and not change.done()))
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(upcoming.run(stop))
         upcoming.receive(frame(2))

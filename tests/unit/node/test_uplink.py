@@ -9,7 +9,7 @@ import pytest
 
 from souverix.node.link import uplink
 from souverix.node.link.uplink import LossEstimator, SegmentCounts, Uplink
-from souverix.payloads.files import Piece, Pieces
+from souverix.payloads.files import PayloadChunk, PayloadChunks
 from tests.unit.node.made_up import settings
 
 
@@ -32,8 +32,8 @@ def test_the_loss_is_that_of_the_last_hundred_segments_or_more() -> None:
 async def test_payloads_are_fetched_first_where_the_controller_has_answered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def first_address(addresses: Sequence[str], *_: object) -> Pieces:
-        yield Piece(0, addresses[0].encode(), len(addresses[0]))
+    async def first_address(addresses: Sequence[str], *_: object) -> PayloadChunks:
+        yield PayloadChunk(0, addresses[0].encode(), len(addresses[0]))
 
     monkeypatch.setattr(uplink, "download", first_address)
     link = Uplink(settings("127.0.0.1:1", "127.0.0.1:2"), tmp_path, lambda: None)

@@ -11,7 +11,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.node.errors import StateDirUnusable
 from souverix.node.settings import Settings
 from souverix.node.updates.declaration import WIPE_FILE
-from souverix.node.work.wiping import Order, is_ordered, wipe
+from souverix.node.work.wiping import StoredWipeOrder, has_wipe_order, wipe
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
 from tests.certificates import CertificateTree
@@ -25,7 +25,7 @@ async def test_an_order_is_not_carried_out_again_or_on_a_machine_that_was_enroll
     old = certificate_tree.leaf(ROOT, Kind.NODE, "edge-7").read().leaf
     new = certificate_tree.leaf(ROOT, Kind.NODE, "edge-8")
     confirmation = join_pb2.ConfirmWipeRequest(certificate=to_der(old))
-    order = Order(
+    order = StoredWipeOrder(
         domain=ROOT,
         enrollment=(),
         roots="",
@@ -34,9 +34,9 @@ async def test_an_order_is_not_carried_out_again_or_on_a_machine_that_was_enroll
         confirmation=confirmation.SerializeToString().hex(),
         is_confirmed=is_confirmed,
     )
-    assert not is_ordered(tmp_path)
+    assert not has_wipe_order(tmp_path)
     (tmp_path / WIPE_FILE).write_text(json.dumps(asdict(order)))
-    assert is_ordered(tmp_path)
+    assert has_wipe_order(tmp_path)
     with pytest.raises(StateDirUnusable, match="was to wipe itself"):
         await wipe(Settings(state_dir=str(tmp_path)), asyncio.Event())
     assert new.read().leaf

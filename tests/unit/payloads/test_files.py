@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.payloads.files import KEPT, PayloadStore
+from souverix.payloads.files import RETAINED, PayloadStore
 from souverix.trust.documents import sha256_digest
 
 
@@ -18,7 +18,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PayloadStore:
     for data in (b"stays", b"goes"):
         draft = store.draft(sha256_digest(data))
         draft.append(data, len(data))
-        store.finish(draft, KEPT)
+        store.finish(draft, RETAINED)
         draft.close()
 
     def list_then_delete(directory: Path, pattern: str) -> Iterator[Path]:

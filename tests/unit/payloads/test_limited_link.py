@@ -10,16 +10,16 @@ from pathlib import Path
 import pytest
 
 from souverix.payloads.errors import PayloadPostponed, PayloadUnavailable
-from souverix.payloads.files import Piece, Pieces
-from souverix.payloads.limited_link import FILE_NAME, limited, read_usage
+from souverix.payloads.files import PayloadChunk, PayloadChunks
+from souverix.payloads.limited_link import FILE_NAME, apply_link_limits, read_usage
 from souverix.payloads.link_limits import KIB, MIB, NO_LIMITS, LinkLimits
 
 DIGEST = f"sha256:{1:064x}"
 
 
-async def three_pieces(digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> Pieces:
+async def three_pieces(digest: str, offset: int, limits: LinkLimits = NO_LIMITS) -> PayloadChunks:
     for at in range(offset, 3 * MIB, MIB):
-        yield Piece(at, bytes(MIB), 3 * MIB)
+        yield PayloadChunk(at, bytes(MIB), 3 * MIB)
 
 
 async def no_delta(digest: str, bases: Sequence[str]) -> None:
@@ -29,7 +29,7 @@ async def no_delta(digest: str, bases: Sequence[str]) -> None:
 async def arrived(directory: Path, limits: LinkLimits, offset: int = 0) -> int:
     """Fetches the payload. Returns how much of it arrived before a limit was reached."""
     stored_bytes = offset
-    source, _, _ = limited(three_pieces, no_delta, limits, directory)
+    source, _, _ = apply_link_limits(three_pieces, no_delta, limits, directory)
     with suppress(PayloadUnavailable):
         async for piece in source(DIGEST, offset):
             stored_bytes += len(piece.data)
@@ -46,7 +46,9 @@ async def test_the_volume_of_a_day_holds_over_restarts(tmp_path: Path) -> None:
 
 
 async def test_a_closed_link_carries_no_question_for_a_delta(tmp_path: Path) -> None:
-    source, find_delta, _ = limited(three_pieces, no_delta, LinkLimits(max_mib_per_day=3), tmp_path)
+    source, find_delta, _ = apply_link_limits(
+        three_pieces, no_delta, LinkLimits(max_mib_per_day=3), tmp_path
+    )
     assert await find_delta(DIGEST, []) is None
     assert [piece async for piece in source(DIGEST, 0)]
     with pytest.raises(PayloadPostponed, match="are used up"):

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.payloads.errors import PayloadUnavailable
-from souverix.payloads.files import MIN_PIECE_BYTES, PIECE_BYTES, Piece, Pieces
-from souverix.payloads.pacing import ReceiveWindow, paced
+from souverix.payloads.files import CHUNK_BYTES, MIN_CHUNK_BYTES, PayloadChunk, PayloadChunks
+from souverix.payloads.pacing import ReceiveWindow, pace_chunks
 from souverix.v1.payload_pb2 import DownloadPayloadPacedRequest as Grant
 
 
@@ -37,10 +37,10 @@ def simulate(bytes_per_s: float, round_trip_s: float, size_bytes: int) -> tuple[
 @pytest.mark.parametrize(
     ("bytes_per_s", "round_trip_s", "chunk_bytes"),
     [
-        (4_000, 0.6, MIN_PIECE_BYTES),
+        (4_000, 0.6, MIN_CHUNK_BYTES),
         (32_000, 5.0, 8_192),
-        (100e6, 0.001, PIECE_BYTES),
-        (5e6, 0.6, PIECE_BYTES),
+        (100e6, 0.001, CHUNK_BYTES),
+        (5e6, 0.6, CHUNK_BYTES),
     ],
 )
 def test_a_download_fills_its_line_but_not_the_queue(
@@ -57,10 +57,10 @@ def test_a_short_download_does_not_spend_its_time_finding_the_rate() -> None:
     assert use > 0.7
 
 
-async def whole(content: bytes) -> Pieces:
-    yield Piece(0, b"", len(content))
+async def whole(content: bytes) -> PayloadChunks:
+    yield PayloadChunk(0, b"", len(content))
     for at in range(0, len(content), 10_000):
-        yield Piece(at, content[at : at + 10_000], len(content))
+        yield PayloadChunk(at, content[at : at + 10_000], len(content))
 
 
 @given(st.lists(st.tuples(st.integers(0, 40_000), st.integers(0, 20_000)), max_size=8))
@@ -74,7 +74,7 @@ async def test_a_sender_keeps_to_any_grants_and_changes_no_byte(
         for end, chunk_bytes in [*steps, (len(content), 0)]:
             yield Grant(end=end, chunk_bytes=chunk_bytes)
 
-    async for piece in paced(whole(content), Grant(), grants()):
+    async for piece in pace_chunks(whole(content), Grant(), grants()):
         assert piece.offset == len(got)
         got += piece.data
         assert len(got) <= end
@@ -88,4 +88,4 @@ async def test_a_receiver_that_grants_nothing_is_given_up() -> None:
         yield Grant()
 
     with pytest.raises(PayloadUnavailable, match="asks for no more"):
-        _ = [piece async for piece in paced(whole(b"x"), Grant(), silence())]
+        _ = [piece async for piece in pace_chunks(whole(b"x"), Grant(), silence())]

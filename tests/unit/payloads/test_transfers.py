@@ -12,20 +12,25 @@ from typing import BinaryIO
 
 import pytest
 
-from souverix.payloads.errors import NoRoom, PayloadAbsent, PayloadDamaged, PayloadUnavailable
+from souverix.payloads.errors import (
+    InsufficientSpace,
+    PayloadCorrupt,
+    PayloadNotFound,
+    PayloadUnavailable,
+)
 from souverix.payloads.files import (
-    PIECE_BYTES,
+    CHUNK_BYTES,
     RESERVED_BYTES,
+    PayloadChunk,
+    PayloadChunks,
     PayloadStore,
-    Piece,
-    Pieces,
-    name_of,
+    payload_file_name,
 )
 from souverix.payloads.transfers import Payloads
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
 
-CONTENT = random.Random(1).randbytes(3 * PIECE_BYTES + 1000)
+CONTENT = random.Random(1).randbytes(3 * CHUNK_BYTES + 1000)
 DIGEST = sha256_digest(CONTENT)
 
 
@@ -39,17 +44,17 @@ class Parent:
         self.stop_at = self.wait_at = len(content)
         self.go_on = asyncio.Event()
 
-    async def send(self, digest: str, offset: int) -> Pieces:
+    async def send(self, digest: str, offset: int) -> PayloadChunks:
         self.offsets.append(offset)
         size_bytes = len(self.content)
-        yield Piece(offset, b"", size_bytes)
-        for at in range(offset, size_bytes, PIECE_BYTES):
+        yield PayloadChunk(offset, b"", size_bytes)
+        for at in range(offset, size_bytes, CHUNK_BYTES):
             if at >= self.stop_at:
                 raise PayloadUnavailable("the link is down")
             if at >= self.wait_at:
                 await self.go_on.wait()
-            data = self.content[at : at + PIECE_BYTES]
-            yield Piece(at, data, size_bytes)
+            data = self.content[at : at + CHUNK_BYTES]
+            yield PayloadChunk(at, data, size_bytes)
             self.sent_bytes += len(data)
 
 
@@ -80,12 +85,12 @@ async def test_many_who_ask_at_once_cause_one_fetch(tmp_path: Path) -> None:
 
 async def test_what_has_arrived_is_passed_on_before_the_rest(tmp_path: Path) -> None:
     parent = Parent()
-    parent.wait_at = 2 * PIECE_BYTES
+    parent.wait_at = 2 * CHUNK_BYTES
     payloads = payloads_in(tmp_path, parent)
     pieces = payloads.read(DIGEST, 0)
     assert (await anext(pieces)).size_bytes == len(CONTENT)
     first = await anext(pieces)
-    assert first.data == CONTENT[:PIECE_BYTES]
+    assert first.data == CONTENT[:CHUNK_BYTES]
     assert (await payloads.stat(DIGEST)).state == payload_pb2.PAYLOAD_STATE_PARTIAL
     parent.go_on.set()
     assert first.data + b"".join([piece.data async for piece in pieces]) == CONTENT
@@ -95,16 +100,16 @@ async def test_an_interrupted_fetch_goes_on_where_it_stopped_also_after_a_restar
     tmp_path: Path,
 ) -> None:
     parent = Parent()
-    parent.stop_at = 2 * PIECE_BYTES
+    parent.stop_at = 2 * CHUNK_BYTES
     payloads = payloads_in(tmp_path, parent)
     with pytest.raises(PayloadUnavailable, match="the link is down"):
         await read(payloads)
     state = await payloads.stat(DIGEST)
     assert state.state == payload_pb2.PAYLOAD_STATE_ABSENT
-    assert (state.stored_bytes, state.reason) == (2 * PIECE_BYTES, "the link is down")
+    assert (state.stored_bytes, state.reason) == (2 * CHUNK_BYTES, "the link is down")
     parent.stop_at = len(CONTENT)
     assert await read(payloads_in(tmp_path, parent)) == CONTENT
-    assert parent.offsets == [0, 2 * PIECE_BYTES]
+    assert parent.offsets == [0, 2 * CHUNK_BYTES]
     assert parent.sent_bytes == len(CONTENT)
 
 
@@ -113,7 +118,7 @@ async def test_content_with_another_digest_is_refused_and_fetched_again(tmp_path
     tampered[5] ^= 1
     parent = Parent(bytes(tampered))
     payloads = payloads_in(tmp_path, parent)
-    with pytest.raises(PayloadDamaged):
+    with pytest.raises(PayloadCorrupt):
         await read(payloads)
     parent.content = CONTENT
     assert await read(payloads) == CONTENT
@@ -128,7 +133,7 @@ async def test_who_comes_too_late_for_damaged_content_is_told_so(tmp_path: Path)
             return super().open(digest)
 
     parent = Parent(bytes(len(CONTENT)))
-    with pytest.raises(PayloadDamaged):
+    with pytest.raises(PayloadCorrupt):
         await read(Payloads(SlowStore(tmp_path, 2**40), parent.send))
 
 
@@ -136,9 +141,9 @@ async def test_a_file_that_was_damaged_on_the_disk_is_fetched_again(tmp_path: Pa
     parent = Parent()
     payloads = payloads_in(tmp_path, parent)
     await read(payloads)
-    with (tmp_path / "cached" / name_of(DIGEST)).open("r+b") as file:
+    with (tmp_path / "cached" / payload_file_name(DIGEST)).open("r+b") as file:
         file.write(b"rotten")
-    with pytest.raises(PayloadDamaged):
+    with pytest.raises(PayloadCorrupt):
         await read(payloads)
     assert await read(payloads) == CONTENT
 
@@ -151,13 +156,13 @@ async def test_uploads_stay_and_the_least_recently_used_of_the_others_make_room(
     await payloads_in(tmp_path, None, 3000).take(digests[0], kept.send)
     for digest, parent in zip(digests[1:3], (old, used), strict=True):
         await read(payloads_in(tmp_path, parent, 3000), digest)
-    os.utime(tmp_path / "cached" / name_of(digests[1]), (1, 1))
+    os.utime(tmp_path / "cached" / payload_file_name(digests[1]), (1, 1))
     payloads = payloads_in(tmp_path, new, 3000)
     await read(payloads, digests[3])
     present = [(await payloads.stat(digest)).stored_bytes for digest in digests]
     assert present == [1000, 0, 1000, 1000]
     too_large = Parent(bytes(2001))
-    with pytest.raises(NoRoom, match="payloads may take 3000"):
+    with pytest.raises(InsufficientSpace, match="payloads may take 3000"):
         await payloads.take(sha256_digest(too_large.content), too_large.send)
 
 
@@ -166,13 +171,13 @@ async def test_a_copy_that_an_undo_needs_makes_no_room(tmp_path: Path) -> None:
     digests = [sha256_digest(each.content) for each in (old, other, new)]
     for digest, parent in zip(digests[:2], (old, other), strict=True):
         await read(payloads_in(tmp_path, parent), digest)
-    os.utime(tmp_path / "cached" / name_of(digests[0]), (1, 1))
+    os.utime(tmp_path / "cached" / payload_file_name(digests[0]), (1, 1))
     payloads = payloads_in(tmp_path, new, 2000)
     payloads.rollback_payloads = lambda: asyncio.sleep(0, {digests[0]: "domains/a/policies/p1"})
     await read(payloads, digests[2])
     assert await payloads.complete() == sorted(digests[::2])
     too_large = Parent(bytes(1001))
-    with pytest.raises(NoRoom, match="kept for rollbacks of domains/a/policies/p1"):
+    with pytest.raises(InsufficientSpace, match="kept for rollbacks of domains/a/policies/p1"):
         await payloads.take(sha256_digest(too_large.content), too_large.send)
 
 
@@ -185,7 +190,7 @@ async def test_a_payload_does_not_take_the_last_space_of_the_disk(
     )
     parent = Parent()
     payloads = payloads_in(tmp_path, parent)
-    with pytest.raises(NoRoom, match="reserved for other data"):
+    with pytest.raises(InsufficientSpace, match="reserved for other data"):
         await read(payloads)
     assert parent.sent_bytes == 0
     assert "reserved" in (await payloads.stat(DIGEST)).reason
@@ -193,7 +198,7 @@ async def test_a_payload_does_not_take_the_last_space_of_the_disk(
 
 async def test_without_a_source_a_payload_must_be_uploaded(tmp_path: Path) -> None:
     payloads = payloads_in(tmp_path, None)
-    with pytest.raises(PayloadAbsent, match="was not uploaded here"):
+    with pytest.raises(PayloadNotFound, match="was not uploaded here"):
         await read(payloads)
     await payloads.take(DIGEST, Parent().send)
     assert await read(payloads, offset=len(CONTENT) - 3) == CONTENT[-3:]
@@ -209,7 +214,7 @@ async def test_an_empty_payload_is_one_too(tmp_path: Path) -> None:
 
 async def test_a_fetch_goes_on_when_the_one_who_asked_has_left(tmp_path: Path) -> None:
     parent = Parent()
-    parent.wait_at = PIECE_BYTES
+    parent.wait_at = CHUNK_BYTES
     payloads = payloads_in(tmp_path, parent)
     pieces = payloads.read(DIGEST, 0)
     await anext(pieces)
@@ -222,12 +227,12 @@ async def test_a_fetch_goes_on_when_the_one_who_asked_has_left(tmp_path: Path) -
 
 async def test_an_upload_continues_a_fetch_that_waits(tmp_path: Path) -> None:
     parent, uploader = Parent(), Parent()
-    parent.wait_at = PIECE_BYTES
+    parent.wait_at = CHUNK_BYTES
     payloads = payloads_in(tmp_path, parent)
     asking = payloads.read(DIGEST, 0)
     await anext(asking)
     await payloads.take(DIGEST, uploader.send)
-    assert uploader.offsets == [PIECE_BYTES]
+    assert uploader.offsets == [CHUNK_BYTES]
     assert (await payloads.stat(DIGEST)).uploaded
     assert await payloads.complete() == [DIGEST]
     with pytest.raises(PayloadUnavailable, match="interrupted"):

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from souverix.settings.config_files import ALL_LABELS
-from souverix.templates.language import answer
+from souverix.templates.language import render_templates
 from tests.unit.templates.sample_values import VALUES
 
 
 def filled(source: str) -> dict[str, Any]:
-    return answer({"a.conf": source}, {"values": VALUES, "labels": {"site": "lyon"}})
+    return render_templates({"a.conf": source}, {"values": VALUES, "labels": {"site": "lyon"}})
 
 
 @pytest.mark.parametrize(

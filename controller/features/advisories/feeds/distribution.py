@@ -31,8 +31,8 @@ from controller.sync.content.stored_sboms import DeclaredSbom
 from controller.sync.strategy import effective_sync_strategy
 from souverix.internal.v1.feeds_pb2 import FeedState, WantedFeeds
 from souverix.payloads.download import download
-from souverix.payloads.errors import PayloadDamaged, PayloadError, PayloadUnavailable
-from souverix.payloads.files import on_disk
+from souverix.payloads.errors import PayloadCorrupt, PayloadError, PayloadUnavailable
+from souverix.payloads.files import run_disk_io
 from souverix.trust.channels import ClientTls
 from souverix.v1.authority_pb2 import SYNC_MODE_MANUAL
 
@@ -158,8 +158,8 @@ class FeedDistributor:
         try:
             await self._feeds.merge(self._host.payloads.store, digest)
         except InvalidFeedFile as error:
-            await on_disk(self._host.payloads.store.delete, digest)
-            raise PayloadDamaged(str(error)) from error
+            await run_disk_io(self._host.payloads.store.delete, digest)
+            raise PayloadCorrupt(str(error)) from error
         await self._offers.keep(digest)
 
     def _announce(self) -> None:

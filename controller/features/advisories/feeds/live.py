@@ -17,7 +17,7 @@ from controller.features.advisories.feeds.states import feed_message
 from controller.features.advisories.feeds.store import FeedStore, require_free_space
 from controller.scheduling.steady_clock import wall_clock_ms
 from souverix.internal.v1.feeds_pb2 import FeedState
-from souverix.payloads.files import PayloadStore, on_disk
+from souverix.payloads.files import PayloadStore, run_disk_io
 from souverix.v1.advisory_feed_pb2 import Feed, ImportAdvisoriesResponse
 
 _log = logging.getLogger(__name__)
@@ -111,7 +111,7 @@ class LiveFeeds:
                             f"the file is larger than {MAX_FILE_BYTES // 2**30} GiB"
                         )
                     require_free_space(self._directory, len(chunk))
-                    await on_disk(file.write, chunk)
+                    await run_disk_io(file.write, chunk)
             yield path
         finally:
             path.unlink(missing_ok=True)

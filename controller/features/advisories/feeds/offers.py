@@ -23,7 +23,7 @@ from federation.errors import NotFound
 from souverix.internal.v1 import feeds_pb2
 from souverix.internal.v1.feeds_pb2 import FeedState
 from souverix.payloads.errors import PayloadUnavailable
-from souverix.payloads.files import on_disk
+from souverix.payloads.files import run_disk_io
 
 #: Maximum number of cached packs. Most children start from the same base, so they share a pack.
 MAX_PACKS: Final = 256
@@ -97,15 +97,15 @@ class FeedPackService(ServicePart):
                 key: cached for key, cached in self._digests.items() if cached != oldest
             }
             if not (await self._payloads.stat(oldest)).uploaded:
-                await on_disk(self._payloads.store.delete, oldest)
+                await run_disk_io(self._payloads.store.delete, oldest)
 
     async def _pack(self, state: FeedState, base: dict[str, int]) -> str:
         key = feeds_pb2.FeedPackHeader(base=base, state=state).SerializeToString(deterministic=True)
         digest, store = self._digests.get(key), self._feeds.store
-        if digest is None or await on_disk(self._payloads.store.file, digest) is None:
+        if digest is None or await run_disk_io(self._payloads.store.file, digest) is None:
             with tempfile.TemporaryFile(dir=store.path.parent) as file:
                 try:
-                    await on_disk(write_pack, store, state.ecosystem, base, file)
+                    await run_disk_io(write_pack, store, state.ecosystem, base, file)
                 except sqlite3.Error as error:
                     raise PayloadUnavailable(f"{store.path.name}: {error}") from error
                 digest = await self._payloads.cache_file(file)

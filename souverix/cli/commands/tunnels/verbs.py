@@ -19,7 +19,7 @@ from souverix.cli.output.times import time_ago
 from souverix.cli.session import Session, Verb
 from souverix.client import Client
 from souverix.client.errors import BadInput, ClientError
-from souverix.payloads.files import PIECE_BYTES
+from souverix.payloads.files import CHUNK_BYTES
 from souverix.settings.options import option
 from souverix.tunnels.endpoint import Local, local_socket
 from souverix.v1 import tunnel_pb2
@@ -150,7 +150,7 @@ async def _read_stdin() -> bytes:
             await is_ready.wait()
         finally:
             loop.remove_reader(stdin)
-    return os.read(stdin, PIECE_BYTES)
+    return os.read(stdin, CHUNK_BYTES)
 
 
 async def _write_stdout(data: bytes) -> None:

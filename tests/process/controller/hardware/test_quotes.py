@@ -453,7 +453,7 @@ async def test_an_agent_answers_the_same_challenge_after_power_cuts_during_its_q
 
     monkeypatch.setattr(Connection, "call", call_and_cut)
     monkeypatch.setattr("souverix.node.agent.Attestations", with_tpm)
-    monkeypatch.setattr("souverix.node.work.attestation.RETRY_PAUSES_S", (0,) * 5)
+    monkeypatch.setattr("souverix.node.work.attestation.RETRY_DELAYS_S", (0,) * 5)
     async with running_agent(tmp_path / "agent", served.address):
         entry = await until(lambda: recorded(served, NODE))
     assert (entry.state, entry.scheme, cuts) == (VERIFIED, "tpm2-quote", [])

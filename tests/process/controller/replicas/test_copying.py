@@ -21,7 +21,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.replica import compaction
 from controller.replica.owners import ContentClaim
 from souverix.internal.v1 import content_pb2, content_pb2_grpc
-from souverix.payloads.errors import NoRoom
+from souverix.payloads.errors import InsufficientSpace
 from souverix.trust.channels import ClientTls
 from souverix.trust.documents import sha256_digest
 from souverix.trust.files import TrustFiles
@@ -87,7 +87,7 @@ async def test_a_full_replica_stops_no_upload_and_is_named(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:
-        raise NoRoom("the disk is full")
+        raise InsufficientSpace("the disk is full")
 
     def messages() -> list[str]:
         context = ProbeContext(first.replica, list, first.signals, AttentionLimits(), 0)

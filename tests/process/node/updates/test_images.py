@@ -22,7 +22,7 @@ from souverix.node.updates.records import (
     write_record,
 )
 from souverix.node.updates.states import UpdateState
-from souverix.payloads.files import name_of
+from souverix.payloads.files import payload_file_name
 from souverix.payloads.platforms import oci_architecture
 from tests.images import Blobs
 
@@ -55,7 +55,7 @@ class Node:
         )
 
     def file(self, digest: str) -> Path:
-        return self.directory / "payloads" / name_of(digest)
+        return self.directory / "payloads" / payload_file_name(digest)
 
     def fetch(self, digest: str, architecture: str = OWN) -> Target:
         """Does what the agent does for an image, and returns its target."""

@@ -23,7 +23,7 @@ from souverix.node.updates.records import Measurement, Target
 from souverix.node.updates.states import UpdateState
 from souverix.node.updates.work_directory import WorkDirectory
 from souverix.node.work.components import Components
-from souverix.node.work.sent_secrets import SentSecrets
+from souverix.node.work.sent_secrets import ReceivedSecrets
 from souverix.tpm.keys import NodeKeys, TpmKey
 from souverix.trust.errors import SecretNotDelivered
 from souverix.trust.files import Credentials
@@ -46,9 +46,9 @@ class Box(Host):
         Identity(kept := database(path), NODE)
         self.store = ConfigurationStore(path / "config", kept, NODE)
 
-    def agent(self) -> SentSecrets:
+    def agent(self) -> ReceivedSecrets:
         components, keys = Components(self.path, {}), cast("Credentials", self)
-        return SentSecrets(self.store, components, lambda: keys, self.secrets_directory)
+        return ReceivedSecrets(self.store, components, lambda: keys, self.secrets_directory)
 
     def send(self, declared: str, value: str = "") -> str:
         """Returns why the agent cannot take a configuration. `value` is that of the domain's secret."""
@@ -244,7 +244,10 @@ def test_a_silent_tpm_does_not_delay_the_end_of_the_agent(box: Box) -> None:
         with pytest.raises(StateUnavailable, match="was stopped while secrets waited"):
             await command
 
-    with patch.object(TpmKey, "exchange", silent), patch(f"{SentSecrets.__module__}.END_WAIT_S", 0):
+    with (
+        patch.object(TpmKey, "exchange", silent),
+        patch(f"{ReceivedSecrets.__module__}.END_WAIT_S", 0),
+    ):
         asyncio.run(run())
         answers.set()
     assert not box.send(config(port=box.encrypted(SECRET)))

@@ -11,7 +11,7 @@ import pytest
 
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.updates.image_archive import pack
-from souverix.payloads.files import name_of
+from souverix.payloads.files import payload_file_name
 from souverix.payloads.platforms import oci_architecture
 from tests.images import DOCKER_TYPES, OCI_TYPES, Blobs
 from tests.machine import Machine
@@ -212,7 +212,7 @@ def packed(machine: Machine, place: Path, version: str, types: Sequence[str]) ->
     command = ["/bin/sh", "-c", WORKS]
     digest = blobs.index(blobs.manifest(architecture, *layers, command=command, types=types))
     for name, data in blobs.items():
-        (place / name_of(name)).write_bytes(data)
+        (place / payload_file_name(name)).write_bytes(data)
     image, archive = blobs.image(digest, architecture), place / f"{version}.tar"
     pack(AgentFiles(place), digest, image.manifest.digest, image.id, archive)
     config = write_config(place / f"{version}.json", version=version)

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from souverix.node.updates import records
 from souverix.node.updates.declaration import APPLICATION_FILE, PAYLOADS_DIRECTORY
 from souverix.node.updates.states import UpdateState
-from souverix.payloads.files import name_of
+from souverix.payloads.files import payload_file_name
 from souverix.trust.canonical_json import canonical_object
 from tests.processes import ProcessStarter
 from tests.unit.node.updaters.calling import Target, Updater
@@ -58,7 +58,9 @@ class Application:
     def bring_to(self, release: Target, **values: object) -> tuple[UpdateState, str]:
         """Declares a release with a configuration."""
         assert release.payload
-        shutil.copy(release.payload, self._shared / PAYLOADS_DIRECTORY / name_of(release.digest))
+        shutil.copy(
+            release.payload, self._shared / PAYLOADS_DIRECTORY / payload_file_name(release.digest)
+        )
         target = records.Target(
             version=release.version,
             payload=release.digest,

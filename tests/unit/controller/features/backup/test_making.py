@@ -11,7 +11,7 @@ from controller.config.sections import (
 )
 from controller.features.backup.making import BackupBuilder, BackupSources
 from souverix.formats.backup.reader import BackupReader
-from souverix.payloads.files import KEPT
+from souverix.payloads.files import RETAINED
 from souverix.trust.documents import sha256_digest
 from souverix.trust.keys import EncryptionKey
 from tests.unit.controller.features.backup.backup_sources import OTHER, OWN, append, sources
@@ -48,10 +48,10 @@ async def test_what_is_damaged_on_disk_spoils_no_backup(
         await sources.blobs.put(sha256_digest(data), data)
         draft = sources.payloads.draft(sha256_digest(data))
         draft.append(data, len(data))
-        sources.payloads.finish(draft, KEPT)
+        sources.payloads.finish(draft, RETAINED)
         draft.close()
     name = sha256_digest(bad).removeprefix("sha256:")
-    for path in (tmp_path / "values" / name[:2] / name, tmp_path / "payloads" / KEPT / name):
+    for path in (tmp_path / "values" / name[:2] / name, tmp_path / "payloads" / RETAINED / name):
         path.write_bytes(b"rot")
     found = await members(BackupBuilder(sources), OWN)
     assert [data for name, data in found.items() if name.startswith("blobs/")] == [good]
@@ -72,7 +72,7 @@ async def test_the_log_ends_where_it_ended_when_the_backup_began(sources: Backup
 async def test_a_foreign_file_among_the_payloads_spoils_no_backup(
     sources: BackupSources, tmp_path: Path
 ) -> None:
-    (tmp_path / "payloads" / KEPT).mkdir(parents=True, exist_ok=True)
-    (tmp_path / "payloads" / KEPT / ".nfs0001").touch()
+    (tmp_path / "payloads" / RETAINED).mkdir(parents=True, exist_ok=True)
+    (tmp_path / "payloads" / RETAINED / ".nfs0001").touch()
     found = await members(BackupBuilder(sources), OWN)
     assert not [name for name in found if name.startswith("payloads/")]

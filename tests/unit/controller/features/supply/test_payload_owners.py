@@ -10,7 +10,7 @@ import pytest
 
 from controller.auth.caller import Caller
 from controller.features.supply.payloads import PayloadMethods
-from souverix.payloads.errors import PayloadAbsent, PayloadUnavailable
+from souverix.payloads.errors import PayloadNotFound, PayloadUnavailable
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import artifact_pb2, controller_pb2, node_pb2, payload_pb2
 from tests.unit.controller.features.peers.bundle_results import result_of
@@ -62,7 +62,7 @@ async def gets(place: Controller, domain: str, kind: str = "node") -> bool:
     request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
     try:
         pieces = [piece async for piece in methods.download_payload(request, caller)]
-    except PayloadAbsent:
+    except PayloadNotFound:
         return False
     return CONTENT in b"".join(pieces)
 

@@ -14,15 +14,15 @@ from controller.config.sections import AccessSection
 from controller.errors.exceptions import AccessDenied
 from controller.features.supply.payloads import PayloadMethods
 from controller.sync.content.payload_rights import PayloadAuthorizer
-from souverix.payloads.errors import PayloadAbsent
-from souverix.payloads.files import PIECE_BYTES
+from souverix.payloads.errors import PayloadNotFound
+from souverix.payloads.files import CHUNK_BYTES
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
 from tests.unit.controller.harness import Controller
 from tests.unit.controller.single_controllers import refusal, root_served
 from tools.lab.waiting import DEADLINE_S
 
-CONTENT = random.Random(1).randbytes(2 * PIECE_BYTES + 17)
+CONTENT = random.Random(1).randbytes(2 * CHUNK_BYTES + 17)
 DIGEST = sha256_digest(CONTENT)
 
 
@@ -30,8 +30,8 @@ async def pieces(
     content: bytes = CONTENT, offset: int = 0, size_bytes: int = len(CONTENT)
 ) -> AsyncIterator[payload_pb2.UploadPayloadRequest]:
     yield payload_pb2.UploadPayloadRequest(digest=DIGEST, size_bytes=size_bytes, offset=offset)
-    for at in range(offset, len(content), PIECE_BYTES):
-        yield payload_pb2.UploadPayloadRequest(data=content[at : at + PIECE_BYTES])
+    for at in range(offset, len(content), CHUNK_BYTES):
+        yield payload_pb2.UploadPayloadRequest(data=content[at : at + CHUNK_BYTES])
 
 
 async def look(root: Controller) -> payload_pb2.Payload:
@@ -48,10 +48,10 @@ async def download(root: Controller, offset: int = 0, digest: str = DIGEST) -> b
 
 
 async def test_an_upload_goes_on_where_it_ended(root: Controller) -> None:
-    code, info, text = await refusal(root.stub.UploadPayload(pieces(CONTENT[:PIECE_BYTES])))
+    code, info, text = await refusal(root.stub.UploadPayload(pieces(CONTENT[:CHUNK_BYTES])))
     assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "PAYLOAD_UNAVAILABLE"), text
     stored_bytes = (await look(root)).stored_bytes
-    assert stored_bytes == PIECE_BYTES
+    assert stored_bytes == CHUNK_BYTES
 
     code, info, text = await refusal(root.stub.UploadPayload(pieces()))
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "UPLOAD_OFFSET")
@@ -61,7 +61,7 @@ async def test_an_upload_goes_on_where_it_ended(root: Controller) -> None:
     assert reply.payload.state == payload_pb2.PAYLOAD_STATE_PRESENT
     assert reply.payload.uploaded
     assert await download(root) == CONTENT
-    assert await download(root, offset=PIECE_BYTES + 1) == CONTENT[PIECE_BYTES + 1 :]
+    assert await download(root, offset=CHUNK_BYTES + 1) == CONTENT[CHUNK_BYTES + 1 :]
 
 
 async def test_an_upload_of_other_content_is_refused_and_forgotten(root: Controller) -> None:
@@ -118,5 +118,5 @@ async def test_machines_of_other_parts_of_the_tree_get_nothing(root: Controller)
     with pytest.raises(AccessDenied, match="is not below global"):
         await anext(methods.download_payload(request, Caller("node:n1", "", issued_by="other")))
     for caller in (Caller("node:n1", "", issued_by="global"), Caller("user:x", "", issued_by="x")):
-        with pytest.raises(PayloadAbsent):
+        with pytest.raises(PayloadNotFound):
             await anext(methods.download_payload(request, caller))

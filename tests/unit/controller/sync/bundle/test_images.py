@@ -13,7 +13,7 @@ from controller.fleet.supply.platforms import required_payloads
 from controller.sync.bundle.payloads import select_payloads
 from federation.events.aspects import INVENTORY
 from federation.events.identifiers import Key
-from souverix.payloads.files import PayloadStore, Piece, Pieces
+from souverix.payloads.files import PayloadChunk, PayloadChunks, PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import (
@@ -139,8 +139,8 @@ async def test_a_zone_whose_nodes_are_unknown_gets_all_platforms_and_images_can_
 
 
 async def test_an_export_has_a_fetched_payload_whose_download_ends_late(tmp_path: Path) -> None:
-    async def parent(digest: str, stored_bytes: int) -> Pieces:
-        yield Piece(0, b"layer", 5)
+    async def parent(digest: str, stored_bytes: int) -> PayloadChunks:
+        yield PayloadChunk(0, b"layer", 5)
         for _ in range(50):  # A reader of the payload gets ahead.
             await stored.stat(digest)
 

@@ -10,7 +10,7 @@ import pytest
 
 from controller.sync.content.kept_payloads import ReplicatedPayloads
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD
-from souverix.payloads.files import PayloadStore, Piece, Pieces, on_disk
+from souverix.payloads.files import PayloadChunk, PayloadChunks, PayloadStore, run_disk_io
 from souverix.trust.documents import sha256_digest
 from tools.lab.waiting import until
 
@@ -21,8 +21,8 @@ def payloads(tmp_path: Path) -> ReplicatedPayloads:
 
 
 async def upload(payloads: ReplicatedPayloads, data: bytes) -> str:
-    async def source(*_: object) -> Pieces:
-        yield Piece(0, data, len(data))
+    async def source(*_: object) -> PayloadChunks:
+        yield PayloadChunk(0, data, len(data))
 
     await payloads.take(sha256_digest(data), source)
     return sha256_digest(data)
@@ -43,12 +43,12 @@ async def test_a_payload_that_is_offered_during_its_deletion_stays_deleted(
     async def slow_disk(*call: Any) -> Any:
         if CONTENT_KIND_DELETED in call:
             await is_copying.wait()
-        return await on_disk(*call)
+        return await run_disk_io(*call)
 
-    async def other_replica(*_: object) -> Pieces:
+    async def other_replica(*_: object) -> PayloadChunks:
         is_copying.set()
         await deleting
-        yield Piece(0, b"one", 3)
+        yield PayloadChunk(0, b"one", 3)
 
     monkeypatch.setattr("controller.sync.content.kept_payloads.on_disk", slow_disk)
     deleting = asyncio.create_task(payloads.delete(digest))
