@@ -18,7 +18,7 @@ from souverix.fleetsim.calls import ClosedCall
 from souverix.fleetsim.faults import FaultProfile, Misbehaviour
 from souverix.node.link.connection import Dialler, LinkCall
 from souverix.node.link.dialling import DialPlan
-from souverix.node.relay.session import unsealed
+from souverix.node.relay.session import unwrap_frame
 
 LATE_S = 4.0
 """How long a node with Misbehaviour.LATE delays a frame: nearly a heartbeat interval."""
@@ -78,7 +78,7 @@ class FaultyCall:
         return frame
 
     def _count(self, frame: nodelink_pb2.ConnectResponse) -> None:
-        match unsealed(frame).WhichOneof("kind"):
+        match unwrap_frame(frame).WhichOneof("kind"):
             case "welcome":
                 self._linked = True
                 self._tally.linked += 1

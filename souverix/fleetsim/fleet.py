@@ -28,7 +28,7 @@ from souverix.node.link.connection import Dialler
 from souverix.node.logs import EventLog
 from souverix.node.process import stop_on_signals
 from souverix.node.settings import Settings
-from souverix.node.storage.statedir import Database, StateDir, in_memory
+from souverix.node.storage.statedir import Database, StateDir, open_in_memory
 from souverix.settings.applications import DEFAULT_COMPONENT
 from souverix.tasks import spawn
 from souverix.trust.channels import ClientTls
@@ -135,7 +135,7 @@ async def run_fleet(settings: FleetSettings) -> None:
     with tempfile.TemporaryDirectory(prefix="souverix-fleet-") as scratch:
         directory = settings.state_dir or Path(scratch)
         state = StateDir.open(directory) if settings.state_dir else None
-        database = state.database if state is not None else in_memory()
+        database = state.database if state is not None else open_in_memory()
         try:
             await Fleet(settings, database, directory).run(stop_on_signals())
         finally:

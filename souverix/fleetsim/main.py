@@ -18,7 +18,7 @@ from souverix.fleetsim.fleet import FleetSettings, node_names, run_fleet
 from souverix.node.errors import SettingsInvalid, run_or_exit
 from souverix.node.logs import set_up_logs
 from souverix.node.main import node_options, parse_named_values
-from souverix.node.settings import checked, load_settings
+from souverix.node.settings import load_settings, parse_settings
 from souverix.v1 import node_pb2
 
 MAX_NODES = 20_000
@@ -154,7 +154,7 @@ def main(
             labels=labels,
         )
         fleet = FleetSettings(
-            shared=replace(settings, node=checked(node=nodes[0]).node),
+            shared=replace(settings, node=parse_settings(node=nodes[0]).node),
             nodes=nodes,
             seed=seed,
             scenario=scenario,

@@ -34,7 +34,7 @@ from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.ledger import Ledger
 from souverix.node.storage.statedir import Database
 from souverix.node.telemetry import BACKLOG, LINKED
@@ -133,7 +133,7 @@ class Agent:
         self._welcome = nodelink_pb2.Welcome()
         self._frames_signed = 0
         self._replay: Replay | None = None
-        self._identity = Identity(database, node)
+        self._identity = AgentIdentity(database, node)
         self._backlog = Backlog(database, self._identity)
         self._ledger = Ledger(database, node)
         plan = plan or DialPlan(settings.controllers, chance)

@@ -29,7 +29,7 @@ from souverix.node.settings import (
     load_settings,
     split_addresses,
 )
-from souverix.node.status import lines, link_status, problem_in, read_status
+from souverix.node.status import find_startup_problem, format_status, link_status, read_status
 from souverix.node.version import AGENT_VERSION
 from souverix.node.work.event_socket import DEFAULT_SOCKET, SEVERITIES, send_event
 from souverix.settings.commands import DeferredCommand, DeferringGroup
@@ -282,13 +282,13 @@ def status(state_dir: Path, as_json: bool, only_check: bool, wait_s: float) -> N
         click.echo(json.dumps(nodes, indent=2))
     else:
         for node in nodes:
-            click.echo("\n".join(lines(node)))
+            click.echo("\n".join(format_status(node)))
 
 
 def _check_health(state_dir: Path) -> LinkStatus:
     """Returns the agent's health. An agent that has not started yet is unhealthy."""
     try:
-        problem = problem_in(state_dir)
+        problem = find_startup_problem(state_dir)
     except (StateDirUnusable, StateUnavailable) as error:
         return LinkStatus(False, str(error))
     if "SOUVERIX_COMPONENT" in os.environ:

@@ -27,7 +27,7 @@ from souverix.node.link.uplink import Uplink
 from souverix.node.link.visits import Renew, keep_pause
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import StateDir, open_when_writable
 from souverix.node.telemetry import start_telemetry
@@ -97,7 +97,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))
                 if certificate is not None:
                     to_server, addresses = certificate.agent_tls, address_book.controllers
-                    sign = Identity(state.database, node).sign
+                    sign = AgentIdentity(state.database, node).sign
                     renewer = Renewer(
                         certificate,
                         to_server,

@@ -1,7 +1,7 @@
-"""The operator's settings: `souverix.settings.declaration` explains how they are declared.
+"""Agent and relay configuration. See `souverix.settings.declaration` for how settings are declared.
 
-Without TLS the agent dials and listens on loopback only. Otherwise anybody on the network path could read reports and
-forge commands.
+Without TLS, only loopback addresses are allowed, because anyone on the network path could read reports and forge
+commands.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from souverix.trust.files import TrustFiles
 
 DEFAULT_HEARTBEAT_S = 5.0
 
-#: A change of a linked node is known after this time at the latest.
+#: Upper bound on how long a connected node takes to report a change.
 DEFAULT_REPORT_INTERVAL_S = 300.0
 
-#: Four reports a day cost little in the logs. If one is lost in a way that nobody notices, it matters for this time.
+#: Four reports a day add little to the event log, and limit how long an undetected lost report leaves stale data.
 DEFAULT_MAX_REPORT_AGE_S = 6 * 3600.0
 
-#: The settings without which an agent, and a relay, do not start.
+#: The required settings for agents and relays.
 AGENT_REQUIRES = ("controllers", "state_dir")
 RELAY_REQUIRES = ("node", "listen", *AGENT_REQUIRES)
 
-_FEW = max_entries(64)
+_ENTRY_LIMIT = max_entries(64)
 
 _Id = Annotated[
     str,
@@ -62,11 +62,11 @@ _Word = Annotated[
 #: A node reports at least once a day.
 _Interval = Annotated[float, above_zero(86_400)]
 
-#: The limit for the name of a part in an attestation statement is 256 bytes.
+#: Part names in an attestation statement are limited to 256 bytes.
 _File = Annotated[
     str,
     Rule(
-        "the path of a file from /, with at most 256 bytes",
+        "an absolute file path of at most 256 bytes",
         lambda path: Path(path).is_absolute() and 1 < len(path.encode()) <= 256,
     ),
 ]
@@ -75,39 +75,37 @@ _File = Annotated[
 _Log = Annotated[
     str,
     Rule(
-        "the path of a file from /, or the name of a systemd unit",
+        "an absolute file path or a systemd unit name",
         re.compile(r"/.+|[A-Za-z0-9_][^/\s]*").fullmatch,
     ),
 ]
 
-#: Linux allows 107 bytes.
+#: Linux limits Unix socket paths to 107 bytes.
 _Socket = Annotated[
     str,
     Rule(
-        "a path from /, with at most 107 bytes",
+        "an absolute path of at most 107 bytes",
         lambda path: Path(path).is_absolute() and len(path.encode()) <= 107,
     ),
 ]
 
 
 _Program = Annotated[
-    str, Rule("the path of a program from /", lambda path: Path(path).is_absolute())
+    str, Rule("the absolute path of an executable", lambda path: Path(path).is_absolute())
 ]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DecommissioningSettings:
-    """Programs that run when the node is decommissioned (docs/deploy/nodes.md). Without one, a person
-    does the step.
-    """
+    """Hooks that run when the node is decommissioned (docs/deploy/nodes.md). A step without a hook is manual."""
 
-    #: Moves the node's workload to other nodes.
+    #: Executable that moves the node's workload to other nodes.
     move_workload: _Program = ""
-    #: Exports the node's data, and prints `file=PATH`.
+    #: Executable that exports the node's data and prints `file=PATH`.
     export_data: _Program = ""
-    #: Deletes the node's data after an emergency. The agent deletes its own keys and files before.
+    #: Executable that deletes the node's data in an emergency wipe, after the agent has deleted its own keys and files.
     wipe_data: _Program = ""
-    #: How long one call may take. Then the program is killed, and the step has failed.
+    #: Timeout for each hook. When it expires, the hook is killed and the step fails.
     timeout_s: Annotated[float, above_zero(86_400)] = 1_800.0
 
 
@@ -116,94 +114,96 @@ _Port = Annotated[int, Rule("a port from 1 to 65535", lambda port: 1 <= port <= 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TunnelSettings:
-    """What `souverixctl logs` and `port-forward` can reach (docs/use/commands.md)."""
+    """The logs and ports exposed to `souverixctl logs` and `port-forward` (docs/use/commands.md)."""
 
-    #: TCP ports of 127.0.0.1, by name, such as `{ ssh = 22 }`. Empty: none can be reached.
-    ports: Annotated[dict[_Id, _Port], _FEW] = field(default_factory=dict)
-    #: Logs by name: the path of a file, a systemd unit, or "container:NAME". They replace defaults of the same name.
-    logs: Annotated[dict[ComponentName, _Log], _FEW] = field(default_factory=dict)
-    #: True: also the agent's own log, those of components, and those that may be collected. Not set: these only
-    #: for callers whose role a controller has checked.
+    #: Named TCP ports on 127.0.0.1 that can be forwarded, such as `{ ssh = 22 }`. By default, no port is exposed.
+    ports: Annotated[dict[_Id, _Port], _ENTRY_LIMIT] = field(default_factory=dict)
+    #: Named logs. Each value is a file path, a systemd unit or "container:NAME", and overrides a default log of the
+    #: same name.
+    logs: Annotated[dict[ComponentName, _Log], _ENTRY_LIMIT] = field(default_factory=dict)
+    #: Whether to also expose the agent's log, the component logs and the logs in the top-level `logs` setting. If
+    #: unset, they are exposed only when a controller has authorized the caller with RBAC.
     default_logs: bool | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """The settings of one node's agent, or of a relay and its node."""
+    """The configuration of a node agent or a relay."""
 
-    #: Id of the node. Empty: the one that the state directory names, or else the certificate.
+    #: Node ID. Defaults to the ID in the state directory, or else the ID in the certificate.
     node: _Id = ""
-    #: Replicas of one controller, tried in turn. The agent learns the others over its link. Required.
-    controllers: Annotated[tuple[Address, ...], _FEW] = ()
-    #: Enrollment listeners of the controller, or `enrollment_listen` of relays. Empty: an expired certificate is not
-    #: recovered, and the node does not wipe itself after an emergency.
-    enrollment: Annotated[tuple[Address, ...], _FEW] = ()
-    #: Where agents connect. Required for relays, and only for them.
+    #: Controller replica or relay addresses, tried in order. The agent learns other replicas after connecting.
+    #: Required.
+    controllers: Annotated[tuple[Address, ...], _ENTRY_LIMIT] = ()
+    #: Addresses of the controller's enrollment listeners, or of relays' `enrollment_listen`. If empty, automatic
+    #: recovery of expired certificates and emergency wipe are disabled.
+    enrollment: Annotated[tuple[Address, ...], _ENTRY_LIMIT] = ()
+    #: Address on which a relay listens for agents. Required for relays, and not used by agents.
     listen: Address = ""
-    #: Where machines behind a relay enroll, and recover their certificates. The relay carries their connections to
-    #: `enrollment`. Only for relays. Empty: nowhere.
+    #: Address on which a relay accepts enrollment and certificate recovery connections, which it proxies to
+    #: `enrollment`. Disabled if empty.
     enrollment_listen: Address = ""
-    #: Directory for backlog, ledger and configuration. It is created if it is missing. Required.
+    #: Directory for the report backlog, command ledger and applied configuration. Created if missing. Required.
     state_dir: str = ""
-    #: Instead of this table, `tls` and the option `--tls` can name a directory with identity.pem and roots.pem. Without
-    #: either, there is no TLS, and only loopback addresses are accepted.
+    #: TLS files. Instead of a table, `tls` or `--tls` can be a directory that contains identity.pem and roots.pem. If
+    #: unset, TLS is disabled and only loopback addresses are allowed.
     tls: TrustFiles | None = None
-    #: Name of a component that has no updater (docs/use/applications.md). Empty: "app", if there is a
-    #: `software_version`.
+    #: Name of an unmanaged component, which has no updater (docs/use/applications.md). Defaults to "app" if
+    #: `software_version` is set.
     component_type: ComponentName = ""
-    #: Reported version of that component.
+    #: Version to report for the unmanaged component.
     software_version: _Word = ""
-    #: Files that the node attests besides its own program: those that decide what it does, not a directory tree.
-    measured_files: Annotated[tuple[_File, ...], _FEW] = ()
-    #: The firmware's boot log. It is read only if the node's keys are in a TPM (docs/security/hardware.md).
+    #: Files to include in attestation in addition to the agent's own code. List individual files, not directories.
+    measured_files: Annotated[tuple[_File, ...], _ENTRY_LIMIT] = ()
+    #: Path of the firmware's measured boot log. Used only if the node's keys are in a TPM (docs/security/hardware.md).
     boot_log: _File = "/sys/kernel/security/tpm0/binary_bios_measurements"
-    #: What the fleet configures and updates on this node (docs/use/applications.md).
+    #: The components that Souverix configures and updates on this node (docs/use/applications.md).
     components: Components = field(default_factory=dict)
     applications: ApplicationSettings = field(default_factory=ApplicationSettings)
-    #: True: a service of its own updates the components (deploy/systemd/souverix-updates.service). Otherwise the agent
-    #: starts this process.
+    #: Whether components are updated by a separate systemd service (deploy/systemd/souverix-updates.service). If false,
+    #: the agent runs the updater service as a child process.
     use_updater_service: bool = False
-    #: With keys in a TPM: the directory on tmpfs for files with secrets. An updating service adds "-updates" to it.
-    #: Empty: /run/NAME-secrets, where NAME is that of the state directory.
+    #: The tmpfs directory for files that contain secrets, used if the node's keys are in a TPM. A separate updater
+    #: service appends "-updates". Defaults to /run/NAME-secrets, where NAME is the state directory's name.
     secrets_directory: SecretsDirectory = ""
     uplink: LinkLimits = field(default_factory=LinkLimits)
     decommissioning: DecommissioningSettings = field(default_factory=DecommissioningSettings)
     #: Scripts that operators may run on this node, by name (docs/use/commands.md).
-    scripts: Annotated[dict[_Id, _File], _FEW] = field(default_factory=dict)
-    #: Logs that operators may collect: paths of files, and names of systemd units.
+    scripts: Annotated[dict[_Id, _File], _ENTRY_LIMIT] = field(default_factory=dict)
+    #: Logs that operators may collect, as file paths or systemd unit names.
     logs: Annotated[tuple[_Log, ...], max_entries(16)] = ()
     tunnels: TunnelSettings = field(default_factory=TunnelSettings)
-    #: Unix socket on which programs of the node send events. Empty: they cannot.
+    #: Unix socket for receiving events from local processes. Disabled if empty.
     event_socket: _Socket = ""
-    #: Connect only at intervals, and leave when nothing is left to do: the longest time between two visits, at most 30
-    #: days (docs/deploy/nodes.md). 0: stay connected. Not for relays.
+    #: Maximum time between scheduled connections, up to 30 days (docs/deploy/nodes.md). If set, the agent disconnects
+    #: whenever it is idle. If 0, it stays connected. Not supported for relays.
     connect_interval_s: Annotated[
         float, Rule("0, or from 1 to 2592000", lambda value: value == 0 or 1 <= value <= 2_592_000)
     ] = 0.0
     #: Heartbeat interval, if the controller does not set one.
     heartbeat_s: _Interval = DEFAULT_HEARTBEAT_S
-    #: Time between two inspections of the node. Changes are reported. An applied configuration is reported at once.
+    #: Interval for checking the node for changes to report. Applied configuration is reported immediately.
     report_interval_s: _Interval = DEFAULT_REPORT_INTERVAL_S
-    #: Age of the last report after which the node's state is reported again, even if nothing has changed.
+    #: Maximum time between state reports, even if nothing has changed.
     max_report_age_s: _Interval = DEFAULT_MAX_REPORT_AGE_S
-    #: The option `--otlp-endpoint` sets `endpoint`.
+    #: The `--otlp-endpoint` option overrides `endpoint`.
     telemetry: TelemetrySettings = field(default_factory=TelemetrySettings)
 
     @property
     def takes_components(self) -> bool:
-        """Whether the node has components, or may get some."""
+        """Whether the node has components or allows policies to add them."""
         return bool(self.components or self.applications.updaters)
 
     @property
     def unmanaged_versions(self) -> dict[str, str]:
-        """The version of the component without an updater, by its name. Empty if the settings declare none."""
+        """Maps the unmanaged component's name to its version. Empty if none is configured."""
         if not (self.component_type or self.software_version):
             return {}
         return {self.component_type or DEFAULT_COMPONENT: self.software_version}
 
 
-def checked(**values: Any) -> Settings:
-    """Returns settings in their declared types. Raises SettingsInvalid."""
+def parse_settings(**values: Any) -> Settings:
+    """Validates raw values and converts them to `Settings`. Raises SettingsInvalid."""
     tls = values.get("tls")
     if isinstance(tls, str):
         values["tls"] = TrustFiles.in_directory(Path(tls)) if tls else None
@@ -214,51 +214,55 @@ def checked(**values: Any) -> Settings:
 
 
 def load_settings(file: Path | None, command_line: Mapping[str, Any], *required: str) -> Settings:
-    """Returns the settings of a TOML file, overridden by those of the command line.
+    """Loads settings from a TOML file and applies command-line overrides.
 
-    None and empty values do not override. Raises SettingsInvalid, also if a required setting is missing.
+    Overrides that are None or empty are ignored. Raises SettingsInvalid if a setting is invalid or a `required` setting
+    is missing.
     """
     table: dict[str, Any] = {}
     if file is not None:
         try:
             table |= read_toml(file)
-            checked(**table)
+            parse_settings(**table)
         except (ValueError, SettingsInvalid) as error:
             raise SettingsInvalid(f"{file}: {error}") from error
     table |= {name: value for name, value in command_line.items() if value not in (None, (), {})}
     if endpoint := table.pop("otlp_endpoint", None):
         table["telemetry"] = {**table.get("telemetry", {}), "endpoint": endpoint}
-    settings = checked(**table)
+    settings = parse_settings(**table)
     for name in required:
         if not getattr(settings, name):
             option = name.removesuffix("s").replace("_", "-")
-            raise SettingsInvalid(f"{name} is required: add --{option}, or {name} in the file")
+            raise SettingsInvalid(
+                f"{name} is required; pass --{option} or set `{name}` in the configuration file"
+            )
     for name in settings.unmanaged_versions.keys() & settings.components.keys():
         raise SettingsInvalid(
-            f"component_type and software_version describe a component without an updater, but {name} has one: "
-            "remove both settings"
+            f"component_type and software_version apply only to unmanaged components, but {name} has "
+            "an updater; remove both settings"
         )
     if settings.listen and settings.connect_interval_s:
         raise SettingsInvalid(
-            "a relay must stay connected for its nodes: remove connect_interval_s"
+            "connect_interval_s is not supported for relays, which must stay connected"
         )
     if settings.enrollment_listen and not (settings.enrollment and settings.tls):
         raise SettingsInvalid(
-            "enrollment_listen needs TLS, and the controller's enrollment listeners: add --tls and --enrollment"
+            "enrollment_listen requires TLS and the controller's enrollment addresses; set --tls and "
+            "--enrollment"
         )
-    for problem in find_port_conflicts(listeners_of(settings)):
+    for problem in find_port_conflicts(get_listen_addresses(settings)):
         raise SettingsInvalid(problem)
     for address in (*settings.controllers, *filter(None, [settings.listen])):
         if settings.tls is None and not is_loopback(parse_host(address)):
             raise SettingsInvalid(
-                f"{address} is not on this machine's loopback: without TLS the agent dials and listens on "
-                "127.0.0.0/8, [::1] and localhost only; give it a certificate with --tls DIR"
+                f"{address} is not a loopback address; without TLS, only 127.0.0.0/8, [::1] and "
+                "localhost are allowed. Provide a certificate with --tls DIR"
             )
     return settings
 
 
-def listeners_of(settings: Settings) -> dict[str, str]:
-    """Returns the addresses on which the program listens, by their settings."""
+def get_listen_addresses(settings: Settings) -> dict[str, str]:
+    """Returns the configured listen addresses, keyed by setting name."""
     addresses = {
         "listen": settings.listen,
         "enrollment_listen": settings.enrollment_listen,
@@ -268,5 +272,5 @@ def listeners_of(settings: Settings) -> dict[str, str]:
 
 
 def split_addresses(_context: object, _option: object, values: Sequence[str]) -> tuple[str, ...]:
-    """Splits the addresses in an option of the command line, which are repeated or joined by commas."""
+    """Parses a command-line option whose addresses may be repeated or comma-separated."""
     return tuple(part.strip() for word in values for part in word.split(",") if part.strip())

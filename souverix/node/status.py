@@ -1,4 +1,4 @@
-"""Reads a state directory, and formats it for `souverix-node status`. Works while an agent runs."""
+"""Reads and formats a state directory for `souverix-node status`. Safe to use while the agent is running."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from souverix.node.link.link_status import LinkStatus
 from souverix.node.link.status_socket import query_key_file, query_link_status
 from souverix.node.storage.ledger import EntryState
 from souverix.node.storage.node_secrets import NodeSecrets
-from souverix.node.storage.statedir import Database, Row, open_to_read
+from souverix.node.storage.statedir import Database, Row, open_read_only
 from souverix.node.version import PROGRAM
 from souverix.payloads.limited_link import read_usage
 from souverix.trust.files import TrustFiles
 from souverix.v1 import command_pb2
 
 NEWEST_COMMANDS = 5
-"""Commands shown for each node, newest first."""
+"""Number of recent commands to show for each node."""
 
-_NOT_RUNNING = "no agent runs with this state directory"
+_NOT_RUNNING = "no agent is running with this state directory"
 
-Status = dict[str, object]
+NodeStatus = dict[str, object]
 
 
-def read_status(state_dir: Path) -> list[Status]:
-    """The state of each node, in values that JSON can represent.
+def read_status(state_dir: Path) -> list[NodeStatus]:
+    """Returns each node's status as JSON-serializable values.
 
     Raises StateDirUnusable, StateUnavailable, SecretUnreadable.
     """
@@ -37,42 +37,51 @@ def read_status(state_dir: Path) -> list[Status]:
     shared = {
         "link": link_status(state_dir).message,
         "uplink": usage._asdict() if usage.day else None,
-        "keys": _keys(state_dir),
+        "keys": _describe_keys(state_dir),
         "secrets_key": NodeSecrets(state_dir).key_id(),
     }
-    database = open_to_read(state_dir)
+    database = open_read_only(state_dir)
     try:
         rows = database.rows("SELECT * FROM node ORDER BY node")
-        return [{**_status(database, row), **shared} for row in rows]
+        return [{**_read_node_status(database, row), **shared} for row in rows]
     finally:
         database.close()
 
 
-def problem_in(state_dir: Path) -> str:
-    """Why the agent of this installation has not come up; empty if it runs, and has reached its controller once.
+def find_startup_problem(state_dir: Path) -> str:
+    """Returns why the installed agent has not started, or "" if it is running and has connected at least once.
 
-    `link_status` tells about an outage later on. Raises StateDirUnusable, StateUnavailable.
+    Use `link_status` to detect later outages. Raises StateDirUnusable, StateUnavailable.
     """
-    database = open_to_read(state_dir)
+    database = open_read_only(state_dir)
     try:
-        linked = {row["linked_program"] for row in database.rows("SELECT linked_program FROM node")}
+        linked_programs = {
+            row["linked_program"] for row in database.rows("SELECT linked_program FROM node")
+        }
     finally:
         database.close()
     if not is_running(state_dir):
         return _NOT_RUNNING
-    return "" if PROGRAM in linked else f"{PROGRAM} has not reached a controller yet"
+    return (
+        ""
+        if PROGRAM in linked_programs
+        else f"agent {PROGRAM} has not connected to a controller yet"
+    )
 
 
 def link_status(state_dir: Path) -> LinkStatus:
-    """How the link stands now, as the running agent tells."""
+    """Returns the link status reported by the running agent."""
     if not is_running(state_dir):
         return LinkStatus(False, _NOT_RUNNING)
-    unknown = "the link is unknown: the agent does not answer; it is starting, or hangs"
+    unknown = "link status unknown: the agent is not responding; it may be starting or stuck"
     return query_link_status(state_dir) or LinkStatus(False, unknown)
 
 
 def is_running(state_dir: Path) -> bool:
-    """Whether a process holds the lock. Trying to get it could keep an agent from starting."""
+    """Returns whether a process holds the state directory lock.
+
+    This reads /proc/locks, because trying to acquire the lock could prevent an agent from starting.
+    """
     if not (state_dir / "lock").exists():
         return False
     inode = str((state_dir / "lock").stat().st_ino)
@@ -80,8 +89,8 @@ def is_running(state_dir: Path) -> bool:
     return any("FLOCK" in fields and fields[-3].split(":")[-1] == inode for fields in locks)
 
 
-def lines(status: Status) -> list[str]:
-    """One node's status as lines of text."""
+def format_status(status: NodeStatus) -> list[str]:
+    """Formats one node's status as lines of text."""
     result = []
     for name, value in status.items():
         if isinstance(value, dict):
@@ -95,14 +104,14 @@ def lines(status: Status) -> list[str]:
     return result
 
 
-def _keys(state_dir: Path) -> str:
+def _describe_keys(state_dir: Path) -> str:
     if key_file := query_key_file(state_dir):
         return diagnose_key(key_file).message
-    joined = TrustFiles.in_directory(state_dir / "tls").key
-    return diagnose_key(joined).message if joined.exists() else "none known"
+    default_key_file = TrustFiles.in_directory(state_dir / "tls").key
+    return diagnose_key(default_key_file).message if default_key_file.exists() else "none found"
 
 
-def _status(database: Database, row: Row) -> Status:
+def _read_node_status(database: Database, row: Row) -> NodeStatus:
     node = row["node"]
     config = fence = None
     if row["fence"] is not None:
@@ -142,10 +151,10 @@ def _newest_commands(database: Database, node: str) -> list[str]:
     )
     text_lines = []
     for row in rows:
-        ended = row["state"]
+        summary = row["state"]
         if row["result"] is not None:
             result = nodelink_pb2.CommandResult.FromString(row["result"])
             state = command_pb2.DeliveryState.Name(result.state).removeprefix("DELIVERY_STATE_")
-            ended = f"{state} {result.error_message}".rstrip()
-        text_lines.append(f"{row['command_id']}  {ended}")
+            summary = f"{state} {result.error_message}".rstrip()
+        text_lines.append(f"{row['command_id']}  {summary}")
     return text_lines

@@ -1,4 +1,4 @@
-"""The metrics of agents and relays, and the start of their telemetry. docs/reference/metrics.md lists them."""
+"""Agent and relay metrics, and telemetry startup. The metrics are listed in docs/reference/metrics.md."""
 
 from __future__ import annotations
 
@@ -26,23 +26,32 @@ LINKED = Metric(
 )
 AGENT_METRICS = (BACKLOG, LINKED)
 
-CARRIED = Metric(
+RELAYED_NODES = Metric(
     "souverix.relay.nodes", "gauge", "{node}", "Nodes that are connected through the relay"
 )
 BUFFERED_REPORTS = Metric(
     "souverix.relay.kept.reports",
     "gauge",
     "{report}",
-    "Reports that the relay stores for an unreachable controller",
+    "Reports buffered by the relay while the controller is unreachable",
 )
-KEPT_BYTES = Metric("souverix.relay.kept.size", "gauge", "By", "Size of the stored reports")
-RELAY_METRICS = (CARRIED, BUFFERED_REPORTS, KEPT_BYTES)
+BUFFERED_BYTES = Metric(
+    "souverix.relay.kept.size", "gauge", "By", "Size of the reports buffered by the relay"
+)
+RELAY_METRICS = (RELAYED_NODES, BUFFERED_REPORTS, BUFFERED_BYTES)
 
 
 def start_telemetry(
     settings: TelemetrySettings, node: str, state_dir: Path, service_name: str = SERVICE_NAME
 ) -> Telemetry:
-    """Starts telemetry for one node's agent, or for a relay. Raises SettingsInvalid if it is not available here."""
+    """Starts telemetry for an agent or relay. Raises SettingsInvalid if telemetry is unavailable.
+
+    Args:
+        settings: The telemetry configuration.
+        node: The node ID, exported as `service.instance.id`.
+        state_dir: The process's state directory.
+        service_name: The name exported as `service.name`.
+    """
     try:
         return start(settings, service_name, {"service.instance.id": node}, state_dir)
     except TelemetryUnavailable as error:

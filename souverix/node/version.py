@@ -1,4 +1,4 @@
-"""The version of the agent, and where it is installed."""
+"""The agent's version and installation path."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ _INSTALLED = (
 )
 
 AGENT_VERSION = next(
-    (each.version for each in _INSTALLED if each.name == "souverix-control-plane"), "0+unknown"
+    (package.version for package in _INSTALLED if package.name == "souverix-control-plane"),
+    "0+unknown",
 )
-"""Of several installations on the path, the first one runs."""
+"""The version of the first installation on `sys.path`, which is the one that runs."""
 
 PROGRAM = f"{AGENT_VERSION} in {Path(__file__).resolve().parents[2]}"
-"""Identifies the installed program. An update changes the version, the directory, or both."""
+"""Identifies this installation. An update changes the version, the directory, or both."""

@@ -1,4 +1,4 @@
-"""What every link needs when it is far or thin: an estimate of its path, a send window, and fragments.
+"""Building blocks for high-latency and low-bandwidth links: path estimation, a send window, and fragmentation.
 
-The package is sans-IO: times are arguments, in monotonic seconds.
+This package does no I/O. Callers pass in times as monotonic seconds.
 """

@@ -1,4 +1,4 @@
-"""Lets the streams that share one link take turns, so that a stream with much to send does not delay the others."""
+"""Round-robin scheduling for streams that share a link, so that a busy stream cannot starve the others."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ from collections.abc import Iterator
 from typing import Generic, Protocol, TypeVar
 
 
-class Multiplexed(Protocol):
-    """A frame of one of the streams."""
+class MultiplexedFrame(Protocol):
+    """A frame that belongs to one of the multiplexed streams."""
 
     @property
     def node(self) -> int:
-        """The index of its stream."""
+        """The index of the frame's stream."""
         ...
 
     def ByteSize(self) -> int:  # noqa: N802 protobuf's name
-        """Its size."""
+        """Returns the frame's serialized size."""
         ...
 
 
-Frame = TypeVar("Frame", bound=Multiplexed)
+Frame = TypeVar("Frame", bound=MultiplexedFrame)
 
 
 class FairQueue(Generic[Frame]):
-    """Waiting frames. Those of one stream keep their order. Its owner bounds their number."""
+    """A frame queue that preserves the order within each stream. The caller must limit its length."""
 
     def __init__(self) -> None:
         self._streams: OrderedDict[int, deque[Frame]] = OrderedDict()
@@ -46,7 +46,7 @@ class FairQueue(Generic[Frame]):
         self._count -= len(self._streams.pop(index, ()))
 
     def take(self, max_frames: int, max_bytes: int) -> Iterator[Frame]:
-        """Removes and yields frames, one of each stream in turn. Only a single frame may exceed `max_bytes`."""
+        """Dequeues frames round-robin, up to the limits. The first frame is yielded even if it exceeds `max_bytes`."""
         size_bytes = 0
         for count in range(min(max_frames, self._count)):
             index, frames = next(iter(self._streams.items()))

@@ -1,11 +1,15 @@
-"""Paces the frames of one stream, and sends large ones in fragments. Both ends of a node link or relay link have one.
+"""Flow control and fragmentation for one stream. Each end of a node link or relay link has a `Flow`.
 
-Frames are protobuf messages with the oneof `kind`, the kinds `fragment` and `receipt`, and the fields `position` and
+Frames are protobuf messages with a `kind` oneof that includes `fragment` and `receipt`, plus the fields `position` and
 `last_fragment` (docs/design/node-protocol.md).
 
-Only the bulk of a frame is fragmented. The frame itself follows with the last fragment, and has all that differs from
-stream to stream. So the next stream can continue where a cut has left off, and fences, seals and signatures are
-checked when the frame takes effect, as for any other.
+Invariant: only a frame's bulk content, which is the same on every stream, is fragmented. The rest of the frame travels
+with the last fragment. A new stream can therefore resume an interrupted transfer, and fences, seals and signatures are
+checked when the frame takes effect, as for any other frame. The design is specific to Souverix.
+
+For example, a link fails after 64 KiB of a command's 200 KiB action have arrived. In the next handshake, the receiver
+announces the action's digest and the 64 KiB that it has. The sender resumes at that offset, and attaches the last
+fragment to a command frame with the current fence.
 """
 
 from __future__ import annotations
@@ -21,48 +25,50 @@ from souverix.transport.path import MAX_SILENCE_S, PathEstimate, SendWindow
 Out = TypeVar("Out", bound=Any)
 In = TypeVar("In", bound=Any)
 
-#: The fields that hold the bulk, for kinds of frames whose other fields change when they are sent again.
+#: The bulk content fields, for frame kinds whose other fields change when the frame is resent.
 BULK_FIELDS = {"command": ("action",), "attestation": ("registers", "boot_log")}
 
-#: The kind of frame whose bulk is its last report. A report that was cut off on a live link is continued in a replay.
+#: The frame kind whose bulk content is its last report, so that a replay can resume an interrupted live report.
 REPLAY_KIND = "replay_chunk"
 
-#: Size below which fragments shrink only if the window is nearly as small. Each has a seal or a signature, and receipts
-#: on up to two links: about 400 bytes with the headers.
-EFFICIENT_BYTES = 4 * 1024
+#: Preferred minimum fragment size, unless the window is very small. Each fragment has about 400 bytes of overhead for
+#: headers, a seal or signature, and receipts on up to two links.
+EFFICIENT_FRAGMENT_BYTES = 4 * 1024
 
-#: Largest fragment. If a fast path drops to 32 kbit/s, it takes two seconds: less than a heartbeat may be late.
-LARGEST_BYTES = 8 * 1024
+#: Maximum fragment size. If a fast path drops to 32 kbit/s, a fragment delays a heartbeat by a tolerable two seconds.
+FRAGMENT_LIMIT_BYTES = 8 * 1024
 
-#: By how much a frame may exceed the size of a fragment, and still be sent whole.
+#: How far a frame may exceed the fragment size and still be sent unfragmented.
 SLACK_BYTES = 1024
 
-#: Whole frames ask for a receipt when this share of a fragment was sent within this time. So a quiet link has none.
-RECEIPT_SHARE, BURST_S = 0.75, 1.0
+#: Unfragmented frames request a receipt once this fraction of the fragment size was sent within this time, so an idle
+#: link needs no receipts.
+RECEIPT_FRACTION, BURST_S = 0.75, 1.0
 
-#: Contents that a receiver names in a handshake: those that were cut off last.
-MAX_HELD = 4
+#: Maximum number of partial messages that a receiver announces in a handshake. The most recent are announced.
+MAX_RESUMABLE = 4
 
-#: Other contents that it keeps without dropping one of these. After as many, the sender relies on none of them.
-MAX_OTHERS = 2
+#: Number of additional messages that the receiver can buffer without evicting an announced message. After sending more
+#: than this, the sender stops resuming.
+MAX_EXTRA_MESSAGES = 2
 
 
 def new_reassembler(max_frame_bytes: int) -> Reassembler:
-    """Returns what keeps the fragments of one peer from stream to stream."""
-    contents = MAX_HELD + MAX_OTHERS
-    return Reassembler(max_frame_bytes, contents, contents * max_frame_bytes)
+    """Creates a reassembler that retains one peer's fragments across streams."""
+    max_messages = MAX_RESUMABLE + MAX_EXTRA_MESSAGES
+    return Reassembler(max_frame_bytes, max_messages, max_messages * max_frame_bytes)
 
 
-def resumption_of(reassembler: Reassembler) -> dict[str, Any]:
-    """Returns the fields of the `Resumption` that tells a peer what is held."""
-    newest = list(reassembler.held.items())[-MAX_HELD:]
+def build_resumption(reassembler: Reassembler) -> dict[str, Any]:
+    """Returns the fields of the `Resumption` message that announces the partially received messages."""
+    newest = list(reassembler.held.items())[-MAX_RESUMABLE:]
     return {"held": [{"digest": digest, "size_bytes": size} for digest, size in newest]}
 
 
 class Flow(Generic[Out, In]):
-    """One end of a stream. It sends frames of `frame_type`. Until `start` is called, they pass as they are.
+    """One end of a stream that sends frames of `frame_type`. Frames pass through unchanged until `start` is called.
 
-    Small, urgent frames may go past it.
+    Callers may send small, urgent frames directly, bypassing flow control.
     """
 
     __slots__ = (
@@ -88,7 +94,7 @@ class Flow(Generic[Out, In]):
     ) -> None:
         self.path = path
         self.reassembler = reassembler
-        #: When a part of a large frame, or a new receipt, arrived last.
+        #: The arrival time of the last fragment or new receipt.
         self.moved_s = float("-inf")
         self._frame_type = frame_type
         self._window: SendWindow | None = None
@@ -96,18 +102,18 @@ class Flow(Generic[Out, In]):
         self._others = 0
         self._fragmenter: Fragmenter | None = None
         self._closing: Out | None = None
-        #: The bytes of this burst for which no receipt was asked yet.
+        #: Bytes sent in the current burst for which no receipt has been requested yet.
         self._unmarked_bytes, self._unmarked_since_s = 0, float("-inf")
         self._receipt = 0
 
     def start(self, held: Iterable[Any]) -> None:
-        """Starts pacing, after the handshake. `held` is from the peer's `Resumption`."""
+        """Enables flow control after the handshake. `held` lists the partial messages in the peer's `Resumption`."""
         self._window = SendWindow(self.path)
-        self._held = {each.digest: each.size_bytes for each in list(held)[:MAX_HELD]}
+        self._held = {entry.digest: entry.size_bytes for entry in list(held)[:MAX_RESUMABLE]}
 
     @property
     def is_sending(self) -> bool:
-        """Whether fragments of a frame are still to be sent."""
+        """Whether a fragmented frame is still being sent."""
         return self._fragmenter is not None
 
     @property
@@ -117,24 +123,24 @@ class Flow(Generic[Out, In]):
 
     @property
     def fragment_bytes(self) -> int:
-        """The size for a fragment, or for a batch of small things."""
-        least_bytes = min(EFFICIENT_BYTES, self.path.window_bytes * 2 // 3)
-        return min(max(self.path.fragment_bytes, least_bytes), LARGEST_BYTES)
+        """The target size for a fragment or a batch of small frames."""
+        min_bytes = min(EFFICIENT_FRAGMENT_BYTES, self.path.window_bytes * 2 // 3)
+        return min(max(self.path.fragment_bytes, min_bytes), FRAGMENT_LIMIT_BYTES)
 
     def silence_limit_s(self, floor_s: float) -> float:
-        """Returns how long the stream may be silent. `floor_s` is the limit on a fast path.
+        """Returns the stream's idle timeout. `floor_s` is the timeout on a fast path.
 
-        What the path needs is added, because most of the floor is the pause between two heartbeats.
+        The path's own timeout is added to `floor_s`, because the heartbeat interval already uses most of the floor.
         """
         return max(floor_s, min(floor_s + self.path.silence_limit_s(0.0), MAX_SILENCE_S))
 
-    def note_round_trip(self, took_s: float, now_s: float) -> None:
-        """Records the round trip of a heartbeat, unless it has waited behind our own bytes. Receipts measure those."""
+    def note_round_trip(self, elapsed_s: float, now_s: float) -> None:
+        """Records a heartbeat's round-trip time, unless data is in flight. In that case receipts measure the path."""
         if self._window is None or not self._window.in_flight_bytes:
-            self.path.note_round_trip(took_s, now_s)
+            self.path.note_round_trip(elapsed_s, now_s)
 
     def send(self, frame: Out, now_s: float) -> Out:
-        """Returns what is sent for a frame now: itself, or its first fragment. `next_frame` returns the others."""
+        """Returns the frame itself or its first fragment, to be sent now. `next_frame` returns later fragments."""
         if self._window is None:
             return frame
         size_bytes = frame.ByteSize()
@@ -142,20 +148,20 @@ class Flow(Generic[Out, In]):
             if now_s - self._unmarked_since_s > BURST_S:
                 self._unmarked_bytes, self._unmarked_since_s = 0, now_s
             self._unmarked_bytes += size_bytes
-            if self._unmarked_bytes >= RECEIPT_SHARE * self.fragment_bytes:
+            if self._unmarked_bytes >= RECEIPT_FRACTION * self.fragment_bytes:
                 self._mark(frame, self._window, now_s)
             return frame
-        self._closing, content = _split(frame)
+        self._closing, content = _split_bulk(frame)
         fragmenter = self._fragmenter = Fragmenter(content)
         self._others += fragmenter.digest not in self._held
         fragmenter.resume(self._held)
         self._held.pop(fragmenter.digest, None)
-        if self._others > MAX_OTHERS:
+        if self._others > MAX_EXTRA_MESSAGES:
             self._held.clear()
         return self._next_fragment(fragmenter, self._window, now_s)
 
     def next_frame(self, now_s: float) -> Out | None:
-        """Returns a receipt that is due, or the next fragment if the window has room for it; otherwise None."""
+        """Returns a pending receipt, or the next fragment if the window allows it, or None."""
         if self._receipt:
             receipt: Out = self._frame_type(receipt=self._receipt)
             self._receipt = 0
@@ -165,9 +171,9 @@ class Flow(Generic[Out, In]):
         return self._next_fragment(self._fragmenter, self._window, now_s)
 
     def receive(self, frame: In, now_s: float) -> In | None:
-        """Returns an authenticated frame with all its content; None for a receipt or a fragment.
+        """Processes an authenticated frame. Returns the reassembled frame, or None for a receipt or a fragment.
 
-        Raises `FragmentError`. The stream must then be ended.
+        Raises `FragmentError`, after which the stream must be closed.
         """
         self._receipt = frame.position or self._receipt
         kind = frame.WhichOneof("kind")
@@ -182,14 +188,16 @@ class Flow(Generic[Out, In]):
             return None
         if kind and frame.HasField("last_fragment"):
             content = self._add(frame.last_fragment, now_s, is_last=True)
-            _join(frame, kind, content)
+            _merge_bulk(frame, kind, content)
         return frame
 
     def _add(self, part: Any, now_s: float, *, is_last: bool) -> bytes:
         fragment = Fragment(part.digest, part.total_bytes, part.offset, part.data)
         if is_last != (fragment.offset + len(fragment.data) == fragment.total_bytes):
-            raise FragmentError("a frame must come with its last fragment, and with no other")
-        # A relay can add an only fragment to any unsigned frame.
+            raise FragmentError(
+                "the last fragment, and only the last fragment, must be attached to its frame"
+            )
+        # A single-fragment message is not progress, because a relay could attach one to any unsigned frame.
         if fragment.offset or not is_last:
             self.moved_s = now_s
         return self.reassembler.add(fragment) or b""
@@ -205,31 +213,31 @@ class Flow(Generic[Out, In]):
         return frame
 
     def _mark(self, frame: Out, window: SendWindow, now_s: float) -> None:
-        """Asks for a receipt for this frame and all before it."""
+        """Requests a receipt that covers this frame and all earlier frames."""
         window.sent(self._unmarked_bytes, now_s)
         frame.position, self._unmarked_bytes = window.sent_bytes, 0
 
 
-def _split(frame: Out) -> tuple[Out, bytes]:
-    """Returns a copy of a frame without its bulk, and the serialised bulk."""
+def _split_bulk(frame: Out) -> tuple[Out, bytes]:
+    """Returns a copy of the frame without its bulk content, and the serialised bulk content."""
     kind = frame.WhichOneof("kind")
-    closing = type(frame)()
-    closing.CopyFrom(frame)
-    rest, bulk = getattr(closing, kind), getattr(frame, kind)
+    final_frame = type(frame)()
+    final_frame.CopyFrom(frame)
+    remainder, bulk = getattr(final_frame, kind), getattr(frame, kind)
     if kind == REPLAY_KIND:
-        return closing, rest.reports.pop()
+        return final_frame, remainder.reports.pop()
     names = BULK_FIELDS.get(kind)
     if names and (fields := {e.name: value for e, value in bulk.ListFields() if e.name in names}):
         bulk = type(bulk)(**fields)
         for name in fields:
-            rest.ClearField(name)
+            remainder.ClearField(name)
     else:
-        rest.Clear()
-    return closing, bulk.SerializeToString(deterministic=True)
+        remainder.Clear()
+    return final_frame, bulk.SerializeToString(deterministic=True)
 
 
-def _join(frame: Any, kind: str, content: bytes) -> None:
-    """Puts the bulk back into a frame."""
+def _merge_bulk(frame: Any, kind: str, content: bytes) -> None:
+    """Merges the reassembled bulk content back into a frame."""
     body = getattr(frame, kind)
     try:
         if kind == REPLAY_KIND:
@@ -237,4 +245,4 @@ def _join(frame: Any, kind: str, content: bytes) -> None:
         else:
             body.MergeFromString(content)
     except DecodeError as error:
-        raise FragmentError(f"the fragments are no {kind}") from error
+        raise FragmentError(f"the reassembled fragments are not a valid {kind}") from error

@@ -1,8 +1,8 @@
-"""Splits a serialised message into fragments, and puts it together again.
+"""Splits a serialised message into fragments and reassembles it.
 
-gRPC shows only whole messages, so a large one looks like silence, and a cut loses all of it. Fragments arrive one by
-one. They name their message by its digest. So after a cut the receiver can say what it holds, and a sender that has
-the same message to send, from memory or made anew, continues there.
+gRPC delivers only complete messages, so a large message makes a slow link look idle, and a disconnect loses all
+progress. Fragments arrive individually and identify their message by digest. After a disconnect, the receiver announces
+how much it has, and a sender with the same message, whether cached or rebuilt, resumes at that offset.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ DIGEST_BYTES = 16
 
 
 class FragmentError(ValueError):
-    """A fragment does not fit its message, or the message is too large."""
+    """A fragment is inconsistent with its message, or the message is too large."""
 
 
 class Fragment(NamedTuple):
@@ -29,21 +29,23 @@ class Fragment(NamedTuple):
 
 
 class Fragmenter:
-    """One message that is being sent."""
+    """Splits one outgoing message into fragments."""
 
     def __init__(self, message: bytes) -> None:
-        self.digest = _digest_of(message)
+        self.digest = _compute_digest(message)
         self._message = message
         self._offset = 0
 
     @property
     def remaining_bytes(self) -> int:
-        """The bytes that are not sent yet. At 0 the message is done."""
+        """The number of bytes not yet sent."""
         return len(self._message) - self._offset
 
-    def resume(self, held: Mapping[bytes, int]) -> None:
-        """Continues after the bytes that the receiver holds (`Reassembler.held`), or from the start if it has none."""
-        offset = held.get(self.digest, 0)
+    def resume(self, received_sizes: Mapping[bytes, int]) -> None:
+        """Resumes at the receiver's offset for this message (`Reassembler.received_sizes`), or at 0 if there
+        is none.
+        """
+        offset = received_sizes.get(self.digest, 0)
         self._offset = offset if 0 <= offset < len(self._message) else 0
 
     def take(self, max_bytes: int) -> Fragment:
@@ -54,10 +56,10 @@ class Fragmenter:
 
 
 class Reassembler:
-    """The incomplete messages of one peer. It outlives a link. Fragments of several messages may alternate.
+    """Reassembles one peer's messages across reconnects. Fragments of different messages may be interleaved.
 
-    It keeps at most `max_messages`, with `max_bytes` in all, and drops the one that has waited longest for a fragment.
-    Memory is taken as bytes arrive, not as they are announced.
+    It buffers at most `max_messages` messages and `max_bytes` in total, and evicts the least recently updated message.
+    Memory is allocated as data arrives, not when its size is announced.
     """
 
     def __init__(self, max_message_bytes: int, max_messages: int, max_bytes: int) -> None:
@@ -68,29 +70,31 @@ class Reassembler:
 
     @property
     def held(self) -> dict[bytes, int]:
-        """The bytes held of each incomplete message, by digest. The message that was continued last comes last."""
+        """The bytes received for each incomplete message, keyed by digest, with the most recently updated last."""
         return {digest: len(data) for digest, data in self._incomplete.items()}
 
     def add(self, fragment: Fragment) -> bytes | None:
-        """Adds a fragment, and returns its message if that is now complete. A fragment may repeat bytes.
+        """Adds a fragment and returns the message if it is now complete. Fragments may overlap.
 
-        Raises `FragmentError`, and drops the message, if the fragment leaves a gap, if the message is too large, or if
-        it does not match its digest.
+        Raises `FragmentError` and drops the message if the fragment leaves a gap, the message is too large, or its
+        digest does not match.
         """
         digest, total_bytes, offset, data = fragment
         message = self._incomplete.pop(digest, None) or bytearray()
         if total_bytes > self._max_message_bytes:
             raise FragmentError(
-                f"a message of {total_bytes} bytes is too large (at most {self._max_message_bytes})"
+                f"message is too large ({total_bytes} bytes, limit {self._max_message_bytes})"
             )
         if len(digest) != DIGEST_BYTES or not data or offset + len(data) > total_bytes:
-            raise FragmentError("a fragment is malformed")
+            raise FragmentError("received a malformed fragment")
         if not 0 <= offset <= len(message):
-            raise FragmentError(f"a fragment begins at byte {offset}, but {len(message)} are here")
+            raise FragmentError(
+                f"a fragment starts at offset {offset}, but only {len(message)} bytes have been received"
+            )
         message[offset : offset + len(data)] = data
         if offset + len(data) == total_bytes:
-            if _digest_of(message) != digest:
-                raise FragmentError("a message does not match its digest")
+            if _compute_digest(message) != digest:
+                raise FragmentError("a reassembled message does not match its digest")
             return bytes(message)
         self._incomplete[digest] = message
         while (
@@ -101,5 +105,5 @@ class Reassembler:
         return None
 
 
-def _digest_of(message: bytes | bytearray) -> bytes:
+def _compute_digest(message: bytes | bytearray) -> bytes:
     return hashlib.sha256(message).digest()[:DIGEST_BYTES]

@@ -1,8 +1,12 @@
-"""Estimates the round trip and rate of a network path, and derives a link's limits from them.
+"""Estimates a network path's round-trip time (RTT) and bandwidth, and derives the send window and timeouts.
 
-A stream accepts bytes long before they arrive. They wait in buffers, and everything urgent waits behind them. So the
-sender keeps only as much in flight as fills the path, plus a short queue. It sees the queue as the time by which an
-acknowledgement is later than the shortest round trip, as TCP Vegas and LEDBAT (RFC 6817) do.
+A stream accepts data long before delivering it, and urgent messages queue behind that buffered data. The sender
+therefore aims to keep only the bandwidth-delay product in flight, plus about a second of queue. Like TCP Vegas and
+LEDBAT (RFC 6817), it measures the queueing delay as the acknowledgement time minus the minimum RTT.
+
+For example, on a path with a minimum RTT of 0.8 s, 40 kB in flight is acknowledged after 4 s. The rate is 10 kB/s, and
+the queueing delay of 3.2 s exceeds the allowed 1.2 s. The window shrinks to 20 kB: 1.25 times the bandwidth-delay
+product of 8 kB, plus 10 kB of queue.
 """
 
 from __future__ import annotations
@@ -13,36 +17,38 @@ from typing import NamedTuple
 #: Window before the first measurement: four seconds at 32 kbit/s.
 INITIAL_WINDOW_BYTES = 16 * 1024
 
-#: Smallest window: two fragments, so that one travels while the other is acknowledged.
+#: Minimum window: two fragments, so that one is in transit while the other is being acknowledged.
 MIN_WINDOW_BYTES = 4 * 1024
 
-#: Largest window: 50 Mbit/s over a geostationary satellite.
+#: Maximum window, enough for 50 Mbit/s over a geostationary satellite link.
 MAX_WINDOW_BYTES = 4 * 1024 * 1024
 
-#: Smallest fragment. The headers of TCP, TLS, HTTP/2 and gRPC add a tenth to it.
+#: Minimum fragment size. TCP, TLS, HTTP/2 and gRPC headers add about 10% at this size.
 MIN_FRAGMENT_BYTES = 2 * 1024
 
-#: Largest fragment, also on a fast path, because its rate may drop at any time. It is the size of a TLS record.
+#: Maximum fragment size, equal to one TLS record. It also applies to fast paths, which can slow down at any time.
 MAX_FRAGMENT_BYTES = 16 * 1024
 
-#: Time that bytes may wait in queues, in addition to a quarter of the round trip.
+#: Allowed queueing delay, in addition to a quarter of the RTT.
 QUEUE_S = 1.0
 
-#: Most bytes that may wait in queues. If a fast path becomes slow, urgent messages wait behind them once.
+#: Maximum queued bytes. This limits the delay for urgent messages when a fast path suddenly slows down.
 MAX_QUEUE_BYTES = 128 * 1024
 
-#: Age at which the shortest round trip is measured anew, because the route may have changed.
+#: Age at which the minimum RTT is measured again, because the route may have changed.
 MIN_ROUND_TRIP_TTL_S = 10.0
 
-#: A link is silent for this many timeouts before it counts as dead, so that TCP can retransmit twice.
+#: Number of retransmission timeouts without data before a link is considered dead. It lets TCP retransmit twice.
 SILENT_TIMEOUTS = 4
 
-#: No measurement raises a limit for silence above this, so a peer cannot keep a dead link's place by answering late.
+#: Cap on the measured idle timeout, so that a peer cannot keep a dead link open by responding slowly.
 MAX_SILENCE_S = 120.0
 
 
 class PathEstimate:
-    """One direction of a network path. It outlives a link, because the next link most likely takes the same path."""
+    """Estimates for one direction of a network path. They outlive a link, as the next link likely uses the
+    same path.
+    """
 
     __slots__ = (
         "_backoff",
@@ -55,13 +61,13 @@ class PathEstimate:
     )
 
     def __init__(self) -> None:
-        #: The smoothed round trip, with the time in queues. None before the first measurement.
+        #: The smoothed RTT, including queueing delay. None before the first measurement.
         self.round_trip_s: float | None = None
-        #: The round trip without queues. None before the first measurement.
+        #: The RTT without queueing delay. None before the first measurement.
         self.min_round_trip_s: float | None = None
-        #: The rate at which the path has delivered bytes. It may carry more. None before the first measurement.
+        #: The observed delivery rate, which is a lower bound on capacity. None before the first measurement.
         self.bytes_per_s: float | None = None
-        #: How many bytes may be in flight.
+        #: The maximum number of bytes in flight.
         self.window_bytes = INITIAL_WINDOW_BYTES
         self._variation_s = 0.0
         self._min_measured_s = 0.0
@@ -69,125 +75,142 @@ class PathEstimate:
 
     @property
     def fragment_bytes(self) -> int:
-        """The size for fragments of large messages: a quarter of the window."""
+        """The fragment size for large messages: a quarter of the window, within the fragment size limits."""
         return max(MIN_FRAGMENT_BYTES, min(MAX_FRAGMENT_BYTES, self.window_bytes // 4))
 
     @property
     def timeout_s(self) -> float:
-        """The time within which a small message is answered (RTO of RFC 6298); 0 before the first measurement."""
+        """The response timeout for a small message (the RTO of RFC 6298), or 0 before the first measurement."""
         return (self.round_trip_s or 0.0) + 4 * self._variation_s
 
     def silence_limit_s(self, floor_s: float) -> float:
-        """Returns how long a link may be silent. `floor_s` is the limit on a fast path."""
+        """Returns the link's idle timeout. `floor_s` is the timeout on a fast path."""
         limit_s = max(floor_s, SILENT_TIMEOUTS * self.timeout_s) * self._backoff
         return max(floor_s, min(limit_s, MAX_SILENCE_S))
 
     def transfer_s(self, size_bytes: int) -> float:
-        """Returns the time within which a message of this size is acknowledged, as far as the path is measured."""
+        """Returns the estimated time in seconds until a message of `size_bytes` is acknowledged."""
         return self.timeout_s + (size_bytes / self.bytes_per_s if self.bytes_per_s else 0.0)
 
-    def note_round_trip(self, took_s: float, now_s: float) -> None:
-        """Records the time that the answer to a small message took, with nothing sent ahead of it."""
-        self._smooth(took_s)
-        self._note_minimum(took_s, now_s, may_rise=True)
+    def note_round_trip(self, elapsed_s: float, now_s: float) -> None:
+        """Records the RTT of a small message that had no data queued ahead of it."""
+        self._smooth(elapsed_s)
+        self._note_minimum(elapsed_s, now_s, may_rise=True)
 
     def note_delivery(
-        self, in_flight_bytes: int, took_s: float, now_s: float, return_queue_s: float = 0.0
+        self, in_flight_bytes: int, elapsed_s: float, now_s: float, return_queue_s: float = 0.0
     ) -> None:
-        """Records the time that an acknowledgement took. `in_flight_bytes` includes the acknowledged message, and all
-        that was unacknowledged when it was sent. The acknowledgement waited `return_queue_s` behind the peer's own
-        data, which says nothing about this direction.
+        """Updates the estimates and the window from an acknowledgement.
+
+        Args:
+            in_flight_bytes: The acknowledged message's size, plus the data in flight when it was sent.
+            elapsed_s: The time between sending the message and receiving its acknowledgement.
+            now_s: The current monotonic time.
+            return_queue_s: The time that the acknowledgement spent queued behind the peer's own data. It is subtracted,
+                because it belongs to the opposite direction.
         """
-        self._smooth(took_s)
+        self._smooth(elapsed_s)
         if return_queue_s:
-            took_s = max(took_s - return_queue_s, min(took_s, self.min_round_trip_s or took_s))
+            elapsed_s = max(
+                elapsed_s - return_queue_s, min(elapsed_s, self.min_round_trip_s or elapsed_s)
+            )
         is_small = in_flight_bytes < MIN_FRAGMENT_BYTES
         is_drained = in_flight_bytes <= MIN_WINDOW_BYTES + MIN_FRAGMENT_BYTES
         may_rise = is_small or (is_drained and self.window_bytes == MIN_WINDOW_BYTES)
-        base_s = self._note_minimum(took_s, now_s, may_rise=may_rise)
+        base_s = self._note_minimum(elapsed_s, now_s, may_rise=may_rise)
         if is_small:
             return
-        rate = in_flight_bytes / max(took_s, 0.001)
-        queued_s, allowed_s = took_s - base_s, QUEUE_S + base_s / 4
-        fitting = rate * base_s * 1.25 + min(rate * QUEUE_S, MAX_QUEUE_BYTES)
+        rate = in_flight_bytes / max(elapsed_s, 0.001)
+        queued_s, allowed_s = elapsed_s - base_s, QUEUE_S + base_s / 4
+        target_bytes = rate * base_s * 1.25 + min(rate * QUEUE_S, MAX_QUEUE_BYTES)
         was_busy = queued_s > allowed_s or 2 * in_flight_bytes >= self.window_bytes
         self.bytes_per_s = rate if was_busy else max(rate, self.bytes_per_s or 0.0)
         if queued_s > allowed_s:
-            window = min(self.window_bytes, fitting)
+            window = min(self.window_bytes, target_bytes)
         else:
-            # Without a queue, the path may carry much more than it was given.
+            # If nothing queued, the path may have much more capacity than was used.
             is_idle = queued_s < base_s / 8
-            doubled = 2 * in_flight_bytes
-            window = max(self.window_bytes, doubled if is_idle else min(doubled, fitting))
+            doubled_bytes = 2 * in_flight_bytes
+            window = max(
+                self.window_bytes, doubled_bytes if is_idle else min(doubled_bytes, target_bytes)
+            )
         self.window_bytes = int(max(MIN_WINDOW_BYTES, min(MAX_WINDOW_BYTES, window)))
 
     def note_timeout(self) -> None:
-        """Records that a link ended in silence. The path may have become slow: the window starts small again, and the
-        limit for silence is doubled until the next measurement (RFC 6298, 5.5).
+        """Records an idle timeout, which may mean that the path has slowed down.
+
+        Shrinks the window, and doubles the idle timeout until the next measurement (RFC 6298, section 5.5).
         """
         self.window_bytes = max(MIN_WINDOW_BYTES, min(INITIAL_WINDOW_BYTES, self.window_bytes // 2))
         self._backoff = min(2 * self._backoff, 64)
 
-    def _smooth(self, took_s: float) -> None:
+    def _smooth(self, elapsed_s: float) -> None:
         self._backoff = 1
         if self.round_trip_s is None:
-            self.round_trip_s, self._variation_s = took_s, took_s / 2
+            self.round_trip_s, self._variation_s = elapsed_s, elapsed_s / 2
         else:
-            self._variation_s += (abs(self.round_trip_s - took_s) - self._variation_s) / 4
-            self.round_trip_s += (took_s - self.round_trip_s) / 8
+            self._variation_s += (abs(self.round_trip_s - elapsed_s) - self._variation_s) / 4
+            self.round_trip_s += (elapsed_s - self.round_trip_s) / 8
 
-    def _note_minimum(self, took_s: float, now_s: float, *, may_rise: bool) -> float:
-        """Returns the shortest round trip. It rises only by a measurement that our own bytes did not delay."""
+    def _note_minimum(self, elapsed_s: float, now_s: float, *, may_rise: bool) -> float:
+        """Updates and returns the minimum RTT. Only a sample not delayed by our own data (`may_rise`) can raise it."""
         has_expired = may_rise and now_s - self._min_measured_s > MIN_ROUND_TRIP_TTL_S
-        if self.min_round_trip_s is None or took_s <= self.min_round_trip_s or has_expired:
-            self.min_round_trip_s, self._min_measured_s = took_s, now_s
+        if self.min_round_trip_s is None or elapsed_s <= self.min_round_trip_s or has_expired:
+            self.min_round_trip_s, self._min_measured_s = elapsed_s, now_s
         return self.min_round_trip_s
 
 
-class _Sent(NamedTuple):
+class _SentMessage(NamedTuple):
     total_bytes: int
     in_flight_bytes: int
     at_s: float
 
 
 class SendWindow:
-    """The bytes in flight on one link. Their acknowledgements measure the path."""
+    """Tracks the bytes in flight on one link, and feeds their acknowledgements to the path estimate."""
 
     __slots__ = ("_acknowledged_bytes", "_path", "_unacknowledged", "sent_bytes")
 
     def __init__(self, path: PathEstimate) -> None:
-        #: All bytes that were sent on this link.
+        #: The total number of bytes sent on this link.
         self.sent_bytes = 0
         self._path = path
         self._acknowledged_bytes = 0
-        self._unacknowledged: deque[_Sent] = deque(maxlen=MAX_WINDOW_BYTES // MIN_FRAGMENT_BYTES)
+        self._unacknowledged: deque[_SentMessage] = deque(
+            maxlen=MAX_WINDOW_BYTES // MIN_FRAGMENT_BYTES
+        )
 
     @property
     def in_flight_bytes(self) -> int:
-        """The bytes that are sent and not acknowledged."""
+        """The number of bytes sent but not yet acknowledged."""
         return self.sent_bytes - self._acknowledged_bytes
 
     @property
     def has_room(self) -> bool:
-        """Whether more may be sent. The last message may exceed the window."""
+        """Whether another message may be sent. That message may overshoot the window."""
         return self.in_flight_bytes < self._path.window_bytes
 
     def sent(self, size_bytes: int, now_s: float) -> None:
-        """Counts a message as in flight."""
+        """Records a message as in flight."""
         self.sent_bytes += size_bytes
-        self._unacknowledged.append(_Sent(self.sent_bytes, self.in_flight_bytes, now_s))
+        self._unacknowledged.append(_SentMessage(self.sent_bytes, self.in_flight_bytes, now_s))
 
     def acknowledged(
         self, total_bytes: int, now_s: float, delay_s: float = 0.0, return_queue_s: float = 0.0
     ) -> None:
-        """Records that the first `total_bytes` of the link have arrived, and that the peer waited `delay_s` before it
-        said so. A peer may say so in bytes, or by answering a ping that was sent when `sent_bytes` had this value.
-        See `PathEstimate.note_delivery` for `return_queue_s`.
+        """Records a cumulative acknowledgement.
+
+        Args:
+            total_bytes: The number of bytes that the peer has received on this link. For a ping reply, this is the
+                value of `sent_bytes` when the ping was sent.
+            now_s: The current monotonic time.
+            delay_s: How long the peer delayed the acknowledgement.
+            return_queue_s: See `PathEstimate.record_delivery`.
         """
         self._acknowledged_bytes = max(self._acknowledged_bytes, min(total_bytes, self.sent_bytes))
         last = None
         while self._unacknowledged and self._unacknowledged[0].total_bytes <= total_bytes:
             last = self._unacknowledged.popleft()
         if last is not None:
-            took_s = max(0.0, now_s - last.at_s - delay_s)
-            self._path.note_delivery(last.in_flight_bytes, took_s, now_s, return_queue_s)
+            elapsed_s = max(0.0, now_s - last.at_s - delay_s)
+            self._path.note_delivery(last.in_flight_bytes, elapsed_s, now_s, return_queue_s)

@@ -1,16 +1,16 @@
-"""The options of gRPC servers to which all nodes of a zone connect at once.
+"""gRPC server options for handling all of a zone's nodes connecting at once.
 
-By default, gRPC cancels calls at random when more than 1,000 wait to be accepted, and each one after 30 s. By then
-their TLS handshakes are paid for, and the callers dial again.
+By default, gRPC randomly cancels RPCs when more than 1,000 are waiting to be accepted, and cancels any RPC that waits
+for 30 s. That wastes the completed TLS handshakes, and the clients reconnect and repeat them.
 """
 
-#: Calls that may wait to be accepted: twice the nodes of a full zone.
+#: Maximum number of RPCs waiting to be accepted: twice the node count of a full zone.
 MAX_PENDING_CALLS = 20_000
 
-#: How long a call may wait. It is longer than agents do, and gRPC drops the calls of those who have left.
+#: Maximum wait for an RPC. It exceeds the agents' own timeout, and gRPC drops the RPCs of clients that disconnect.
 MAX_PENDING_S = 300
 
-#: Only for listeners that require a certificate: a waiting call holds memory.
+#: Use these only on listeners that require a client certificate, because each waiting RPC consumes memory.
 PENDING_CALL_OPTIONS = (
     ("grpc.server.max_pending_requests", MAX_PENDING_CALLS),
     ("grpc.server.max_pending_requests_hard_limit", MAX_PENDING_CALLS),

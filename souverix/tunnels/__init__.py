@@ -1,5 +1,5 @@
-"""Tunnels: streams of bytes between a caller and a node (docs/design/node-protocol.md).
+"""Tunnels: byte streams between a client and a node (docs/design/node-protocol.md).
 
-`endpoint` is what the two ends do, `hop` what controllers and relays do between them, and `attaching` how each
-connects to the one above.
+`endpoint` implements the two ends, and `hop` the controllers and relays between them. `attaching` connects each
+participant to its upstream hop.
 """

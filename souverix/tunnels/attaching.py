@@ -1,4 +1,4 @@
-"""How an agent, a relay or a controller attaches to a tunnel: by a connection of its own to the hop above."""
+"""Attaches an agent, relay or controller to a tunnel, over a dedicated connection to its upstream hop."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from souverix.payloads.errors import PayloadPostponed
 from souverix.payloads.limited_link import Carry
 from souverix.tasks import first_done
 from souverix.trust.channels import ClientTls
-from souverix.tunnels.frames import Stream, TunnelError
+from souverix.tunnels.frames import TunnelError, TunnelStream
 from souverix.v1.tunnel_pb2 import AttachTunnelRequest, TunnelEnd, TunnelFrame
 from souverix.v1.tunnel_pb2_grpc import TunnelServiceStub
 
 _log = logging.getLogger(__name__)
 
-#: Serves a tunnel, given the stream to the hop above. Raises `TunnelError`.
-Work = Callable[[Stream], Awaitable[None]]
+#: Serves a tunnel, given the upstream stream. Raises `TunnelError`.
+TunnelHandler = Callable[[TunnelStream], Awaitable[None]]
 
-#: The headers of HTTP/2 and gRPC. Every frame counts, or a caller could use up a link with frames without data.
+#: HTTP/2 and gRPC header size. It is charged to every frame, so that empty frames cannot bypass the uplink limits.
 _FRAME_OVERHEAD_BYTES = 14
 
 _CALL_ERRORS = (grpc.aio.AioRpcError, asyncio.InvalidStateError)
@@ -35,16 +35,18 @@ _CALL_ERRORS = (grpc.aio.AioRpcError, asyncio.InvalidStateError)
 
 @dataclass(frozen=True, slots=True)
 class Attacher:
-    """The link of one process to the hop above. `name` is its id, for errors."""
+    """Opens tunnel connections from this process to its upstream hop. `name` identifies the process in errors."""
 
     name: str
     tls: Callable[[], ClientTls | None]
     carry: Carry
 
-    async def attach(self, addresses: Sequence[str], node: str, id: bytes, work: Work) -> None:
-        """Attaches at the replica that knows the tunnel, runs `work`, and tells the hop above how that has ended.
+    async def attach(
+        self, addresses: Sequence[str], node: str, id: bytes, work: TunnelHandler
+    ) -> None:
+        """Attaches to the upstream replica that has the tunnel, runs `work`, and reports the outcome upstream.
 
-        `work` is cancelled if the hop above goes away. If none accepts the call, that is logged.
+        `work` is cancelled if the upstream hop disconnects. If no replica accepts the RPC, a warning is logged.
         """
         try:
             async with Dialer(OPTIONS) as dialer:
@@ -64,11 +66,15 @@ class Attacher:
                             return
         except (*_CALL_ERRORS, TimeoutError) as error:
             cause = error.details() if isinstance(error, grpc.aio.AioRpcError) else repr(error)
-            _log.warning("tunnel not attached", extra={"node": node, "error": cause})
+            _log.warning("failed to attach to tunnel", extra={"node": node, "error": cause})
 
 
 class _DialledStream:
-    """Tasks of its own read and write: to cancel either would cancel the call, before it has told why it ends."""
+    """An upstream tunnel stream.
+
+    Reads and writes run in dedicated tasks, because cancelling either would cancel the RPC before the close reason is
+    sent.
+    """
 
     def __init__(self, link: Attacher, call: Any) -> None:
         self._link, self._call = link, call
@@ -84,7 +90,7 @@ class _DialledStream:
         await self._carry(frame.ByteSize() + _FRAME_OVERHEAD_BYTES)
         await self._outgoing.put(frame)
 
-    async def run(self, work: Work) -> None:
+    async def run(self, work: TunnelHandler) -> None:
         try:
             with suppress(*_CALL_ERRORS, TimeoutError):
                 await first_done(self._read(), self._write(), self._serve(work))
@@ -96,17 +102,17 @@ class _DialledStream:
         try:
             await self._link.carry(size_bytes)
         except (PayloadPostponed, OSError) as error:
-            message = f"{self._link.name} keeps to the limits of its uplink: {error}"
+            message = f"the tunnel is blocked by the uplink limits of {self._link.name}: {error}"
             raise TunnelError(message, grpc.StatusCode.RESOURCE_EXHAUSTED) from error
 
-    async def _serve(self, work: Work) -> None:
+    async def _serve(self, work: TunnelHandler) -> None:
         end = TunnelEnd()
         try:
             await self._carry(0)
             await work(self)
         except TunnelError as error:
             end = TunnelEnd(status_code=error.code.value[0], message=str(error))
-        # The hop above ends the call once it has read everything. To close earlier would lose what is under way.
+        # Wait for the upstream hop to close the RPC after reading everything. Closing first would lose data in flight.
         async with asyncio.timeout(STALL_TIMEOUT_S if end.status_code else None):
             await self._outgoing.put(TunnelFrame(end=end))
             while True:

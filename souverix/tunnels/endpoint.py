@@ -1,4 +1,4 @@
-"""One end of a tunnel: the node, or the caller. The two ends grant each other a window, as for payloads."""
+"""One end of a tunnel, on the node or the client. The ends use window-based flow control, as payload downloads do."""
 
 from __future__ import annotations
 
@@ -15,25 +15,27 @@ from souverix.dial.limits import READ_AHEAD_BYTES, STALL_TIMEOUT_S
 from souverix.payloads.files import CHUNK_BYTES, MIN_CHUNK_BYTES
 from souverix.payloads.pacing import ReceiveWindow
 from souverix.tasks import first_done
-from souverix.tunnels.frames import Stream, TunnelError
+from souverix.tunnels.frames import TunnelError, TunnelStream
 from souverix.v1.tunnel_pb2 import TunnelFrame, TunnelGrant
 
-#: Most bytes under way in one direction, and so in the memory of all hops together.
+#: Maximum bytes in flight per direction, which also limits the total buffered across all hops.
 MAX_WINDOW_BYTES = READ_AHEAD_BYTES
 
 _UNKNOWN_SIZE_BYTES = 2**64
 
 
-class Local(NamedTuple):
-    """Where an end gets its bytes, and where it puts those that arrive. In both, empty bytes are the end."""
+class LocalIO(NamedTuple):
+    """An endpoint's local source and sink. For both, an empty bytes object means end of stream."""
 
     read: Callable[[], Awaitable[bytes]]
     write: Callable[[bytes], Awaitable[None]]
 
 
 @contextmanager
-def local_socket(connection: socket.socket) -> Iterator[Local]:
-    """Yields a TCP socket as an end, and closes it. After an error or a crash, its peer gets a reset."""
+def local_socket(connection: socket.socket) -> Iterator[LocalIO]:
+    """Wraps a TCP socket as a tunnel's local side and closes it on exit. On an error or crash, its peer gets
+    a reset.
+    """
     loop = asyncio.get_running_loop()
 
     async def write(data: bytes) -> None:
@@ -46,14 +48,14 @@ def local_socket(connection: socket.socket) -> Iterator[Local]:
         connection.setblocking(False)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        yield Local(partial(loop.sock_recv, connection, CHUNK_BYTES), write)
+        yield LocalIO(partial(loop.sock_recv, connection, CHUNK_BYTES), write)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 0, 0))
 
 
 class Endpoint:
-    """Copies bytes between a tunnel and what is local."""
+    """Copies bytes between a tunnel and its local side."""
 
-    def __init__(self, stream: Stream, local: Local) -> None:
+    def __init__(self, stream: TunnelStream, local: LocalIO) -> None:
         self._stream, self._local = stream, local
         self._window = ReceiveWindow(0, STALL_TIMEOUT_S, 0, time.monotonic(), MAX_WINDOW_BYTES)
         self._grant = TunnelGrant()
@@ -62,18 +64,18 @@ class Endpoint:
         self._granted, self._arrived = asyncio.Event(), asyncio.Event()
 
     async def run(self) -> None:
-        """Returns when both directions have ended. Raises `TunnelError`, and the errors of what is local."""
-        both = asyncio.Barrier(2)
+        """Runs until both directions are closed. Raises `TunnelError` and any error from the local side."""
+        both_done = asyncio.Barrier(2)
 
-        async def direction(copy: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        async def run_direction(copy: Callable[[], Coroutine[Any, Any, None]]) -> None:
             await copy()
-            await both.wait()
+            await both_done.wait()
 
         await self._send_grant()
-        await first_done(direction(self._send), direction(self._write), self._receive())
+        await first_done(run_direction(self._send), run_direction(self._write), self._receive())
 
     async def _receive(self) -> None:
-        """Never waits for what is local: a grant must not be stuck behind bytes."""
+        """Reads frames without blocking on the local side, so that window grants never queue behind data."""
         received_bytes = 0
         while True:
             frame = await self._stream.receive()
@@ -84,7 +86,7 @@ class Endpoint:
             data = frame.data
             received_bytes += len(data)
             if received_bytes > self._window.end:
-                raise TunnelError("the other end has sent more than it was granted")
+                raise TunnelError("the tunnel peer exceeded its flow control window")
             if not received_bytes:
                 self._window.arrived(0, _UNKNOWN_SIZE_BYTES, time.monotonic())
             self._unwritten += data
@@ -106,23 +108,23 @@ class Endpoint:
         await self._local.write(b"")
 
     async def _send_grant(self) -> None:
-        due = self._window.grant()
-        grant = TunnelGrant(total_bytes=due.end, chunk_bytes=due.chunk_bytes)
+        next_grant = self._window.grant()
+        grant = TunnelGrant(total_bytes=next_grant.end, chunk_bytes=next_grant.chunk_bytes)
         await self._stream.send(TunnelFrame(grant=grant))
 
     async def _send(self) -> None:
         await self._granted.wait()
-        await self._stream.send(TunnelFrame(data=b""))  # The other end measures the round trip.
+        await self._stream.send(TunnelFrame(data=b""))  # Lets the peer measure the RTT.
         sent_bytes = 0
         while data := await self._local.read():
-            at = 0
-            while at < len(data):
-                while (room_bytes := self._grant.total_bytes - sent_bytes - at) <= 0:
+            offset = 0
+            while offset < len(data):
+                while (available_bytes := self._grant.total_bytes - sent_bytes - offset) <= 0:
                     self._granted.clear()
                     await self._granted.wait()
                 chunk_bytes = max(self._grant.chunk_bytes, MIN_CHUNK_BYTES)
-                piece = data[at : at + min(room_bytes, chunk_bytes, CHUNK_BYTES)]
-                await self._stream.send(TunnelFrame(data=piece))
-                at += len(piece)
-            sent_bytes += at
+                chunk = data[offset : offset + min(available_bytes, chunk_bytes, CHUNK_BYTES)]
+                await self._stream.send(TunnelFrame(data=chunk))
+                offset += len(chunk)
+            sent_bytes += offset
         await self._stream.send(TunnelFrame(eof=True))

@@ -1,4 +1,4 @@
-"""What a controller and a relay do for a tunnel: they pass frames on, and hold only a few."""
+"""Forwards tunnel frames through a controller or relay, with minimal buffering."""
 
 from __future__ import annotations
 
@@ -13,29 +13,31 @@ from grpc import StatusCode
 
 from souverix.dial.limits import STALL_TIMEOUT_S
 from souverix.tasks import first_done
-from souverix.tunnels.frames import Stream, TunnelError
+from souverix.tunnels.frames import TunnelError, TunnelStream
 from souverix.v1.tunnel_pb2 import TunnelFrame
 
 T = TypeVar("T")
 
-#: Most tunnels through one controller or relay. Each has two connections, and may hold a window.
+#: Maximum number of tunnels per controller or relay. Each uses two connections and may buffer a full window.
 MAX_TUNNELS = 128
 
 
-async def first_of(requests: AsyncIterator[T]) -> T:
-    """Returns the first message of a call. Raises `TunnelError` if none comes."""
+async def read_first_request(requests: AsyncIterator[T]) -> T:
+    """Returns an RPC's first request. Raises `TunnelError` if none arrives in time."""
     try:
         async with asyncio.timeout(STALL_TIMEOUT_S):
             return await anext(requests)
     except (TimeoutError, StopAsyncIteration) as error:
-        raise TunnelError("the call names no node", StatusCode.INVALID_ARGUMENT) from error
+        raise TunnelError(
+            "no initial tunnel request was received", StatusCode.INVALID_ARGUMENT
+        ) from error
 
 
 class ServedStream:
-    """The frames of a call that this process serves. `lost` is the error's message if the caller goes away."""
+    """The server side of a tunnel RPC. `lost` is the error message to use if the client disconnects."""
 
-    def __init__(self, requests: AsyncIterator[Any], lost: str) -> None:
-        self._requests, self._lost = requests, lost
+    def __init__(self, requests: AsyncIterator[Any], disconnect_message: str) -> None:
+        self._requests, self._lost = requests, disconnect_message
         self._outgoing = asyncio.Queue[TunnelFrame | None]()
         self._room = asyncio.Semaphore(2)
         self._is_over = asyncio.Event()
@@ -49,16 +51,16 @@ class ServedStream:
         return frame
 
     async def send(self, frame: TunnelFrame) -> None:
-        """Queues a frame for `responses`, once there is room."""
+        """Queues a frame for `responses`, waiting for buffer space if necessary."""
         await self._room.acquire()
         self._outgoing.put_nowait(frame)
 
     def close(self) -> None:
-        """Ends `responses` after the frames that wait."""
+        """Ends `responses` after the queued frames."""
         self._outgoing.put_nowait(None)
 
     async def responses(self, response: Callable[..., T]) -> AsyncGenerator[T, None]:
-        """Yields the call's responses, of the type `response`."""
+        """Yields the queued frames, wrapped in the `response` message type."""
         try:
             while (frame := await self._outgoing.get()) is not None:
                 self._room.release()
@@ -67,31 +69,31 @@ class ServedStream:
             self._is_over.set()
 
     async def watch(self) -> None:
-        """Raises `TunnelError` when the call has ended, for example with the caller's certificate."""
+        """Raises `TunnelError` when the RPC ends, for example because the client's certificate is no longer valid."""
         await self._is_over.wait()
         raise TunnelError(self._lost)
 
 
 @dataclass(slots=True)
 class Hop:
-    """One tunnel's way through this process, and what it has carried."""
+    """Forwards one tunnel through this process, and counts the bytes in each direction."""
 
     to_node_bytes: int = 0
     from_node_bytes: int = 0
 
-    async def run(self, above: Stream, below: ServedStream) -> None:
-        """Accepts the call from below, and returns when the node says that all has passed. Raises `TunnelError`."""
+    async def run(self, above: TunnelStream, below: ServedStream) -> None:
+        """Accepts the downstream RPC and forwards frames until the node closes the tunnel. Raises `TunnelError`."""
         await below.send(TunnelFrame())
         await first_done(self._up(above, below), self._down(above, below), below.watch())
 
-    async def _up(self, above: Stream, below: Stream) -> None:
+    async def _up(self, above: TunnelStream, below: TunnelStream) -> None:
         while not (frame := await below.receive()).HasField("end"):
             self.from_node_bytes += len(frame.data)
             await above.send(frame)
         if frame.end.status_code:
             raise TunnelError.of(frame.end)
 
-    async def _down(self, above: Stream, below: Stream) -> None:
+    async def _down(self, above: TunnelStream, below: TunnelStream) -> None:
         while True:
             frame = await above.receive()
             self.to_node_bytes += len(frame.data)

@@ -16,7 +16,7 @@ from controller.main import main as controller_main
 from controller.replica.configured_log import lock_data_dir, open_log
 from souverix.formats.data_directory import FORMAT_FILE
 from souverix.node.errors import StateDirUnusable
-from souverix.node.storage.statedir import StateDir, open_to_read
+from souverix.node.storage.statedir import StateDir, open_read_only
 
 PRE_RELEASE = "pre-release build .* nothing was changed.* move the directory away"
 
@@ -97,7 +97,7 @@ async def test_a_controller_starts_with_only_its_keys_and_reopens_its_own_data(
             assert (await log.open(nonce)).nonce == b"a" * 16
 
 
-@pytest.mark.parametrize("open_state", [StateDir.open, open_to_read])
+@pytest.mark.parametrize("open_state", [StateDir.open, open_read_only])
 @pytest.mark.parametrize(("version", "message"), [(None, PRE_RELEASE), ("2", "has format 2, but")])
 def test_agents_and_relays_refuse_another_format(
     data_dir: Path, open_state: Callable[[Path], object], version: str | None, message: str

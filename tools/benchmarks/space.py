@@ -30,7 +30,7 @@ from souverix.internal.v1 import event_pb2
 from souverix.node.agent import Agent
 from souverix.node.clock import US_PER_S, Clock, duration
 from souverix.node.settings import Settings
-from souverix.node.storage.statedir import Database, in_memory
+from souverix.node.storage.statedir import Database, open_in_memory
 from souverix.v1 import controller_pb2, lifecycle_pb2, node_pb2
 from tools.benchmarks.deployment import BenchmarkFederation
 from tools.benchmarks.raw_etcd import BareEtcds, put_rate
@@ -125,7 +125,7 @@ def run() -> dict[str, Any]:
 
 
 async def _measure(federation: LocalFederation, bare: str) -> dict[str, Any]:
-    date, database = SimulatedDate(), in_memory()
+    date, database = SimulatedDate(), open_in_memory()
     address = federation.address(ZONE)
     nodes = [Node(f"{ZONE}-n{n}", address, database, date) for n in range(1, SIMULATED_NODES + 1)]
     async with (

@@ -28,8 +28,8 @@ from souverix.internal.v1 import sync_pb2
 from souverix.tasks import first_done, spawn
 from souverix.trust.principals import is_principal
 from souverix.tunnels.attaching import Attacher
-from souverix.tunnels.frames import Stream, TunnelError
-from souverix.tunnels.hop import MAX_TUNNELS, Hop, ServedStream, first_of
+from souverix.tunnels.frames import TunnelError, TunnelStream
+from souverix.tunnels.hop import MAX_TUNNELS, Hop, ServedStream, read_first_request
 from souverix.v1 import tunnel_pb2
 from souverix.v1.tunnel_pb2 import TunnelRequest
 
@@ -85,7 +85,7 @@ class TunnelService(ServicePart):
         Raises `ServiceError` (converted from `TunnelError`) if the request does not match a pending tunnel.
         """
         with _convert_tunnel_errors():
-            first_request = await first_of(requests)
+            first_request = await read_first_request(requests)
             pending_tunnel = self._awaited.get(first_request.id)
             if (
                 pending_tunnel is None
@@ -143,7 +143,7 @@ class TunnelService(ServicePart):
         response: Callable[..., Any],
     ) -> AsyncGenerator[Any, None]:
         with _convert_tunnel_errors():
-            first_request = await first_of(requests)
+            first_request = await read_first_request(requests)
             reject_unknown_fields(first_request)
             check_times(first_request)
             self._replica.require_leader()
@@ -172,14 +172,16 @@ class TunnelService(ServicePart):
             finally:
                 await cancel_and_wait(task)
 
-    async def _serve_parent(self, request: TunnelRequest, caller: Caller, upstream: Stream) -> None:
+    async def _serve_parent(
+        self, request: TunnelRequest, caller: Caller, upstream: TunnelStream
+    ) -> None:
         try:
             await self._carry(request, caller, upstream)
         except AccessDenied as error:
             await self._host.local_calls.note_refusal(get_tunnel_method(request), caller, error)
             raise TunnelError(f"at {self._id}: {error}", StatusCode.PERMISSION_DENIED) from error
 
-    async def _carry(self, request: TunnelRequest, caller: Caller, upstream: Stream) -> None:
+    async def _carry(self, request: TunnelRequest, caller: Caller, upstream: TunnelStream) -> None:
         """Authorizes, audits and relays one tunnel. Raises `AccessDenied` or `TunnelError`."""
         if max(map(len, (request.node, request.port, request.logs.component))) > MAX_NAME_LENGTH:
             message = f"node, port and log names must be at most {MAX_NAME_LENGTH} characters"

@@ -31,7 +31,7 @@ from controller.replica.journal import Journal
 from federation.events.aspects import NODE_SPEC
 from souverix.agent.v1 import nodelink_pb2, relay_pb2, relay_pb2_grpc
 from souverix.tasks import spawn
-from souverix.transport.flow import resumption_of
+from souverix.transport.flow import build_resumption
 from souverix.transport.fragments import FragmentError
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2
@@ -130,7 +130,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             heartbeat_interval=timedelta(seconds=self._timing.interval_s),
             silence_limit=timedelta(seconds=self._timing.leader_silence_s),
             max_nodes=MAX_NODES_PER_RELAY,
-            resumption=resumption_of(flow.reassembler),
+            resumption=build_resumption(flow.reassembler),
         )
         stream.answer(Response(welcome=welcome))
         return stream

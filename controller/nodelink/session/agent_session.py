@@ -52,7 +52,7 @@ from controller.replica.retrying_commits import commit
 from federation.errors import InvalidWrite
 from souverix.agent.v1 import nodelink_pb2
 from souverix.tasks import spawn
-from souverix.transport.flow import resumption_of
+from souverix.transport.flow import build_resumption
 from souverix.transport.fragments import FragmentError
 from souverix.trust.identity import Kind
 from souverix.trust.succession import truncate_installed_trust
@@ -325,7 +325,7 @@ class AgentSession:
             signed=self._signed_frames is not None,
             return_spread=timedelta(seconds=timing.spread_s),
             replicas=link_manager.links.advertised if link.supports_replicas else None,
-            resumption=resumption_of(link.flow.reassembler),
+            resumption=build_resumption(link.flow.reassembler),
         )
         link.send(Response(welcome=welcome))
         if self._session.state is SessionState.QUARANTINED:

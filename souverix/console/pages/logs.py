@@ -17,7 +17,7 @@ from souverix.console.forms.action import get_denial_reason
 from souverix.console.view import PageView
 from souverix.formatting import format_size
 from souverix.tasks import first_done, spawn
-from souverix.tunnels.endpoint import Endpoint, Local
+from souverix.tunnels.endpoint import Endpoint, LocalIO
 from souverix.tunnels.frames import TunnelError
 from souverix.v1 import node_pb2
 from souverix.v1.tunnel_pb2 import LogQuery, ReadLogsRequest, TunnelFrame
@@ -51,7 +51,7 @@ class _LogTunnel:
         self._unread: list[TunnelFrame] = []
         self.is_open = False
 
-    async def run(self, local: Local) -> None:
+    async def run(self, local: LocalIO) -> None:
         try:
             # Send no frames until the node responds, because the client may still fail over to another replica.
             self._unread.append(await self.receive())
@@ -108,7 +108,7 @@ class FollowedLog:
 
     async def _read(self) -> None:
         try:
-            await self.tunnel.run(Local(lambda: asyncio.sleep(0, b""), self._append))
+            await self.tunnel.run(LocalIO(lambda: asyncio.sleep(0, b""), self._append))
             self.end_reason = "the node closed the log stream"
         except ClientError as error:
             self.end_reason = error.message

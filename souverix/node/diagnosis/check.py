@@ -20,10 +20,10 @@ from souverix.node.settings import (
     AGENT_REQUIRES,
     RELAY_REQUIRES,
     Settings,
-    listeners_of,
+    get_listen_addresses,
     load_settings,
 )
-from souverix.node.storage.statedir import check_owner, open_to_read
+from souverix.node.storage.statedir import check_owner, open_read_only
 from souverix.node.updates.pin_files import find_unsafe_permissions
 from souverix.settings.toml_file import read_toml
 from souverix.telemetry.port import TelemetryUnavailable
@@ -86,7 +86,7 @@ def load_installation(installation: Installation) -> LoadedInstallation:
     if settings.tls is not None:
         kinds = (Kind.RELAY,) if installation.is_relay else AGENT_KINDS
         certificate = load_agent_certificate(settings.tls, node, kinds)
-    for setting, address in listeners_of(settings).items():
+    for setting, address in get_listen_addresses(settings).items():
         if problem := explain_unbindable(address):
             raise SettingsInvalid(f"{setting}: cannot listen on {address}: {problem}")
     try:
@@ -150,7 +150,7 @@ def _read_agent_keys(state_dir: Path) -> dict[str, bytes]:
     """Returns the public agent key of each node in a state directory. Raises StateDirUnusable, StateUnavailable."""
     if not (state_dir / "agent.db").exists():
         return {}
-    with contextlib.closing(open_to_read(state_dir)) as database:
+    with contextlib.closing(open_read_only(state_dir)) as database:
         rows = database.rows("SELECT node, private_key FROM node ORDER BY node")
     return {
         row["node"]: Ed25519PrivateKey.from_private_bytes(row["private_key"])

@@ -31,8 +31,8 @@ from souverix.join.listener import (
 from souverix.join.pending_key import KEY_FILE, TPM_KEYS_FILE, load_or_create_pending_key
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link.signing import next_key, run_with_key
-from souverix.node.storage.identity import Identity
-from souverix.node.storage.statedir import open_to_read
+from souverix.node.storage.identity import AgentIdentity
+from souverix.node.storage.statedir import open_read_only
 from souverix.tpm.errors import TpmError
 from souverix.trust import files
 from souverix.trust.authority import new_csr
@@ -324,8 +324,8 @@ async def recover_in_directory(
             raise SettingsInvalid(
                 "the CA was replaced, so recovery requires the agent key; pass --state-dir DIR"
             )
-        with closing(open_to_read(Path(state_dir))) as database:
-            return Identity(database, old.identity.name).sign(message)
+        with closing(open_read_only(Path(state_dir))) as database:
+            return AgentIdentity(database, old.identity.name).sign(message)
 
     paths = files.TrustFiles.in_directory(directory)
     old = paths.read()

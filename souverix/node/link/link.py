@@ -53,7 +53,7 @@ from souverix.node.link.link_states import (
     LinkState,
     LinkTrigger,
 )
-from souverix.transport.flow import Flow, new_reassembler, resumption_of
+from souverix.transport.flow import Flow, build_resumption, new_reassembler
 from souverix.transport.fragments import FragmentError
 from souverix.transport.path import MAX_SILENCE_S, PathEstimate
 
@@ -163,7 +163,7 @@ class Link:
     @property
     def resumption(self) -> nodelink_pb2.Resumption:
         """The fragments received on earlier streams, to be announced in the hello."""
-        return nodelink_pb2.Resumption(**resumption_of(self._reassembler))
+        return nodelink_pb2.Resumption(**build_resumption(self._reassembler))
 
     @property
     def closing_timeout_s(self) -> float:

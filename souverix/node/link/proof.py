@@ -11,7 +11,7 @@ from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import sign_key_binding
 from souverix.node.link.effects import SendProof
 from souverix.node.link.signing import run_with_key
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.tpm.errors import TpmError
 from souverix.trust.agent_proofs import (
     encryption_key_message,
@@ -28,7 +28,7 @@ async def build_proof(
     send: SendProof,
     node: str,
     run: str,
-    identity: Identity,
+    identity: AgentIdentity,
     secrets_key: Callable[[], bytes | None],
     credentials: Credentials | None,
 ) -> nodelink_pb2.AgentProof:

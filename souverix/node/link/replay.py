@@ -11,7 +11,7 @@ import math
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import ReplayRefused
 from souverix.node.storage.backlog import Backlog
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.trust.agent_proofs import (
     MAX_CUSTODY_REPORTS,
     chain_next,
@@ -33,7 +33,7 @@ class Replay:
     def __init__(
         self,
         backlog: Backlog,
-        identity: Identity,
+        identity: AgentIdentity,
         token: bytes | None,
         turn: nodelink_pb2.ReplayTurn,
     ) -> None:
@@ -59,7 +59,7 @@ class Replay:
         self._skip_staged()
 
     @classmethod
-    def for_relay_store(cls, backlog: Backlog, identity: Identity) -> Replay:
+    def for_relay_store(cls, backlog: Backlog, identity: AgentIdentity) -> Replay:
         """Starts a replay to a relay's store, with fixed limits that the relay cannot change. Raises
         StateUnavailable.
         """

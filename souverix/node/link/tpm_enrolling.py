@@ -35,7 +35,7 @@ from souverix.node.link.addresses import AddressBook
 from souverix.node.link.joining import PendingApproval, Sign, call_own_controller
 from souverix.node.link.signing import KEY_LOSS_ERRORS
 from souverix.node.settings import Settings
-from souverix.node.storage.identity import stored_agent_key
+from souverix.node.storage.identity import read_agent_key
 from souverix.tpm.device import Tpm, tpm_at
 from souverix.tpm.errors import TpmError
 from souverix.tpm.keys import NodeKeys
@@ -224,7 +224,7 @@ async def enroll_by_tpm(
         raise SettingsInvalid(
             "--tpm is not supported for relays, because a relay's TLS listener requires a key file"
         )
-    agent_key = stored_agent_key(Path(settings.state_dir)) if settings.state_dir else None
+    agent_key = read_agent_key(Path(settings.state_dir)) if settings.state_dir else None
     enrollment = TpmEnrollment(
         tpm=tpm_at(device),
         settings=settings,

@@ -21,7 +21,7 @@ from souverix.payloads.files import PayloadChunks
 from souverix.payloads.limited_link import apply_link_limits
 from souverix.payloads.link_limits import NO_LIMITS, LinkLimits
 from souverix.trust.channels import ClientTls
-from souverix.tunnels.attaching import Attacher, Work
+from souverix.tunnels.attaching import Attacher, TunnelHandler
 from souverix.v1 import node_pb2, payload_pb2
 
 MIN_SAMPLE_BYTES = 1024 * 1024
@@ -90,7 +90,7 @@ class Uplink:
         )
         self._attacher = Attacher(settings.node, tls, carry)
 
-    async def attach(self, node: str, id: bytes, work: Work) -> None:
+    async def attach(self, node: str, id: bytes, work: TunnelHandler) -> None:
         """Attaches to a tunnel (`Attacher.attach`)."""
         addresses = dict.fromkeys(filter(None, (self._preferred, *self._controllers)))
         await self._attacher.attach(list(addresses), node, id, work)

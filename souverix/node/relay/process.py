@@ -33,13 +33,13 @@ from souverix.node.relay.store import SCHEMA, RelayStore
 from souverix.node.relay.tunnels import RelayTunnels
 from souverix.node.relay.who_am_i import who_am_i_handler
 from souverix.node.settings import Settings
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir, open_database, open_when_writable
 from souverix.node.telemetry import (
+    BUFFERED_BYTES,
     BUFFERED_REPORTS,
-    CARRIED,
-    KEPT_BYTES,
     RELAY_SERVICE_NAME,
+    RELAYED_NODES,
     start_telemetry,
 )
 from souverix.node.version import AGENT_VERSION
@@ -119,9 +119,9 @@ async def _run_services(
             state.relay.oldest_buffered_time.CopyFrom(timestamp(oldest_us))
         state.relay.missing_payloads.extend(payloads.missing)
 
-    telemetry.gauge(CARRIED, lambda: [(count_nodes(),)])
+    telemetry.gauge(RELAYED_NODES, lambda: [(count_nodes(),)])
     telemetry.gauge(BUFFERED_REPORTS, lambda: [(store.buffered_reports,)])
-    telemetry.gauge(KEPT_BYTES, lambda: [(store.buffered_bytes,)])
+    telemetry.gauge(BUFFERED_BYTES, lambda: [(store.buffered_bytes,)])
     agent_settings = replace(settings, controllers=(settings.listen,), uplink=NO_LIMITS)
     agent = create_host_agent(
         agent_settings,
@@ -151,7 +151,7 @@ async def _run_services(
             tasks.create_task(agent.run(stop))
             if certificate is not None:
                 to_server, enrollment = certificate.to_controller, address_book.enrollment
-                sign = Identity(state.database, node).sign
+                sign = AgentIdentity(state.database, node).sign
                 renewer = Renewer(
                     certificate, to_server, controllers, enrollment, CHANCE, sign_as_agent=sign
                 )

@@ -34,7 +34,7 @@ from souverix.node.link.certificates import AgentCertificate, caller_key_hash
 from souverix.node.link.dialling import MAX_PAUSE_S, MAX_SPREAD_S, DialPlan
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 from souverix.node.logs import EventLog
-from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull, unsealed
+from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull, unwrap_frame
 from souverix.node.relay.store import RelayStore, StoredBatch, StoredWelcome
 from souverix.node.relay.upstream import Upstream
 from souverix.tasks import first_done, spawn
@@ -159,11 +159,11 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         is_welcomed, key = False, (hello.hello.node, hello.hello.source)
         try:
             async for frame in stream.frames():
-                if not is_welcomed and (content := unsealed(frame)).HasField("welcome"):
+                if not is_welcomed and (content := unwrap_frame(frame)).HasField("welcome"):
                     is_welcomed = True
                     self._welcomes[hello.hello.node] = StoredWelcome(hello.hello.source, content)
                 if key in self._overtaken:
-                    self._drop_if_durable(key, unsealed(frame))
+                    self._drop_if_durable(key, unwrap_frame(frame))
                 yield frame
         finally:
             reader.cancel()
@@ -297,17 +297,17 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 self._blocked.pop(node).set()
 
     def _drop_if_durable(self, key: tuple[str, str], frame: Response) -> None:
-        """Deletes a batch that its node has overtaken, once the controller tells the node that it has the reports."""
+        """Deletes a skipped batch once the controller has acknowledged the same reports directly to the node."""
         sequence = min(
             frame.report_ack.sequence or frame.welcome.reports_acknowledged, MAX_SEQUENCE
         )
         if sequence:
-            with suppress(StateUnavailable):  # The next session offers it.
+            with suppress(StateUnavailable):  # The batch is retried in the next session.
                 self._store.acknowledge(*key, sequence)
                 if self._store.batch_of(*key) is None:
                     self._overtaken.discard(key)
 
-    async def _forward_stored_batches(self, waiting: list[tuple[str, str]]) -> None:
+    async def _forward_stored_batches(self, batch_keys: list[tuple[str, str]]) -> None:
         slots, blocked = asyncio.Semaphore(MAX_CONCURRENT_DEPOSITS), self._blocked
 
         async def forward(node: str, source: str) -> None:
@@ -322,10 +322,10 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 if node in blocked:
                     blocked.pop(node).set()
 
-        await asyncio.gather(*(forward(node, source) for node, source in waiting))
+        await asyncio.gather(*(forward(node, source) for node, source in batch_keys))
 
     async def _forward_stored_batch(self, node: str, source: str) -> None:
-        """Offers a node's stored batch to the controller. If it is not accepted, it stays for the next session."""
+        """Offers a node's stored batch to the controller. A batch that is not accepted is kept for the next session."""
         batch = self._store.batch_of(node, source)
         if batch is None:
             return
@@ -342,9 +342,10 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
 
 
 class RelayRenewal(renewal_pb2_grpc.RenewalServiceServicer):
-    """Forwards renewals of agents' certificates to the controller, because agents behind a relay reach nothing else.
+    """Forwards certificate renewals to the controller for agents that can reach only the relay.
 
-    The relay must never see a private key. The agent signs what is forwarded, and only the agent can use the answer.
+    The relay never sees a private key. The agent signs the request, and the issued certificate is useless without the
+    agent's key.
     """
 
     def __init__(self, upstream: Upstream) -> None:
@@ -354,23 +355,27 @@ class RelayRenewal(renewal_pb2_grpc.RenewalServiceServicer):
     async def RenewCertificate(  # noqa: N802 the method's name in the contract
         self, request: renewal_pb2.RenewCertificateRequest, context: Any
     ) -> renewal_pb2.RenewCertificateResponse:
-        """Forwards an agent's renewal, and returns the controller's answer."""
-        presented = context.auth_context().get("x509_pem_cert")
-        if not presented or ssl.PEM_cert_to_DER_cert(presented[0].decode()) != request.certificate:
+        """Forwards an agent's renewal request and returns the controller's response."""
+        client_certificates = context.auth_context().get("x509_pem_cert")
+        if (
+            not client_certificates
+            or ssl.PEM_cert_to_DER_cert(client_certificates[0].decode()) != request.certificate
+        ):
             await context.abort(
                 grpc.StatusCode.PERMISSION_DENIED,
-                "an agent may renew only the certificate with which it is connected",
+                "an agent may renew only the certificate that it connected with",
             )
         channel = self._upstream.channel
         if channel is None or self._in_flight >= MAX_CONCURRENT_RENEWALS:
             await context.abort(
                 grpc.StatusCode.UNAVAILABLE,
-                "the relay cannot pass this on now: its controller is away, or many ask at once; try again later",
+                "the relay cannot forward the renewal because the controller is unreachable or too "
+                "many renewals are in progress; retry later",
             )
         self._in_flight += 1
         try:
             stub = renewal_pb2_grpc.RenewalServiceStub(channel)
-            answer: renewal_pb2.RenewCertificateResponse = await stub.RenewCertificate(
+            response: renewal_pb2.RenewCertificateResponse = await stub.RenewCertificate(
                 request, timeout=CALL_TIMEOUT_S
             )
         except grpc.aio.AioRpcError as error:
@@ -382,7 +387,7 @@ class RelayRenewal(renewal_pb2_grpc.RenewalServiceServicer):
             raise
         finally:
             self._in_flight -= 1
-        return answer
+        return response
 
 
 def _goodbye(

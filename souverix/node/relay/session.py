@@ -1,7 +1,7 @@
-"""One session of a relay with its controller: node indices, waiting frames, and the routing of incoming frames.
+"""A relay's session with its controller: assigns node indices, queues outgoing frames and routes incoming frames.
 
-The module is sans-IO: messages and times come in, messages come out. It must never change what nodes and controller
-send each other. The only exception are heartbeats without a nonce, which are sent and acknowledged in batches.
+This module does no I/O. It must never modify the frames between nodes and the controller. The only exception is
+heartbeats without a nonce, which are sent and acknowledged in batches.
 """
 
 from __future__ import annotations
@@ -26,61 +26,65 @@ Request = relay_pb2.RelayLinkServiceConnectRequest
 Response = relay_pb2.RelayLinkServiceConnectResponse
 
 MAX_BATCH_FRAMES = 1000
-"""Most frames in one message, by the protocol."""
+"""Protocol limit on the number of frames per message."""
 
 
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
-"""Largest message in either direction: a batch of 1 MiB and its last frame, which may be as large."""
+"""Maximum message size in either direction. It must fit a 1 MiB batch plus a final frame of the same size."""
 
 MAX_HEARTBEAT_DELAY_S = 1.0
-"""Longest time for which heartbeats are gathered. Below it, they wait a quarter of the round trip: on a thin line, the
-headers of one message for each heartbeat would take all the room."""
+"""Maximum time for which heartbeats are batched. The normal delay is a quarter of the round-trip time.
+
+Without batching, the per-message headers alone would saturate a slow link.
+"""
 
 HEARTBEAT_BURST = 4
-"""Batches of heartbeats that need not wait, so that the round trips of a small site stay as short as they are."""
+"""Number of heartbeat batches that may be sent without delay, so that batching adds no latency at a small site."""
 
 LATE_S, KEEPALIVE_S = 0.25, 1.0
-"""While the answer to its heartbeat is late by the first, an agent is told at the second interval that bytes arrive."""
+"""Once its heartbeat ack is `LATE_S` overdue, an agent gets a keepalive every `KEEPALIVE_S` while data still
+arrives.
+"""
 
 MAX_SESSION_FRAMES = 4 * MAX_BATCH_FRAMES
-"""Most frames of nodes that wait to be sent. Beyond it the relay reads nothing from its agents until there is room."""
+"""Maximum number of queued node frames. At the limit, the relay stops reading from its agents."""
 
 MAX_UNANSWERED_BATCHES = 256
-"""Most batches of heartbeats without an answer, several seconds of them. Beyond it the oldest is forgotten."""
+"""Maximum number of unacknowledged heartbeat batches, several seconds' worth. At the limit, the oldest is dropped."""
 
 MAX_ROUND_TRIP_US = 2**32 - 1
-"""Longest round trip that the message can hold: 71 minutes."""
+"""Largest round-trip time that fits in the message field, about 71 minutes."""
 
 MAX_WAITING_FRAMES = 256
-"""Most frames that wait for a slow agent. Beyond it the relay closes the stream; the next sends all again."""
+"""Maximum number of frames queued for a slow agent. At the limit its stream is closed; they are resent on reconnect."""
 
 UPSTREAM_LOST = nodelink_pb2.LinkGoodbye(
     reason=nodelink_pb2.LINK_END_UNSPECIFIED,
-    message="the relay lost its controller; dial again, or another address",
+    message="the relay lost its connection to the controller",
 )
 
 
 class RelaySessionBroken(Exception):
-    """The controller breaks the protocol; the relay must leave the session."""
+    """The controller violated the protocol, so the relay must close the session."""
 
 
 class RelaySessionFull(Exception):
-    """No further node can be carried."""
+    """The session has reached its node limit."""
 
 
-def unsealed(frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
-    """The content of a controller's frame, for those who carry it. Only the node can check the seal."""
+def unwrap_frame(frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
+    """Returns a controller frame's content without verifying the seal, which only the node can do."""
     if frame.HasField("sealed"):
         return nodelink_pb2.ConnectResponse.FromString(frame.sealed.frame)
     return frame
 
 
 class AgentStream:
-    """One agent's stream: the frames that wait for it."""
+    """The queue of frames to send to one agent."""
 
     def __init__(self) -> None:
         self._waiting: deque[nodelink_pb2.ConnectResponse] = deque()
-        #: Whether the controller sends nothing more.
+        #: Whether the controller's side of the stream is closed.
         self.is_over = False
         #: Whether the controller has answered the agent's hello.
         self.is_answered = False
@@ -88,19 +92,19 @@ class AgentStream:
         self._changed = asyncio.Event()
 
     def deliver(self, response: nodelink_pb2.ConnectResponse) -> None:
-        """Queue a frame from the controller to the node."""
+        """Queues a frame from the controller for the agent."""
         if self.is_over:
             return
         self._has_goodbye |= response.HasField("goodbye")
         self._put(response)
 
     def deliver_heartbeat_ack(self, ping_ms: int) -> None:
-        """Queue the acknowledgement of the heartbeat that carried this ping."""
-        answer = nodelink_pb2.HeartbeatAck(ping_ms=ping_ms)
-        self._put(nodelink_pb2.ConnectResponse(heartbeat_ack=answer))
+        """Queues an acknowledgement for the heartbeat with this ping value."""
+        ack = nodelink_pb2.HeartbeatAck(ping_ms=ping_ms)
+        self._put(nodelink_pb2.ConnectResponse(heartbeat_ack=ack))
 
     def ended(self) -> None:
-        """End the stream. If the controller said no goodbye, the agent is told that the relay lost its controller."""
+        """Closes the stream. Unless the controller sent a goodbye, tells the agent that the upstream link was lost."""
         if not self.is_over and not self._has_goodbye:
             self._put(nodelink_pb2.ConnectResponse(goodbye=UPSTREAM_LOST))
         self.is_over = True
@@ -126,21 +130,21 @@ class AgentStream:
 
 
 def new_flow(previous: Flow[Request, Response] | None = None) -> Flow[Request, Response]:
-    """The relay's end of a stream. It takes over what the previous one has measured and received."""
+    """Creates flow control for an upstream stream, reusing the previous stream's path estimate and fragments."""
     if previous is None:
         return Flow(Request, PathEstimate(), new_reassembler(MAX_MESSAGE_BYTES))
     return Flow(Request, previous.path, previous.reassembler)
 
 
-class _Unanswered(NamedTuple):
-    """A batch of heartbeats: when it was sent, and the pings of its nodes."""
+class _PendingHeartbeats(NamedTuple):
+    """An unacknowledged heartbeat batch: its send time and each node's ping value."""
 
     sent_s: float
     pings: list[tuple[AgentStream, int]]
 
 
 class RelaySession:
-    """A session, in monotonic seconds, from its welcome on. `wake` is called when something waits to be sent."""
+    """An established relay session. Times are monotonic seconds. `wake` is called when there is data to send."""
 
     def __init__(
         self,
@@ -163,13 +167,13 @@ class RelaySession:
         self._next_index = 0
         self._frames: FairQueue[relay_pb2.RelayedRequest] = FairQueue()
         self._deposits: deque[relay_pb2.Deposit] = deque()
-        #: The indices in the batch of frames that was begun last.
+        #: The node indices in the most recently started batch of frames.
         self._last_indices: set[int] = set()
         self._heartbeats: dict[int, nodelink_pb2.AgentHeartbeat] = {}
         self._batch = 0
         self._batch_at_s = self._keepalive_at_s = now_s
         self._gathers_until_s = now_s
-        self._unanswered: dict[int, _Unanswered] = {}
+        self._unanswered: dict[int, _PendingHeartbeats] = {}
 
     def __len__(self) -> int:
         return sum(stream is not None for stream in self._streams.values())
@@ -180,12 +184,12 @@ class RelaySession:
         return len(self._frames) < MAX_SESSION_FRAMES
 
     def is_silent(self, now_s: float) -> bool:
-        """Whether nothing was heard for too long. Then another replica may be leader."""
+        """Returns whether the idle timeout has expired, in which case the leader may have changed."""
         return now_s - self.heard_s > self._flow.silence_limit_s(self.silence_limit_s)
 
     @property
     def moved_s(self) -> float:
-        """When a fragment or a receipt arrived last."""
+        """The arrival time of the last fragment or receipt."""
         return self._flow.moved_s
 
     # Frames from nodes.
@@ -199,18 +203,18 @@ class RelaySession:
             self._next_index += 1
         else:
             raise RelaySessionFull(
-                f"the relay carries {self.max_nodes} nodes, as many as its controller allows"
+                f"the relay has reached its controller's limit of {self.max_nodes} nodes"
             )
         self._streams[index] = stream
         self.send(index, hello)
         return index
 
     def carries(self, index: int, stream: AgentStream) -> bool:
-        """Whether an index is still that of a stream. Once both sides have closed it, another node may have it."""
+        """Returns whether `index` still belongs to `stream`. An index is reused after both sides have closed it."""
         return self._streams.get(index) is stream
 
     def send(self, index: int, request: nodelink_pb2.ConnectRequest) -> None:
-        """Queues a frame of a node. Of a node's heartbeats, only the newest is kept."""
+        """Queues a frame from a node. Only the node's latest heartbeat is kept."""
         if self._streams.get(index) is None:
             return
         if request.HasField("heartbeat") and not request.heartbeat.nonce:
@@ -220,7 +224,7 @@ class RelaySession:
         self._wake()
 
     def close(self, index: int) -> None:
-        """Closes a node's stream. Its index is free again once the controller has closed it, too."""
+        """Closes a node's stream. Its index is freed when the controller has also closed the stream."""
         if self._streams.get(index) is None:
             return
         self._streams[index] = None
@@ -233,14 +237,14 @@ class RelaySession:
         self._wake()
 
     def deposit(self, deposit: relay_pb2.Deposit) -> None:
-        """Queues a stored batch. The caller bounds their number."""
+        """Queues a stored batch. The caller must limit the number of queued batches."""
         self._deposits.append(deposit)
         self._wake()
 
     # Messages to the controller.
 
     def messages(self, now_s: float) -> Iterator[Request]:
-        """Yields the messages that may be sent now. Frames wait for room on the line, and heartbeats do not."""
+        """Yields the messages to send now. Frames are subject to flow control, but heartbeats are not."""
         while (message := self._flow.next_frame(now_s) or self._next_message(now_s)) is not None:
             yield message
         is_due = now_s >= self._batch_at_s + self.heartbeat_s
@@ -251,13 +255,13 @@ class RelaySession:
             yield Request(heartbeats=self._heartbeat_batch(ready, now_s))
 
     def heartbeat_due_s(self, now_s: float) -> float:
-        """When the next batch of heartbeats is due. One is sent even if no node has sent a heartbeat."""
+        """Returns when the next heartbeat batch is due. A batch is sent even if it is empty."""
         is_gathering = self._heartbeats and now_s < self._gathers_until_s
         gathered_s = self._gathers_until_s if is_gathering else math.inf
         return min(gathered_s, self._batch_at_s + self.heartbeat_s)
 
     def _next_message(self, now_s: float) -> Request | None:
-        """Begins a batch of frames or a deposit. They take turns."""
+        """Starts sending the next batch of frames or stored batch, alternating between the two."""
         flow = self._flow
         if not flow.has_room:
             return None
@@ -272,7 +276,7 @@ class RelaySession:
         return flow.send(Request(requests={"requests": frames}), now_s)
 
     def _may_overtake(self, index: int) -> bool:
-        """Whether a heartbeat may be sent now. It must follow the hello."""
+        """Returns whether a node's heartbeat may bypass the frame queue. It must not arrive before the node's hello."""
         stream = self._streams.get(index)
         if stream is not None and stream.is_answered:
             return True
@@ -302,7 +306,7 @@ class RelaySession:
             for index, heartbeat in zip(indices, heartbeats, strict=True)
             if (stream := self._streams.get(index)) is not None
         ]
-        self._unanswered[self._batch] = _Unanswered(now_s, pings)
+        self._unanswered[self._batch] = _PendingHeartbeats(now_s, pings)
         if len(self._unanswered) > MAX_UNANSWERED_BATCHES:
             del self._unanswered[next(iter(self._unanswered))]
         return batch
@@ -310,7 +314,7 @@ class RelaySession:
     # Messages from the controller.
 
     def receive(self, response: Response, now_s: float) -> relay_pb2.DepositAck | None:
-        """Hands frames of the controller to their nodes. Returns the answer to a deposit, if it is one.
+        """Routes a controller message's frames to their nodes. Returns the message's `DepositAck`, if it has one.
 
         Raises `RelaySessionBroken`.
         """
@@ -333,23 +337,23 @@ class RelaySession:
                 for frame in response.responses.responses:
                     self._deliver(frame)
             case kind:
-                raise RelaySessionBroken(f"a frame of kind {kind or 'unknown'} out of place")
+                raise RelaySessionBroken(f"unexpected frame of kind {kind or 'unknown'}")
         if now_s >= self._keepalive_at_s:
             self._keep_agents(now_s)
         return None
 
     def _keep_agents(self, now_s: float) -> None:
-        """Tells the agents whose answers are held up on the line that bytes of the controller still arrive."""
+        """Sends keepalives to agents whose heartbeat acks are delayed while controller data is still arriving."""
         late_s = now_s - LATE_S - (self._flow.path.min_round_trip_s or 0.0)
-        late = takewhile(lambda batch: batch.sent_s < late_s, self._unanswered.values())
-        for stream in {stream for batch in late for stream, _ in batch.pings}:
+        late_batches = takewhile(lambda batch: batch.sent_s < late_s, self._unanswered.values())
+        for stream in {stream for batch in late_batches for stream, _ in batch.pings}:
             self._keepalive_at_s = now_s + KEEPALIVE_S
             stream.deliver_heartbeat_ack(0)
 
     def _deliver(self, frame: relay_pb2.RelayedResponse) -> None:
         index = frame.node
         if index not in self._streams:
-            raise RelaySessionBroken(f"a frame came under index {index}, which no node has")
+            raise RelaySessionBroken(f"received a frame for unknown node index {index}")
         stream = self._streams[index]
         if frame.HasField("closed"):
             if stream is not None:
@@ -362,7 +366,7 @@ class RelaySession:
             stream.deliver(frame.response)
 
     def end(self) -> None:
-        """Ends the session and the streams of all its nodes."""
+        """Closes the session and all of its node streams."""
         for stream in list(self._streams.values()):
             if stream is not None:
                 stream.ended()

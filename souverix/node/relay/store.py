@@ -1,7 +1,7 @@
-"""The relay's database: its identity, the last welcome of each node, and reports stored while its controller was away.
+"""The relay's database: its identity, each node's last welcome, and reports buffered during controller outages.
 
-One batch is stored for each node, as its agent signed it, until the controller has it, or for 30 days. The relay must
-never acknowledge a report itself.
+The relay stores one batch per node, exactly as the agent signed it, until the controller acknowledges it or 30 days
+pass. The relay must never acknowledge a report itself.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import StateDirUnusable
 from souverix.node.storage.statedir import Database
 
-MAX_KEPT_BYTES = 256 * 1024 * 1024
-"""Most bytes of reports stored: a day's reports of a thousand nodes, but little for a small disk."""
+MAX_BUFFERED_BYTES = 256 * 1024 * 1024
+"""Maximum size of the buffered reports. It holds a day of reports from 1,000 nodes and still fits on a small disk."""
 
 MAX_STORED_AGE_S = 30 * 86_400
-"""How long a report is stored that the controller does not accept, for example because its node was deleted."""
+"""Retention for reports that the controller does not accept, for example because the node was deleted."""
 
 MAX_WELCOMES = 100_000
-"""Most nodes whose last welcome is stored: five times what a relay carries at once."""
+"""Maximum number of stored welcomes, five times a relay's limit on connected nodes."""
 
 SCHEMA = """
 CREATE TABLE kept (
@@ -44,7 +44,7 @@ CREATE TABLE welcome (
 
 @dataclass(frozen=True, slots=True)
 class StoredBatch:
-    """A stored batch. `source` names the numbering of its reports; `time_us` is the time when the relay received it."""
+    """A stored report batch. `source` identifies the report sequence, and `time_us` is when the relay received it."""
 
     node: str
     source: str
@@ -53,23 +53,23 @@ class StoredBatch:
 
     @property
     def last(self) -> int:
-        """Number of its last report."""
+        """The sequence number of the batch's last report."""
         return int(self.batch.first_sequence) + len(self.batch.reports) - 1
 
 
 @dataclass(frozen=True, slots=True)
 class StoredWelcome:
-    """A node's last welcome: the controller's frame, and the source id of the agent that got it."""
+    """The last welcome frame relayed to a node, and the source ID of the agent that received it."""
 
     source: str
     frame: nodelink_pb2.ConnectResponse
 
 
 class RelayStore:
-    """The store of one relay. Every method raises StateUnavailable if the disk refuses."""
+    """A relay's persistent store. Every method raises StateUnavailable on a disk error."""
 
     def __init__(
-        self, database: Database, relay: str, max_stored_bytes: int = MAX_KEPT_BYTES
+        self, database: Database, relay: str, max_stored_bytes: int = MAX_BUFFERED_BYTES
     ) -> None:
         self._database = database
         self._max_stored_bytes = max_stored_bytes
@@ -79,7 +79,8 @@ class RelayStore:
             database.write("INSERT INTO relay VALUES (?, ?)", relay, self.source)
         elif row["relay"] != relay:
             raise StateDirUnusable(
-                f"the state directory belongs to relay {row['relay']}, not to {relay}; name another --state-dir"
+                f"the state directory belongs to relay {row['relay']}, not to {relay}; use a "
+                "different --state-dir"
             )
         else:
             self.source = row["source"]
@@ -88,16 +89,16 @@ class RelayStore:
 
     @property
     def is_full(self) -> bool:
-        """Whether no further report can be stored."""
+        """Whether the store has reached its size limit."""
         return self.buffered_bytes >= self._max_stored_bytes
 
     def oldest_us(self) -> int | None:
-        """When the oldest batch was received; None if there is none."""
+        """Returns when the oldest batch was received, or None if the store is empty."""
         row = self._database.row("SELECT MIN(time_us) FROM kept")
         return row[0] if row is not None else None
 
     def store_welcomes(self, welcomes: Iterable[tuple[str, StoredWelcome]]) -> None:
-        """Stores the last welcomes of nodes, in place of earlier ones."""
+        """Stores each node's latest welcome, replacing the previous one."""
         with self._database.transaction():
             for node, welcome in welcomes:
                 self._database.write(
@@ -114,17 +115,17 @@ class RelayStore:
                 )
 
     def welcome_of(self, node: str) -> StoredWelcome | None:
-        """A node's last welcome, or None."""
+        """Returns a node's last welcome, or None."""
         row = self._database.row("SELECT source, welcome FROM welcome WHERE node = ?", node)
         if row is None:
             return None
         return StoredWelcome(row["source"], nodelink_pb2.ConnectResponse.FromString(row["welcome"]))
 
     def store_batches(self, batches: Iterable[StoredBatch]) -> None:
-        """Stores batches as far as there is room; durable on return.
+        """Durably stores batches until the store is full.
 
-        An agent's later batch starts with the first report that its controller lacks. So it replaces an earlier batch,
-        unless it ends before it.
+        Every batch starts at the agent's first unacknowledged report, so a batch replaces the agent's stored batch if
+        it ends at a higher sequence number.
         """
         try:
             with self._database.transaction():
@@ -147,26 +148,26 @@ class RelayStore:
             self._count()
 
     def stored_batches(self) -> list[tuple[str, str]]:
-        """Node and source of all stored batches, the oldest first."""
+        """Returns the (node, source) keys of all stored batches, oldest first."""
         rows = self._database.rows("SELECT node, source FROM kept ORDER BY time_us")
         return [(row["node"], row["source"]) for row in rows]
 
     def batch_of(self, node: str, source: str) -> nodelink_pb2.ReplayChunk | None:
-        """The stored batch of an agent, or None."""
+        """Returns an agent's stored batch, or None."""
         row = self._database.row(
             "SELECT batch FROM kept WHERE node = ? AND source = ?", node, source
         )
         return None if row is None else nodelink_pb2.ReplayChunk.FromString(row["batch"])
 
     def acknowledge(self, node: str, source: str, sequence: int) -> None:
-        """Deletes the batch if the controller has all its reports, that is, those up to `sequence`."""
+        """Deletes an agent's batch if the acknowledged `sequence` covers all of its reports."""
         self._database.write(
             "DELETE FROM kept WHERE node = ? AND source = ? AND last <= ?", node, source, sequence
         )
         self._count()
 
     def expire(self, now_us: int) -> int:
-        """Deletes batches that no controller accepted for too long. Returns how many."""
+        """Deletes batches older than `MAX_STORED_AGE_S` and returns their count."""
         deleted = self._database.write(
             "DELETE FROM kept WHERE time_us < ?", now_us - MAX_STORED_AGE_S * 1_000_000
         )

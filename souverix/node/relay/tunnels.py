@@ -1,4 +1,4 @@
-"""Passes the tunnels of a relay's agents on. Only the controller can ask an agent for one."""
+"""Forwards tunnels between a relay's agents and the controller. Only the controller can request a tunnel."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from souverix.node.link.uplink import Uplink
 from souverix.node.tunnels.serving import MAX_ATTACHED
 from souverix.tasks import spawn
 from souverix.tunnels.frames import TunnelError
-from souverix.tunnels.hop import MAX_TUNNELS, Hop, ServedStream, first_of
+from souverix.tunnels.hop import MAX_TUNNELS, Hop, ServedStream, read_first_request
 from souverix.v1 import tunnel_pb2, tunnel_pb2_grpc
 
 
 class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
-    """Attaches at the controller for each agent that attaches here."""
+    """Attaches to a tunnel at the controller on behalf of each agent that attaches at the relay."""
 
     def __init__(self, relay: str, uplink: Uplink, certificate: AgentCertificate | None) -> None:
         self._relay, self._uplink, self._certificate = relay, uplink, certificate
@@ -28,20 +28,20 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
     async def AttachTunnel(  # noqa: N802 the method's name in the contract
         self, requests: AsyncIterator[tunnel_pb2.AttachTunnelRequest], context: Any
     ) -> AsyncGenerator[tunnel_pb2.AttachTunnelResponse, None]:
-        """Serves one tunnel. The controller checks its id."""
+        """Serves one tunnel. The controller validates the tunnel ID."""
         try:
-            first = await first_of(requests)
+            first = await read_first_request(requests)
             self._check(first.node, context)
         except TunnelError as error:
             await context.abort(error.code, str(error))
         node = first.node
-        below = ServedStream(requests, f"relay {self._relay} has lost the connection of {node}")
+        below = ServedStream(requests, f"relay {self._relay} lost its connection to {node}")
         task = spawn(
             self._uplink.attach(node, first.id, partial(Hop().run, below=below)), on_failure=None
         )
         self._open[node] += 1
         task.add_done_callback(lambda _: self._ended(node, below))
-        # If the agent goes away, the task still tells the controller.
+        # The task outlives this RPC, so that it can notify the controller if the agent disconnects.
         async for response in below.responses(tunnel_pb2.AttachTunnelResponse):
             yield response
 
@@ -49,7 +49,7 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
         if problem := self._certificate and self._certificate.check_agent(context, node):
             raise TunnelError(problem, StatusCode.PERMISSION_DENIED)
         if self._open.total() >= MAX_TUNNELS or self._open[node] >= MAX_ATTACHED:
-            raise TunnelError("the relay has too many tunnels", StatusCode.RESOURCE_EXHAUSTED)
+            raise TunnelError("the relay has too many open tunnels", StatusCode.RESOURCE_EXHAUSTED)
 
     def _ended(self, node: str, below: ServedStream) -> None:
         below.close()

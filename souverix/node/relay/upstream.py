@@ -1,6 +1,6 @@
-"""The relay's stream to its controller: dials, keeps one session open, and sends stored batches.
+"""The relay's upstream stream: connects to the controller, maintains one session, and delivers stored batches.
 
-`RelaySession` decides about frames. This module must never answer a node itself.
+`RelaySession` handles the frames. This module must never respond to a node itself.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ from souverix.node.relay.session import (
 )
 from souverix.node.version import AGENT_VERSION
 from souverix.tasks import first_done
-from souverix.transport.flow import resumption_of
+from souverix.transport.flow import build_resumption
 from souverix.trust.channels import ClientTls
 
 BATCH_DELAY_S = 0.02
-"""Pause before data is sent, so that many nodes share messages. It is short compared to a round trip."""
+"""Delay before sending, so that frames from many nodes share a message. It is short compared to a round trip."""
 
 DEPOSIT_TIMEOUT_S = 60.0
-"""Time limit for the answer to a stored batch, since fragments last moved. Without one, the next session sends it."""
+"""Timeout for a stored batch's acknowledgement, extended while fragments make progress. The next session retries."""
 
 _OPTIONS = channel_options(MAX_MESSAGE_BYTES)
 
 
-End = tuple[str, float | None]
-"""Why a stream ended, and after how many seconds the controller wants to be dialled again."""
+StreamEnd = tuple[str, float | None]
+"""The reason why a stream closed, and the retry delay in seconds if the controller requested one."""
 
 
 def _open_stream(channel: grpc.aio.Channel) -> Any:
@@ -53,7 +53,7 @@ def _open_stream(channel: grpc.aio.Channel) -> Any:
 
 @dataclass(eq=False)
 class Upstream:
-    """The stream to the controller, kept open until told to stop. `changed` is called when a session begins or ends."""
+    """Keeps a stream to the controller open until stopped. Calls `on_session_change` when a session opens or closes."""
 
     relay: str
     source: str
@@ -63,7 +63,7 @@ class Upstream:
     certificate: AgentCertificate | None = None
 
     def __post_init__(self) -> None:
-        #: The session with the controller and its connection, or None.
+        #: The current session and its channel, or None while disconnected.
         self.session: RelaySession | None = None
         self.channel: grpc.aio.Channel | None = None
         self._dialer = Dialer(_OPTIONS)
@@ -76,32 +76,32 @@ class Upstream:
         self._pending_acks: dict[tuple[str, str], asyncio.Future[relay_pb2.DepositAck | None]] = {}
 
     async def wait_for_room(self) -> None:
-        """Wait until the session accepts further frames, or is over."""
+        """Waits until the session can queue more frames or has closed."""
         while (session := self.session) is not None and not session.has_room:
             self._room.clear()
             await self._room.wait()
 
     async def deposit(self, deposit: relay_pb2.Deposit) -> relay_pb2.DepositAck | None:
-        """Send a stored batch. Returns the controller's answer, or None if there was none.
+        """Sends a stored batch and returns the controller's acknowledgement, or None if none arrives.
 
-        Only one batch of the same node and source may be sent at a time.
+        Only one batch per node and source may be in flight.
         """
         if (session := self.session) is None:
             return None
         key = (deposit.node, deposit.source)
-        answer = self._pending_acks[key] = asyncio.Future()
+        ack = self._pending_acks[key] = asyncio.Future()
         session.deposit(deposit)
         try:
-            left_s = DEPOSIT_TIMEOUT_S
-            while left_s > 0 and not answer.done():
-                await asyncio.wait({answer}, timeout=left_s)
-                left_s = session.moved_s + DEPOSIT_TIMEOUT_S - self._now_s()
-            return answer.result() if answer.done() else None
+            remaining_s = DEPOSIT_TIMEOUT_S
+            while remaining_s > 0 and not ack.done():
+                await asyncio.wait({ack}, timeout=remaining_s)
+                remaining_s = session.moved_s + DEPOSIT_TIMEOUT_S - self._now_s()
+            return ack.result() if ack.done() else None
         finally:
             self._pending_acks.pop(key, None)
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Dial again and again until `stop` is set; then say goodbye."""
+        """Connects and reconnects until `stop` is set, then sends a goodbye."""
         while not stop.is_set():
             next_dial = self.plan.next()
             await wait_for_any(stop, timeout_s=max(0.0, next_dial.not_before_s - self._now_s()))
@@ -119,14 +119,14 @@ class Upstream:
             steady = now_s - start_s >= STEADY_LINK_S
             self.plan.ended(self.plan.address, now_s, steady=steady, retry_after_s=retry_after_s)
 
-    async def _stream(self, addresses: Sequence[str], stop: asyncio.Event) -> End:
+    async def _stream(self, addresses: Sequence[str], stop: asyncio.Event) -> StreamEnd:
         tls = self.certificate.to_controller() if self.certificate else None
         self.plan.address = addresses[0]
         call = DialledCall(self.plan, self._dialer, self._dialer.open(addresses, tls), _open_stream)
         try:
             await first_done(call.opened(), stop.wait())
             if call.connection is None:
-                return "the relay stops", None
+                return "the relay is shutting down", None
             self.channel = call.connection.channel
             return await self._run_session(call, call.connection.route, stop, tls)
         except grpc.aio.AioRpcError as error:
@@ -134,7 +134,7 @@ class Upstream:
         except RelaySessionBroken as error:
             return str(error), None
         except (TimeoutError, asyncio.InvalidStateError):
-            return "no welcome in time", None
+            return "timed out waiting for the controller's welcome", None
         finally:
             self.channel = None
             self._end_session()
@@ -144,20 +144,20 @@ class Upstream:
 
     async def _run_session(
         self, call: Any, route: Route, stop: asyncio.Event, tls: ClientTls | None
-    ) -> End:
+    ) -> StreamEnd:
         flow = self._flow = new_flow(self._flow)
         hello = relay_pb2.RelayHello(
             relay=self.relay,
             source=self.source,
             relay_version=AGENT_VERSION,
-            resumption=resumption_of(flow.reassembler),
+            resumption=build_resumption(flow.reassembler),
         )
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             await call.write(relay_pb2.RelayLinkServiceConnectRequest(hello=hello))
             sent_s = self._now_s()
             first = await first_done(call.read(), stop.wait())
         if stop.is_set():
-            return "the relay stops", None
+            return "the relay is shutting down", None
         if first is grpc.aio.EOF:
             return "the controller closed the stream", None
         if first.HasField("goodbye"):
@@ -176,19 +176,19 @@ class Upstream:
             self._until_renewed(tls, route),
         )
 
-    async def _until_renewed(self, tls: ClientTls | None, route: Route) -> End:
-        """Returns once a renewed certificate was accepted on another connection, so that the stream ends."""
+    async def _until_renewed(self, tls: ClientTls | None, route: Route) -> StreamEnd:
+        """Waits until a renewed certificate has been accepted on a separate connection, which closes this stream."""
         if self.certificate is None or tls is None:
             await asyncio.Event().wait()
         else:
             await self.certificate.renewed(tls, route)
         return "the certificate was renewed", 0.0
 
-    async def _read(self, call: Any, session: RelaySession) -> End:
+    async def _read(self, call: Any, session: RelaySession) -> StreamEnd:
         while (response := await call.read()) is not grpc.aio.EOF:
             now_s = self._now_s()
             if session.is_silent(now_s):
-                return "the controller did not answer in time", None
+                return "timed out waiting for the controller", None
             if response.HasField("goodbye"):
                 return parse_goodbye(response.goodbye)
             if (ack := session.receive(response, now_s)) is not None:
@@ -198,17 +198,17 @@ class Upstream:
             self._wake.set()
         return "the controller closed the stream", None
 
-    async def _write(self, call: Any, session: RelaySession, stop: asyncio.Event) -> End:
+    async def _write(self, call: Any, session: RelaySession, stop: asyncio.Event) -> StreamEnd:
         while True:
             self._wake.clear()
             now_s = self._now_s()
             if session.is_silent(now_s):
-                return "the controller did not answer in time", None
+                return "timed out waiting for the controller", None
             if stop.is_set():
-                goodbye = nodelink_pb2.AgentGoodbye(reason="the relay stops")
+                goodbye = nodelink_pb2.AgentGoodbye(reason="the relay is shutting down")
                 await call.write(relay_pb2.RelayLinkServiceConnectRequest(goodbye=goodbye))
                 await call.done_writing()
-                return "the relay stops", None
+                return "the relay is shutting down", None
             for message in session.messages(now_s):
                 await call.write(message)
             self._room.set()
@@ -225,7 +225,7 @@ class Upstream:
         self._room.set()
         if session.is_silent(self._now_s()):
             self._flow.path.note_timeout()
-        for answer in self._pending_acks.values():
-            if not answer.done():
-                answer.set_result(None)
+        for ack in self._pending_acks.values():
+            if not ack.done():
+                ack.set_result(None)
         self.changed()

@@ -1,4 +1,4 @@
-"""A relay's answer to the `doctor` of a node behind it. It tells only what the relay itself knows."""
+"""Answers WhoAmI requests from `doctor` on nodes behind a relay, using only the relay's local state."""
 
 from __future__ import annotations
 
@@ -16,20 +16,21 @@ from souverix.v1 import access_pb2
 def who_am_i_handler(
     upstream: Upstream, certificate: AgentCertificate | None
 ) -> grpc.GenericRpcHandler:
-    """Returns the handler of AccessService.WhoAmI, the only method of that service that a relay has."""
+    """Returns the handler for WhoAmI, the only AccessService method that a relay implements."""
 
     async def who_am_i(_: bytes, context: Any) -> access_pb2.WhoAmIResponse:
-        answer = access_pb2.WhoAmIResponse(clock=datetime.now(UTC))
+        response = access_pb2.WhoAmIResponse(clock=datetime.now(UTC))
         if certificate is not None:
             if problem := certificate.check_agent(context):
                 await context.abort(grpc.StatusCode.UNAUTHENTICATED, problem)
             leaf = parse_pem(context.auth_context()["x509_pem_cert"][0])[0]
-            answer.principal = certificate_identity(leaf).principal
+            response.principal = certificate_identity(leaf).principal
         if upstream.session is None:
-            answer.link.rejection = (
-                f"the relay {upstream.relay} has no link to its controller: run doctor on its host"
+            response.link.rejection = (
+                f"relay {upstream.relay} is not connected to its controller; run `souverix-node "
+                "doctor` on the relay's host"
             )
-        return answer
+        return response
 
     handler: Any = grpc.unary_unary_rpc_method_handler(
         who_am_i, response_serializer=access_pb2.WhoAmIResponse.SerializeToString

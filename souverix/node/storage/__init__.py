@@ -1,1 +1,1 @@
-"""What an agent keeps in its state directory."""
+"""The agent's persistent state."""

@@ -1,8 +1,8 @@
-"""Reads and writes files in the agent's state directory without leaving it.
+"""File access that cannot escape the agent's state directory.
 
-The updating process has more rights than the agent, and the agent can change this directory at any moment. So no link
-is followed, only regular files are read, and no file is written in place. This module must not import gRPC, protobuf
-or asyncio.
+The updater service is more privileged than the agent, which can modify this directory at any time. This module
+therefore never follows symlinks, reads only regular files, and never writes a file in place. It must not import gRPC,
+protobuf or asyncio.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from typing import BinaryIO
 from souverix.trust.durable_files import write_durably
 
 MAX_FILE_BYTES = 16 * 1024 * 1024
-"""Largest file that is read into memory. A record holds a few configurations of 256 KiB, escaped as JSON."""
+"""Maximum size of a file read into memory. A record contains a few JSON-escaped configurations of up to 256 KiB."""
 
 
 class AgentFiles:
-    """A directory at `names` below `state_dir`. Every method raises OSError, also for a link or a special file.
+    """The subdirectory `names` of `state_dir`. Methods raise OSError on I/O errors, links and special files.
 
-    `state_dir` itself may be a link, because the node's owner names it.
+    `state_dir` itself may be a symlink, because the node's owner configures it.
     """
 
     def __init__(self, state_dir: Path, *names: str) -> None:
         self.state_dir = state_dir
-        self._names = tuple(map(_checked, names))
+        self._names = tuple(map(_validate_name, names))
         self.path = state_dir.joinpath(*names)
 
     def below(self, name: str) -> AgentFiles:
@@ -38,7 +38,7 @@ class AgentFiles:
         return AgentFiles(self.state_dir, *self._names, name)
 
     def create(self) -> None:
-        """Creates the directory and those above it, private, unless they exist."""
+        """Creates the directory and any missing parents, with owner-only permissions."""
         self.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         with self._entered(create=True):
             pass
@@ -50,18 +50,18 @@ class AgentFiles:
         return False
 
     def open(self, name: str, *, create: bool = False) -> BinaryIO:
-        """Opens a regular file for reading. `create` makes an empty one if there is none.
+        """Opens a regular file for reading. If `create` is set, a missing file is created empty.
 
-        Raises `OSError`, also for a special file or one with several links.
+        Raises `OSError` on failure, including for special files and files with multiple hard links.
         """
-        # Without O_NONBLOCK, opening a named pipe would wait for ever.
+        # Without O_NONBLOCK, opening a named pipe would block forever.
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | (os.O_CREAT if create else 0)
         with self._entered() as directory:
-            descriptor = os.open(_checked(name), flags, 0o600, dir_fd=directory)
-        found = os.fstat(descriptor)
-        if not stat.S_ISREG(found.st_mode) or found.st_nlink > 1:
+            descriptor = os.open(_validate_name(name), flags, 0o600, dir_fd=directory)
+        file_stat = os.fstat(descriptor)
+        if not stat.S_ISREG(file_stat.st_mode) or file_stat.st_nlink > 1:
             os.close(descriptor)
-            problem = "It is a hard link or a special file"
+            problem = "File is a hard link or a special file"
             raise OSError(errno.EINVAL, problem, str(self.path / name))
         return os.fdopen(descriptor, "rb")
 
@@ -73,54 +73,64 @@ class AgentFiles:
             return file.read(MAX_FILE_BYTES)
 
     def write(self, name: str, data: bytes) -> None:
-        """Replaces a file by a private one, durable on return. A link is replaced, not followed."""
+        """Durably replaces a file, with owner-only permissions. A symlink is replaced, not followed."""
         with self._entered() as directory:
-            write_durably(Path(f"/proc/self/fd/{directory}", _checked(name)), data, private=True)
+            write_durably(
+                Path(f"/proc/self/fd/{directory}", _validate_name(name)), data, private=True
+            )
 
     def rename(self, name: str, new_name: str) -> None:
-        """Gives a file another name in this directory."""
-        with self._entered() as at:
-            os.rename(_checked(name), _checked(new_name), src_dir_fd=at, dst_dir_fd=at)
+        """Renames a file within this directory."""
+        with self._entered() as directory:
+            os.rename(
+                _validate_name(name),
+                _validate_name(new_name),
+                src_dir_fd=directory,
+                dst_dir_fd=directory,
+            )
 
     def remove(self, name: str) -> None:
-        """Deletes a file, if there is one. Of a link, only the link is deleted."""
+        """Deletes a file if it exists. A symlink is deleted, not followed."""
         with contextlib.suppress(FileNotFoundError), self._entered() as directory:
-            os.unlink(_checked(name), dir_fd=directory)
+            os.unlink(_validate_name(name), dir_fd=directory)
 
     def version_of(self, name: str) -> tuple[int, int] | None:
         """Returns a value that changes when the file is replaced, or None if there is no such file."""
         with contextlib.suppress(FileNotFoundError), self._entered() as directory:
-            found = os.stat(_checked(name), dir_fd=directory, follow_symlinks=False)
-            return found.st_ino, found.st_mtime_ns
+            file_stat = os.stat(_validate_name(name), dir_fd=directory, follow_symlinks=False)
+            return file_stat.st_ino, file_stat.st_mtime_ns
         return None
 
-    def copy_to(self, copy: Path) -> None:
-        """Copies the directory to a new one, with owners and modes, but without set-user-id and set-group-id bits.
+    def copy_to(self, destination: Path) -> None:
+        """Copies the directory tree, preserving owners and modes except for the setuid and setgid bits.
 
-        Leaves out hard links, special files, and links that may lead outside.
+        Skips hard links, special files, and symlinks that could point outside the tree.
         """
-        copy.mkdir(mode=0o700, parents=True)
-        with self._entered() as at:
-            for name in os.listdir(at):
-                found, new = os.stat(name, dir_fd=at, follow_symlinks=False), copy / name
-                if stat.S_ISDIR(found.st_mode):
-                    self.below(name).copy_to(new)
-                elif stat.S_ISREG(found.st_mode) and found.st_nlink == 1:
-                    with self.open(name) as file, new.open("xb") as written:
-                        shutil.copyfileobj(file, written)
+        destination.mkdir(mode=0o700, parents=True)
+        with self._entered() as directory:
+            for name in os.listdir(directory):
+                file_stat, target = (
+                    os.stat(name, dir_fd=directory, follow_symlinks=False),
+                    destination / name,
+                )
+                if stat.S_ISDIR(file_stat.st_mode):
+                    self.below(name).copy_to(target)
+                elif stat.S_ISREG(file_stat.st_mode) and file_stat.st_nlink == 1:
+                    with self.open(name) as file, target.open("xb") as output:
+                        shutil.copyfileobj(file, output)
                 else:
-                    if stat.S_ISLNK(found.st_mode):
-                        to = Path(os.readlink(name, dir_fd=at))
-                        if not to.is_absolute() and ".." not in to.parts:
-                            new.symlink_to(to)
+                    if stat.S_ISLNK(file_stat.st_mode):
+                        link_target = Path(os.readlink(name, dir_fd=directory))
+                        if not link_target.is_absolute() and ".." not in link_target.parts:
+                            target.symlink_to(link_target)
                     continue
-                with contextlib.suppress(PermissionError):  # The service need not be root.
-                    os.chown(new, found.st_uid, found.st_gid)
-                new.chmod(found.st_mode & 0o777)
+                with contextlib.suppress(PermissionError):  # The service may not run as root.
+                    os.chown(target, file_stat.st_uid, file_stat.st_gid)
+                target.chmod(file_stat.st_mode & 0o777)
 
     @contextlib.contextmanager
     def _entered(self, *, create: bool = False) -> Iterator[int]:
-        """Yields a descriptor of the directory. Unlike a path, it cannot be made to lead elsewhere."""
+        """Yields a descriptor for the directory. Unlike a path, a descriptor cannot be redirected by a symlink."""
         flags = os.O_RDONLY | os.O_DIRECTORY
         directory = os.open(self.state_dir, flags)
         try:
@@ -128,19 +138,22 @@ class AgentFiles:
                 if create:
                     with contextlib.suppress(FileExistsError):
                         os.mkdir(name, 0o700, dir_fd=directory)
-                above, directory = directory, os.open(name, flags | os.O_NOFOLLOW, dir_fd=directory)
-                os.close(above)
+                parent, directory = (
+                    directory,
+                    os.open(name, flags | os.O_NOFOLLOW, dir_fd=directory),
+                )
+                os.close(parent)
             yield directory
         except OSError as error:
             if error.errno in (errno.ELOOP, errno.ENOTDIR):
-                problem = "Links are not followed in the agent's state directory"
+                problem = "Symlinks are not allowed in the agent's state directory"
                 raise OSError(error.errno, problem, str(self.path)) from error
             raise
         finally:
             os.close(directory)
 
 
-def _checked(name: str) -> str:
+def _validate_name(name: str) -> str:
     if name in ("", ".", "..") or "/" in name or "\0" in name:
-        raise OSError(errno.EINVAL, "It is a path, not the name of a file", name)
+        raise OSError(errno.EINVAL, "Expected a file name, not a path", name)
     return name

@@ -1,16 +1,18 @@
-"""The backlog: reports that the controller has not yet acknowledged, in order.
+"""The backlog: a durable, ordered queue of reports that the controller has not acknowledged, with their blob chunks.
 
-Live and replayed reports take the same path: each report is appended here, sent from here, and deleted once it is
-acknowledged. The backlog also keeps the chunks that reports name.
+Live and replayed reports take the same path: each is appended to the backlog, sent from it, and deleted once
+acknowledged.
 
-The controller needs numbers without gaps, and the backlog is bounded. Both are possible because **a report gets its
-number only when it is first handed out to be sent**, durably. A numbered report is never changed or dropped. An
-unnumbered report may be dropped when the backlog is full, if a newer unnumbered report of its kind supersedes it.
-(Reports are complete values: a newer inventory replaces an older one.) So no number is ever missing, the newest value
-of each kind always arrives, and dropped reports are counted.
+Invariant: **a report is durably assigned its sequence number only when it is about to be sent**, and a numbered report
+is never changed or dropped. This keeps the sequence free of gaps even though the backlog has a size limit. When the
+backlog is full, it drops and counts unnumbered reports that a newer unnumbered report of the same kind supersedes. Each
+report is a complete snapshot, so the latest value of each kind always arrives. The design is specific to Souverix.
 
-Events are no values: none replaces another, and none is dropped. `local_events` limits how many wait. The kind of their
-rows is "event" and the program, so that they can be counted.
+For example, a node sends inventory A as number 7 and loses its link. It appends inventories B and C, and the full
+backlog drops B. After reconnecting, the node resends A as 7 and sends C as 8.
+
+Events are not snapshots, so they are never superseded or dropped; `local_events` limits their number. Their rows have
+the kind "event PROGRAM", so that they can be counted per program.
 """
 
 from __future__ import annotations
@@ -22,27 +24,29 @@ from google.protobuf.message import DecodeError
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import StateUnavailable
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import Database, Row
 
 MAX_REPORTS = 4096
-"""Most reports kept besides events: two weeks of reports at five-minute intervals, a few MB. It is far above the send
-window."""
+"""Maximum number of stored reports, excluding events: two weeks at five-minute intervals, or a few MB.
+
+This is much larger than the send window.
+"""
 
 MAX_STORED_CHUNK_BYTES = 64 * 1024 * 1024
-"""Most bytes of chunks kept: hundreds of different package lists, but little for a small disk."""
+"""Maximum size of the stored chunks. It holds hundreds of distinct package lists and still fits on a small disk."""
 
 NUMBERING_BATCH = 32
-"""Reports numbered in one durable write, so that a replay does not wait for the disk once per report."""
+"""Number of sequence numbers assigned per transaction, so that a replay does not sync the disk for every report."""
 
 
 class Backlog:
-    """One node's backlog. Every method raises StateUnavailable if the disk refuses."""
+    """One node's backlog. Every method raises StateUnavailable on a disk error."""
 
     def __init__(
         self,
         database: Database,
-        identity: Identity,
+        identity: AgentIdentity,
         max_reports: int = MAX_REPORTS,
         max_chunk_bytes: int = MAX_STORED_CHUNK_BYTES,
     ) -> None:
@@ -59,11 +63,11 @@ class Backlog:
 
     @property
     def oldest(self) -> int:
-        """Number of the oldest unacknowledged report, even if it is not assigned yet; 0 if no report waits."""
+        """The sequence number that the oldest unacknowledged report has or will get, or 0 if the backlog is empty."""
         return self.acknowledged + 1 if self.waiting else 0
 
     def append(self, report: nodelink_pb2.Report, chunks: Mapping[str, bytes]) -> int:
-        """Store a report and the chunks that it names by digest; durable on return. Returns how many were dropped."""
+        """Durably stores a report and its chunks, keyed by digest. Returns the number of older reports dropped."""
         kind = report.WhichOneof("body")
         if kind == "local_event":
             kind = f"event {report.local_event.program}"
@@ -87,10 +91,9 @@ class Backlog:
         return dropped
 
     def next_after(self, sequence: int) -> nodelink_pb2.Report | None:
-        """The first report numbered above `sequence`, or None if none waits. Numbers waiting reports if necessary.
+        """Returns the first report after `sequence`, or None if there is none. Assigns sequence numbers as needed.
 
-        Raises StateUnavailable if the stored report is damaged. It is never skipped, because its number would be
-        missing.
+        Raises StateUnavailable if the stored report is corrupt, because skipping it would leave a gap.
         """
         while (row := self._first_above(sequence)) is None:
             if not self._number_batch():
@@ -99,14 +102,15 @@ class Backlog:
             report = nodelink_pb2.Report.FromString(row["body"])
         except DecodeError as error:
             raise StateUnavailable(
-                f"report {row['sequence']} is damaged on the disk; if it cannot be restored, move the state "
-                f"directory away and have the key given up: souverixctl delete agent-key {self._node} --reason TEXT"
+                f"report {row['sequence']} is corrupt on disk; if you cannot restore it, move the "
+                f"state directory aside and run `souverixctl delete agent-key {self._node} --reason "
+                "TEXT`"
             ) from error
         report.sequence = row["sequence"]
         return report
 
     def acknowledge(self, sequence: int) -> int:
-        """Delete all reports up to `sequence`, because the controller has them. Returns how many were deleted."""
+        """Deletes the acknowledged reports up to and including `sequence`, and returns their count."""
         if sequence <= self.acknowledged:
             return 0
         with self._database.transaction():
@@ -123,7 +127,7 @@ class Backlog:
         return len(acknowledged_rows)
 
     def chunk(self, digest: str) -> bytes | None:
-        """The chunk with this digest, or None if no waiting report names it."""
+        """Returns the chunk with this digest, or None if no stored report references it."""
         row = self._database.row(
             "SELECT data FROM chunk JOIN report_chunk USING (digest) JOIN report USING (entry) "
             "WHERE digest = ? AND node = ? LIMIT 1",
@@ -133,10 +137,10 @@ class Backlog:
         return None if row is None else bytes(row["data"])
 
     def reset_sequence(self) -> None:
-        """Take a new source id and number reports from 1 again. No waiting report is lost, and all is reported again.
+        """Generates a new source ID and renumbers the stored reports from 1. The full state is then reported again.
 
-        Needed when the controller's count contradicts ours: one of the two was restored from an older copy. Otherwise
-        the controller would take reused numbers for repeats, or would wait for a gap that can never be filled.
+        This is needed when the controller and agent disagree on the sequence because one was restored from a backup.
+        Otherwise the controller would discard reused numbers as duplicates, or wait forever for a gap to be filled.
         """
         with self._database.transaction():
             self._identity.renew_source()
@@ -145,7 +149,7 @@ class Backlog:
         self.acknowledged = self.numbered = 0
 
     def events_waiting(self) -> Counter[str]:
-        """How many events of each program wait."""
+        """Returns the number of unacknowledged events per program."""
         rows = self._database.rows(
             "SELECT kind, COUNT(*) AS n FROM report WHERE node = ? AND kind LIKE 'event %' GROUP BY kind",
             self._node,
@@ -199,7 +203,9 @@ class Backlog:
         return reports > self._max_reports or chunk_bytes > self._max_chunk_bytes
 
     def _oldest_superseded(self) -> int:
-        """Entry of an unnumbered report that a newer one supersedes, telemetry before state; 0 if there is none."""
+        """Returns the row ID of the oldest superseded unnumbered report, or 0. Actual state reports are
+        dropped last.
+        """
         return self._database.number(
             "SELECT MIN(entry) FROM report WHERE node = ? AND sequence IS NULL AND kind NOT LIKE 'event %' "
             "GROUP BY kind HAVING COUNT(*) > 1 ORDER BY kind = 'actual_state' LIMIT 1",
@@ -207,7 +213,7 @@ class Backlog:
         )
 
     def _delete(self, entry: int) -> None:
-        """Deletes a report, and the chunks that no other report names."""
+        """Deletes a report and any chunks that no other report references."""
         self._database.write(
             "DELETE FROM chunk WHERE digest IN (SELECT digest FROM report_chunk WHERE entry = ?) AND NOT EXISTS "
             "(SELECT 1 FROM report_chunk WHERE report_chunk.digest = chunk.digest AND entry <> ?)",

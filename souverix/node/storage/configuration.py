@@ -1,9 +1,9 @@
-"""Stores the configurations of components without an updater, as files `NAME.json` that other programs can read.
+"""Stores the configurations of unmanaged components as `NAME.json` files for other processes to read.
 
-Files are replaced atomically. The reported hash is computed from the file, so hash and content always agree.
+Files are replaced atomically. The reported hash is computed from the file, so the hash and content always agree.
 
-Only that file holds secrets in plaintext. `.NAME.json` keeps the encrypted values for reports. With keys in a TPM, a
-file with secrets is a symbolic link to tmpfs.
+Only `NAME.json` contains plaintext secrets. `.NAME.json` stores the encrypted values for reporting. If the node's keys
+are in a TPM, a file that contains secrets is a symlink to tmpfs.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ MAX_DOCUMENTS = 16
 """Maximum number of stored documents. Every report includes all of them."""
 
 MAX_DOCUMENT_BYTES = 256 * 1024
-"""Largest document, in canonical JSON.
+"""Maximum document size in canonical JSON.
 
-A report contains the document, and reports travel in messages of at most 1 MiB.
+Reports include the document and are limited to 1 MiB.
 """
 
 
@@ -45,8 +45,8 @@ class Configuration:
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
-    """The policy in force; the last applied configuration comes from it. `version` is "" if it has none."""
+class ActivePolicy:
+    """The active policy, which supplied the last applied configuration. `version` is "" if it is unversioned."""
 
     bundle: str
     version: str
@@ -78,21 +78,21 @@ class ConfigurationStore:
         names = sorted({*self.names, name})
         if len(names) > MAX_DOCUMENTS:
             raise CommandRefused(
-                f"the node already stores {MAX_DOCUMENTS} configurations: "
-                "remove one with --updater NAME=removed"
+                f"too many stored configurations (limit {MAX_DOCUMENTS}); remove one with --updater "
+                "NAME=removed"
             )
         canonical = check_document(document)
         config = canonical.decode()
         target = self._directory / f"{name}.json"
         try:
-            readable = self.secrets.decrypted(config)
+            plaintext = self.secrets.decrypted(config)
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._remember_declared(name, config)
-            self._write(target, readable, has_secrets=PREFIX in config)
+            self._write(target, plaintext, has_secrets=PREFIX in config)
         except SecretUnreadable as error:
             raise StateUnavailable(str(error)) from error
         except OSError as error:
-            raise StateUnavailable(f"{target} cannot be written: {error.strerror}") from error
+            raise StateUnavailable(f"cannot write {target}: {error.strerror}") from error
         self._database.change_node(self._node, documents=json.dumps(names), config_time_us=now_us)
         return Configuration(document, sha256_digest(canonical))
 
@@ -100,20 +100,20 @@ class ConfigurationStore:
         """Deletes a component's document. Raises StateUnavailable."""
         file = self._directory / f"{name}.json"
         try:
-            if memory := self.secrets.tmpfs_directory():
-                (memory / file.name).unlink(missing_ok=True)
+            if tmpfs_directory := self.secrets.tmpfs_directory():
+                (tmpfs_directory / file.name).unlink(missing_ok=True)
             file.unlink(missing_ok=True)
             self._declared_file(name).unlink(missing_ok=True)
         except OSError as error:
-            raise StateUnavailable(f"{file} cannot be deleted: {error.strerror}") from error
+            raise StateUnavailable(f"cannot delete {file}: {error.strerror}") from error
         self._last_encrypted.pop(name, None)
-        remaining = [each for each in self.names if each != name]
+        remaining = [other for other in self.names if other != name]
         self._database.change_node(self._node, documents=json.dumps(remaining))
 
     def restore(self) -> bool:
-        """Moves the documents with secrets to tmpfs, and writes those again that a boot has taken away.
+        """Moves documents that contain secrets to tmpfs, and recreates those lost in a reboot.
 
-        Returns whether it wrote any. One that it cannot write is tried again by the next call.
+        Returns whether any document was written. Documents that fail are retried on the next call.
         """
         has_written = False
         for file in self._directory.glob("[!.]*.json"):
@@ -124,26 +124,26 @@ class ConfigurationStore:
                     config := self._without_secrets(file.stem)
                 ):
                     self._remember_declared(file.stem, config)
-                    for left_over in list_temporary_files(self._directory):
-                        erase(left_over)
+                    for temp_file in list_temporary_files(self._directory):
+                        erase(temp_file)
                 else:
                     continue
                 self._write(file, self.secrets.decrypted(config), has_secrets=True)
                 has_written = True
         return has_written
 
-    def _write(self, file: Path, readable: str, *, has_secrets: bool) -> None:
-        memory = self.secrets.tmpfs_directory()
-        if memory is not None and has_secrets and self.secrets.is_in_tpm:
-            write_durably(memory / file.name, readable.encode(), private=True)
-            replace_with_symlink(file, memory / file.name)
+    def _write(self, file: Path, plaintext: str, *, has_secrets: bool) -> None:
+        tmpfs_directory = self.secrets.tmpfs_directory()
+        if tmpfs_directory is not None and has_secrets and self.secrets.is_in_tpm:
+            write_durably(tmpfs_directory / file.name, plaintext.encode(), private=True)
+            replace_with_symlink(file, tmpfs_directory / file.name)
             return
-        write_durably(file, readable.encode())
-        if memory is not None:
-            (memory / file.name).unlink(missing_ok=True)
+        write_durably(file, plaintext.encode())
+        if tmpfs_directory is not None:
+            (tmpfs_directory / file.name).unlink(missing_ok=True)
 
-    def follow(self, policy: Policy | None, now_us: int) -> None:
-        """Durably records the policy that the node follows. Raises StateUnavailable."""
+    def follow(self, policy: ActivePolicy | None, now_us: int) -> None:
+        """Durably records the node's active policy. Raises StateUnavailable."""
         self._database.change_node(
             self._node,
             config_time_us=now_us,
@@ -151,46 +151,51 @@ class ConfigurationStore:
             policy_version=policy and policy.version,
         )
 
-    def last_applied(self) -> tuple[Policy | None, int | None]:
-        """The policy in force, and the time when something was last put in force; None if there is none.
+    def last_applied(self) -> tuple[ActivePolicy | None, int | None]:
+        """Returns the active policy and the time when configuration was last applied. Either may be None.
 
         Raises StateUnavailable.
         """
         row = self._database.node(self._node)
-        policy = None if row["policy"] is None else Policy(row["policy"], row["policy_version"])
+        policy = (
+            None if row["policy"] is None else ActivePolicy(row["policy"], row["policy_version"])
+        )
         return policy, row["config_time_us"]
 
     def read(self, name: str) -> Configuration:
         """Returns a component's document. Raises StateUnavailable if its file is missing or not a JSON object."""
         file = self._directory / f"{name}.json"
         try:
-            if file.is_symlink() and not file.exists():  # This says why it has not come back.
+            # The tmpfs file was not restored after a reboot. Try to decrypt it, which raises the underlying cause.
+            if file.is_symlink() and not file.exists():
                 declared, *_ = json.loads(self._declared_file(file.stem).read_bytes())
                 self.secrets.decrypted(declared)
             config = self._last_encrypted[name] = self._without_secrets(name)
-        except SecretNotDelivered as error:  # To apply it again would not help.
-            raise StateUnavailable(f"{file} cannot be read: {error}") from error
+        except SecretNotDelivered as error:  # Reapplying would not help.
+            raise StateUnavailable(f"cannot read {file}: {error}") from error
         except (OSError, ValueError, SecretUnreadable) as error:
-            raise StateUnavailable(f"{file} cannot be read: {error}; apply it again") from error
+            raise StateUnavailable(
+                f"cannot read {file}: {error}; apply the configuration again"
+            ) from error
         return Configuration(json.loads(config, parse_int=float), sha256_digest(config.encode()))
 
     def config_hash(self, name: str) -> str:
-        """Returns the hash of a component's document, or an empty string if it has no readable one."""
+        """Returns the hash of a component's document, or "" if the document is missing or unreadable."""
         try:
             return self.read(name).digest if name in self.names else ""
         except StateUnavailable:
             return ""
 
     def declared(self) -> list[str]:
-        """The stored documents as they were declared, in canonical JSON, as far as they can be read."""
-        found: list[str] = []
+        """Returns the stored documents as declared, in canonical JSON. Unreadable files are skipped."""
+        documents: list[str] = []
         for file in self._directory.glob(".*.json"):
             with contextlib.suppress(OSError, ValueError):
-                found += json.loads(file.read_bytes())
-        return found
+                documents += json.loads(file.read_bytes())
+        return documents
 
     def _without_secrets(self, name: str) -> str:
-        """A stored document in canonical JSON, with its secret values encrypted.
+        """Returns a stored document in canonical JSON, with its secrets encrypted.
 
         Raises OSError, ValueError, SecretUnreadable.
         """
@@ -199,9 +204,9 @@ class ConfigurationStore:
         return self.secrets.hidden(canonical, [*declared, self._last_encrypted.get(name, "")])
 
     def _remember_declared(self, name: str, config: str) -> None:
-        """Stores how the secret values are declared, before the document itself changes. Raises OSError.
+        """Stores a document's encrypted form before its plaintext file is replaced. Raises OSError.
 
-        After a crash, the document can be the new one or the present one, so both are stored.
+        After a crash the plaintext file may be either the old or the new version, so both encrypted forms are stored.
         """
         declared = [config]
         with contextlib.suppress(OSError, ValueError, SecretUnreadable):
@@ -217,9 +222,12 @@ def check_document(document: dict[str, Json]) -> bytes:
     try:
         canonical = rfc8785.dumps(document)
     except ValueError as error:
-        raise CommandRefused(f"the document cannot be kept as JSON: {error}") from error
+        raise CommandRefused(
+            f"the document cannot be encoded as canonical JSON: {error}"
+        ) from error
     if len(canonical) > MAX_DOCUMENT_BYTES:
         raise CommandRefused(
-            f"the document has {len(canonical)} bytes, at most {MAX_DOCUMENT_BYTES} are kept; split it"
+            f"the document is too large ({len(canonical)} bytes, limit {MAX_DOCUMENT_BYTES}); split "
+            "it into smaller documents"
         )
     return canonical

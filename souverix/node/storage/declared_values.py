@@ -51,7 +51,9 @@ class DeclaredValues:
         Other components are forgotten unless they are in `existing`. `config_hash_of` returns the hash of the
         configuration that a component uses now, which is never evicted.
         """
-        components = {name: each for name, each in self._components.items() if name in existing}
+        components = {
+            name: declared for name, declared in self._components.items() if name in existing
+        }
         for name, target in targets.items():
             has_version, hashes = components.pop(name, _Declared(False, []))
             if target.config_hash and target.config_hash not in hashes:

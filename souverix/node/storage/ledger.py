@@ -1,7 +1,8 @@
-"""The ledger: the commands that reached the node, and the result of each.
+"""The command ledger: a durable record of the commands that a node has received, and their results.
 
-It makes both delivery semantics possible. A command is recorded before it runs, and its result before it is sent. So a
-repeated command is answered from the ledger and never runs twice, even after a crash.
+It implements both at-least-once and at-most-once delivery. A command is recorded before it runs, and its result is
+recorded before it is sent. A redelivered command is therefore answered from the ledger instead of running again, even
+after a crash.
 """
 
 from __future__ import annotations
@@ -17,53 +18,53 @@ from souverix.state_machine import Transition, Transitions
 from souverix.v1 import command_pb2
 
 PURGE_SKEW_S = 3600
-"""How long an entry is kept after its command has expired, so that no command runs twice if the clock is set back."""
+"""How long an entry is kept after its command expires, so that a backward clock jump cannot make it run twice."""
 
 MAX_ENTRIES = 10_000
-"""Most entries; each takes about 1 KB once it is finished."""
+"""Maximum number of entries. A finished entry takes about 1 KB."""
 
 MAX_OPEN = 64
-"""Most commands that wait or run. Each keeps its action, which may be 256 KiB."""
+"""Maximum number of pending or running commands. Each stores its action, which can be 256 KiB."""
 
-INTERRUPTED = "interrupted: the agent stopped while the command ran, and it may run at most once"
+INTERRUPTED = "interrupted: the agent stopped while the command was running, and at-most-once commands are not retried"
 
 
 class EntryState(StrEnum):
-    """The state of a command at this node."""
+    """The state of a command on this node."""
 
     PENDING = "PENDING"
     BEGUN = "BEGUN"
     FINISHED = "FINISHED"
 
 
-class Trigger(Enum):
-    """What happens to a command."""
+class LedgerTrigger(Enum):
+    """The events that change a command's state."""
 
     BEGIN = auto()
     FINISH = auto()
     PUT_BACK = auto()
 
 
-TRANSITIONS: Final[Transitions[EntryState, Trigger]] = {
-    (EntryState.PENDING, Trigger.BEGIN): Transition(
-        EntryState.BEGUN, "its turn came, which is recorded before it runs"
+TRANSITIONS: Final[Transitions[EntryState, LedgerTrigger]] = {
+    (EntryState.PENDING, LedgerTrigger.BEGIN): Transition(
+        EntryState.BEGUN, "the command is next in the queue and is about to run"
     ),
-    (EntryState.PENDING, Trigger.FINISH): Transition(
-        EntryState.FINISHED, "refused, expired or cancelled before it ran"
+    (EntryState.PENDING, LedgerTrigger.FINISH): Transition(
+        EntryState.FINISHED, "the command was rejected, expired or was cancelled before it ran"
     ),
-    (EntryState.BEGUN, Trigger.FINISH): Transition(
-        EntryState.FINISHED, "it ran, or was interrupted and must not run again"
+    (EntryState.BEGUN, LedgerTrigger.FINISH): Transition(
+        EntryState.FINISHED, "the command completed, or was interrupted and must not run again"
     ),
-    (EntryState.BEGUN, Trigger.PUT_BACK): Transition(
-        EntryState.PENDING, "interrupted, and running it again does no harm"
+    (EntryState.BEGUN, LedgerTrigger.PUT_BACK): Transition(
+        EntryState.PENDING, "the command was interrupted and is safe to run again"
     ),
 }
-"""All transitions, with their reasons. FINISHED is final."""
+"""The transition table. FINISHED is a terminal state."""
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
-    """A command that waits or runs. Times are microseconds since 1970 by the agent's clock."""
+class LedgerEntry:
+    """A pending or running command. Times are microseconds since the Unix epoch on the agent's clock."""
 
     command_id: str
     at_most_once: bool
@@ -73,7 +74,7 @@ class Entry:
 
 
 class Ledger:
-    """One node's ledger. Every method raises StateUnavailable if the disk refuses."""
+    """One node's command ledger. Every method raises StateUnavailable on a disk error."""
 
     def __init__(self, database: Database, node: str, max_entries: int = MAX_ENTRIES) -> None:
         self._database = database
@@ -81,22 +82,22 @@ class Ledger:
         self._max_entries = max_entries
 
     def knows(self, command_id: str) -> bool:
-        """Whether this command was recorded before."""
+        """Returns whether the command is already recorded."""
         return self._row(command_id) is not None
 
     def has_room(self, now_us: int) -> bool:
-        """Whether one more command can be recorded. Deletes expired entries to make room."""
+        """Returns whether another command can be recorded, after purging expired entries if the ledger is full."""
         count = self._database.number("SELECT COUNT(*) FROM command WHERE node = ?", self._node)
         return count < self._max_entries or self.purge(now_us, acknowledged_only=False) > 0
 
     def open_commands(self) -> int:
-        """The number of commands that wait or run."""
+        """Returns the number of pending or running commands."""
         return self._database.number(
             "SELECT COUNT(*) FROM command WHERE node = ? AND state <> 'FINISHED'", self._node
         )
 
     def record(self, frame: nodelink_pb2.CommandFrame, receive_us: int, expire_us: int) -> None:
-        """Record a waiting command; durable on return."""
+        """Durably records a pending command."""
         self._database.write(
             "INSERT INTO command (node, command_id, state, at_most_once, action, receive_us, expire_us) "
             "VALUES (?, ?, 'PENDING', ?, ?, ?, ?)",
@@ -108,15 +109,15 @@ class Ledger:
             expire_us,
         )
 
-    def next_pending(self) -> Entry | None:
-        """The command that has waited longest, or None."""
+    def next_pending(self) -> LedgerEntry | None:
+        """Returns the oldest pending command, or None."""
         return next(iter(self._entries(EntryState.PENDING, 1)), None)
 
-    def begun(self) -> list[Entry]:
-        """Commands recorded as running. After a restart, these are the interrupted ones."""
+    def begun(self) -> list[LedgerEntry]:
+        """Returns the commands recorded as running. After a restart, these are the interrupted commands."""
         return self._entries(EntryState.BEGUN, MAX_OPEN)
 
-    def _entries(self, state: EntryState, limit: int) -> list[Entry]:
+    def _entries(self, state: EntryState, limit: int) -> list[LedgerEntry]:
         rows = self._database.rows(
             "SELECT * FROM command WHERE node = ? AND state = ? ORDER BY entry LIMIT ?",
             self._node,
@@ -124,7 +125,7 @@ class Ledger:
             limit,
         )
         return [
-            Entry(
+            LedgerEntry(
                 row["command_id"],
                 bool(row["at_most_once"]),
                 action_pb2.ResolvedAction.FromString(row["action"]),
@@ -135,23 +136,23 @@ class Ledger:
         ]
 
     def begin(self, command_id: str) -> bool:
-        """Record that the command runs now; durable on return. Returns False if it no longer waits."""
-        return self._transition(command_id, EntryState.PENDING, Trigger.BEGIN)
+        """Durably marks a command as running. Returns False if it is no longer pending."""
+        return self._transition(command_id, EntryState.PENDING, LedgerTrigger.BEGIN)
 
     def requeue(self, command_id: str) -> bool:
-        """Let an interrupted command wait again."""
-        return self._transition(command_id, EntryState.BEGUN, Trigger.PUT_BACK)
+        """Returns an interrupted command to the pending state."""
+        return self._transition(command_id, EntryState.BEGUN, LedgerTrigger.PUT_BACK)
 
     def finish(self, before: EntryState, result: nodelink_pb2.CommandResult) -> bool:
-        """Record the result of a command; durable on return. Returns False if its state is not `before`."""
+        """Durably records a command's result. Returns False if the command is not in the state `before`."""
         columns = {"result": result.SerializeToString(), "action": None}
-        return self._transition(result.command_id, before, Trigger.FINISH, **columns)
+        return self._transition(result.command_id, before, LedgerTrigger.FINISH, **columns)
 
     def _transition(
-        self, command_id: str, before: EntryState, trigger: Trigger, **columns: object
+        self, command_id: str, before: EntryState, trigger: LedgerTrigger, **columns: object
     ) -> bool:
         if (before, trigger) not in TRANSITIONS:
-            raise ValueError(f"no transition from {before} by {trigger.name}")
+            raise ValueError(f"no transition from {before} on {trigger.name}")
         changes = "".join(f", {column} = ?" for column in columns)
         changed = self._database.write(
             f"UPDATE command SET state = ?{changes} WHERE node = ? AND command_id = ? AND state = ?",  # noqa: S608
@@ -164,14 +165,14 @@ class Ledger:
         return changed == 1
 
     def result(self, command_id: str) -> nodelink_pb2.CommandResult | None:
-        """The recorded result, or None if there is none yet."""
+        """Returns the recorded result, or None if there is none yet."""
         row = self._row(command_id)
         if row is None or row["result"] is None:
             return None
         return nodelink_pb2.CommandResult.FromString(row["result"])
 
     def unacknowledged(self) -> list[str]:
-        """Ids of commands whose result the controller has not acknowledged, in the order of arrival."""
+        """Returns the IDs of commands with unacknowledged results, in arrival order."""
         rows = self._database.rows(
             "SELECT command_id FROM command WHERE node = ? AND state = 'FINISHED' AND acknowledged = 0 ORDER BY entry",
             self._node,
@@ -179,7 +180,7 @@ class Ledger:
         return [row["command_id"] for row in rows]
 
     def held(self) -> list[str]:
-        """Ids of the newest commands that wait, run or have an unacknowledged result: at most MAX_OPEN."""
+        """Returns the IDs of the newest pending, running or unacknowledged commands, up to MAX_OPEN."""
         rows = self._database.rows(
             "SELECT command_id FROM command WHERE node = ? AND acknowledged = 0 ORDER BY entry DESC LIMIT ?",
             self._node,
@@ -188,7 +189,7 @@ class Ledger:
         return [row["command_id"] for row in rows]
 
     def acknowledge(self, command_id: str) -> None:
-        """Record that the controller has the result. The entry is kept to detect repeats, until it is purged."""
+        """Marks a result as acknowledged. The entry is kept for deduplication until it is purged."""
         self._database.write(
             "UPDATE command SET acknowledged = 1 WHERE node = ? AND command_id = ? AND state = 'FINISHED'",
             self._node,
@@ -196,10 +197,10 @@ class Ledger:
         )
 
     def purge(self, now_us: int, *, acknowledged_only: bool = True) -> int:
-        """Delete finished entries whose expiry is more than PURGE_SKEW_S ago. Returns how many.
+        """Deletes finished entries that expired more than PURGE_SKEW_S ago, and returns their count.
 
-        A later repeat does not run either, because it has expired. Results that the controller does not have are kept
-        longer, unless room is needed.
+        A later redelivery does not run, because the command has expired. Unacknowledged results are deleted only if
+        `acknowledged_only` is false.
         """
         return self._database.write(
             "DELETE FROM command WHERE node = ? AND state = 'FINISHED' AND expire_us < ? AND acknowledged >= ?",
@@ -214,10 +215,17 @@ class Ledger:
         )
 
 
-def outcome(
+def build_result(
     command_id: str, state: command_pb2.DeliveryState, now_us: int, error_message: str = ""
 ) -> nodelink_pb2.CommandResult:
-    """A result without output."""
+    """Builds a command result that has no output.
+
+    Args:
+        command_id: The command that the result belongs to.
+        state: The final delivery state.
+        now_us: The completion time, in microseconds since the Unix epoch.
+        error_message: Why the command did not succeed, if applicable.
+    """
     return nodelink_pb2.CommandResult(
         command_id=command_id, state=state, error_message=error_message, time=timestamp(now_us)
     )

@@ -1,9 +1,9 @@
-"""The node's key for secret values in its configurations, and what is done with it (docs/use/policies.md).
+"""Decrypts, re-encrypts and masks the secrets in a node's configurations (docs/use/policies.md).
 
-The key is a file in the state directory. The agent makes and publishes it. The process that updates components reads
-it, so this module must not import gRPC, protobuf or asyncio.
+The secrets key is a file in the state directory. The agent generates it and publishes the public key. The updater
+service also reads it, so this module must not import gRPC, protobuf or asyncio.
 
-With keys in a TPM, local keys on tmpfs take the place of that file. The agent puts them there (`tpm_secrets`).
+If the node's keys are in a TPM, the agent replaces that file with local keys on tmpfs (see `tpm_secrets`).
 """
 
 from __future__ import annotations
@@ -32,65 +32,71 @@ if TYPE_CHECKING:
 KEY_FILE = "secrets.key"
 
 WRAPPED_FILE = "secrets.wrapped"
-"""Holds `WrappedKeys`. While `KEY_FILE` exists too, the node works as one without a TPM."""
+"""The file that stores `WrappedKeys`. As long as `KEY_FILE` also exists, the node behaves as if it had no TPM."""
 
 MAX_LOCAL_KEYS = 16
-"""Most keys in `WRAPPED_FILE`. Each move into the TPM adds one, and then the oldest goes."""
+"""Maximum number of keys in `WRAPPED_FILE`. Each switch to TPM keys adds one; at the limit the oldest is dropped."""
 
 FIELDS_FILE = "secret-fields.json"
-"""Names the fields that ever had secret values on this node. It shows none of these values."""
+"""The file that lists every field that has ever held a secret on this node. It contains no secret values."""
 
 MAX_FIELDS_BYTES = 256 * 1024
-"""Largest list of these fields: as large as a configuration. Then it starts over with the newest configuration."""
+"""Maximum size of the secret field list. At the limit, the list is reset to the latest configuration's fields."""
 
-KEPT_FILE = "secrets.json"
-"""The secrets that the node was sent, encrypted for its key: by id, the names of the field and the text."""
+SECRETS_FILE = "secrets.json"
+"""The file that stores the secrets delivered to the node. It maps each secret ID to a field path and ciphertext."""
 
 MAX_UNUSED_BYTES = 64 * 1024
-"""How much is kept of the secrets that are no longer in use, to mask them in logs: about 300 passwords."""
+"""Space for unused secrets, which are retained so that they can still be masked in logs: about 300 passwords."""
 
 MASK = "[secret]"
 
-WITHHELD = "[withheld: secrets cannot be masked until the TPM answers]\n"
+WITHHELD = "[withheld: secrets cannot be masked until the TPM responds]\n"
 
 _DISK_INFO = b"souverix.local-files.v1"
 
 MIN_MASKED_LINE = 8
-"""A single line of a secret is masked from this many characters on. Shorter ones, such as "}", are everywhere."""
+"""Minimum length for masking a single line of a multi-line secret. Shorter lines, such as "}", are too common."""
 
-#: Secrets by id: the names of the field, and the value, encrypted for the node.
-Kept = Mapping[str, tuple[secret_values.SecretPath, str]]
+#: Maps each secret ID to its field path and its value, encrypted for the node.
+StoredSecrets = Mapping[str, tuple[secret_values.SecretPath, str]]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WrappedKeys:
-    """The node's local keys, encrypted for the key in its TPM."""
+    """The node's local keys, encrypted with its TPM key."""
 
     #: The agent's `secrets_directory`.
     root: str
     tpm_key_id: str
     local_key_id: str
-    #: In hexadecimal. In clear, it has 32 bytes for each key, the present one first.
+    #: Hex-encoded. The plaintext has 32 bytes per key, with the current key first.
     ciphertext: str
 
     def file(self, state_dir: Path) -> Path:
-        """Returns where the keys are in clear, on tmpfs."""
+        """Returns the tmpfs path of the plaintext keys."""
         return directory_in(Path(self.root), state_dir) / Path(f"{self.local_key_id}.keys").name
 
     def keys_in(self, raw: bytes) -> tuple[EncryptionKey, ...]:
-        """Reads the keys in clear. Raises ValueError for others: after a boot, another user may have been first."""
+        """Parses the plaintext keys.
+
+        Raises ValueError if they are not the expected keys, because another user could create the tmpfs file first
+        after a reboot.
+        """
         from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
         size = secret_values.X25519_BYTES
-        starts = range(0, len(raw), size)[:MAX_LOCAL_KEYS]
-        keys = tuple(X25519PrivateKey.from_private_bytes(raw[at : at + size]) for at in starts)
+        offsets = range(0, len(raw), size)[:MAX_LOCAL_KEYS]
+        keys = tuple(
+            X25519PrivateKey.from_private_bytes(raw[offset : offset + size]) for offset in offsets
+        )
         if not keys or secret_values.encryption_key_id(keys[0].public_key()) != self.local_key_id:
-            raise ValueError("these are other keys")
+            raise ValueError("the keys do not match the expected key ID")
         return keys
 
 
 class NodeSecrets:
-    """The secret values of the node with this state directory. Configurations are canonical JSON."""
+    """The secrets of the node that uses a state directory. Configurations are passed as canonical JSON."""
 
     def __init__(self, state_dir: Path) -> None:
         self.state_dir = state_dir
@@ -100,35 +106,35 @@ class NodeSecrets:
 
     @property
     def is_in_tpm(self) -> bool:
-        """Whether the key is in a TPM. Then no secret may be on the disk in clear."""
+        """Whether the secrets key is protected by a TPM, in which case no plaintext secret may be written to disk."""
         return (self.state_dir / WRAPPED_FILE).exists() and not self._file.exists()
 
     @property
     def is_used(self) -> bool:
-        """Whether the node ever had a secret."""
-        return self._fields_file.exists() or (self.state_dir / KEPT_FILE).exists()
+        """Whether the node has ever had a secret."""
+        return self._fields_file.exists() or (self.state_dir / SECRETS_FILE).exists()
 
     def wrapped(self) -> WrappedKeys | None:
-        """Returns None if the key never was in a TPM. Raises SecretUnreadable."""
+        """Returns the TPM-wrapped keys, or None if the node has never used a TPM. Raises SecretUnreadable."""
         try:
             return from_table(WrappedKeys, json.loads(self._files.read(WRAPPED_FILE)))
         except FileNotFoundError:
             return None
         except (OSError, ValueError, TypeError) as error:
             raise SecretUnreadable(
-                f"{self.state_dir / WRAPPED_FILE} cannot be read: {error}; delete it, "
-                "and set the node's own secrets again"
+                f"cannot read {self.state_dir / WRAPPED_FILE}: {error}; delete the file and set the "
+                "node-specific secrets again"
             ) from error
 
     def tmpfs_directory(self) -> Path | None:
-        """Returns the agent's directory on tmpfs; None if the key never was in a TPM. Raises SecretUnreadable."""
+        """Returns the agent's tmpfs directory, or None if the node has never used a TPM. Raises SecretUnreadable."""
         wrapped = self.wrapped()
         return wrapped.file(self.state_dir).parent if wrapped else None
 
     def keys(self) -> tuple[EncryptionKey, ...]:
-        """Returns the keys that need no TPM, the present one first.
+        """Returns the local decryption keys, with the current key first.
 
-        Raises SecretUnreadable; SecretNotDelivered if the TPM has not decrypted them since the boot.
+        Raises SecretUnreadable, or SecretNotDelivered if the TPM has not unwrapped the keys since the last boot.
         """
         if self.is_in_tpm:
             return self.keys_on_tmpfs()
@@ -139,7 +145,7 @@ class NodeSecrets:
             return (key,)
 
     def keys_on_tmpfs(self) -> tuple[EncryptionKey, ...]:
-        """Returns the keys of `WRAPPED_FILE`. Raises SecretUnreadable; SecretNotDelivered if they are not on tmpfs."""
+        """Reads the unwrapped keys from tmpfs. Raises SecretUnreadable, or SecretNotDelivered if they are missing."""
         if (wrapped := self.wrapped()) is None:
             raise SecretUnreadable(f"{self.state_dir / WRAPPED_FILE} is missing")
         file = wrapped.file(self.state_dir)
@@ -147,102 +153,112 @@ class NodeSecrets:
             return wrapped.keys_in(AgentFiles(Path(wrapped.root), file.parent.name).read(file.name))
         except (OSError, ValueError) as error:
             raise SecretNotDelivered(
-                "the secrets wait for the TPM; if this lasts, see secrets_key_unavailable in the agent's log"
+                "waiting for the TPM to decrypt secrets; if this persists, look for "
+                "secrets_key_unavailable in the agent's log"
             ) from error
 
     def for_disk(self, value: object) -> str:
-        """Encrypts a JSON value for this node. It is no secret of any configuration. Raises SecretUnreadable."""
-        plain = json.dumps(value).encode()
-        plain += b" " * (-len(plain) % secret_values.BLOCK_BYTES)
-        data = secret_values.hpke_suite().encrypt(plain, self.keys()[0].public_key(), _DISK_INFO)
+        """Encrypts a JSON value for local storage. The result is not valid as a configuration secret.
+
+        Raises SecretUnreadable.
+        """
+        plaintext = json.dumps(value).encode()
+        plaintext += b" " * (-len(plaintext) % secret_values.BLOCK_BYTES)
+        data = secret_values.hpke_suite().encrypt(
+            plaintext, self.keys()[0].public_key(), _DISK_INFO
+        )
         return base64.b64encode(data).decode()
 
     def from_disk(self, text: str) -> Any:
-        """Decrypts a result of `for_disk`. Raises SecretUnreadable."""
+        """Decrypts a value encrypted with `encrypt_local`. Raises SecretUnreadable."""
         from cryptography.exceptions import InvalidTag
 
         for key in self.keys():
             with suppress(InvalidTag, ValueError):
                 data = base64.b64decode(text)
                 return json.loads(secret_values.hpke_suite().decrypt(data, key, _DISK_INFO))
-        raise SecretUnreadable("it is damaged, or the TPM was cleared or replaced")
+        raise SecretUnreadable("the data is corrupt, or the TPM was cleared or replaced")
 
     def decrypted(self, config: str) -> str:
-        """The configuration with its secret values in clear. Raises SecretUnreadable, OSError."""
+        """Returns the configuration with its secrets decrypted. Raises SecretUnreadable, OSError."""
         if secret_values.PREFIX not in config:
             return config
         try:
-            readable = secret_values.decrypt_secrets(
-                _read(config), self.keys(), (), self._delivered()
+            plaintext = secret_values.decrypt_secrets(
+                _parse_json(config), self.keys(), (), self._delivered()
             )
         except SecretUnreadable as error:
             if isinstance(error, SecretNotDelivered) or self.wrapped() is None:
                 raise
             if not self.is_in_tpm:
                 raise SecretNotDelivered(
-                    "the node no longer uses the keys in its TPM: start it with their certificate, or set its own "
-                    "secrets again"
+                    "the secrets were encrypted for TPM keys that the node no longer uses; start the "
+                    "agent with the TPM certificate, or set the node-specific secrets again"
                 ) from error
-            # The agent hands over only what it has decrypted, so the local key is another one since.
+            # The agent forwards only configurations that it could decrypt, so the local key must have changed since.
             raise SecretUnreadable(
-                "the node's own secrets were lost when its TPM was cleared or replaced: set them again"
+                "the node-specific secrets were lost when the TPM was cleared or replaced; set them again"
             ) from error
         self._secret_fields([config])
-        return _canonical(readable)
+        return _canonical(plaintext)
 
     def hidden(self, config: str, declared: Iterable[str]) -> str:
-        """The configuration as it may leave the node: with its secret values encrypted.
+        """Returns the configuration with its secrets encrypted, so that it can be reported.
 
-        `declared` are the configurations from which it can come, the likeliest first. Empty ones are ignored.
-
-        Raises SecretUnreadable if the node's key, or the list of secret fields, cannot be read, and OSError.
+        `declared` lists the declared configurations that it may derive from, most likely first. Empty strings are
+        ignored. Raises OSError, or SecretUnreadable if the secrets key or the secret field list cannot be read.
         """
-        known = list(dict.fromkeys(filter(None, declared)))
-        fields = self._secret_fields(known) if config else {}
+        candidates = list(dict.fromkeys(filter(None, declared)))
+        fields = self._secret_fields(candidates) if config else {}
         if not fields or fields.keys().isdisjoint(json.loads(config)):
             return config
         return _canonical(
             secret_values.conceal_secrets(
-                _read(config), fields, [*map(_read, known)], self.keys(), (), self._delivered()
+                _parse_json(config),
+                fields,
+                [*map(_parse_json, candidates)],
+                self.keys(),
+                (),
+                self._delivered(),
             )
         )
 
-    def keep(self, sent: Kept, in_use: Callable[[], Iterable[str]]) -> None:
-        """Stores secrets that the node was sent. Only the agent calls it. Raises OSError.
+    def keep(self, delivered: StoredSecrets, in_use: Callable[[], Iterable[str]]) -> None:
+        """Stores secrets delivered to the node. Only the agent calls this method. Raises OSError.
 
-        `in_use` returns the configurations that the node has, or may go back to. Their secrets stay.
+        `in_use` returns the current configurations and rollback targets, whose secrets are never evicted.
         """
-        kept = self._kept()
-        if sent.items() <= kept.items():
+        stored = self._kept()
+        if delivered.items() <= stored.items():
             return
-        used = {
+        used_ids = {
             secret_values.compute_secret_id(text)
             for config in filter(None, in_use())
-            for _, text in secret_values.iter_secrets(_read(config))
+            for _, text in secret_values.iter_secrets(_parse_json(config))
         }
-        newest_first, room_bytes = dict(sent), MAX_UNUSED_BYTES
-        for secret_id, entry in kept.items():
-            if secret_id not in sent:
-                room_bytes -= 0 if secret_id in used else len(json.dumps(entry))
-                if secret_id in used or room_bytes >= 0:
+        newest_first, remaining_bytes = dict(delivered), MAX_UNUSED_BYTES
+        for secret_id, entry in stored.items():
+            if secret_id not in delivered:
+                remaining_bytes -= 0 if secret_id in used_ids else len(json.dumps(entry))
+                if secret_id in used_ids or remaining_bytes >= 0:
                     newest_first[secret_id] = entry
-        self._files.write(KEPT_FILE, json.dumps(newest_first).encode())
+        self._files.write(SECRETS_FILE, json.dumps(newest_first).encode())
 
     def masked(self, text: str) -> str:
-        """What a program has printed, without the secrets that the node keeps and can decrypt."""
+        """Masks every stored secret that the node can decrypt in `text`, such as a process's output."""
         return self.masker()(text) if text else text
 
     def masker(self) -> Callable[[str], str]:
-        """Returns `masked` for the present secrets, which it decrypts only once."""
+        """Returns a reusable masking function for the current secrets, which are decrypted only once."""
         forms: set[str] = set()
-        kept = self._kept()
+        stored = self._kept()
         try:
-            keys = self.keys() if kept else ()
+            keys = self.keys() if stored else ()
         except SecretUnreadable:
             return (lambda _: WITHHELD) if self.is_in_tpm else str
-        for names, text in kept.values():
+        for names, text in stored.values():
             with suppress(SecretUnreadable):
-                forms.update(_forms_of(secret_values.decrypt_secrets(text, keys, names)))
+                forms.update(_printed_forms(secret_values.decrypt_secrets(text, keys, names)))
 
         def mask(text: str) -> str:
             for form in sorted(filter(None, forms), key=len, reverse=True):
@@ -251,41 +267,46 @@ class NodeSecrets:
 
         return mask
 
-    def _kept(self) -> Kept:
-        """A damaged file counts as empty: the next configuration replaces it."""
+    def _kept(self) -> StoredSecrets:
+        """Reads the stored secrets. A corrupt file is treated as empty and is replaced with the next configuration."""
         try:
-            found = json.loads(self._files.read(KEPT_FILE))
+            entries = json.loads(self._files.read(SECRETS_FILE))
             return {
-                key: (tuple(map(str, names)), str(text)) for key, (names, text) in found.items()
+                key: (tuple(map(str, names)), str(text)) for key, (names, text) in entries.items()
             }
         except (OSError, ValueError, TypeError, AttributeError):
             return {}
 
     def _delivered(self) -> dict[str, str]:
-        return {each: text for each, (_, text) in self.readable().items()}
+        return {secret_id: text for secret_id, (_, text) in self.readable().items()}
 
-    def readable(self) -> Kept:
-        """Returns the kept secrets that are encrypted for one of `keys`. Raises SecretUnreadable."""
-        ids = (secret_values.encryption_key_id(each.public_key()) for each in self.keys())
-        starts = tuple(secret_values.PREFIX + each for each in ids)
-        return {each: entry for each, entry in self._kept().items() if entry[1].startswith(starts)}
+    def readable(self) -> StoredSecrets:
+        """Returns the stored secrets that are encrypted for one of the local keys. Raises SecretUnreadable."""
+        ids = (secret_values.encryption_key_id(key.public_key()) for key in self.keys())
+        prefixes = tuple(secret_values.PREFIX + key_id for key_id in ids)
+        return {
+            secret_id: entry
+            for secret_id, entry in self._kept().items()
+            if entry[1].startswith(prefixes)
+        }
 
     def _secret_fields(self, declared: Iterable[str]) -> secret_values.SecretFields:
-        """The fields that are secret in these configurations, or ever were in earlier ones. They are written down, so
-        that a value stays secret when nobody declares it any more.
+        """Returns the fields that are secret in these configurations or any earlier configuration.
+
+        The list is persisted, so that a value stays secret after it is no longer declared.
         """
-        known = self._known_fields()
+        known_fields = self._known_fields()
         fields: secret_values.SecretFields = {}
         for config in declared:
             if secret_values.PREFIX in config:
-                found = secret_values.fields_with_secrets(_read(config))
-                fields = secret_values.merge_secret_fields(fields, found or {})
-        both = secret_values.merge_secret_fields(known, fields)
-        if both != known:
-            if len(json.dumps(both)) > MAX_FIELDS_BYTES:
-                both = fields
-            self._files.write(FIELDS_FILE, json.dumps(both).encode())
-        return both
+                config_fields = secret_values.fields_with_secrets(_parse_json(config))
+                fields = secret_values.merge_secret_fields(fields, config_fields or {})
+        all_fields = secret_values.merge_secret_fields(known_fields, fields)
+        if all_fields != known_fields:
+            if len(json.dumps(all_fields)) > MAX_FIELDS_BYTES:
+                all_fields = fields
+            self._files.write(FIELDS_FILE, json.dumps(all_fields).encode())
+        return all_fields
 
     def _known_fields(self) -> secret_values.SecretFields:
         try:
@@ -294,13 +315,13 @@ class NodeSecrets:
             return {}
         except (OSError, ValueError) as error:
             raise SecretUnreadable(
-                f"{self._fields_file} cannot be read, so it is not known what is secret: {error}; delete it, and set "
-                "the node's secrets again"
+                f"cannot read the secret field list {self._fields_file}: {error}; delete the file and "
+                "set the node's secrets again"
             ) from error
         return fields
 
     def key_id(self) -> str:
-        """The id of the node's key; empty if it has none yet. Raises SecretUnreadable."""
+        """Returns the ID of the node's secrets key, or "" if there is no key yet. Raises SecretUnreadable."""
         if self.is_in_tpm and (wrapped := self.wrapped()):
             return wrapped.tpm_key_id
         return (
@@ -308,7 +329,7 @@ class NodeSecrets:
         )
 
     def read_or_make_key(self) -> EncryptionKey:
-        """The node's private key. Raises TrustError if it can be neither read nor written."""
+        """Returns the node's private secrets key, generating it if necessary. Raises TrustError on failure."""
         from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
         from souverix.trust.files import write_file
@@ -319,28 +340,30 @@ class NodeSecrets:
         return self._key()
 
     def _key(self) -> EncryptionKey:
-        # Imported here, because the process that updates components rarely needs it.
+        # Imported lazily, because the updater service rarely needs it.
         from souverix.trust.keys import read_encryption_key
 
         try:
             return read_encryption_key(self._files.read(KEY_FILE))
         except (OSError, TrustError) as error:
             raise SecretUnreadable(
-                f"the node's key for secrets cannot be read: {error}; to get another one, move {self._file} away, "
-                "restart the agent, and set the secrets again"
+                f"cannot read the node's secrets key: {error}; to generate a new key, move "
+                f"{self._file} aside, restart the agent and set the secrets again"
             ) from error
 
 
-def _forms_of(value: Json) -> Iterator[str]:
-    """Yields a secret as programs print it: plain, in JSON, in a URL, in base64, or one of its lines."""
+def _printed_forms(value: Json) -> Iterator[str]:
+    """Yields the forms in which a secret may be printed: verbatim, URL-encoded, base64, JSON-escaped and line
+    by line.
+    """
     text = value if isinstance(value, str) else _canonical(value)
     raw = text.encode(errors="replace")
     yield from (text.strip(), quote(raw, safe=""), base64.b64encode(raw).decode())
-    yield from (json.dumps(text, ensure_ascii=each)[1:-1] for each in (True, False))
+    yield from (json.dumps(text, ensure_ascii=ascii_only)[1:-1] for ascii_only in (True, False))
     yield from (line for line in map(str.strip, text.splitlines()) if len(line) >= MIN_MASKED_LINE)
 
 
-def _read(config: str) -> Json:
+def _parse_json(config: str) -> Json:
     document: Json = json.loads(config, parse_int=float)
     return document
 

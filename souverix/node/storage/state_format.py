@@ -1,4 +1,4 @@
-"""The format of the state directory. Every program checks it before it writes there."""
+"""The state directory's format version, which every process checks before writing to the directory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ STATE_FORMAT = DirectoryFormat(
     data_files=("agent.db", "relay.db"),
     start_over="enroll this machine again with `souverix-node join`",
 )
-"""New tables and nullable columns keep the version: after a failed self-update, the previous agent must still start."""
+"""New tables and nullable columns do not bump the version, so that the old agent can start after a failed update."""
 
 
 def check_state_format(path: Path) -> None:
@@ -23,5 +23,5 @@ def check_state_format(path: Path) -> None:
         raise StateDirUnusable(str(error)) from error
     except OSError as error:
         raise StateDirUnusable(
-            f"cannot use {path} as state directory: {error.strerror}; name another with --state-dir"
+            f"cannot use state directory {path}: {error.strerror}; choose another with --state-dir"
         ) from error

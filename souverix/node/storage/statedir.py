@@ -1,15 +1,15 @@
-"""The state directory: everything that an agent keeps across restarts.
+"""The state directory, which contains everything that an agent persists across restarts.
 
-This module has the lock, the SQLite file and the schema. The modules identity, backlog and ledger read and write their
-own rows. Rows have the node as key, so that the nodes of a simulated fleet can share one file.
+This module owns the lock, the SQLite file and the schema. The `identity`, `backlog` and `ledger` modules manage their
+own rows. Rows are keyed by node, so that the nodes of a simulated fleet can share one file.
 
-    DIR/format                    version of the directory's format
-    DIR/lock                      held while an agent runs
+    DIR/format                    format version
+    DIR/lock                      locked while an agent is running
     DIR/agent.db                  identity, key, fence, backlog, ledger (SQLite, WAL, synchronous=FULL)
-    DIR/attestation.key           key that signs the node's measurements, made when it is first needed
-    DIR/secrets.key               key for secret values in configurations
-    DIR/secrets.wrapped           in its place, with a TPM: keys that are encrypted for the TPM
-    DIR/secrets.json              the secrets that the node was sent, encrypted for that key
+    DIR/attestation.key           key that signs the node's measurements, generated on first use
+    DIR/secrets.key               key that decrypts configuration secrets
+    DIR/secrets.wrapped           TPM-wrapped keys, which replace secrets.key on nodes with a TPM
+    DIR/secrets.json              delivered secrets, encrypted with the secrets key
     DIR/config/NAME.json          configuration documents
 """
 
@@ -38,19 +38,19 @@ BUSY_TIMEOUT_S = 5.0
 """How long a write waits for a reader such as `souverix-node status`. Readers finish in milliseconds."""
 
 MIN_FREE_BYTES = 1024 * 1024
-"""Least free space in the file that is returned to the file system. Less would soon be used again."""
+"""Minimum unused space in the database file before it is shrunk. Smaller amounts would soon be reused."""
 
 OPEN_RETRY_S = 2.0
-"""Pause before the next attempt to open a directory whose disk accepts no writes."""
+"""Retry interval for opening a state directory whose disk is not writable."""
 
 RESERVED_BYTES = 384 * 1024
-"""Space reserved in the file and its journal, so that on a full disk the node still reports and accepts commands."""
+"""Space preallocated in the database and its WAL, so that a node with a full disk can still report and run commands."""
 
-ROOM_TO_RESERVE_BYTES = 3 * RESERVED_BYTES
-"""Free space that a reservation needs: once for the file, once for the journal, and a margin."""
+MIN_FREE_TO_RESERVE_BYTES = 3 * RESERVED_BYTES
+"""Free space required for preallocation: one share each for the database, the WAL and a safety margin."""
 
 JOURNAL_PAGES = 64
-"""Pages in the journal after which it starts again from its beginning. They need much less than the reserved space."""
+"""WAL size in pages that triggers a checkpoint. It is much smaller than the preallocated space."""
 
 _DISK_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS})
 _SQLITE_DISK_ERRORS = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR})
@@ -58,7 +58,7 @@ _PRIMARY_CODE = 0xFF
 _MAX_PAGES = 2**31 - 1
 
 _INCREMENTAL = 2
-"""SQLite's number for incremental auto_vacuum: the file can shrink without a complete rewrite."""
+"""SQLite's value for incremental auto_vacuum, which lets the file shrink without a full rewrite."""
 
 _SCHEMA = """
 CREATE TABLE node (
@@ -123,7 +123,7 @@ Row = sqlite3.Row
 
 
 class Database:
-    """One SQLite connection. Raises DiskUnwritable if the file cannot be read or written now."""
+    """A SQLite connection. Methods raise DiskUnwritable if the file cannot be read or written."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -131,24 +131,24 @@ class Database:
         self._in_transaction = False
 
     def rows(self, sql: str, *values: object) -> list[Row]:
-        """All rows of a query."""
-        with _storage_failures():
+        """Returns all rows of a query."""
+        with _translate_sqlite_errors():
             return self._connection.execute(sql, values).fetchall()
 
     def row(self, sql: str, *values: object) -> Row | None:
-        """The first row of a query, or None."""
+        """Returns the first row of a query, or None."""
         return next(iter(self.rows(sql, *values)), None)
 
     def number(self, sql: str, *values: object) -> int:
-        """The number that a query returns; 0 if it returns none."""
+        """Returns a query's integer result, or 0 if the result is empty or NULL."""
         row = self.row(sql, *values)
         return int(row[0]) if row is not None and row[0] is not None else 0
 
     def write(self, sql: str, *values: object) -> int:
-        """Change rows; return how many. Durable on return, or at the end of the surrounding transaction."""
+        """Executes a statement and returns the affected row count. Commits durably unless inside a transaction."""
         if not self._in_transaction:
             self._limit_growth()
-        with _storage_failures():
+        with _translate_sqlite_errors():
             return self._connection.execute(sql, values).rowcount
 
     def _limit_growth(self) -> None:
@@ -167,17 +167,17 @@ class Database:
                 self.rows(f"PRAGMA max_page_count = {pages}")
 
     def node(self, node: str) -> Row:
-        """The row of a node that is stored here."""
+        """Returns the row of an existing node."""
         return self.rows("SELECT * FROM node WHERE node = ?", node)[0]
 
     def change_node(self, node: str, **columns: object) -> None:
-        """Change columns in the row of a node, like `write`."""
+        """Updates columns in a node's row, with the same durability as `write`."""
         changes = ", ".join(f"{column} = ?" for column in columns)
         self.write(f"UPDATE node SET {changes} WHERE node = ?", *columns.values(), node)  # noqa: S608 names from our code
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        """Commit all writes of the block together, durable on exit, or none of them. Joins an outer transaction."""
+        """Commits the block's writes atomically and durably. A nested block joins the outer transaction."""
         if self._in_transaction:
             yield
             return
@@ -194,27 +194,26 @@ class Database:
             self._in_transaction = False
 
     def shrink(self) -> None:
-        """Shrink the file if much of it is free."""
+        """Shrinks the file if it has at least `MIN_FREE_BYTES` of unused space."""
         free_bytes = self.number("PRAGMA freelist_count") * self.number("PRAGMA page_size")
         if self._in_transaction or free_bytes < MIN_FREE_BYTES:
             return
-        with _storage_failures():
-            # `executescript`, because `execute` takes a single step of a statement without columns, which frees one
-            # page only.
+        with _translate_sqlite_errors():
+            # Use `executescript`, because `execute` steps this statement only once, which frees a single page.
             self._connection.executescript("PRAGMA incremental_vacuum")
         self.rows("PRAGMA wal_checkpoint(TRUNCATE)")
         self.reserve()
 
     def reserve(self) -> None:
-        """Reserve space in the file and its journal, so that later writes need no new space on the disk.
+        """Preallocates space in the database and its WAL, so that later writes succeed on a full disk.
 
-        Does nothing on a disk that is nearly full. The journal could take pages for which the file has no room, and
-        would then never be emptied again.
+        Does nothing if the disk is nearly full, because the WAL could then accept pages that do not fit in the database
+        and could never be checkpointed.
         """
         with suppress(StateUnavailable, OSError):
             if (
                 shutil.disk_usage(self.rows("PRAGMA database_list")[0]["file"]).free
-                < ROOM_TO_RESERVE_BYTES
+                < MIN_FREE_TO_RESERVE_BYTES
             ):
                 return
             with self.transaction():
@@ -225,7 +224,7 @@ class Database:
             self.rows("PRAGMA wal_checkpoint(RESTART)")
 
     def close(self) -> None:
-        """Close the file."""
+        """Closes the database."""
         self._connection.close()
 
 
@@ -239,7 +238,7 @@ class StateDir:
 
     @classmethod
     def open(cls, path: Path) -> StateDir:
-        """Open `path`, and create it if it is missing. Raises StateDirUnusable, DiskUnwritable."""
+        """Opens and locks `path`, creating it if necessary. Raises StateDirUnusable, DiskUnwritable."""
         check_state_format(path)
         try:
             make_private_directory(path)
@@ -248,24 +247,26 @@ class StateDir:
         except OSError as error:
             raise_if_disk_error(path, error)
             raise StateDirUnusable(
-                f"cannot use {path} as state directory: {error.strerror}; name another with --state-dir"
+                f"cannot use state directory {path}: {error.strerror}; choose another with --state-dir"
             ) from error
         try:
             fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            database = open_database(path / "agent.db", _SCHEMA, "its reports and its ledger")
+            database = open_database(
+                path / "agent.db", _SCHEMA, "the agent key, unsent reports and command ledger"
+            )
         except (BlockingIOError, StateDirUnusable, DiskUnwritable) as error:
             os.close(lock_fd)
             if not isinstance(error, BlockingIOError):
                 raise
             raise StateDirUnusable(
-                f"{path} is in use by another agent; stop that one, or name another --state-dir"
+                f"{path} is in use by another agent; stop that agent or use a different --state-dir"
             ) from error
         database.rows(f"PRAGMA wal_autocheckpoint = {JOURNAL_PAGES}")
         database.reserve()
         return cls(path, database, lock_fd)
 
     def nodes(self) -> list[str]:
-        """The ids of the nodes whose state is stored here."""
+        """Returns the IDs of the nodes stored in this directory."""
         return [row["node"] for row in self.database.rows("SELECT node FROM node ORDER BY node")]
 
     def claim(self, node: str) -> None:
@@ -273,22 +274,23 @@ class StateDir:
         check_owner(self.path, self.nodes(), node)
 
     def close(self) -> None:
-        """Close the database and release the lock."""
+        """Closes the database and releases the lock."""
         self.database.close()
         os.close(self._lock_fd)
 
 
-def check_owner(path: Path, known: list[str], node: str) -> None:
-    """Raises StateDirUnusable if a state directory with the `known` nodes belongs to another one than `node`."""
-    if known and known != [node]:
+def check_owner(path: Path, stored_nodes: list[str], node: str) -> None:
+    """Raises StateDirUnusable if the state directory, which contains `stored_nodes`, does not belong to `node`."""
+    if stored_nodes and stored_nodes != [node]:
         raise StateDirUnusable(
-            f"{path} belongs to {', '.join(known[:3])}{'…' if len(known) > 3 else ''}, not to {node}: "
-            "a node's backlog and ledger are its own; name another --state-dir"
+            f"state directory {path} belongs to "
+            f"{', '.join(stored_nodes[:3])}{'…' if len(stored_nodes) > 3 else ''}, not to {node}; each node needs "
+            "its own --state-dir"
         )
 
 
 async def open_when_writable(open_function: Callable[[], T], stop: asyncio.Event) -> T | None:
-    """Returns the result of `open_function`, once the disk accepts writes; None if `stop` is set first."""
+    """Retries `open_function` until the disk is writable, and returns its result. Returns None if `stop` is set."""
     has_logged = False
     while not stop.is_set():
         try:
@@ -302,25 +304,25 @@ async def open_when_writable(open_function: Callable[[], T], stop: asyncio.Event
 
 
 def raise_if_disk_error(file: Path, error: Exception) -> None:
-    """Raises DiskUnwritable if `error` comes from the disk that holds `file`; returns for any other error."""
+    """Raises DiskUnwritable if `error` indicates a full, read-only or failing disk. Ignores other errors."""
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_OK) & _PRIMARY_CODE
     if code in _SQLITE_DISK_ERRORS or getattr(error, "errno", None) in _DISK_ERRORS:
         raise DiskUnwritable(
-            f"{file} cannot be opened now ({error}): make room on its disk, or look for its errors"
+            f"cannot open {file}: {error}; free up disk space or check the disk for errors"
         ) from error
 
 
 def open_database(file: Path, schema: str, content: str) -> Database:
-    """Opens a database file, and creates it if it is missing. Raises StateDirUnusable, DiskUnwritable.
+    """Opens a database file, creating it if necessary. Raises StateDirUnusable, DiskUnwritable.
 
-    `schema` is the script for a new file. `content` is what the file holds, for a person who must decide about it.
+    `schema` is the SQL script for a new file. `content` describes the file's data for error messages.
     """
     try:
         with ExitStack() as on_error:
             connection = sqlite3.connect(file, timeout=BUSY_TIMEOUT_S, isolation_level=None)
             on_error.callback(connection.close)
             file.chmod(0o600)
-            # After a crash, SQLite would append to the old journal, which a full disk does not allow.
+            # Checkpoint first. After a crash SQLite would otherwise append to the old WAL, which fails on a full disk.
             with suppress(sqlite3.OperationalError):
                 connection.execute("PRAGMA wal_checkpoint").fetchall()
             connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL}")
@@ -334,18 +336,18 @@ def open_database(file: Path, schema: str, content: str) -> Database:
     except (sqlite3.Error, OSError) as error:
         raise_if_disk_error(file, error)
         raise StateDirUnusable(
-            f"{file} cannot be opened ({error}); move it away to start over, which discards {content}"
+            f"cannot open {file}: {error}; move the file aside to start over, which discards {content}"
         ) from error
     return Database(connection)
 
 
-def open_to_read(path: Path) -> Database:
-    """Opens the database of a state directory for reading, even while an agent runs. Raises StateDirUnusable."""
+def open_read_only(path: Path) -> Database:
+    """Opens a state directory's database read-only, even while an agent is running. Raises StateDirUnusable."""
     file = path / "agent.db"
     if not file.exists():
-        raise StateDirUnusable(f"{path} is not a state directory: it holds no agent.db")
+        raise StateDirUnusable(f"{path} is not a state directory: agent.db is missing")
     check_state_format(path)
-    # Without a journal, the file is complete by itself, and any other mode would create one.
+    # If there is no WAL, the file is self-contained. Open it as immutable, because any other mode creates a WAL.
     mode = "mode=ro" if file.with_name(f"{file.name}-wal").exists() else "immutable=1"
     with ExitStack() as on_error:
         try:
@@ -354,9 +356,9 @@ def open_to_read(path: Path) -> Database:
             connection.execute("PRAGMA query_only = ON")
             has_schema = _has_schema(connection)
         except sqlite3.Error as error:
-            raise StateDirUnusable(f"{file} cannot be read: {error}") from error
+            raise StateDirUnusable(f"cannot read {file}: {error}") from error
         if not has_schema:
-            raise StateDirUnusable(f"{file} is not initialized yet: start the agent")
+            raise StateDirUnusable(f"{file} is not initialized yet; start the agent first")
         on_error.pop_all()
     return Database(connection)
 
@@ -365,16 +367,16 @@ def _has_schema(connection: sqlite3.Connection) -> bool:
     return bool(connection.execute("PRAGMA user_version").fetchone()[0])
 
 
-def in_memory() -> Database:
-    """A database in memory, for a simulated fleet. It is lost when the process ends."""
+def open_in_memory() -> Database:
+    """Returns an in-memory database for a simulated fleet."""
     connection = sqlite3.connect(":memory:", isolation_level=None)
     connection.executescript(_SCHEMA)
     return Database(connection)
 
 
 @contextmanager
-def _storage_failures() -> Iterator[None]:
+def _translate_sqlite_errors() -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        raise DiskUnwritable(f"the state directory cannot be used now: {error}") from error
+        raise DiskUnwritable(f"failed to access the state directory: {error}") from error

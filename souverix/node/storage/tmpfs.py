@@ -1,4 +1,4 @@
-"""Directories in memory, for the files with secrets of a node that has its keys in a TPM."""
+"""The tmpfs directories that store plaintext secrets on nodes with TPM keys."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from pathlib import Path
 
 
 def root_for(directory: Path, setting: str) -> Path:
-    """Returns the place on tmpfs for a process's directory on the disk. `setting` is `secrets_directory`."""
+    """Returns the tmpfs root for an on-disk directory. `setting` is the `secrets_directory` setting."""
     return Path(setting or f"/run/{directory.absolute().name}-secrets")
 
 
 def directory_in(root: Path, directory: Path) -> Path:
-    """Returns the part of `root` that belongs to a directory on the disk. A host can have several agents."""
+    """Returns the subdirectory of `root` for an on-disk directory, so that several agents can share a root."""
     return root / hashlib.sha256(bytes(directory.resolve())).hexdigest()[:16]
 
 
 def is_on_tmpfs(path: Path) -> bool:
-    """Whether a path is in memory, or would be if it were created. Raises OSError."""
-    device = next(each for each in (path, *path.parents) if each.exists()).stat().st_dev
+    """Returns whether a path, or its nearest existing parent, is on tmpfs or ramfs. Raises OSError."""
+    device = next(ancestor for ancestor in (path, *path.parents) if ancestor.exists()).stat().st_dev
     number = f"{os.major(device)}:{os.minor(device)}".encode()
     return any(
         line.split()[2] == number and line.partition(b" - ")[2].startswith((b"tmpfs ", b"ramfs "))
@@ -29,31 +29,32 @@ def is_on_tmpfs(path: Path) -> bool:
     )
 
 
-def is_own(directory: Path) -> bool:
-    """Whether a directory exists, is no link, and only this user can change it."""
+def is_owned_exclusively(directory: Path) -> bool:
+    """Returns whether a directory exists, is not a symlink, and is owned by and writable only by the current user."""
     try:
-        found = directory.lstat()
+        dir_stat = directory.lstat()
     except OSError:
         return False
-    return found.st_uid == os.geteuid() and not found.st_mode & 0o022
+    return dir_stat.st_uid == os.geteuid() and not dir_stat.st_mode & 0o022
 
 
-def make_directory(directory: Path) -> None:
-    """Makes a result of `directory_in`. Others can pass through it, but not list it.
+def create_directory(directory: Path) -> None:
+    """Creates a directory returned by `directory_in`, with mode 0711.
 
-    Raises OSError with the next step, also if it is not on tmpfs, or if others could replace what is in it.
+    Raises OSError with a suggested fix if creation fails, the directory is not on tmpfs, or other users can write to
+    it.
     """
     try:
-        for each in (directory.parent, directory):
-            if not is_on_tmpfs(each):
-                raise OSError(errno.EINVAL, "it is not on tmpfs")
+        for path in (directory.parent, directory):
+            if not is_on_tmpfs(path):
+                raise OSError(errno.EINVAL, "not on tmpfs")
             with contextlib.suppress(FileExistsError):
-                each.mkdir()
-                each.chmod(0o711)
-            if not is_own(each):
-                raise OSError(errno.EPERM, "other users can change it")
+                path.mkdir()
+                path.chmod(0o711)
+            if not is_owned_exclusively(path):
+                raise OSError(errno.EPERM, "writable by other users")
     except OSError as error:
         raise OSError(
-            f"a node with keys in a TPM keeps secrets only in memory, and {directory.parent} cannot hold them "
-            f"({error.strerror}): set secrets_directory to a directory of its own on tmpfs"
+            f"cannot store secrets in {directory.parent} ({error.strerror}); a node with TPM keys "
+            "keeps secrets only in memory, so set secrets_directory to a dedicated tmpfs directory"
         ) from error

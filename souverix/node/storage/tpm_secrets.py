@@ -1,7 +1,7 @@
-"""What the agent does with the TPM's key for secrets (decision 174). All of it blocks.
+"""Operations that use the TPM's secrets key. All of them block.
 
-The TPM decrypts each secret once, when it arrives, and the node's local keys once after each boot. All other work is
-done with the local keys, on tmpfs (`node_secrets`).
+TPMs are slow, so the TPM decrypts each secret only once, on arrival, and unwraps the node's local keys once per boot.
+Everything else uses the local keys on tmpfs (see `node_secrets`).
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from souverix.node.storage.node_secrets import (
     KEY_FILE,
     MAX_LOCAL_KEYS,
     WRAPPED_FILE,
-    Kept,
     NodeSecrets,
+    StoredSecrets,
     WrappedKeys,
 )
 from souverix.tpm.errors import TpmError
@@ -42,8 +42,8 @@ from souverix.trust.secret_values import (
 
 _INFO = b"souverix.local-keys.v1"
 
-#: Two threads must not both make a local key.
-_PREPARING = threading.Lock()
+#: Prevents two threads from each generating a local key.
+_PREPARE_LOCK = threading.Lock()
 
 
 class _WatchedKey(TpmKey):
@@ -58,18 +58,18 @@ class _WatchedKey(TpmKey):
 
 
 @contextlib.contextmanager
-def _watched(key: TpmKey) -> Iterator[TpmKey]:
-    """Raises SecretNotDelivered if the TPM fails. The HPKE of `cryptography` reports that as a damaged ciphertext."""
+def _detect_tpm_failure(key: TpmKey) -> Iterator[TpmKey]:
+    """Raises SecretNotDelivered if the TPM fails, which `cryptography`'s HPKE would report as a corrupt ciphertext."""
     watched = _WatchedKey(key.tpm, key.wrapped)
     try:
         yield watched
     finally:
         if watched.failure:
-            raise SecretNotDelivered(f"the secrets wait for the TPM: {watched.failure}")
+            raise SecretNotDelivered(f"waiting for the TPM to decrypt secrets: {watched.failure}")
 
 
 class TpmSecrets:
-    """The secrets of a node whose TPM has `key`. `setting` is its `secrets_directory`."""
+    """The secrets of a node with the TPM key `key`. `setting` is the `secrets_directory` setting."""
 
     def __init__(self, state_dir: Path, setting: str, key: TpmKey) -> None:
         self._state_dir, self._key = state_dir, key
@@ -78,17 +78,17 @@ class TpmSecrets:
         self._secrets = NodeSecrets(state_dir)
 
     def prepare(self, *, is_needed: bool) -> None:
-        """Leaves the local keys on the disk only encrypted for the TPM. If they are needed, also puts them on tmpfs.
+        """Ensures that the local keys exist on disk only in TPM-wrapped form. If `is_needed`, unwraps them to tmpfs.
 
         Raises SecretUnreadable, OSError.
         """
-        with _PREPARING:
+        with _PREPARE_LOCK:
             self._prepare(is_needed=is_needed)
 
     def _prepare(self, *, is_needed: bool) -> None:
         if is_needed:
-            # First, so that a node without tmpfs does not lose the use of its earlier secrets.
-            tmpfs.make_directory(tmpfs.directory_in(self._root, self._state_dir))
+            # Do this first, so that a node without tmpfs fails before it loses access to its existing secrets.
+            tmpfs.create_directory(tmpfs.directory_in(self._root, self._state_dir))
         wrapped, key_file = self._secrets.wrapped(), self._state_dir / KEY_FILE
         has_key_file = key_file.exists()
         if wrapped is None or has_key_file or not self._can_unwrap(wrapped):
@@ -96,7 +96,8 @@ class TpmSecrets:
         if wrapped.root != str(self._root):
             wrapped = replace(wrapped, root=str(self._root))
             self._write(wrapped)
-        if has_key_file:  # Nobody may find it half overwritten, not even after a crash.
+        # Rename before erasing, so that no reader sees a partly overwritten key, even after a crash.
+        if has_key_file:
             key_file.replace(self._state_dir / f".{KEY_FILE}.moved")
             sync_directory(self._state_dir)
         for file in self._state_dir.glob(f".{KEY_FILE}.*"):
@@ -105,61 +106,66 @@ class TpmSecrets:
             write_durably(wrapped.file(self._state_dir), self._unwrap(wrapped), private=True)
 
     def for_local_key(
-        self, sent: Kept
+        self, delivered: StoredSecrets
     ) -> tuple[dict[str, tuple[SecretPath, str]], dict[str, Exception]]:
-        """Returns the secrets encrypted for a local key, and the errors of the others by id.
+        """Re-encrypts delivered secrets with the local key. Returns the results and the errors, both keyed by ID.
 
-        The error is SecretNotDelivered if the TPM has failed. It is not asked for a secret that the node has.
+        A TPM failure is reported as SecretNotDelivered. Secrets that the node already stores do not use the TPM.
         """
         try:
             self.prepare(is_needed=True)
-            kept = self._secrets.readable()
+            stored = self._secrets.readable()
         except (OSError, SecretUnreadable) as error:
-            return {}, dict.fromkeys(sent, error)
-        done = {
-            each: kept[each] for each in sent if each in kept and kept[each][0] == sent[each][0]
+            return {}, dict.fromkeys(delivered, error)
+        results = {
+            secret_id: stored[secret_id]
+            for secret_id in delivered
+            if secret_id in stored and stored[secret_id][0] == delivered[secret_id][0]
         }
         errors: dict[str, Exception] = {}
-        for each in sent.keys() - done.keys():
-            names, text = sent[each]
+        for secret_id in delivered.keys() - results.keys():
+            names, text = delivered[secret_id]
             try:
-                done[each] = names, self._encrypted_anew(text, names)
+                results[secret_id] = names, self._encrypted_anew(text, names)
             except SecretNotDelivered as error:
-                return done, dict.fromkeys(sent.keys() - done.keys(), error)
+                return results, dict.fromkeys(delivered.keys() - results.keys(), error)
             except SecretUnreadable as error:
-                errors[each] = error
-        return done, errors
+                errors[secret_id] = error
+        return results, errors
 
     def _encrypted_anew(self, text: str, names: SecretPath) -> str:
-        local = self._secrets.keys()
+        local_keys = self._secrets.keys()
         try:
-            with _watched(self._key) as key:
-                value = decrypt_secrets(text, (key, *local), names)
-            return encrypt_secret(value, local[0].public_key(), names)
+            with _detect_tpm_failure(self._key) as key:
+                value = decrypt_secrets(text, (key, *local_keys), names)
+            return encrypt_secret(value, local_keys[0].public_key(), names)
         except ValueError as error:
-            raise SecretUnreadable(f"the secret {'.'.join(names)} is no JSON value") from error
+            raise SecretUnreadable(f"secret {'.'.join(names)} is not a valid JSON value") from error
 
     def _can_unwrap(self, wrapped: WrappedKeys) -> bool:
         return wrapped.tpm_key_id == encryption_key_id(self._key.public_key())
 
-    def _keys_to_wrap(self, before: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
-        present, *earlier = self._local_keys(before)
+    def _keys_to_wrap(self, previous: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
+        current_key, *older_keys = self._local_keys(previous)
         if (self._state_dir / KEY_FILE).exists():
-            # It was on the disk, so nothing new is encrypted for it.
-            of_file = self._secrets.keys()[0]
-            earlier = [of_file, *(k for k in earlier if k.public_key() != of_file.public_key())]
-        return (present, *earlier)[:MAX_LOCAL_KEYS]
+            # This key has been on disk in plaintext, so keep it for decryption only.
+            file_key = self._secrets.keys()[0]
+            older_keys = [
+                file_key,
+                *(k for k in older_keys if k.public_key() != file_key.public_key()),
+            ]
+        return (current_key, *older_keys)[:MAX_LOCAL_KEYS]
 
-    def _local_keys(self, before: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
-        if before is not None:
+    def _local_keys(self, previous: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
+        if previous is not None:
             with contextlib.suppress(SecretUnreadable):
-                return self._secrets.keys_on_tmpfs()  # They are there until the next boot.
-            if self._can_unwrap(before):
-                return before.keys_in(self._unwrap(before))
+                return self._secrets.keys_on_tmpfs()  # Available until the next reboot.
+            if self._can_unwrap(previous):
+                return previous.keys_in(self._unwrap(previous))
             if self._secrets.is_used:
                 EventLog().error(
                     "secrets_lost",
-                    cause="the TPM was cleared or replaced: set the node's own secrets again",
+                    cause="the TPM was cleared or replaced; set the node-specific secrets again",
                 )
         return (X25519PrivateKey.generate(),)
 
@@ -171,7 +177,8 @@ class TpmSecrets:
             local_key_id=encryption_key_id(keys[0].public_key()),
             ciphertext=hpke_suite(public_key).encrypt(raw, public_key, _INFO).hex(),
         )
-        if is_needed:  # By the TPM, to be sure that it can do so before the key file goes.
+        # Unwrap with the TPM, to prove that this works before the key file is erased.
+        if is_needed:
             write_durably(wrapped.file(self._state_dir), self._unwrap(wrapped), private=True)
         self._write(wrapped)
         return wrapped
@@ -179,12 +186,13 @@ class TpmSecrets:
     def _unwrap(self, wrapped: WrappedKeys) -> bytes:
         try:
             data = bytes.fromhex(wrapped.ciphertext)
-            with _watched(self._key) as key:
+            with _detect_tpm_failure(self._key) as key:
                 raw = bytes(hpke_suite(key.public_key()).decrypt(data, key, _INFO))
             wrapped.keys_in(raw)
         except (InvalidTag, ValueError) as error:
             raise SecretUnreadable(
-                f"{self._state_dir / WRAPPED_FILE} is damaged: delete it, and set the node's own secrets again"
+                f"{self._state_dir / WRAPPED_FILE} is corrupt; delete the file and set the "
+                "node-specific secrets again"
             ) from error
         return raw
 

@@ -1,1 +1,1 @@
-"""The node's end of tunnels: its logs, and the ports that its owner has named."""
+"""The node's side of tunnels: log streaming, and forwarding to the ports that the node's owner has configured."""

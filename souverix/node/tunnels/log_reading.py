@@ -1,4 +1,4 @@
-"""Runs the command that prints a log, and masks the node's secrets in its lines."""
+"""Runs a command that prints a log, and masks the node's secrets in its output."""
 
 from __future__ import annotations
 
@@ -8,55 +8,60 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from subprocess import DEVNULL, PIPE, STDOUT
 from typing import Any
 
-from souverix.tunnels.endpoint import Local
+from souverix.tunnels.endpoint import LocalIO
 
 MAX_LINE_BYTES = 256 * 1024
-"""A line is held until it is whole, because a part of a secret is not recognised. A longer one may be left out."""
+"""Maximum line length. Lines are buffered whole, because a split secret cannot be masked. Longer lines may be
+omitted.
+"""
 
-LEFT_OUT = b"(a line that is too long is left out)\n"
+LINE_OMITTED = b"(a line that is too long is left out)\n"
 
 
 @asynccontextmanager
-async def reading(command: Sequence[str], mask: Callable[[str], str]) -> AsyncIterator[Local]:
-    """Yields the output of a command as the end of a tunnel. Reading it raises `OSError` if the command fails."""
+async def stream_command_output(
+    command: Sequence[str], mask: Callable[[str], str]
+) -> AsyncIterator[LocalIO]:
+    """Yields a command's masked output as a tunnel's local side. Reading raises `OSError` if the command fails."""
     process = await asyncio.create_subprocess_exec(
         *command, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT
     )
 
-    async def masked() -> AsyncGenerator[bytes, None]:
+    async def read_masked() -> AsyncGenerator[bytes, None]:
         text = ""
-        async for lines in _whole_lines(process.stdout):
+        async for lines in _read_complete_lines(process.stdout):
             text = await asyncio.to_thread(mask, lines.decode(errors="surrogateescape"))
             yield text.encode(errors="surrogateescape")
         if code := await process.wait():
-            # A command's own message says why. A line of the log must not get into the audit log.
-            last = text.rstrip().rpartition("\n")[2]
-            why = f": {last!a}" if last.startswith(f"{command[0]}: ") else ""
-            raise OSError(f"{command[0]} has ended with the code {code}{why}")
+            # Include the last line only if it is the command's own error message, so that log content never reaches the
+            # audit log.
+            last_line = text.rstrip().rpartition("\n")[2]
+            detail = f": {last_line!a}" if last_line.startswith(f"{command[0]}: ") else ""
+            raise OSError(f"{command[0]} exited with code {code}{detail}")
 
     async def ignore(_: bytes) -> None:
-        """A log takes no input."""
+        """Discards input, because logs are read-only."""
 
     try:
-        async with aclosing(masked()) as pieces:
-            yield Local(lambda: anext(pieces, b""), ignore)
+        async with aclosing(read_masked()) as chunks:
+            yield LocalIO(lambda: anext(chunks, b""), ignore)
     finally:
         with suppress(ProcessLookupError):
             process.kill()
         await asyncio.shield(process.communicate())
 
 
-async def _whole_lines(output: Any) -> AsyncIterator[bytes]:
-    rest, is_skipping = b"", False
+async def _read_complete_lines(output: Any) -> AsyncIterator[bytes]:
+    partial_line, is_skipping = b"", False
     while data := await output.read(MAX_LINE_BYTES):
         if is_skipping:
             _, newline, data = data.partition(b"\n")
             is_skipping = not newline
-        lines, newline, rest = (rest + data).rpartition(b"\n")
+        lines, newline, partial_line = (partial_line + data).rpartition(b"\n")
         if newline:
             yield lines + newline
-        if len(rest) > MAX_LINE_BYTES:
-            rest, is_skipping = b"", True
-            yield LEFT_OUT
-    if rest:
-        yield rest
+        if len(partial_line) > MAX_LINE_BYTES:
+            partial_line, is_skipping = b"", True
+            yield LINE_OMITTED
+    if partial_line:
+        yield partial_line

@@ -1,6 +1,6 @@
-"""Which logs a node has, and the command that prints one. Of a query, only numbers become arguments.
+"""Lists a node's logs and builds the command that prints one. Only numeric query fields become command arguments.
 
-Containers are read from the journal, because podman cannot run within the limits of the agent's unit.
+Container logs are read from the journal, because podman cannot run inside the agent's systemd sandbox.
 """
 
 from __future__ import annotations
@@ -17,36 +17,37 @@ from souverix.tunnels.frames import TunnelError
 from souverix.v1.tunnel_pb2 import TunnelRequest
 
 OWN_LOG = "souverix"
-"""The name of the log of the agent, the relay and the updating process."""
+"""The name of the combined log of the agent, relay and updater service."""
 
 _OWN_UNITS = ("souverix-node", "souverix-relay", "souverix-updates")
 _CONTAINER, _PROJECT = "container:", "compose:"
 
 
-def command_for(settings: Settings, request: TunnelRequest) -> list[str]:
-    """Returns the command that prints the requested log. Blocks on the disk. Raises `TunnelError` and `OSError`."""
+def build_log_command(settings: Settings, request: TunnelRequest) -> list[str]:
+    """Returns the command that prints the requested log. Blocks on disk I/O. Raises `TunnelError`, `OSError`."""
     query, tunnels = request.logs, settings.tunnels
     has_defaults = request.role_checked if tunnels.default_logs is None else tunnels.default_logs
     sources = (_default_sources(settings) if has_defaults else {}) | tunnels.logs
     name = query.component or OWN_LOG
     if name not in sources and tunnels.default_logs is None and not request.role_checked:
         raise TunnelError(
-            f"no controller on the way enforces roles, so {settings.node} shows only the logs in `tunnels.logs`: "
-            "enforce roles, or let its owner set `tunnels.default_logs = true`; "
-            f"it has: {', '.join(sorted(sources)) or 'none'}",
+            f"default logs are disabled on {settings.node} because RBAC is not enforced; enable RBAC "
+            "or set `tunnels.default_logs = true` on the node; available logs: "
+            f"{', '.join(sorted(sources)) or 'none'}",
             StatusCode.FAILED_PRECONDITION,
         )
     if name not in sources:
         raise TunnelError(
-            f"{settings.node} has no log {name!r}, but its owner can name one in `tunnels.logs`; "
-            f"it has: {', '.join(sorted(sources)) or 'none'}",
+            f"{settings.node} has no log {name!r}; add it to `tunnels.logs` on the node; available "
+            f"logs: {', '.join(sorted(sources)) or 'none'}",
             StatusCode.NOT_FOUND,
         )
     source, lines = sources[name], str(query.tail_lines) if query.HasField("tail_lines") else ""
     if source.startswith("/"):
         if query.HasField("start_time"):
             raise TunnelError(
-                f"the log {name} of {settings.node} is a file, whose lines have no known time: ask for its last lines",
+                f"log {name} on {settings.node} is a plain file and cannot be filtered by time; "
+                "request a number of lines instead",
                 StatusCode.INVALID_ARGUMENT,
             )
         return ["tail", "-n", lines or "+1", *["-F"] * query.follow, source]
@@ -58,10 +59,11 @@ def command_for(settings: Settings, request: TunnelRequest) -> list[str]:
         return [*command, f"CONTAINER_NAME={source.removeprefix(_CONTAINER)}"]
     if not source.startswith(_PROJECT):
         return [*command, *(f"--unit={unit}" for unit in source.split())]
-    if containers := _containers_of(source, list(sources.values())):
-        return [*command, *(f"CONTAINER_NAME={each}" for each in containers)]
+    if containers := _list_project_containers(source, list(sources.values())):
+        return [*command, *(f"CONTAINER_NAME={container}" for container in containers)]
     raise TunnelError(
-        f"the journal of {settings.node} has no container of {name}: they need the logging driver journald",
+        f"no containers of {name} were found in the journal on {settings.node}; configure them to use "
+        "the journald logging driver",
         StatusCode.NOT_FOUND,
     )
 
@@ -73,9 +75,9 @@ def _default_sources(settings: Settings) -> dict[str, str]:
     )
     for name in settings.applications.added():
         installation = Installation(name, declared)
-        with suppress(OSError, ValueError):  # The component's report tells what is wrong.
+        with suppress(OSError, ValueError):  # The component's status reports this error.
             components.setdefault(name, installation.settings(installation.read().current))
-    sources = {OWN_LOG: " ".join(_OWN_UNITS)} | {each: each for each in settings.logs}
+    sources = {OWN_LOG: " ".join(_OWN_UNITS)} | {log: log for log in settings.logs}
     for name, component in components.items():
         match component.updater, component.environment:
             case "systemd", {"UNIT": unit} if unit.strip() and "/" not in unit:
@@ -87,13 +89,14 @@ def _default_sources(settings: Settings) -> dict[str, str]:
     return sources
 
 
-def _containers_of(project: str, sources: list[str]) -> list[str]:
-    """Compose names a container after its project. The name of another project may begin with that of this one."""
+def _list_project_containers(project: str, sources: list[str]) -> list[str]:
+    """Lists a Compose project's containers by name prefix, excluding projects whose names extend that prefix."""
     command = ("timeout", "60", "journalctl", "--field=CONTAINER_NAME")
-    printed = subprocess.run(command, capture_output=True, check=False).stdout
-    others = tuple(f"{each}-" for each in sources if each.startswith(f"{project}-"))
+    output = subprocess.run(command, capture_output=True, check=False).stdout
+    other_prefixes = tuple(f"{source}-" for source in sources if source.startswith(f"{project}-"))
     return [
         name
-        for name in sorted(printed.decode(errors="replace").split())
-        if (_PROJECT + name).startswith(f"{project}-") and not (_PROJECT + name).startswith(others)
+        for name in sorted(output.decode(errors="replace").split())
+        if (_PROJECT + name).startswith(f"{project}-")
+        and not (_PROJECT + name).startswith(other_prefixes)
     ]

@@ -1,4 +1,4 @@
-"""Serves the tunnels that the controller asks for. A request only chooses among what the node's owner has named."""
+"""Serves the tunnels that the controller requests. Only ports and logs that the node's owner allows are reachable."""
 
 from __future__ import annotations
 
@@ -16,26 +16,28 @@ from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.tasks import spawn
-from souverix.tunnels.attaching import Work
+from souverix.tunnels.attaching import TunnelHandler
 from souverix.tunnels.endpoint import Endpoint, local_socket
-from souverix.tunnels.frames import Stream, TunnelError
+from souverix.tunnels.frames import TunnelError, TunnelStream
 from souverix.v1.tunnel_pb2 import TunnelRequest
 
 MAX_TUNNELS = 16
-"""Most tunnels of a node. A browser opens six connections to one port."""
+"""Maximum number of tunnels per node. A browser opens six connections to one port."""
 
 MAX_ATTACHED = 2 * MAX_TUNNELS
-"""A refusal needs a connection, too. Beyond this number, a request gets no answer."""
+"""Maximum number of tunnel connections, including those opened only to send a rejection. Further requests are
+ignored.
+"""
 
 
 class NodeTunnels:
-    """The tunnels of one node. `attach` is that of its `Uplink`."""
+    """One node's tunnels. `attach` is the `attach` method of the node's `Uplink`."""
 
     def __init__(
         self,
         settings: Settings,
         state_dir: Path,
-        attach: Callable[[str, bytes, Work], Coroutine[Any, Any, None]],
+        attach: Callable[[str, bytes, TunnelHandler], Coroutine[Any, Any, None]],
     ) -> None:
         self._settings, self._attach = settings, attach
         self._secrets = NodeSecrets(state_dir)
@@ -43,7 +45,7 @@ class NodeTunnels:
         self._tasks: dict[bytes, asyncio.Task[None]] = {}
 
     def receive(self, request: TunnelRequest) -> None:
-        """Opens a tunnel, or ends one: a relay must not be able to keep it open."""
+        """Opens a tunnel, or closes it if it is already open, so that a relay cannot keep a tunnel alive."""
         if request.id in self._tasks:
             self._tasks[request.id].cancel()
         elif request.WhichOneof("target") and len(self._tasks) < MAX_ATTACHED:
@@ -53,43 +55,45 @@ class NodeTunnels:
             task.add_done_callback(lambda _: self._tasks.pop(request.id))
 
     def end_all(self) -> None:
-        """Ends all tunnels, because the link has ended over which the controller could end them."""
+        """Closes all tunnels. Called when the link closes, because the controller can then no longer close them."""
         for task in self._tasks.values():
             task.cancel()
 
-    async def _serve(self, request: TunnelRequest, has_room: bool, above: Stream) -> None:
+    async def _serve(
+        self, request: TunnelRequest, has_capacity: bool, upstream: TunnelStream
+    ) -> None:
         node, name = self._settings.node, request.port or request.logs.component
-        if not has_room:
-            message = f"{node} has {MAX_TUNNELS} tunnels already: close one"
+        if not has_capacity:
+            message = f"{node} has too many open tunnels (limit {MAX_TUNNELS}); close one and retry"
             raise TunnelError(message, StatusCode.RESOURCE_EXHAUSTED)
         target = f"{request.WhichOneof('target')} {name}".rstrip()
         self._log.info("tunnel_requested", target=target, principal=request.principal)
         try:
             if request.HasField("logs"):
-                await self._send_log(request, above)
+                await self._send_log(request, upstream)
             else:
-                await self._forward(name, above)
+                await self._forward(name, upstream)
         except OSError as error:
             cause = os.strerror(error.errno) if error.errno and not error.filename else error
-            raise TunnelError(f"{target} of {node}: {cause}") from error
+            raise TunnelError(f"{target} on {node}: {cause}") from error
 
-    async def _forward(self, name: str, above: Stream) -> None:
+    async def _forward(self, name: str, upstream: TunnelStream) -> None:
         ports = self._settings.tunnels.ports
         if name not in ports:
             raise TunnelError(
-                f"the owner of {self._settings.node} has named no port {name!r} in `tunnels.ports`; "
-                f"it has: {', '.join(sorted(ports)) or 'none'}",
+                f"{self._settings.node} has no port {name!r} in `tunnels.ports`; available ports: "
+                f"{', '.join(sorted(ports)) or 'none'}",
                 StatusCode.NOT_FOUND,
             )
         with local_socket(connection := socket.socket()) as local:
             await asyncio.get_running_loop().sock_connect(connection, ("127.0.0.1", ports[name]))
-            await Endpoint(above, local).run()
+            await Endpoint(upstream, local).run()
 
-    async def _send_log(self, request: TunnelRequest, above: Stream) -> None:
-        # Imported here, because most agents never need them.
-        from souverix.node.tunnels.log_reading import reading
-        from souverix.node.tunnels.log_sources import command_for
+    async def _send_log(self, request: TunnelRequest, upstream: TunnelStream) -> None:
+        # Imported lazily, because most agents never stream logs.
+        from souverix.node.tunnels.log_reading import stream_command_output
+        from souverix.node.tunnels.log_sources import build_log_command
 
-        command = await asyncio.to_thread(command_for, self._settings, request)
-        async with reading(command, self._secrets.masked) as local:
-            await Endpoint(above, local).run()
+        command = await asyncio.to_thread(build_log_command, self._settings, request)
+        async with stream_command_output(command, self._secrets.masked) as local:
+            await Endpoint(upstream, local).run()

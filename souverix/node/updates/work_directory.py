@@ -88,7 +88,7 @@ class WorkDirectory:
     def erase_secrets(self) -> None:
         """Deletes `secret_directory` and its copy. Raises OSError."""
         self.secret_directory = None
-        if tmpfs.is_own(self._on_tmpfs.parents[1]):
+        if tmpfs.is_owned_exclusively(self._on_tmpfs.parents[1]):
             shutil.rmtree(self._on_tmpfs, ignore_errors=True)
         self.secrets_copy.unlink(missing_ok=True)
 

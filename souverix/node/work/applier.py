@@ -19,7 +19,7 @@ from souverix.agent.v1 import action_pb2
 from souverix.node.clock import timestamp, wait_for_any
 from souverix.node.errors import AgentError, CommandRefused, UpdateFailed
 from souverix.node.logs import EventLog
-from souverix.node.storage.configuration import Policy
+from souverix.node.storage.configuration import ActivePolicy
 from souverix.node.storage.declared_values import Declaration
 from souverix.node.updates.records import RESTART_PREFIX, Target, Update
 from souverix.node.updates.states import UpdateState
@@ -208,7 +208,9 @@ class Applier:
         )
         try:
             yield
-            policy = Policy(request.policy, request.policy_version) if request.policy else None
+            policy = (
+                ActivePolicy(request.policy, request.policy_version) if request.policy else None
+            )
             if (policy or request.components) and policy != store.last_applied()[0]:
                 store.follow(policy, self.reporter.clock.wall_us())
                 self._is_report_due = True

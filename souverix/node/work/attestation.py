@@ -30,7 +30,7 @@ from souverix.node.host.sbom import build_sbom_blob
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.configuration import ConfigurationStore
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.work.components import Components
 from souverix.tpm.errors import TpmError, TpmUnavailableError
 from souverix.trust.agent_proofs import NOT_INSPECTED, SOFTWARE_SCHEME, Attester, statement_message
@@ -65,7 +65,7 @@ class Attestations:
 
     key_file: Path
     host: Host
-    identity: Identity
+    identity: AgentIdentity
     configuration: ConfigurationStore
     components: Components
     clock: Clock

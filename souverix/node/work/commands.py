@@ -20,7 +20,14 @@ from souverix.node.errors import (
     UpdateFailed,
 )
 from souverix.node.logs import EventLog
-from souverix.node.storage.ledger import INTERRUPTED, MAX_OPEN, Entry, EntryState, Ledger, outcome
+from souverix.node.storage.ledger import (
+    INTERRUPTED,
+    MAX_OPEN,
+    EntryState,
+    Ledger,
+    LedgerEntry,
+    build_result,
+)
 from souverix.node.work.actions import ActionHandler, Workers, get_handler
 from souverix.node.work.applier import Output
 from souverix.node.work.local_events import WARNING
@@ -87,7 +94,7 @@ class Commands:
                 self._log.info("command_requeued", command=entry.command_id)
                 continue
             failed = command_pb2.DELIVERY_STATE_FAILED
-            result = outcome(entry.command_id, failed, self._clock.wall_us(), INTERRUPTED)
+            result = build_result(entry.command_id, failed, self._clock.wall_us(), INTERRUPTED)
             self.ledger.finish(EntryState.BEGUN, result)
             self._log.warning("command_interrupted", command=entry.command_id)
 
@@ -155,7 +162,7 @@ class Commands:
                 await wait_for_any(stop, self._wake, timeout_s=retry_s)
 
     async def _execute(
-        self, entry: Entry, stop: asyncio.Event, long_running: asyncio.TaskGroup
+        self, entry: LedgerEntry, stop: asyncio.Event, long_running: asyncio.TaskGroup
     ) -> None:
         if self._clock.wall_us() >= entry.expire_us:
             self._end(entry.command_id, command_pb2.DELIVERY_STATE_EXPIRED)
@@ -173,7 +180,9 @@ class Commands:
         else:
             await self._perform(handler, entry, stop)
 
-    async def _perform(self, handler: ActionHandler, entry: Entry, stop: asyncio.Event) -> None:
+    async def _perform(
+        self, handler: ActionHandler, entry: LedgerEntry, stop: asyncio.Event
+    ) -> None:
         """Runs a command that is marked as started in the ledger, and records its result."""
         attributes = {
             "souverix.command.id": entry.command_id,
@@ -183,7 +192,7 @@ class Commands:
         with self.telemetry.span(
             "command.run", kind="CONSUMER", parent=parent, attributes=attributes
         ) as span:
-            result = outcome(entry.command_id, command_pb2.DELIVERY_STATE_SUCCEEDED, 0)
+            result = build_result(entry.command_id, command_pb2.DELIVERY_STATE_SUCCEEDED, 0)
             try:
                 output = await self._output_of(handler, entry, stop)
                 if output is None:
@@ -201,7 +210,7 @@ class Commands:
             await self._store_result(result, stop)
 
     async def _output_of(
-        self, handler: ActionHandler, entry: Entry, stop: asyncio.Event
+        self, handler: ActionHandler, entry: LedgerEntry, stop: asyncio.Event
     ) -> Output | None:
         """Runs a command and returns its output, or None if the agent is stopping and the grace period has expired."""
         work = asyncio.create_task(handler.run(self.workers, entry.action, entry.receive_us))
@@ -277,7 +286,7 @@ class Commands:
 
     def _end(self, command_id: str, state: command_pb2.DeliveryState, reason: str = "") -> bool:
         """Finishes a command without running it. Returns False if it is no longer pending."""
-        result = outcome(command_id, state, self._clock.wall_us(), reason)
+        result = build_result(command_id, state, self._clock.wall_us(), reason)
         was_pending = self._finish(EntryState.PENDING, result)
         if was_pending and state == command_pb2.DELIVERY_STATE_REJECTED:
             values = {"command": command_id}

@@ -21,7 +21,7 @@ from souverix.node.host.packages import Blob
 from souverix.node.logs import EventLog
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import LocalEvents
 from souverix.node.work.reported_state import MIN_CLOCK_STEP_S, compute_fingerprint, needs_report
@@ -45,7 +45,7 @@ class Reporter:
     """
 
     host: Host
-    identity: Identity
+    identity: AgentIdentity
     backlog: Backlog
     configuration: ConfigurationStore
     #: The versions of the configured components that have no updater.

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 
 from souverix.node.main import main
 from souverix.node.storage.backlog import Backlog
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import Database
 from souverix.node.work import event_socket
 from souverix.node.work.event_socket import MAX_CONNECTIONS, MAX_LINE_BYTES
@@ -109,7 +109,7 @@ async def test_without_an_agent_the_command_says_so(tmp_path: Path) -> None:
 
 async def test_an_agent_runs_without_a_socket_that_cannot_be_opened(tmp_path: Path) -> None:
     def waiting(store: Database) -> int:
-        return Backlog(store, Identity(store, NODE)).waiting
+        return Backlog(store, AgentIdentity(store, NODE)).waiting
 
     missing = str(tmp_path / "missing" / "events.sock")
     async with running_agent(tmp_path / "state", "127.0.0.1:1", event_socket=missing) as store:

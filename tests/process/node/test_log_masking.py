@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from souverix.node.tunnels.log_reading import LEFT_OUT, MAX_LINE_BYTES, reading
+from souverix.node.tunnels.log_reading import LINE_OMITTED, MAX_LINE_BYTES, stream_command_output
 
 
 async def test_no_secret_is_cut_in_two_before_it_is_masked(tmp_path: Path) -> None:
     file, sent = tmp_path / "log", b""
     file.write_bytes(b"sesame\n" * 100_000 + b"sesame" * MAX_LINE_BYTES + b"\nlast sesame")
-    async with reading(["cat", str(file)], lambda text: text.replace("sesame", "*")) as local:
+    async with stream_command_output(
+        ["cat", str(file)], lambda text: text.replace("sesame", "*")
+    ) as local:
         while data := await local.read():
             sent += data
-    assert sent == b"*\n" * 100_000 + LEFT_OUT + b"last *"
+    assert sent == b"*\n" * 100_000 + LINE_OMITTED + b"last *"

@@ -12,7 +12,7 @@ import pytest
 
 from souverix.cli.commands.tunnels.call import MAX_WAITING_FRAMES, Tunnel
 from souverix.client.errors import ClientError
-from souverix.tunnels.endpoint import Local
+from souverix.tunnels.endpoint import LocalIO
 from souverix.v1.tunnel_pb2 import ForwardPortRequest, ForwardPortResponse
 
 
@@ -31,5 +31,5 @@ async def test_a_node_that_grants_all_and_takes_nothing_does_not_fill_the_caller
 
     client: Any = SimpleNamespace(stream=stream)
     with pytest.raises(ClientError, match="before all data was transferred"):
-        await Tunnel(client, ForwardPortRequest()).run(Local(read, asyncio.Queue[bytes]().put))
+        await Tunnel(client, ForwardPortRequest()).run(LocalIO(read, asyncio.Queue[bytes]().put))
     assert 0 < reads <= MAX_WAITING_FRAMES

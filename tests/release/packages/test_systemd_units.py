@@ -13,7 +13,7 @@ import pytest
 
 from controller.config.file import load_config
 from controller.config.sections import ControllerConfig
-from souverix.node.settings import checked
+from souverix.node.settings import parse_settings
 from tests.machine import Machine
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -125,7 +125,7 @@ def test_an_agents_unit_lets_it_write_its_state_and_its_certificate(
 ) -> None:
     settings = unit.stem.replace("souverix-", "") + ".toml"
     packaged = ROOT / "deploy" / "debian" / "conf" / settings
-    files = checked(**tomllib.loads(packaged.read_text())).tls
+    files = parse_settings(**tomllib.loads(packaged.read_text())).tls
     assert files is not None
     (start,) = re.findall(r"^ExecStart=(.*)$", unit.read_text(), re.MULTILINE)
     arguments = shlex.split(start)

@@ -12,7 +12,7 @@ from souverix.fleetsim.host import SyntheticHost
 from souverix.node.clock import wait_for_any
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.records import ComponentRecord, Measurement, write_record
 from souverix.node.work.applier import Applier
@@ -33,7 +33,7 @@ class Node:
 
     def __init__(self, path: Path, *others: str) -> None:
         store = database(path)
-        identity = Identity(store, NODE)
+        identity = AgentIdentity(store, NODE)
         self.components = Components(
             path, dict.fromkeys(("gateway", *others), ComponentSettings(updater="files"))
         )

@@ -15,7 +15,7 @@ from souverix.fleetsim.host import SyntheticHost
 from souverix.node.settings import DecommissioningSettings
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.ledger import Ledger
 from souverix.node.work.actions import Workers
 from souverix.node.work.applier import Applier
@@ -37,7 +37,7 @@ class Desk:
 
     def __init__(self, path: Path) -> None:
         store = database(path)
-        identity = Identity(store, NODE)
+        identity = AgentIdentity(store, NODE)
         clock = SetClock().clock()
         configuration = ConfigurationStore(path / "config", store, NODE)
         components = Components(path, {})

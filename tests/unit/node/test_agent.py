@@ -14,7 +14,7 @@ from google.protobuf.struct_pb2 import Struct
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.fleetsim.host import SyntheticHost
 from souverix.node.storage.backlog import Backlog
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.ledger import INTERRUPTED, EntryState, Ledger
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database, StateDir
@@ -282,7 +282,7 @@ async def test_keeps_its_configuration_when_no_controller_answers(tmp_path: Path
 
 
 def backlog_of(kept: Database) -> Backlog:
-    return Backlog(kept, Identity(kept, NODE))
+    return Backlog(kept, AgentIdentity(kept, NODE))
 
 
 def last_state(kept: Database) -> node_pb2.ActualState:

@@ -8,7 +8,7 @@ import pytest
 
 from souverix.node.errors import StateUnavailable
 from souverix.node.storage.backlog import NUMBERING_BATCH, Backlog
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir
 from tests.components import app_state
 from tests.unit.node.made_up import NODE, database, inventory_report, state_report
@@ -16,7 +16,7 @@ from tests.unit.node.made_up import NODE, database, inventory_report, state_repo
 
 def backlog(path: Path, max_reports: int = 100, max_chunk_bytes: int = 1000) -> Backlog:
     store = database(path)
-    return Backlog(store, Identity(store, NODE), max_reports, max_chunk_bytes)
+    return Backlog(store, AgentIdentity(store, NODE), max_reports, max_chunk_bytes)
 
 
 def drained(kept: Backlog) -> list[tuple[int, str]]:
@@ -41,16 +41,16 @@ def test_reports_come_out_in_order_with_dense_numbers(tmp_path: Path) -> None:
 
 def test_everything_survives_a_restart(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
-    before = Backlog(state.database, Identity(state.database, NODE))
+    before = Backlog(state.database, AgentIdentity(state.database, NODE))
     for number in range(3):
         before.append(state_report(f"v{number}"), {})
     assert before.next_after(0)
     before.acknowledge(1)
-    source = Identity(state.database, NODE).source
+    source = AgentIdentity(state.database, NODE).source
     state.close()
     store = database(tmp_path)
-    after = Backlog(store, Identity(store, NODE))
-    assert Identity(store, NODE).source == source
+    after = Backlog(store, AgentIdentity(store, NODE))
+    assert AgentIdentity(store, NODE).source == source
     assert (after.waiting, after.acknowledged, after.oldest) == (2, 1, 2)
     after.append(state_report("v3"), {})
     assert drained(after) == [(2, "v1"), (3, "v2"), (4, "v3")]
@@ -116,7 +116,7 @@ def test_chunks_are_bounded_in_bytes(tmp_path: Path) -> None:
 
 def test_beginning_anew_renumbers_what_waits_under_a_new_source(tmp_path: Path) -> None:
     store = database(tmp_path)
-    identity = Identity(store, NODE)
+    identity = AgentIdentity(store, NODE)
     kept = Backlog(store, identity)
     source = identity.source
     for number in range(3):
@@ -125,13 +125,13 @@ def test_beginning_anew_renumbers_what_waits_under_a_new_source(tmp_path: Path) 
     kept.acknowledge(1)
     kept.reset_sequence()
     assert identity.source != source
-    assert Identity(store, NODE).source == identity.source
+    assert AgentIdentity(store, NODE).source == identity.source
     assert drained(kept) == [(1, "v1"), (2, "v2")]
 
 
 def test_nodes_sharing_a_file_do_not_see_each_other(tmp_path: Path) -> None:
     store = database(tmp_path)
-    one, two = (Backlog(store, Identity(store, node)) for node in ("one", "two"))
+    one, two = (Backlog(store, AgentIdentity(store, node)) for node in ("one", "two"))
     one.append(inventory_report("of-one"), {"d": b"shared"})
     two.append(inventory_report("of-two"), {"d": b"shared"})
     assert drained(one) == [(1, "of-one")]

@@ -14,7 +14,7 @@ from souverix.node.errors import SettingsInvalid
 from souverix.node.link import certificates
 from souverix.node.link.certificates import AgentCertificate, load_agent_certificate
 from souverix.node.logs import EventLog
-from souverix.node.settings import checked
+from souverix.node.settings import parse_settings
 from souverix.trust.authority import new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.channels import ListenerTls
@@ -61,13 +61,13 @@ def test_another_ones_certificate_is_refused_at_the_start(files: TrustFiles) -> 
 
 
 def test_settings_name_a_directory_or_each_file(tmp_path: Path) -> None:
-    assert checked().tls is None
-    assert checked(tls=str(tmp_path)).tls == TrustFiles.in_directory(tmp_path)
+    assert parse_settings().tls is None
+    assert parse_settings(tls=str(tmp_path)).tls == TrustFiles.in_directory(tmp_path)
     named = {"certificate": "c.pem", "key": "k.pem", "roots": "r.pem"}
-    assert checked(tls=named).tls == TrustFiles(Path("c.pem"), Path("k.pem"), Path("r.pem"))
+    assert parse_settings(tls=named).tls == TrustFiles(Path("c.pem"), Path("k.pem"), Path("r.pem"))
     for wrong in ({"key": "k.pem"}, {**named, "more": "x"}):
         with pytest.raises(SettingsInvalid, match=r"^tls\."):
-            checked(tls=wrong)
+            parse_settings(tls=wrong)
 
 
 def test_a_relay_takes_the_agents_of_its_own_domain_only(

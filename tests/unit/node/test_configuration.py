@@ -7,7 +7,7 @@ import pytest
 
 from souverix.node.errors import CommandRefused, StateUnavailable
 from souverix.node.storage.configuration import MAX_DOCUMENTS, ConfigurationStore
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.trust.documents import Json, sha256_digest
 from souverix.trust.secret_values import encrypt_secret
@@ -17,7 +17,7 @@ from tests.unit.node.made_up import NODE, NOW_US, database
 @pytest.fixture
 def store(tmp_path: Path) -> ConfigurationStore:
     kept = database(tmp_path)
-    Identity(kept, NODE)
+    AgentIdentity(kept, NODE)
     return ConfigurationStore(tmp_path / "config", kept, NODE)
 
 

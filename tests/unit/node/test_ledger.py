@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from souverix.node.clock import US_PER_S
-from souverix.node.storage.ledger import PURGE_SKEW_S, EntryState, Ledger, outcome
+from souverix.node.storage.ledger import PURGE_SKEW_S, EntryState, Ledger, build_result
 from souverix.v1 import command_pb2
 from tests.unit.node.made_up import LATER_US, NODE, NOW_US, command, database
 
@@ -25,7 +25,7 @@ def record(ledger: Ledger, *command_ids: str) -> None:
 
 def finish(ledger: Ledger, command_id: str) -> None:
     assert ledger.begin(command_id)
-    assert ledger.finish(EntryState.BEGUN, outcome(command_id, SUCCEEDED, NOW_US))
+    assert ledger.finish(EntryState.BEGUN, build_result(command_id, SUCCEEDED, NOW_US))
 
 
 def test_commands_wait_in_the_order_they_came(ledger: Ledger) -> None:
@@ -50,17 +50,17 @@ def test_a_command_is_begun_once_only(ledger: Ledger) -> None:
 def test_a_result_is_recorded_once_only(ledger: Ledger) -> None:
     record(ledger, "c")
     finish(ledger, "c")
-    other = outcome("c", command_pb2.DELIVERY_STATE_FAILED, NOW_US, "too late")
+    other = build_result("c", command_pb2.DELIVERY_STATE_FAILED, NOW_US, "too late")
     assert not ledger.finish(EntryState.BEGUN, other)
     assert not ledger.finish(EntryState.PENDING, other)
-    assert ledger.result("c") == outcome("c", SUCCEEDED, NOW_US)
+    assert ledger.result("c") == build_result("c", SUCCEEDED, NOW_US)
 
 
 def test_a_move_without_an_edge_is_a_mistake(ledger: Ledger) -> None:
     record(ledger, "c")
     finish(ledger, "c")
     with pytest.raises(ValueError, match="no transition from FINISHED"):
-        ledger.finish(EntryState.FINISHED, outcome("c", SUCCEEDED, NOW_US))
+        ledger.finish(EntryState.FINISHED, build_result("c", SUCCEEDED, NOW_US))
 
 
 def test_results_wait_until_they_are_acknowledged(ledger: Ledger) -> None:

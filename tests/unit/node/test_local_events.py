@@ -10,7 +10,7 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import EventRefused
 from souverix.node.storage.backlog import Backlog
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir
 from souverix.node.work.local_events import AGENT, INFO, LONG_OUTAGE_S, MAX_PROGRAMS, LocalEvents
 from souverix.trust.event_limits import MAX_TEXT, MAX_VALUES
@@ -24,7 +24,7 @@ class Desk:
     def __init__(self, path: Path, max_reports: int = 100) -> None:
         store = database(path)
         self.clock = SetClock()
-        self.backlog = Backlog(store, Identity(store, NODE), max_reports)
+        self.backlog = Backlog(store, AgentIdentity(store, NODE), max_reports)
         self.events = LocalEvents(NODE, self.backlog, self.clock.clock(), lambda: None)
 
     def tell(self, text: str, program: str = "backup", count: int = 1) -> None:
@@ -112,7 +112,7 @@ def test_the_room_for_events_is_shared_and_state_reports_have_their_own(tmp_path
 
 def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
-    backlog = Backlog(state.database, Identity(state.database, NODE))
+    backlog = Backlog(state.database, AgentIdentity(state.database, NODE))
     events = LocalEvents(NODE, backlog, SetClock().clock(), lambda: None)
     events.submit(event(text="before"))
     state.close()

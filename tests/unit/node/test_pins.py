@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from souverix.node.diagnosis.pins import find_pin_warnings
-from souverix.node.settings import checked
+from souverix.node.settings import parse_settings
 from souverix.node.updates.pin_files import OFFERED_FILE
 from souverix.node.work.pins import OfferedSuccessions
 from souverix.trust.documents import message_digest
@@ -24,7 +24,7 @@ def test_successions_are_asked_for_again_only_if_their_file_is_damaged(tmp_path:
 
 def test_unusable_pins_and_components_without_a_signer_are_named(tmp_path: Path) -> None:
     components = {name: {"updater": "files"} for name in ("app", "modem")}
-    settings = checked(state_dir=str(tmp_path), components=components)
+    settings = parse_settings(state_dir=str(tmp_path), components=components)
     file = tmp_path / "node.pins.toml"
 
     def warnings(by_service: bool = False) -> str:

@@ -9,7 +9,7 @@ import pytest
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import DiskUnwritable, StateDirUnusable
 from souverix.node.relay.store import (
-    MAX_KEPT_BYTES,
+    MAX_BUFFERED_BYTES,
     MAX_STORED_AGE_S,
     SCHEMA,
     RelayStore,
@@ -35,7 +35,9 @@ def database_in(path: Path) -> Database:
     return database
 
 
-def open_store(path: Path, relay: str = "relay-1", max_bytes: int = MAX_KEPT_BYTES) -> RelayStore:
+def open_store(
+    path: Path, relay: str = "relay-1", max_bytes: int = MAX_BUFFERED_BYTES
+) -> RelayStore:
     return RelayStore(database_in(path), relay, max_bytes)
 
 

@@ -12,7 +12,7 @@ from souverix.fleetsim.host import SyntheticHost
 from souverix.node.clock import US_PER_S, duration
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.configuration import ConfigurationStore
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import Database
 from souverix.node.work.components import Components
 from souverix.node.work.reporter import Reporter
@@ -62,7 +62,7 @@ class Reporting:
 
     def restart(self) -> None:
         """Start the agent again."""
-        self.identity = Identity(self.store, NODE)
+        self.identity = AgentIdentity(self.store, NODE)
         self.backlog = Backlog(self.store, self.identity)
         self.reporter = Reporter(
             self.machine,

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from souverix.node.errors import SettingsInvalid
-from souverix.node.settings import Settings, checked, load_settings
+from souverix.node.settings import Settings, load_settings, parse_settings
 
 
 def loaded(file: Path | None = None, **command_line: Any) -> Settings:
@@ -39,7 +39,7 @@ def test_a_missing_setting_is_told_with_the_option_that_sets_it() -> None:
 @pytest.mark.parametrize("node", ["Edge", "-a", "a-", "a.b", "x" * 64])
 def test_a_node_id_is_checked(node: str) -> None:
     with pytest.raises(SettingsInvalid, match="1 to 63 lower-case letters"):
-        checked(node=node)
+        parse_settings(node=node)
 
 
 def test_the_command_line_goes_before_the_file(tmp_path: Path) -> None:

@@ -8,9 +8,9 @@ import pytest
 
 from souverix.node.errors import DiskUnwritable, StateDirUnusable, StateUnavailable
 from souverix.node.storage import statedir
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.state_format import STATE_FORMAT
-from souverix.node.storage.statedir import StateDir, open_to_read, open_when_writable
+from souverix.node.storage.statedir import StateDir, open_read_only, open_when_writable
 from tests.small_disk import no_free_space
 from tests.unit.node.made_up import NODE
 
@@ -35,11 +35,11 @@ def test_it_is_durable_by_its_settings_and_private(tmp_path: Path) -> None:
 
 def test_a_directory_without_an_initialized_database_cannot_be_read(tmp_path: Path) -> None:
     with pytest.raises(StateDirUnusable, match=r"holds no agent\.db"):
-        open_to_read(tmp_path)
+        open_read_only(tmp_path)
     STATE_FORMAT.mark(tmp_path)
     (tmp_path / "agent.db").touch()
     with pytest.raises(StateDirUnusable, match="not initialized"):
-        open_to_read(tmp_path)
+        open_read_only(tmp_path)
 
 
 def test_a_directory_of_a_later_version_goes_on_after_the_way_back(tmp_path: Path) -> None:
@@ -48,9 +48,9 @@ def test_a_directory_of_a_later_version_goes_on_after_the_way_back(tmp_path: Pat
     state.database.write("PRAGMA user_version = 99")
     state.close()
     state = StateDir.open(tmp_path)
-    Identity(state.database, NODE).store_domain("a1")
+    AgentIdentity(state.database, NODE).store_domain("a1")
     state.close()
-    with closing(open_to_read(tmp_path)) as database:
+    with closing(open_read_only(tmp_path)) as database:
         assert database.node(NODE)["domain"] == "a1"
 
 
@@ -64,7 +64,7 @@ def test_a_file_that_is_no_database_is_told_with_the_next_step(tmp_path: Path) -
 def test_little_is_written_although_the_disk_has_no_room(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
     with no_free_space():
-        identity = Identity(state.database, NODE)
+        identity = AgentIdentity(state.database, NODE)
         state.database.write("INSERT INTO chunk VALUES ('little', ?)", bytes(200_000))
         with pytest.raises(DiskUnwritable, match="full"):
             state.database.write("INSERT INTO chunk VALUES ('much', ?)", bytes(1_000_000))
@@ -92,7 +92,7 @@ async def test_a_directory_is_opened_once_its_disk_takes_writes(
 
 def test_a_transaction_that_fails_leaves_nothing(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
-    identity = Identity(state.database, NODE)
+    identity = AgentIdentity(state.database, NODE)
 
     def interrupted() -> None:
         with state.database.transaction():
@@ -101,7 +101,7 @@ def test_a_transaction_that_fails_leaves_nothing(tmp_path: Path) -> None:
 
     with pytest.raises(StateUnavailable):
         interrupted()
-    assert Identity(state.database, NODE).domain == ""
+    assert AgentIdentity(state.database, NODE).domain == ""
     with state.database.transaction():
         identity.count_refused_frame()
     assert state.database.number("SELECT frames_refused FROM node") == 1

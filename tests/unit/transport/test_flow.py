@@ -12,7 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.agent.v1.nodelink_pb2 import ConnectRequest, ConnectResponse, Report, Resumption
-from souverix.transport.flow import LARGEST_BYTES, SLACK_BYTES, Flow, new_reassembler, resumption_of
+from souverix.transport.flow import (
+    FRAGMENT_LIMIT_BYTES,
+    SLACK_BYTES,
+    Flow,
+    build_resumption,
+    new_reassembler,
+)
 from souverix.transport.fragments import Fragmenter, FragmentError
 from souverix.transport.path import INITIAL_WINDOW_BYTES, PathEstimate
 from tests.components import running_app
@@ -43,13 +49,13 @@ class Peers:
     def connect(self) -> None:
         self.sender: Any = Flow(self.frame_type, PathEstimate(), new_reassembler(MAX_BYTES))
         self.receiver: Any = Flow(self.frame_type, PathEstimate(), self.reassembler)
-        self.sender.start(Resumption(**resumption_of(self.reassembler)).held)
+        self.sender.start(Resumption(**build_resumption(self.reassembler)).held)
 
     def carry(self, frame: Any) -> Iterator[Any]:
         """Yields what the receiver makes of each message."""
         message = self.sender.send(frame, 0.0)
         while message is not None:
-            assert message.ByteSize() < LARGEST_BYTES + SLACK_BYTES + 100
+            assert message.ByteSize() < FRAGMENT_LIMIT_BYTES + SLACK_BYTES + 100
             self.sent_bytes += message.ByteSize()
             yield self.receiver.receive(
                 self.frame_type.FromString(message.SerializeToString()), 0.0

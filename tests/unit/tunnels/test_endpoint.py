@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from souverix.tasks import first_done
-from souverix.tunnels.endpoint import MAX_WINDOW_BYTES, Endpoint, Local
+from souverix.tunnels.endpoint import MAX_WINDOW_BYTES, Endpoint, LocalIO
 from souverix.tunnels.frames import TunnelError
 from souverix.v1.tunnel_pb2 import TunnelFrame
 
@@ -49,7 +49,7 @@ async def test_a_reader_that_stops_holds_back_its_sender_but_not_the_other_direc
         if near.sent_bytes > 10 * MAX_WINDOW_BYTES:
             is_enough.set()
 
-    ends = Endpoint(near, Local(endless, take_some)), Endpoint(far, Local(endless, take_all))
+    ends = Endpoint(near, LocalIO(endless, take_some)), Endpoint(far, LocalIO(endless, take_all))
     await first_done(*(each.run() for each in ends), is_enough.wait())
     assert 0 < far.sent_bytes - taken_bytes <= MAX_WINDOW_BYTES
 
@@ -58,5 +58,5 @@ async def test_more_than_was_granted_breaks_the_tunnel() -> None:
     wire, written = Wire(asyncio.Queue(), asyncio.Queue()), asyncio.Queue[bytes]()
     wire.incoming.put_nowait(TunnelFrame(data=await endless()))
     with pytest.raises(TunnelError, match="more than it was granted"):
-        await Endpoint(wire, Local(endless, written.put)).run()
+        await Endpoint(wire, LocalIO(endless, written.put)).run()
     assert written.empty()

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.settings import checked
-from souverix.node.tunnels.log_sources import command_for
+from souverix.node.settings import parse_settings
+from souverix.node.tunnels.log_sources import build_log_command
 from souverix.node.updates.declaration import UpdaterServiceSettings
 from souverix.node.updates.installation import Installation, ReleaseSetup, ReleaseSetups
 from souverix.tunnels.frames import TunnelError
@@ -32,7 +32,7 @@ COMPONENTS = {
     ],
 )
 def test_components_and_applications_have_logs(tmp_path: Path, name: str, argument: str) -> None:
-    settings = checked(
+    settings = parse_settings(
         components=COMPONENTS,
         logs=["cron"],
         applications={"directory": str(tmp_path)},
@@ -42,21 +42,21 @@ def test_components_and_applications_have_logs(tmp_path: Path, name: str, argume
     Installation("added", UpdaterServiceSettings(applications=settings.applications)).write(
         ReleaseSetups(current=setup)
     )
-    assert argument in command_for(
+    assert argument in build_log_command(
         settings, TunnelRequest(logs={"component": name}, role_checked=True)
     )
 
 
 def test_the_owner_can_close_the_default_logs() -> None:
-    settings = checked(components=COMPONENTS, logs=["cron"], tunnels={"default_logs": False})
+    settings = parse_settings(components=COMPONENTS, logs=["cron"], tunnels={"default_logs": False})
     with pytest.raises(TunnelError, match="it has: none"):
-        command_for(settings, TunnelRequest(logs={"component": "web"}, role_checked=True))
+        build_log_command(settings, TunnelRequest(logs={"component": "web"}, role_checked=True))
 
 
 def test_without_roles_only_the_owner_opens_a_log() -> None:
     request = TunnelRequest(logs={"component": "web"})
     with pytest.raises(TunnelError, match="no controller on the way enforces roles"):
-        command_for(checked(components=COMPONENTS), request)
+        build_log_command(parse_settings(components=COMPONENTS), request)
     for tunnels in ({"default_logs": True}, {"logs": {"web": "nginx.service"}}):
-        settings = checked(components=COMPONENTS, tunnels=tunnels)
-        assert "--unit=nginx.service" in command_for(settings, request)
+        settings = parse_settings(components=COMPONENTS, tunnels=tunnels)
+        assert "--unit=nginx.service" in build_log_command(settings, request)

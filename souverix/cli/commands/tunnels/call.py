@@ -13,7 +13,7 @@ from typing import Any
 
 from souverix.client import Client
 from souverix.client.errors import ClientError
-from souverix.tunnels.endpoint import Endpoint, Local
+from souverix.tunnels.endpoint import Endpoint, LocalIO
 from souverix.tunnels.frames import TunnelError
 from souverix.v1.tunnel_pb2 import TunnelFrame
 
@@ -45,7 +45,7 @@ class Tunnel:
             self._outgoing.put(None)
             self._reader.shutdown(wait=False)
 
-    async def run(self, local: Local) -> None:
+    async def run(self, local: LocalIO) -> None:
         """Relays data until the node confirms the transfer. Raises `ClientError`, and propagates errors from
         `local`.
         """

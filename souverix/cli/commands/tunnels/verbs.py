@@ -21,7 +21,7 @@ from souverix.client import Client
 from souverix.client.errors import BadInput, ClientError
 from souverix.payloads.files import CHUNK_BYTES
 from souverix.settings.options import option
-from souverix.tunnels.endpoint import Local, local_socket
+from souverix.tunnels.endpoint import LocalIO, local_socket
 from souverix.v1 import tunnel_pb2
 
 # Transferring an entire log can take hours on a slow link.
@@ -79,7 +79,7 @@ def logs(
         sys.stdout.flush()
 
     request = tunnel_pb2.ReadLogsRequest(node=node, logs=query)
-    asyncio.run(Tunnel(session.connection, request).run(Local(read_no_input, print_chunk)))
+    asyncio.run(Tunnel(session.connection, request).run(LocalIO(read_no_input, print_chunk)))
 
 
 @click.command("port-forward", cls=Verb)
@@ -114,7 +114,7 @@ def port_forward(
     request = tunnel_pb2.ForwardPortRequest(node=node, port=port)
     if stdio:
         signal.signal(signal.SIGHUP, lambda *_: signal.alarm(HANG_UP_GRACE_S))
-        asyncio.run(Tunnel(session.connection, request).run(Local(_read_stdin, _write_stdout)))
+        asyncio.run(Tunnel(session.connection, request).run(LocalIO(_read_stdin, _write_stdout)))
     else:
         asyncio.run(_listen(session, session.connection, request, local_port or 0))
 

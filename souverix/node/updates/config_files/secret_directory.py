@@ -52,10 +52,10 @@ class SecretDirectory:
     def open(self) -> None:
         """Creates the directory and restores its files from the encrypted copy, unless that was already done."""
         # Check the owner, because a user who has seen a symlink could have created these directories after a reboot.
-        if tmpfs.is_own(self._parent.parents[1]) and self.scratch.exists():
+        if tmpfs.is_owned_exclusively(self._parent.parents[1]) and self.scratch.exists():
             return
-        tmpfs.make_directory(self._parent.parent)
-        tmpfs.make_directory(self._parent)
+        tmpfs.create_directory(self._parent.parent)
+        tmpfs.create_directory(self._parent)
         for directory in (self.path, self.rendered):
             directory.mkdir(exist_ok=True)
             directory.chmod(0o755)

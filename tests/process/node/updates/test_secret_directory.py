@@ -17,7 +17,7 @@ import pytest
 from souverix.node.errors import StateUnavailable
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.configuration import ConfigurationStore
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.node_secrets import KEY_FILE, WITHHELD
 from souverix.node.updates.records import Measurement, Target
 from souverix.node.updates.states import UpdateState
@@ -43,7 +43,7 @@ class Box(Host):
         self.secrets_directory, self.swtpm = str(tmpfs / "run"), swtpm
         super().__init__(path)
         self.tpm_keys = NodeKeys.create(swtpm.tpm)
-        Identity(kept := database(path), NODE)
+        AgentIdentity(kept := database(path), NODE)
         self.store = ConfigurationStore(path / "config", kept, NODE)
 
     def agent(self) -> ReceivedSecrets:

@@ -17,7 +17,7 @@ from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.node.link import link
 from souverix.node.link.certificates import load_agent_certificate
 from souverix.node.link.connection import new_dialler
-from souverix.node.relay.session import unsealed
+from souverix.node.relay.session import unwrap_frame
 from souverix.node.storage.statedir import Database
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ListenerTls
@@ -274,7 +274,7 @@ async def test_a_command_that_a_relay_holds_until_it_has_expired_does_not_run(
 
     async def hold(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
         async for frame in carry(noted(requests), context):
-            held = unsealed(frame).command
+            held = unwrap_frame(frame).command
             left_ms = held.expire_time.ToMilliseconds() - held.send_time.ToMilliseconds()
             if left_ms <= 2000:
                 await asyncio.sleep(left_ms / 1000)

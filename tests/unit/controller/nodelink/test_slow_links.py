@@ -27,7 +27,7 @@ from souverix.node.link.dialling import DialPlan
 from souverix.node.relay.server import MAX_CONCURRENT_DEPOSITS, RelayServer
 from souverix.node.relay.store import SCHEMA, RelayStore
 from souverix.node.storage.backlog import Backlog
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir, open_database
 from souverix.v1 import command_pb2, connectivity_pb2
 from tests.components import app_state
@@ -85,7 +85,7 @@ class Site:
     ) -> Agent:
         state = StateDir.open(self.path / node)
         self.stack.callback(state.close)
-        backlog = Backlog(state.database, Identity(state.database, node))
+        backlog = Backlog(state.database, AgentIdentity(state.database, node))
         for report in reports:
             backlog.append(report, {})
         chosen = replace(

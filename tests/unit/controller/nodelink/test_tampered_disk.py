@@ -12,7 +12,7 @@ from controller.nodelink.staging import BacklogViolation, StagedBacklog
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.link.replay import CHUNK_BYTES, Replay
 from souverix.node.storage.backlog import Backlog
-from souverix.node.storage.identity import Identity
+from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir
 from tests.unit.node.made_up import NODE, state_report
 
@@ -22,7 +22,7 @@ REPORTS = 6
 def recorded(directory: Path) -> None:
     """An agent that recorded reports, began to send them, and heard nothing but that the first arrived."""
     state = StateDir.open(directory)
-    backlog = Backlog(state.database, Identity(state.database, NODE))
+    backlog = Backlog(state.database, AgentIdentity(state.database, NODE))
     for number in range(REPORTS):
         backlog.append(state_report(f"v{number}"), {})
     assert backlog.next_after(0)
@@ -34,7 +34,7 @@ def replayed(directory: Path) -> StagedBacklog:
     """What a controller makes of the replay of that agent. Raises `BacklogViolation`."""
     state = StateDir.open(directory)
     try:
-        identity = Identity(state.database, NODE)
+        identity = AgentIdentity(state.database, NODE)
         turn = nodelink_pb2.ReplayTurn(first_sequence=2, max_reports=100)
         replay = Replay(Backlog(state.database, identity), identity, b"token", turn)
         staging = StagedBacklog(NODE, identity.source, 2)
