@@ -11,7 +11,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from souverix.trust.authority import Authority, ServerNames, new_root
+from souverix.trust.authority import IssuingCa, ServerNames, new_root
 from souverix.trust.files import TrustFiles, write_identity, write_roots
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem
@@ -31,10 +31,10 @@ TREE = {
 ON_LOOPBACK = ServerNames(dns=(), ip=("127.0.0.1", "::1"))
 
 
-def authority_below(above: Authority, domain: str, at: datetime) -> Authority:
+def authority_below(above: IssuingCa, domain: str, at: datetime) -> IssuingCa:
     """Creates the authority of a domain below another one."""
     key = new_tls_key()
-    return Authority(
+    return IssuingCa(
         key, (above.issue_authority(key.public_key(), domain, at), *above.certificates)
     )
 
@@ -48,7 +48,7 @@ class CertificateTree:
         self._numbers = itertools.count(1)
         root_domain = next(domain for domain, parent in domains.items() if not parent)
         self.root = new_root(new_tls_key(), TRUST_DOMAIN, root_domain, self.made_at)
-        self.authorities: dict[str, Authority] = {}
+        self.authorities: dict[str, IssuingCa] = {}
         for domain, parent in domains.items():
             above = self.authorities[parent] if parent else self.root
             self.authorities[domain] = authority_below(above, domain, self.made_at)
@@ -62,7 +62,7 @@ class CertificateTree:
         at: datetime | None = None,
         life: timedelta | None = None,
         into: Path | None = None,
-        authority: Authority | None = None,
+        authority: IssuingCa | None = None,
         renewed_from: x509.Certificate | None = None,
     ) -> TrustFiles:
         """Issues a certificate and returns its files. `authority` is by default the domain's own. Replaces the files

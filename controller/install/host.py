@@ -49,7 +49,7 @@ from souverix.pkcs11.options import new_key_option
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import is_host, is_ip_address, is_loopback, join_host_port
 from souverix.settings.options import combined, option
-from souverix.trust.authority import Authority, ServerNames
+from souverix.trust.authority import IssuingCa, ServerNames
 from souverix.trust.errors import TrustError
 from souverix.trust.files import read_roots, write_file
 from souverix.trust.identity import Kind
@@ -290,7 +290,7 @@ class Installation:
             return ensure_ca_key(self.ca_key)
 
     def write_keys(
-        self, signer: Ed25519Signer, ca: Authority, roots: Sequence[x509.Certificate]
+        self, signer: Ed25519Signer, ca: IssuingCa, roots: Sequence[x509.Certificate]
     ) -> None:
         """Creates the key store with the signing key, the CA, the trusted roots and a new replica certificate."""
         with as_service_user():
@@ -301,7 +301,7 @@ class Installation:
             self.write_certificate(store, ca, controller_id_for_domain(self.domain))
             store.write_roots(roots)
 
-    def write_certificate(self, store: KeyStore, ca: Authority, name: str) -> None:
+    def write_certificate(self, store: KeyStore, ca: IssuingCa, name: str) -> None:
         """Issues and stores this replica's certificate. `name` is the controller ID."""
         key = new_tls_key()
         # Clients verify the domain's server name. The CA is not permitted to issue for the host's own DNS name.

@@ -35,7 +35,7 @@ from souverix.pkcs11.options import ask_pin, new_key_option
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import join_host_port
 from souverix.settings.options import option
-from souverix.trust.authority import Authority, new_root
+from souverix.trust.authority import IssuingCa, new_root
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import write_ca, write_file
 from souverix.trust.identity import check_identity_name
@@ -101,7 +101,7 @@ def init_command(
         signer, root_signer = Ed25519Signer.generate(), Ed25519Signer(signing_key)
         genesis = create_genesis(root_signer, signer, controller_id_for_domain(domain), domain)
         certificate = root.issue_authority(key.public_key(), domain, now)
-        ca = Authority(key, (certificate, root.certificate))
+        ca = IssuingCa(key, (certificate, root.certificate))
         random_passphrase = secrets.token_urlsafe(PASSPHRASE_BYTES).encode()
         passphrase = (
             passphrase_file.readline().rstrip(b"\r\n") if passphrase_file else random_passphrase

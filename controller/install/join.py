@@ -42,7 +42,7 @@ from souverix.join.listener import (
 from souverix.join.pending_key import load_or_create_pending_key
 from souverix.join.token import Token, read_token_options, token_options
 from souverix.settings.options import option
-from souverix.trust.authority import Authority, new_csr
+from souverix.trust.authority import IssuingCa, new_csr
 from souverix.trust.certificates import fingerprint, parse_der
 from souverix.trust.errors import TrustError
 from souverix.trust.files import write_file
@@ -225,12 +225,12 @@ def _ensure_pending_keys(installation: Installation) -> tuple[Ed25519Signer, Tls
 
 def verify_grant(
     grant: join_pb2.ChildGrant, token: Token, key: TlsKey
-) -> tuple[Authority, tuple[x509.Certificate, ...]]:
+) -> tuple[IssuingCa, tuple[x509.Certificate, ...]]:
     """Verifies the parent's grant against the token, and returns the new CA and the roots. Raises `JoinRefused`."""
     try:
         roots = PinnedRoots.by(token).of([parse_der(der) for der in grant.roots], grant.successions)
         chain = [parse_der(der) for der in grant.certificates[:-1]]
-        ca = Authority.opened(key, chain, roots, utc_now())
+        ca = IssuingCa.opened(key, chain, roots, utc_now())
     except TrustError as error:
         raise JoinRefused(
             f"the parent's answer does not match this host's join request, or a clock is wrong: {error}"

@@ -55,7 +55,7 @@ from souverix.join.replica import download_replica_backup
 from souverix.join.token import Token
 from souverix.payloads.errors import PayloadError
 from souverix.settings.addresses import advertised_address, is_loopback, join_host_port, parse_host
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.trust.files import write_file
 from souverix.trust.keys import (
@@ -221,13 +221,13 @@ def _install(
     write_file(installation.settings_file, text.encode(), private=True, replace=False)
 
 
-def check_origin(ca: Authority, files: dict[str, bytes], token: Token) -> None:
+def check_origin(ca: IssuingCa, files: dict[str, bytes], token: Token) -> None:
     """Raises `JoinRefused` unless the CA chains to the token's root CA or to a successor of that root."""
     bundle = TrustBundle.FromString(files.get(TRUST_BUNDLE, b""))
     PinnedRoots.by(token).of(ca.certificates[-1:], bundle.successions)
 
 
-def check_key_possession(ca: Authority, files: dict[str, bytes], recipient: bytes) -> None:
+def check_key_possession(ca: IssuingCa, files: dict[str, bytes], recipient: bytes) -> None:
     """Raises `JoinRefused` unless the answer's sender has proved possession of the CA key.
 
     The proof is required when the answer contains only the key's URI, which anyone could supply.
@@ -257,7 +257,7 @@ def _write_data(reader: BackupReader, files: dict[str, bytes], config: Controlle
     asyncio.run(restore_content(reader, config))
 
 
-def _write_keys(files: dict[str, bytes], token: Token, installation: Installation) -> Authority:
+def _write_keys(files: dict[str, bytes], token: Token, installation: Installation) -> IssuingCa:
     """Installs the key store and returns its CA. Raises `JoinRefused` unless the CA belongs to the token's domain."""
     shutil.rmtree(installation.data_dir / KEY_DIRECTORY, ignore_errors=True)
     store = KeyStore(installation.data_dir)

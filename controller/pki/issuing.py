@@ -19,7 +19,7 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.pkcs11.keys import read_ca_key
 from souverix.pkcs11.uri import KeyUri
-from souverix.trust.authority import Authority, ServerNames
+from souverix.trust.authority import IssuingCa, ServerNames
 from souverix.trust.certificates import (
     certificate_identity,
     check_issued,
@@ -73,7 +73,7 @@ class Issuer:
         #: Errors from the leader's PKCS#11 key management tasks, by task. Signing may still work.
         self.key_problems: dict[str, str] = {}
 
-    def authority(self) -> Authority:
+    def authority(self) -> IssuingCa:
         """Returns the CA from the key store, falling back to the configured files. Raises `CaUnavailable`."""
         try:
             ca = self._store.authority(self.now()) or self._in_files()
@@ -90,7 +90,7 @@ class Issuer:
             )
         return ca
 
-    def _in_files(self) -> Authority:
+    def _in_files(self) -> IssuingCa:
         if self._files is None:
             raise FilesUnusable(
                 f"{self._store.directory} contains no CA, and ca.directory is not set"
@@ -161,7 +161,7 @@ class Issuer:
 
     def _leaf(
         self,
-        ca: Authority,
+        ca: IssuingCa,
         public_key: object,
         kind: Kind,
         name: str,

@@ -31,7 +31,7 @@ from controller.scheduling.tasks import run_uninterrupted
 from federation.events.identifiers import Origin
 from federation.state.state import FederationState
 from federation.writes.signing_blocked import blocked_reason, signing_blocked_error
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.errors import TrustError
 
 _log = logging.getLogger(__name__)
@@ -132,7 +132,7 @@ class KeySharing:
             await self._put(journal, shared)
             await self._keep(shared)
 
-    async def export(self, journal: LeaderJournal, ca: Authority | None) -> bytes:
+    async def export(self, journal: LeaderJournal, ca: IssuingCa | None) -> bytes:
         """Returns the plaintext keys for `KeyStore.install` on a new replica. Raises the same errors as `share`.
 
         `ca` is the CA in use. It is added to the shared keys if it only exists in the configured files.

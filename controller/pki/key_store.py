@@ -24,7 +24,7 @@ from controller.pki.signing import Ed25519Signer
 from souverix.pkcs11.keys import (
     read_ca_key,
 )
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import parse_pem, to_pem
 from souverix.trust.durable_files import make_private_directory
@@ -130,7 +130,7 @@ class KeyStore:
         #: The paths of this replica's certificate and root CAs. The files may not exist.
         self.tls_files = TrustFiles.in_directory(self.directory)
         self.shared = SharedKeys()
-        self._authorities: dict[str, Authority] = {}
+        self._authorities: dict[str, IssuingCa] = {}
         path = self.directory / SHARED_KEYS_FILE
         try:
             self.shared = SharedKeys.decode(read_bounded(path, MAX_SHARED_BYTES))
@@ -144,7 +144,7 @@ class KeyStore:
         """Returns an entry of the shared keys, or None."""
         return self.shared.entries.get(name)
 
-    def authority(self, at: datetime, name: str = CA_ENTRY) -> Authority | None:
+    def authority(self, at: datetime, name: str = CA_ENTRY) -> IssuingCa | None:
         """Returns the CA in entry `name`, or None. Raises `KeyUnreadable` or `CertificateRefused`."""
         # Read the cache before the entry, because another thread may call `replace` in between.
         cache, pem = self._authorities, self.get(name)
@@ -152,7 +152,7 @@ class KeyStore:
             return None
         if name not in cache:
             chain = parse_pem(pem)
-            cache[name] = Authority.opened(read_ca_key(pem), chain[:-1] or chain, chain[-1:], at)
+            cache[name] = IssuingCa.opened(read_ca_key(pem), chain[:-1] or chain, chain[-1:], at)
         return cache[name]
 
     def begin(self, signer: Ed25519Signer, entries: Mapping[str, bytes]) -> None:
@@ -184,7 +184,7 @@ class KeyStore:
         return self.directory
 
 
-def ca_to_pem(ca: Authority) -> bytes:
+def ca_to_pem(ca: IssuingCa) -> bytes:
     """Encodes a CA as a key store entry: its plaintext key or key reference, followed by its chain up to the root."""
     return key_to_pem(ca.key) + to_pem(ca.certificates)
 

@@ -1,7 +1,7 @@
-"""Gives a kind of resource its commands `get`, `describe`, `create`, `set` and `delete`.
+"""Generates the `get`, `describe`, `create`, `set` and `delete` commands for a resource kind.
 
-A kind is declared by its message, the columns of its table and its options. `editing` and `waiting` add the other
-verbs. docs/develop/code.md shows how to add a kind.
+A kind is defined by its message type, table columns and options. `editing` and `waiting` add the remaining verbs.
+docs/develop/code.md shows how to add a kind.
 """
 
 from __future__ import annotations

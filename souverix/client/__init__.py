@@ -1,4 +1,4 @@
-"""A client for the API of Souverix controllers. docs/use/api.md shows how to use it."""
+"""The Python client for the Souverix controller API. See docs/use/api.md."""
 
 from grpc import StatusCode
 

@@ -203,7 +203,7 @@ class ContextsFile(NamedTuple):
         except FileNotFoundError:
             return cls(path, "", {})
         except (OSError, ValueError, TypeError) as error:
-            raise BadInput(f"{path}: {error}", "write the file as in docs/use/api.md") from error
+            raise BadInput(f"{path}: {error}", "see docs/use/api.md for the file format") from error
         return cls(path, str(document.get("default", "")), contexts)
 
     def describe_lack(self, entry: str) -> str:

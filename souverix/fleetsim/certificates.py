@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from souverix.node.errors import SettingsInvalid
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.errors import CertificateRefused, TrustError
 from souverix.trust.files import Credentials, read_ca
 from souverix.trust.identity import Kind
@@ -21,7 +21,7 @@ class SimulatedCertificates:
 
     def __init__(self, authority: Path) -> None:
         try:
-            self._authority: Authority = read_ca(authority, None, datetime.now(UTC))
+            self._authority: IssuingCa = read_ca(authority, None, datetime.now(UTC))
         except (TrustError, CertificateRefused) as error:
             raise SettingsInvalid(f"failed to load the CA: {error}") from error
         self._issued: dict[tuple[Kind, str], Credentials] = {}

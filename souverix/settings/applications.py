@@ -1,4 +1,4 @@
-"""What declarations and manifests can say about an updater (docs/use/applications.md)."""
+"""Updater names and settings shared by desired states and release manifests (docs/use/applications.md)."""
 
 from __future__ import annotations
 

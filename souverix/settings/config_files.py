@@ -1,4 +1,4 @@
-"""What a node must know of configuration files even if it has none (docs/use/policies.md)."""
+"""Definitions for templated configuration files that nodes need even without templates (docs/use/policies.md)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What all programs share to trust each other: identities, keys, certificates, tokens, TLS channels, signed messages.
+"""Shared security primitives: identities, keys, certificates, tokens, TLS channels and signed messages.
 
-Only `channels` imports gRPC. The package has no clock: times are arguments.
+Only `channels` imports gRPC. Chain and token verification take the time as an argument instead of reading the clock.
 
-Each certificate names one domain, and is valid only in that domain's subtree: see docs/security/certificates.md.
+Each certificate belongs to one domain and is valid only in that domain's subtree. See docs/security/certificates.md.
 """

@@ -1,7 +1,6 @@
-"""The messages that agents sign, and the hashes in them, for agents and controllers.
+"""Builds the messages and hashes that agents sign and controllers verify.
 
-docs/design/node-protocol.md describes the formats, and docs/design/node-protocol.md that of
-attestation statements.
+docs/design/node-protocol.md describes the formats.
 """
 
 from __future__ import annotations

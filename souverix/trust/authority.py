@@ -93,7 +93,7 @@ class ServerNames:
 
 
 @dataclass(frozen=True, slots=True)
-class Authority:
+class IssuingCa:
     """A CA with its private key. `certificates` is the chain from the CA's own certificate to the root."""
 
     key: TlsKey = field(repr=False)
@@ -126,7 +126,7 @@ class Authority:
         certificates: Sequence[x509.Certificate],
         roots: Sequence[x509.Certificate],
         at: datetime,
-    ) -> Authority:
+    ) -> IssuingCa:
         """Verifies a CA's chain and key, and returns the CA. Raises `CertificateRefused`.
 
         Args:
@@ -301,7 +301,7 @@ class Authority:
                     )
 
 
-def new_root(key: TlsKey, trust_domain: str, domain: str, at: datetime) -> Authority:
+def new_root(key: TlsKey, trust_domain: str, domain: str, at: datetime) -> IssuingCa:
     """Creates a self-signed root CA. Raises `NameInvalid`.
 
     Args:
@@ -314,7 +314,7 @@ def new_root(key: TlsKey, trust_domain: str, domain: str, at: datetime) -> Autho
     identity = Identity(trust_domain, domain, Kind.AUTHORITY, ROOT_NAME)
     validity = (at - BACKDATED, at + ROOT_LIFETIME)
     extensions = [x509.BasicConstraints(True, None)]
-    return Authority(
+    return IssuingCa(
         key, (_sign_certificate(key, None, identity, key.public_key(), validity, extensions),)
     )
 

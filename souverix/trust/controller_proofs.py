@@ -1,8 +1,8 @@
-"""How a controller authenticates its frames to an agent, through any relay. docs/design/node-protocol.md
-describes the formats.
+"""Authenticates a controller's frames to an agent end to end, including through relays.
 
-The controller signs the first frame of a stream, the challenge, with the key of its certificate. The hello and the
-challenge each contain a new X25519 key. Both sides derive a key from them, for the tags of all later frames.
+The controller signs the challenge, its first frame on a stream, with its certificate's key. The hello and the challenge
+each carry an ephemeral X25519 key, from which both sides derive the MAC key for all later frames.
+docs/design/node-protocol.md describes the formats.
 """
 
 from __future__ import annotations

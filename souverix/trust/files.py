@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from cryptography import x509
 
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import (
     MAX_CHAIN,
@@ -223,9 +223,9 @@ class ReloadedCa:
         self.directory = directory
         self._passphrase_file = passphrase_file
         self._stamp: object = None
-        self._read: Authority | None = None
+        self._read: IssuingCa | None = None
 
-    def current(self, at: datetime) -> Authority:
+    def current(self, at: datetime) -> IssuingCa:
         """Returns the CA, reloading it first if its files have changed. Raises `FilesUnusable`, `KeyUnreadable`."""
         stamp = tuple(
             file_stamp(self.directory / name) for name in (CA_FILE, CA_KEY_FILE, ROOTS_FILE)
@@ -248,7 +248,7 @@ def read_ca(
     passphrase: bytes | None,
     at: datetime,
     read_key: KeyReader = _read_software_key,
-) -> Authority:
+) -> IssuingCa:
     """Loads a CA from a directory. Raises `FilesUnusable`, `KeyUnreadable`.
 
     Args:
@@ -264,7 +264,7 @@ def read_ca(
     _check_private(path)
     key = read_key(key_pem, passphrase, certificates[0].public_key())
     try:
-        return Authority.opened(key, certificates, read_roots(directory / ROOTS_FILE), at)
+        return IssuingCa.opened(key, certificates, read_roots(directory / ROOTS_FILE), at)
     except CertificateRefused as error:
         raise FilesUnusable(f"{file}: {error}") from error
 

@@ -17,7 +17,7 @@ from typing import Final
 from cryptography import x509
 
 from souverix.agent.v1.join_pb2 import MoveNotice
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.certificates import (
     MAX_CHAIN,
     ca_domain_path,
@@ -34,7 +34,7 @@ MAX_NOTICES: Final = 8
 _LABEL: Final = b"souverix move notice 1"
 
 
-def sign_notice(former: Authority, path: Sequence[str]) -> MoveNotice:
+def sign_notice(former: IssuingCa, path: Sequence[str]) -> MoveNotice:
     """Signs a notice that moves the machines in the `former` CA's domain to the domain at `path`."""
     return MoveNotice(
         path=path,

@@ -1,4 +1,4 @@
-"""Secrets in messages: what a node is sent, and how a certificate confirms a public key for them.
+"""Finds the secrets in a node's desired state, and signs and verifies the public keys that encrypt them.
 
 docs/design/node-protocol.md describes the formats.
 """

@@ -21,7 +21,7 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.certificates import (
     MAX_CHAIN,
     MAX_ROOTS,
@@ -52,7 +52,7 @@ _LABEL = b"souverix root certificate succession 1\0"
 Succession = trust_pb2.RootCertificateSuccession
 
 
-def sign_succession(root: Authority, successor: x509.Certificate) -> Succession:
+def sign_succession(root: IssuingCa, successor: x509.Certificate) -> Succession:
     """Signs a succession from the CA `root` to the new root certificate `successor`."""
     return Succession(
         previous=to_der(root.certificate),

@@ -22,7 +22,7 @@ from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import SupplyTrust, read_signer
 from controller.fleet.supply.verification import Verification
-from souverix.trust.authority import Authority, new_csr, new_root, verify_csr
+from souverix.trust.authority import IssuingCa, new_csr, new_root, verify_csr
 from souverix.trust.certificates import parse_der, parse_pem, to_der, to_pem, verify_chain
 from souverix.trust.documents import sha256_digest
 from souverix.trust.errors import CertificateRefused
@@ -221,12 +221,12 @@ class _Issued(InProcess):
         self._key = new_tls_key()
 
     def _leaf(
-        self, authority: Authority, at: datetime = NOW, life: timedelta | None = None
+        self, authority: IssuingCa, at: datetime = NOW, life: timedelta | None = None
     ) -> x509.Certificate:
         name = f"{authority.identity.domain}-control"
         return authority.issue(self._key.public_key(), Kind.CONTROLLER, name, at, life=life)
 
-    def _chain(self, authority: Authority) -> bytes:
+    def _chain(self, authority: IssuingCa) -> bytes:
         return to_pem([self._leaf(authority), *authority.intermediates])
 
     def _verified(self, certificates: Sequence[x509.Certificate]) -> str:
@@ -297,14 +297,14 @@ class _Chains(_Issued):
         return self.take(original) == "ACCEPTED"
 
 
-def _founded() -> Authority:
+def _founded() -> IssuingCa:
     return new_root(new_tls_key(), "fleet.example", "global", FOUNDED)
 
 
-def _below(authority: Authority, domain: str) -> Authority:
+def _below(authority: IssuingCa, domain: str) -> IssuingCa:
     key = new_tls_key()
     certificate = authority.issue_authority(key.public_key(), domain, FOUNDED)
-    return Authority(key, (certificate, *authority.certificates))
+    return IssuingCa(key, (certificate, *authority.certificates))
 
 
 def _ders(pem: bytes) -> object:

@@ -19,7 +19,7 @@ import grpc
 import pytest
 
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
-from souverix.trust.authority import Authority, new_root
+from souverix.trust.authority import IssuingCa, new_root
 from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles, read_ca, write_identity, write_roots
@@ -191,7 +191,7 @@ def test_who_has_no_certificate_that_counts_does_not_get_in(
         assert refusal.code() is grpc.StatusCode.UNAVAILABLE, name
 
 
-def issued(directory: Path, authority: Authority, name: str = "admin") -> ClientTls:
+def issued(directory: Path, authority: IssuingCa, name: str = "admin") -> ClientTls:
     """A user's certificate by any authority, as a client shows it."""
     key = new_tls_key()
     leaf = authority.issue(key.public_key(), Kind.USER, name, datetime.now(UTC))

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from souverix.trust.authority import Authority, ServerNames, new_root
+from souverix.trust.authority import IssuingCa, ServerNames, new_root
 from souverix.trust.certificates import fingerprint
 from souverix.trust.certificates import to_pem as certificates_to_pem
 from souverix.trust.channels import ClientTls
@@ -43,16 +43,16 @@ class LocalCertificates:
     """
 
     def __init__(
-        self, directory: Path, domains: Sequence[tuple[str, str]], root: Authority | None = None
+        self, directory: Path, domains: Sequence[tuple[str, str]], root: IssuingCa | None = None
     ) -> None:
         self._directory = directory
         made_at = datetime.now(UTC) - AGE
         self.root = root or new_root(new_tls_key(), TRUST_DOMAIN, domains[0][0], made_at)
-        self._authorities: dict[str, Authority] = {}
+        self._authorities: dict[str, IssuingCa] = {}
         for authority in _founded(self.root, domains, made_at).values():
             self.add(authority)
 
-    def add(self, authority: Authority) -> None:
+    def add(self, authority: IssuingCa) -> None:
         """Adds the CA of another domain."""
         domain = authority.identity.domain
         self._authorities[domain] = authority
@@ -65,7 +65,7 @@ class LocalCertificates:
         """Directory of a domain's authority, for `souverixctl pki issue --ca-dir`."""
         return self._directory / f"ca-{domain}"
 
-    def issuer(self, domain: str) -> Authority:
+    def issuer(self, domain: str) -> IssuingCa:
         """The authority of a domain, for certificates that need no files."""
         return self._authorities[domain]
 
@@ -127,13 +127,13 @@ class LocalCertificates:
 
 
 def _founded(
-    root: Authority, domains: Sequence[tuple[str, str]], now: datetime
-) -> dict[str, Authority]:
+    root: IssuingCa, domains: Sequence[tuple[str, str]], now: datetime
+) -> dict[str, IssuingCa]:
     """Makes an authority for each domain."""
-    authorities: dict[str, Authority] = {}
+    authorities: dict[str, IssuingCa] = {}
     for domain, parent in domains:
         above = authorities[parent] if parent else root
         key = new_tls_key()
         certificate = above.issue_authority(key.public_key(), domain, now)
-        authorities[domain] = Authority(key, (certificate, *above.certificates))
+        authorities[domain] = IssuingCa(key, (certificate, *above.certificates))
     return authorities

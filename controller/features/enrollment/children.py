@@ -36,7 +36,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import sign_grant
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.certificates import check_constraints, fingerprint, to_der
 from souverix.trust.errors import CertificateRefused, NameInvalid, TrustError
 from souverix.trust.identity import Kind
@@ -230,7 +230,7 @@ class ChildAdmission:
 
 
 def _issue_child_ca(
-    issuer: Issuer, parent_ca: Authority, key: object, domain: str
+    issuer: Issuer, parent_ca: IssuingCa, key: object, domain: str
 ) -> x509.Certificate:
     """Issues the CA certificate for a child domain. Raises `CaUnavailable` if the parent CA cannot issue it."""
     try:
@@ -243,10 +243,10 @@ def check_can_delegate(issuer: Issuer, domain: str) -> None:
     """Raises `CaUnavailable` if a child's certificates would be invalid, for example because the chain is too long."""
     key, parent_chain, now = new_tls_key(), issuer.authority().certificates, issuer.now()
     # Sign the test certificate with a throwaway key, so that the PKCS#11 token is not needed.
-    child_ca = Authority(
+    child_ca = IssuingCa(
         key,
         (
-            _issue_child_ca(issuer, Authority(key, parent_chain), key.public_key(), domain),
+            _issue_child_ca(issuer, IssuingCa(key, parent_chain), key.public_key(), domain),
             *parent_chain,
         ),
     )

@@ -7,7 +7,7 @@ from datetime import datetime
 from cryptography import x509
 
 from souverix.internal.v1.moves_pb2 import DomainMove
-from souverix.trust.authority import Authority, ServerNames
+from souverix.trust.authority import IssuingCa, ServerNames
 from souverix.trust.certificates import (
     get_dns_names,
     get_extension,
@@ -23,7 +23,7 @@ from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey
 
 
-def certify_successor(parent_ca: Authority, move: DomainMove, now: datetime) -> list[bytes]:
+def certify_successor(parent_ca: IssuingCa, move: DomainMove, now: datetime) -> list[bytes]:
     """Issues the successor's CA certificate at the new parent, and returns the DER-encoded chain. Raises
     `TrustError`.
     """
@@ -41,8 +41,8 @@ def certify_successor(parent_ca: Authority, move: DomainMove, now: datetime) -> 
 
 
 def open_successor_ca(
-    source_ca: Authority, credentials: Credentials, move: DomainMove, now: datetime
-) -> Authority:
+    source_ca: IssuingCa, credentials: Credentials, move: DomainMove, now: datetime
+) -> IssuingCa:
     """Opens the successor's CA at the source, using the certificate chain that the new parent offered.
 
     Args:
@@ -55,7 +55,7 @@ def open_successor_ca(
         TrustError: If the chain is invalid or was issued for a different domain.
     """
     chain = [parse_der(der) for der in move.offer.certificates]
-    ca = Authority.opened(source_ca.key, chain, credentials.roots, now)
+    ca = IssuingCa.opened(source_ca.key, chain, credentials.roots, now)
     if ca.path[-2:] != (move.parent, move.successor):
         message = f"the offered CA certificate is for a different domain ({' > '.join(ca.path)})"
         raise CertificateRefused(Reason.OUT_OF_SCOPE, message)
@@ -63,7 +63,7 @@ def open_successor_ca(
 
 
 def issue_controller_chain(
-    ca: Authority, credentials: Credentials, key: TlsKey, controller: str, now: datetime
+    ca: IssuingCa, credentials: Credentials, key: TlsKey, controller: str, now: datetime
 ) -> tuple[x509.Certificate, ...]:
     """Issues a certificate for the successor's controller, and returns its chain. Raises `TrustError`.
 

@@ -43,7 +43,7 @@ from souverix.pkcs11.keys import (
     ensure_ca_key,
     read_ca_key,
 )
-from souverix.trust.authority import Authority, new_csr, verify_csr
+from souverix.trust.authority import IssuingCa, new_csr, verify_csr
 from souverix.trust.certificates import (
     certificate_identity,
     certificate_key_hash,
@@ -147,7 +147,7 @@ class RotationReconciler(Reconciler[str]):
         current_ca, changes = self._issuer.authority(), {}
         if not is_in_token(current_ca.key, uri):
             token_key = await asyncio.to_thread(move_to_token, current_ca.key, uri)
-            current_ca = Authority(token_key, current_ca.certificates)
+            current_ca = IssuingCa(token_key, current_ca.certificates)
             changes[CA_ENTRY] = ca_to_pem(current_ca)
         for name, key in self._spares().items():
             if is_in_token(key, uri):
@@ -199,7 +199,7 @@ class RotationReconciler(Reconciler[str]):
             await self.replica.keys.share(self.replica.journal(), changes)
             self.begin()
 
-    def _wanted(self, trust: DomainTrust, current_ca: Authority) -> Authority | None:
+    def _wanted(self, trust: DomainTrust, current_ca: IssuingCa) -> IssuingCa | None:
         """Returns the first published CA whose key is available, or None if there is none or its chain is
         incomplete.
         """
@@ -209,10 +209,10 @@ class RotationReconciler(Reconciler[str]):
                     certificate,
                     *resolve_issuer_chain(self.state, certificate, current_ca.certificates),
                 )
-                return Authority(key, chain) if certificate_identity(chain[-1]).is_root else None
+                return IssuingCa(key, chain) if certificate_identity(chain[-1]).is_root else None
         return None
 
-    def _key_of(self, certificate: x509.Certificate, current_ca: Authority) -> TlsKey | None:
+    def _key_of(self, certificate: x509.Certificate, current_ca: IssuingCa) -> TlsKey | None:
         keys = (current_ca.key, *self._spares().values())
         return next((key for key in keys if key.public_key() == certificate.public_key()), None)
 

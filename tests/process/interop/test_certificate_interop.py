@@ -13,7 +13,7 @@ from grpc_reflection.v1alpha import reflection
 
 from controller.eventlog.membership import Membership
 from souverix.tpm.keys import NodeKeys
-from souverix.trust.authority import LEAF_LIFETIMES, Authority, new_csr, new_root, verify_csr
+from souverix.trust.authority import LEAF_LIFETIMES, IssuingCa, new_csr, new_root, verify_csr
 from souverix.trust.certificates import to_pem
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_roots
@@ -50,17 +50,17 @@ def openssl_verify(chain: Path, roots: Path) -> None:
     )
 
 
-def cross_sign(tree: CertificateTree) -> Authority:
+def cross_sign(tree: CertificateTree) -> IssuingCa:
     """Returns the zone's CA after every CA on its path was signed again under a new root."""
     issuer = new_root(new_tls_key(), TRUST_DOMAIN, "global", tree.made_at)
     for domain in tree.authorities[ZONE].path:
         old = tree.authorities[domain]
         certificate = issuer.issue_successor(old.key.public_key(), old.certificate, tree.made_at)
-        issuer = Authority(old.key, (certificate, *issuer.certificates))
+        issuer = IssuingCa(old.key, (certificate, *issuer.certificates))
     return issuer
 
 
-def issue(tree: CertificateTree, authority: Authority, kind: Kind, renewals: int) -> TrustFiles:
+def issue(tree: CertificateTree, authority: IssuingCa, kind: Kind, renewals: int) -> TrustFiles:
     files = tree.leaf(ZONE, kind, "member", authority=authority)
     write_roots(files.roots.parent, authority.certificates[-1:])
     for _ in range(renewals):

@@ -7,7 +7,7 @@ import pytest
 from cryptography import x509
 
 from souverix.trust.authority import (
-    Authority,
+    IssuingCa,
     new_csr,
     verify_csr,
 )
@@ -19,7 +19,7 @@ from souverix.trust.keys import to_pem as key_to_pem
 from tests.certificates import TRUST_DOMAIN, CertificateTree, authority_below
 
 
-def issued(authority: Authority, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:
+def issued(authority: IssuingCa, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:
     return authority.issue(new_tls_key().public_key(), kind, name, tree.made_at)
 
 
@@ -61,7 +61,7 @@ def test_an_authority_without_leave_to_delegate_has_none_below_it(
     key = new_tls_key()
     region = certificate_tree.authorities["region-a"]
     certificate = region.issue_authority(key.public_key(), "edge-zone-a9", at, may_delegate=False)
-    zone = Authority(key, (certificate, *region.certificates))
+    zone = IssuingCa(key, (certificate, *region.certificates))
     leaf = issued(zone, certificate_tree, Kind.NODE, "n1")
     presented = (leaf, *zone.intermediates)
     assert verify_chain(presented, certificate_tree.root.certificates, at)

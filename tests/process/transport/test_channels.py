@@ -13,7 +13,7 @@ import grpc.aio
 import pytest
 from cryptography import x509
 
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind
@@ -89,9 +89,9 @@ async def test_a_sibling_cannot_make_itself_the_controller_of_another_domain(
     certificate_tree: CertificateTree, node: Credentials, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Even with its authority in hostile hands: the certificate of that authority does not permit the name."""
-    monkeypatch.setattr(Authority, "_check_permitted", lambda *_: None)
+    monkeypatch.setattr(IssuingCa, "_check_permitted", lambda *_: None)
     false_name = x509.DNSName(node.controller_name())
-    monkeypatch.setattr(Authority, "_server_names", lambda *_: [false_name])
+    monkeypatch.setattr(IssuingCa, "_server_names", lambda *_: [false_name])
     sibling = certificate_tree.leaf("edge-zone-a2", Kind.CONTROLLER, "edge-zone-a1-control")
     async with listening(sibling) as (address, _):
         said = await refusal_of(address, ClientTls.of(node, node.controller_name()))

@@ -11,7 +11,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from souverix.trust.authority import (
     BACKDATED,
     MAX_REQUEST_BYTES,
-    Authority,
+    IssuingCa,
     ServerNames,
     describe,
     new_csr,
@@ -25,7 +25,7 @@ from souverix.trust.keys import SigningKey, new_tls_key
 from tests.certificates import TRUST_DOMAIN, CertificateTree
 
 
-def issued(authority: Authority, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:
+def issued(authority: IssuingCa, tree: CertificateTree, kind: Kind, name: str) -> x509.Certificate:
     return authority.issue(new_tls_key().public_key(), kind, name, tree.made_at)
 
 
@@ -69,14 +69,14 @@ def test_names_of_ones_own_need_leave_all_the_way_up(certificate_tree: Certifica
     at = certificate_tree.made_at
     root_key, key = new_tls_key(), new_tls_key()
     plain = certificate_tree.root.issue_authority(root_key.public_key(), "global", at)
-    above = Authority(root_key, (plain, *certificate_tree.root.certificates))
+    above = IssuingCa(root_key, (plain, *certificate_tree.root.certificates))
     with pytest.raises(NameInvalid, match="names servers below"):
         above.issue_authority(key.public_key(), "region-c", at, permit_dns=["example.net"])
     widened = certificate_tree.root.issue_authority(
         root_key.public_key(), "global", at, permit_dns=["example.net"]
     )
-    above = Authority(root_key, (widened, *certificate_tree.root.certificates))
-    region = Authority(
+    above = IssuingCa(root_key, (widened, *certificate_tree.root.certificates))
+    region = IssuingCa(
         key,
         (
             above.issue_authority(key.public_key(), "region-c", at, permit_dns=["c.example.net"]),
@@ -129,13 +129,13 @@ def test_no_authority_is_made_for_a_domain_that_is_above(certificate_tree: Certi
 def test_an_authority_opens_with_its_own_key_only(certificate_tree: CertificateTree) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
-    opened = Authority.opened(zone.key, zone.intermediates, roots, at)
+    opened = IssuingCa.opened(zone.key, zone.intermediates, roots, at)
     assert opened.certificates == zone.certificates
     with pytest.raises(CertificateRefused) as refused:
-        Authority.opened(new_tls_key(), zone.intermediates, roots, at)
+        IssuingCa.opened(new_tls_key(), zone.intermediates, roots, at)
     assert refused.value.reason is Reason.KEY_UNSUPPORTED
     with pytest.raises(CertificateRefused):
-        Authority.opened(zone.key, zone.intermediates, roots, at + timedelta(days=365 * 10))
+        IssuingCa.opened(zone.key, zone.intermediates, roots, at + timedelta(days=365 * 10))
     assert "key" not in repr(opened)
 
 

@@ -8,7 +8,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from souverix.trust.authority import Authority, new_root
+from souverix.trust.authority import IssuingCa, new_root
 from souverix.trust.certificates import (
     MAX_CHAIN,
     MAX_PEM_BYTES,
@@ -30,12 +30,12 @@ from tests.certificates import CertificateTree, authority_below
 
 
 @pytest.fixture
-def zone(certificate_tree: CertificateTree) -> Authority:
+def zone(certificate_tree: CertificateTree) -> IssuingCa:
     return certificate_tree.authorities["edge-zone-a1"]
 
 
 def presented(
-    authority: Authority, at: datetime, kind: Kind = Kind.NODE, name: str = "n1"
+    authority: IssuingCa, at: datetime, kind: Kind = Kind.NODE, name: str = "n1"
 ) -> tuple[x509.Certificate, ...]:
     leaf = authority.issue(new_tls_key().public_key(), kind, name, at)
     return (leaf, *authority.intermediates)
@@ -50,13 +50,13 @@ def reason_of(
 
 
 def forged(
-    issuer: Authority,
+    issuer: IssuingCa,
     uris: list[str],
     *,
     ca: bool | None = False,
     names: list[x509.GeneralName] | None = None,
     permitted: list[str] | None = None,
-) -> tuple[Authority, x509.Certificate]:
+) -> tuple[IssuingCa, x509.Certificate]:
     """A certificate as an authority in hostile hands would make it: its key signs whatever it likes."""
     key = new_tls_key()
     now = datetime.now(UTC)
@@ -86,11 +86,11 @@ def forged(
         constraints = x509.NameConstraints([x509.DNSName(name) for name in permitted], None)
         builder = builder.add_extension(constraints, True)
     certificate = builder.sign(issuer.key, hashes.SHA256())
-    return Authority(key, (certificate, *issuer.certificates)), certificate
+    return IssuingCa(key, (certificate, *issuer.certificates)), certificate
 
 
 def test_a_chain_is_good_in_any_order_and_with_the_root(
-    certificate_tree: CertificateTree, zone: Authority
+    certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     leaf, *above = presented(zone, certificate_tree.made_at)
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
@@ -102,7 +102,7 @@ def test_a_chain_is_good_in_any_order_and_with_the_root(
 
 
 def test_a_chain_is_good_while_all_of_it_is(
-    certificate_tree: CertificateTree, zone: Authority
+    certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     chain = presented(zone, certificate_tree.made_at)
     assert reason_of(chain, certificate_tree, certificate_tree.made_at - timedelta(days=1)) is (
@@ -116,7 +116,7 @@ def test_a_chain_is_good_while_all_of_it_is(
     brief = old.issue_authority(
         brief_key.public_key(), "edge-zone-a7", certificate_tree.made_at, life=timedelta(minutes=1)
     )
-    authority = Authority(brief_key, (brief, *old.certificates))
+    authority = IssuingCa(brief_key, (brief, *old.certificates))
     chain = presented(authority, certificate_tree.made_at)
     assert reason_of(chain, certificate_tree, certificate_tree.made_at + timedelta(minutes=2)) is (
         Reason.EXPIRED
@@ -132,7 +132,7 @@ def test_a_chain_to_another_root_is_not_trusted(certificate_tree: CertificateTre
 
 
 def test_a_gap_and_what_does_not_belong_are_refused(
-    certificate_tree: CertificateTree, zone: Authority
+    certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     leaf, own, *above = presented(zone, certificate_tree.made_at)
     assert reason_of((leaf, *above), certificate_tree) is Reason.UNKNOWN_ISSUER
@@ -143,7 +143,7 @@ def test_a_gap_and_what_does_not_belong_are_refused(
 
 
 def test_an_authority_names_members_of_its_own_domain_only(
-    certificate_tree: CertificateTree, zone: Authority
+    certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     for uri in (
         "spiffe://souverix.test/region-a/controller/region-a-control",
@@ -155,7 +155,7 @@ def test_an_authority_names_members_of_its_own_domain_only(
 
 
 def test_an_authority_that_calls_itself_another_domains_is_not_the_known_one(
-    certificate_tree: CertificateTree, zone: Authority
+    certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     """Its chain is good, but by another path; who knows the domain's authority is not deceived."""
     claimed = ["spiffe://souverix.test/region-b/ca/region-b"]
@@ -171,7 +171,7 @@ def test_an_authority_that_calls_itself_another_domains_is_not_the_known_one(
 
 
 def test_an_authority_cannot_widen_the_names_it_was_given(
-    certificate_tree: CertificateTree, zone: Authority
+    certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     _, leaf = forged(
         zone,
@@ -186,7 +186,7 @@ def test_an_authority_cannot_widen_the_names_it_was_given(
         assert reason_of((leaf, *cluster.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
 
 
-def test_a_leaf_issues_nothing(certificate_tree: CertificateTree, zone: Authority) -> None:
+def test_a_leaf_issues_nothing(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     for uri, ca in (
         ("spiffe://souverix.test/edge-zone-a1/node/n1", False),
         ("spiffe://souverix.test/edge-zone-a1/node/n1", True),
@@ -202,7 +202,7 @@ def test_a_leaf_issues_nothing(certificate_tree: CertificateTree, zone: Authorit
 
 
 def test_an_authoritys_certificate_admits_nobody(
-    certificate_tree: CertificateTree, zone: Authority
+    certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     assert reason_of(zone.intermediates, certificate_tree) is Reason.NOT_A_LEAF
     with pytest.raises(CertificateRefused) as refused:
@@ -222,14 +222,14 @@ def test_an_authoritys_certificate_admits_nobody(
     ],
 )
 def test_a_certificate_names_exactly_one_bearer(
-    certificate_tree: CertificateTree, zone: Authority, uris: list[str]
+    certificate_tree: CertificateTree, zone: IssuingCa, uris: list[str]
 ) -> None:
     _, leaf = forged(zone, uris)
     assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.NO_IDENTITY
 
 
 def test_a_leaf_is_judged_by_the_known_authorities_alone(
-    certificate_tree: CertificateTree, zone: Authority
+    certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     at = certificate_tree.made_at
     leaf = presented(zone, at)[0]
@@ -245,7 +245,7 @@ def test_a_leaf_is_judged_by_the_known_authorities_alone(
 
 
 def test_authorities_are_verified_without_a_leaf(
-    certificate_tree: CertificateTree, zone: Authority
+    certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
     assert verify_ca_chain(zone.intermediates, roots, at) == zone.certificates
@@ -254,7 +254,7 @@ def test_authorities_are_verified_without_a_leaf(
         verify_ca_chain(zone.intermediates[:1], roots, at)
 
 
-def test_pem_and_der_read_back_and_bounds_hold(zone: Authority) -> None:
+def test_pem_and_der_read_back_and_bounds_hold(zone: IssuingCa) -> None:
     certificates = zone.certificates
     assert parse_pem(b"a comment\n" + to_pem(certificates)) == certificates
     assert parse_der(to_der(certificates[0])) == certificates[0]
@@ -271,7 +271,7 @@ def test_pem_and_der_read_back_and_bounds_hold(zone: Authority) -> None:
 
 
 def test_a_version_that_there_is_not_is_refused(
-    certificate_tree: CertificateTree, zone: Authority
+    certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     leaf, *_ = presented(zone, certificate_tree.made_at)
     version_3, version_67 = b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x42"
@@ -282,7 +282,7 @@ def test_a_version_that_there_is_not_is_refused(
 
 
 def test_a_mutated_certificate_is_refused_and_never_crashes(
-    certificate_tree: CertificateTree, zone: Authority
+    certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     chance = Random(4)
     leaf, *above = presented(zone, certificate_tree.made_at)

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from souverix.agent.v1.join_pb2 import MoveNotice
-from souverix.trust.authority import CA_LIFETIME, Authority, new_root
+from souverix.trust.authority import CA_LIFETIME, IssuingCa, new_root
 from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import apply_move_notices, sign_notice
 from tests.certificates import authority_below
@@ -31,7 +31,7 @@ def test_a_machine_follows_two_moves_that_it_has_missed() -> None:
     assert follow(second) == ZONE.path
 
 
-def stranger() -> Authority:
+def stranger() -> IssuingCa:
     """Returns an authority with the zone's path, under another root."""
     authority = new_root(new_tls_key(), "fleet.example", "global", NOW)
     for domain in ZONE.path:
@@ -44,7 +44,7 @@ def stranger() -> Authority:
     [A, B, authority_below(B, "zone", NOW), stranger()],
     ids=["the old region", "the new region", "a namesake", "another federation"],
 )
-def test_nobody_else_can_give_a_machine_a_new_home(signer: Authority) -> None:
+def test_nobody_else_can_give_a_machine_a_new_home(signer: IssuingCa) -> None:
     assert follow(sign_notice(signer, MOVED)) == ZONE.path
 
 

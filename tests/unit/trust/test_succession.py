@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from souverix.trust import succession
-from souverix.trust.authority import Authority, new_root
+from souverix.trust.authority import IssuingCa, new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, TrustFiles, write_file, write_identity, write_roots
 from souverix.trust.identity import Kind
@@ -34,7 +34,7 @@ TOP = authority_below(FIRST, "global", NOW)
 ZONE = authority_below(TOP, "zone", NOW)
 
 
-def roots(*authorities: Authority) -> list[bytes]:
+def roots(*authorities: IssuingCa) -> list[bytes]:
     return [to_der(each.certificate) for each in authorities]
 
 
@@ -44,7 +44,7 @@ def node() -> Credentials:
     return Credentials(key, (leaf, *ZONE.intermediates), (FIRST.certificate,))
 
 
-def under(root: Authority) -> list[bytes]:
+def under(root: IssuingCa) -> list[bytes]:
     """The zone's chain after a root has signed the key of the top authority."""
     top = root.issue_successor(TOP.key.public_key(), TOP.certificate, NOW)
     return [to_der(ZONE.certificate), to_der(top)]

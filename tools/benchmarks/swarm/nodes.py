@@ -24,7 +24,7 @@ from souverix.node.storage.identity import SOURCE_BYTES
 from souverix.node.version import AGENT_VERSION
 from souverix.trust import certificates, keys
 from souverix.trust.agent_proofs import encryption_key_message
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2, observation_pb2, reconnect_pb2
 
@@ -48,7 +48,7 @@ def creation(number: int) -> node_pb2.CreateNodeRequest:
     )
 
 
-def description(number: int, authority: Authority) -> dict[str, str]:
+def description(number: int, authority: IssuingCa) -> dict[str, str]:
     """Returns a node as the load generator takes it (`node.go`), with a new certificate from `authority`."""
     node, key = node_id(number), keys.new_tls_key()
     leaf = authority.issue(key.public_key(), Kind.NODE, node, datetime.now(UTC))

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from souverix.cli.exit_codes import ExitCode
 from souverix.client.errors import ClientError
 from souverix.pkcs11.keys import read_ca_key
-from souverix.trust.authority import MAX_REQUEST_BYTES, Authority, verify_csr
+from souverix.trust.authority import MAX_REQUEST_BYTES, IssuingCa, verify_csr
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import MAX_PEM_BYTES, MAX_ROOTS, parse_der, parse_pem
 from souverix.trust.errors import FilesUnusable
@@ -57,7 +57,7 @@ def create_private_directory(directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
 
 
-def load_ca(directory: Path, passphrase: bytes | None) -> Authority:
+def load_ca(directory: Path, passphrase: bytes | None) -> IssuingCa:
     """Loads the CA in a directory, prompting for a passphrase or PIN if needed. Raises `TrustError` or `OSError`."""
     if not is_ca_key_encrypted(directory):
         passphrase = None

@@ -34,7 +34,7 @@ from souverix.client.contexts import ContextsFile
 from souverix.client.errors import BadInput
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import combined, option
-from souverix.trust.authority import Authority, verify_csr
+from souverix.trust.authority import IssuingCa, verify_csr
 from souverix.trust.certificates import certificate_identity, fingerprint, parse_der, to_der
 from souverix.trust.errors import TrustError
 from souverix.trust.files import TrustFiles, write_file
@@ -352,7 +352,7 @@ def _fetch_rotation(session: Session, domain: str) -> Rotation:
     return session.connection.call(rotation_pb2.GetRotationRequest(domain=domain)).rotation
 
 
-def _sign_csr(signer: Authority, status: Rotation) -> bytes:
+def _sign_csr(signer: IssuingCa, status: Rotation) -> bytes:
     current_ca = parse_der(status.certificates[0])
     return to_der(signer.issue_successor(verify_csr(status.request), current_ca, _now()))
 

@@ -19,7 +19,7 @@ from controller.auth.client_identity import (
 )
 from controller.rpc.calls import get_caller
 from federation.state.retirement import retirement_key
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
@@ -61,7 +61,7 @@ def test_successors_of_the_own_authority_and_of_those_above_are_known_beside_the
                     found.append(refusal.reason != "CERTIFICATE_ISSUER_UNKNOWN")
         return found
 
-    def state(*authorities: Mapping[str, Authority]) -> None:
+    def state(*authorities: Mapping[str, IssuingCa]) -> None:
         for domain in old:
             stated = [each[domain].certificate for each in authorities]
             region.state_authority(domain, *stated, by=region.root)

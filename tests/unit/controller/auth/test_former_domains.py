@@ -10,7 +10,7 @@ from controller.auth.former_domains import FormerDomains
 from controller.config.moved import PastMove
 from controller.fleet.trust import trust_key
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.authority import Authority, new_root
+from souverix.trust.authority import IssuingCa, new_root
 from souverix.trust.certificates import certificate_identity, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
@@ -39,7 +39,7 @@ def former_domains(present: CertificateAuthority) -> FormerDomains:
     return FormerDomains(root.state, "zone-b", [move])
 
 
-def leaf(authority: Authority, kind: Kind = Kind.NODE) -> x509.Certificate:
+def leaf(authority: IssuingCa, kind: Kind = Kind.NODE) -> x509.Certificate:
     return authority.issue(new_tls_key().public_key(), kind, "n1", NOW)
 
 
@@ -59,6 +59,6 @@ def test_a_rotation_after_the_move_withdraws_the_former_authority_too() -> None:
 
 
 def test_a_key_that_was_pinned_before_the_move_is_that_of_the_same_machine() -> None:
-    moved = certificate_identity(leaf(Authority(ZONE.key, (SUCCESSOR, *GLOBAL.certificates))))
+    moved = certificate_identity(leaf(IssuingCa(ZONE.key, (SUCCESSOR, *GLOBAL.certificates))))
     identities = former_domains(fact("zone-b", SUCCESSOR)).identities_of(moved)
     assert identities == {str(moved), str(certificate_identity(leaf(ZONE)))}

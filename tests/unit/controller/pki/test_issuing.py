@@ -14,7 +14,7 @@ from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.internal.v1 import facts_pb2
-from souverix.trust.authority import Authority, renewal_time
+from souverix.trust.authority import IssuingCa, renewal_time
 from souverix.trust.certificates import get_dns_names, get_ip_addresses, to_der
 from souverix.trust.files import (
     CA_FILE,
@@ -54,7 +54,7 @@ class Region:
         self.issuer = Issuer(section, REGION, authenticator, self.store, lambda: self.now)
         self._controller = controller
 
-    def state_authorities(self, *authorities: Authority) -> None:
+    def state_authorities(self, *authorities: IssuingCa) -> None:
         """The statement of the controller above."""
         fact = facts_pb2.CertificateAuthority(
             domain=REGION, certificates=[to_der(a.certificate) for a in authorities]
@@ -66,7 +66,7 @@ class Region:
         )
         self._controller.receive_from(self.root)
 
-    def keep(self, authority: Authority) -> None:
+    def keep(self, authority: IssuingCa) -> None:
         self.directory.mkdir(exist_ok=True)
         for name in (CA_FILE, CA_KEY_FILE, "roots.pem"):
             (self.directory / name).unlink(missing_ok=True)

@@ -11,7 +11,7 @@ from controller.pki.signing_queue import SigningQueue
 from souverix.formats.backup.layout import ORIGIN_LABEL, ORIGIN_PROOF
 from souverix.join.errors import JoinRefused
 from souverix.pkcs11.keys import read_ca_key
-from souverix.trust.authority import Authority, new_root
+from souverix.trust.authority import IssuingCa, new_root
 from souverix.trust.keys import new_tls_key, sign_with_tls_key
 
 
@@ -23,7 +23,7 @@ def test_nothing_signs_in_an_ordinary_decision() -> None:
 def test_a_uri_does_not_prove_where_an_answer_is_from() -> None:
     real = new_root(new_tls_key(), "fleet.example", "global", datetime.now(UTC))
     uri = b"pkcs11:token=a;object=b?module-path=/m.so"
-    named = Authority(read_ca_key(uri, None, real.key.public_key()), real.certificates)
+    named = IssuingCa(read_ca_key(uri, None, real.key.public_key()), real.certificates)
     proof = {ORIGIN_PROOF: sign_with_tls_key(real.key, ORIGIN_LABEL + b"r2")}
     check_key_possession(named, proof, b"r2")
     for files in ({}, proof):

@@ -20,7 +20,7 @@ from controller.pki.authority_files import (
 )
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
-from souverix.trust.authority import Authority, new_root
+from souverix.trust.authority import IssuingCa, new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import read_ca, write_file
 from souverix.trust.keys import new_tls_key
@@ -41,16 +41,16 @@ class Top:
         self.replica = replica
         self.now = utc_now()
 
-    def authority(self, domain: str) -> Authority:
+    def authority(self, domain: str) -> IssuingCa:
         return read_ca(self.certificates.authority(domain), None, self.now)
 
-    def foreign(self) -> Authority:
+    def foreign(self) -> IssuingCa:
         """Returns a CA for the root domain of another federation."""
         return authority_below(
             new_root(new_tls_key(), "other.test", ROOT, self.now), ROOT, self.now
         )
 
-    def keep(self, domain: str, *authorities: Authority) -> None:
+    def keep(self, domain: str, *authorities: IssuingCa) -> None:
         pem = to_pem(c for authority in authorities for c in authority.intermediates)
         write_file(self.certificates.authority_file(domain), pem, private=False)
 
@@ -64,7 +64,7 @@ class Top:
         return actions.count("certificate_authority.published")
 
 
-def serials(*authorities: Authority) -> list[str]:
+def serials(*authorities: IssuingCa) -> list[str]:
     return [f"{authority.certificate.serial_number:x}" for authority in authorities]
 
 

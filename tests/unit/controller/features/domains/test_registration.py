@@ -18,7 +18,7 @@ from controller.pki.signing import Ed25519Signer
 from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
 from federation.writes.domains import full_autonomy
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.authority import Authority
+from souverix.trust.authority import IssuingCa
 from souverix.trust.certificates import to_der
 from souverix.v1 import authority_pb2, domain_pb2, signing_key_pb2
 from tests.certificates import CertificateTree, authority_below
@@ -69,14 +69,14 @@ async def root(tmp_path: Path, pki: CertificateTree) -> AsyncIterator[Controller
 
 
 async def register(
-    at: Controller, domain: str = "zone", ca: Authority | None = None, **fields: Any
+    at: Controller, domain: str = "zone", ca: IssuingCa | None = None, **fields: Any
 ) -> Any:
     defaults = {"public_key": KEY.public_key, "ca_certificate": ca and to_der(ca.certificate)}
     request = domain_pb2.RegisterChildRequest(domain_id=domain, **defaults | fields)
     return await at.api.register_child(request, ALICE)
 
 
-async def replace_ca(at: Controller, domain: str, old: Authority, new: Authority) -> None:
+async def replace_ca(at: Controller, domain: str, old: IssuingCa, new: IssuingCa) -> None:
     """Writes the result of a finished CA rotation."""
     fact = CertificateAuthority(domain=domain, certificates=[to_der(new.certificate)])
     fact.withdrawn.add(certificate=to_der(old.certificate))

@@ -13,7 +13,7 @@ from controller.features.rotation.phases import RotationPhase, RotationStep
 from controller.fleet.trust import MAX_CAS, DomainTrust
 from federation.errors import WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.authority import Authority, new_root
+from souverix.trust.authority import IssuingCa, new_root
 from souverix.trust.certificates import certificate_key_hash, find_issuer, to_der
 from souverix.trust.keys import new_tls_key
 from souverix.trust.succession import find_reachable_roots, sign_succession
@@ -24,7 +24,7 @@ NOW = datetime.now(UTC)
 ACTIONS = [*RotationStep, "authority", "stolen authority", "root", "stolen root", "sign"]
 
 
-def a_root() -> Authority:
+def a_root() -> IssuingCa:
     return new_root(new_tls_key(), "fleet.example", "global", NOW)
 
 
