@@ -74,7 +74,7 @@ def check_command(path: Path) -> None:
         sys.exit(os.EX_CONFIG)
     for finding in findings:
         click.echo(
-            f"{finding.outcome}: {finding.message}; {finding.cure}".removesuffix("; "), err=True
+            f"{finding.outcome}: {finding.message}; {finding.fix}".removesuffix("; "), err=True
         )
     click.echo(f"{path}: {summary.message}")
 

@@ -201,7 +201,7 @@ def _test_parent(
             "from a backup, run `souverixctl get attention --kind child-unknown` against "
             "it to see how to readmit this controller"
         ),
-        check_role=partial(check_link_role, cure=remedy),
+        check_role=partial(check_link_role, fix=remedy),
     )
     findings = [
         *diagnose_destination(destination, service.environment, timeout_s),

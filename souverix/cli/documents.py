@@ -28,10 +28,10 @@ Resource = TypeVar("Resource", bound=Message)
 Encrypt = Callable[[str, tuple[str, ...]], str]
 
 
-def reject_secret(text: str, names: tuple[str, ...]) -> str:
+def reject_secret(text: str, field_path: tuple[str, ...]) -> str:
     """The `Encrypt` function for documents without a single target node or domain. Always raises BadInput."""
     raise BadInput(
-        f"cannot encrypt secret {'.'.join(names)}: this command has no single target node or domain",
+        f"cannot encrypt secret {'.'.join(field_path)}: this command has no single target node or domain",
         "use `souverixctl set desired-state NODE` or `souverixctl set policy DOMAIN/ID`, with --secret NAME:KEY=FILE",
     )
 

@@ -91,16 +91,16 @@ ABOUT = """Operate a Souverix federation through one of its controllers.
 
 \b
 export SOUVERIX_SERVER=127.0.0.1:7400
-souverixctl get overview                    # the fleet, by domain
-souverixctl get attention                   # what to look at first
-souverixctl get nodes -l site=harbour -w    # follow some nodes
+souverixctl get overview                    # fleet summary by domain
+souverixctl get attention                   # problems, most urgent first
+souverixctl get nodes -l site=harbour -w    # watch nodes by label
 souverixctl describe node a1-gw-1
 souverixctl set desired-state a1-gw-1 --version sip=2.1.0
 souverixctl wait node a1-gw-1 --for version.sip=2.1.0
 souverixctl set policy global/sip --version sip=2.1.0 --wave 10%
 souverixctl federation status
 
-Every command has a --help with examples. You can write the options below before or after the command. Results go to
+Use --help on any command for examples. The options below may appear before or after the command. Results go to
 stdout, notes and errors to stderr. A DURATION is a number with a unit (ms, s, m, h or d), such as 90s or 1h30m.
 """
 

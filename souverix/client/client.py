@@ -292,8 +292,8 @@ class AsyncClient:
                 if is_timeout and not is_unary:
                     break
                 failed_route = (connection.route, last_error.reason or last_error.code.name)
-                hint = last_error.metadata.get("leader_address", "")
-                has_other_route = self._connections.leave(connection, hint)
+                leader_address = last_error.metadata.get("leader_address", "")
+                has_other_route = self._connections.leave(connection, leader_address)
                 # Retry a timed-out write once. If it was applied, the controller returns the original result.
                 if is_timeout and (timed_out or not request_id):
                     break
@@ -315,11 +315,12 @@ class AsyncClient:
         last_error.outcome_unknown = ambiguous_error is not None
         if ambiguous_error is not None:
             last_error = ambiguous_error if last_error.is_retryable_elsewhere else last_error
-            last_error.next_step += "; the write may or may not have been applied: " + (
+            hint = "the write may or may not have been applied: " + (
                 f"retry with `request_id` {request_id} to apply it at most once"
                 if request_id
                 else "check the current state before retrying"
             )
+            last_error.next_step = "; ".join(filter(None, [last_error.next_step, hint]))
         raise last_error
 
     async def _attempt(

@@ -12,7 +12,7 @@ _NOT_UPDATED = {
     "failed": "failed",
     "stuck": "stuck",
     "silent": "silent",
-    "deferred": "away",
+    "deferred": "offline",
     "overridden": "overridden",
     "blocked": "blocked",
 }
@@ -81,7 +81,11 @@ def describe_update(change: plan_pb2.VulnerabilityChange) -> str:
 
 def vulnerability_lines(change: plan_pb2.VulnerabilityChange) -> list[str]:
     """Describes the vulnerabilities that an update fixes, introduces and leaves unfixed, and any gaps in the data."""
-    samples = {"fixes": change.fixed, "brings": change.introduced, "keeps": change.remaining}
+    samples = {
+        "fixes": change.fixed,
+        "introduces": change.introduced,
+        "does not fix": change.remaining,
+    }
     lines = [
         f"{verb} {describe_sample(sample)}" for verb, sample in samples.items() if sample.count
     ]

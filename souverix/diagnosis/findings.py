@@ -40,7 +40,7 @@ class Finding:
     outcome: CheckOutcome
     message: str
     #: The suggested fix. Set only for warnings and failures.
-    cure: str = ""
+    fix: str = ""
     #: The target of the check, such as an address.
     subject: str = "this host"
 
@@ -53,9 +53,9 @@ class Finding:
 class CheckFailed(Exception):
     """A check failed. `finding` contains the cause and the suggested fix."""
 
-    def __init__(self, step: CheckStep, message: str, cure: str) -> None:
+    def __init__(self, step: CheckStep, message: str, fix: str) -> None:
         super().__init__(message)
-        self.finding = Finding(step, CheckOutcome.FAILED, message, cure)
+        self.finding = Finding(step, CheckOutcome.FAILED, message, fix)
 
 
 def first_failure(findings: Sequence[Finding]) -> Finding | None:
@@ -82,11 +82,11 @@ def as_text(findings: Sequence[Finding]) -> str:
         lines.append(subject)
         for finding in group:
             lines.append(f"  {finding.outcome:<9}{finding.step:<9}{finding.message}")
-            if finding.cure and finding is not failure:
-                lines.append(f"{'cure':>17}   {finding.cure}")
+            if finding.fix and finding is not failure:
+                lines.append(f"{'fix':>17}   {finding.fix}")
     lines.append("")
     if failure is not None:
-        lines += [f"error: {failure.subject}: {failure.message}", f"fix:   {failure.cure}"]
+        lines += [f"error: {failure.subject}: {failure.message}", f"fix:   {failure.fix}"]
     else:
         outcomes = {finding.outcome for finding in findings}
         lines.append(

@@ -114,22 +114,22 @@ class RouteTest:
         except OSError as error:
             cause = self._cause(error)
             if route.proxy is not None:
-                cure = "check https_proxy and the proxy's access rules, or add the host to no_proxy"
+                fix = "check https_proxy and the proxy's access rules, or add the host to no_proxy"
                 raise CheckFailed(
-                    CheckStep.PROXY, f"{route.proxy.address}: {cause}", cure
+                    CheckStep.PROXY, f"{route.proxy.address}: {cause}", fix
                 ) from error
-            cure = f"check this host's network and routes, and the address in {setting}"
+            fix = f"check this host's network and routes, and the address in {setting}"
             if isinstance(error, ConnectionRefusedError):
-                cure = (
+                fix = (
                     f"check that the server is running, that the port in {setting} is correct, and that "
                     "no firewall rejects the connection"
                 )
             elif isinstance(error, TimeoutError | PermissionError):
-                cure = (
+                fix = (
                     f"check that the host is up and that firewalls allow TCP to {route.target}; set "
                     "https_proxy if a proxy is required; on a very slow link, increase --timeout"
                 )
-            raise CheckFailed(CheckStep.ROUTE, f"{route.target}: {cause}", cure) from error
+            raise CheckFailed(CheckStep.ROUTE, f"{route.target}: {cause}", fix) from error
 
     def _connected(self, elapsed_s: float) -> Iterator[Finding]:
         message = f"connected to {self.route.target} in {format_duration(elapsed_s)}"
@@ -165,13 +165,13 @@ class RouteTest:
                 f"TLS-inspecting proxy; if the root CA was replaced, {self.destination.renewal}",
             ) from error
         except OSError as error:
-            cure = f"correct the port in {setting}: it belongs to a different service or a broken tunnel"
+            fix = f"correct the port in {setting}: it belongs to a different service or a broken tunnel"
             if isinstance(error, TimeoutError):
-                cure = (
+                fix = (
                     "check whether the server is hung or packets are being dropped (firewall, MTU); "
                     "on a very slow link, increase --timeout"
                 )
-            raise CheckFailed(CheckStep.TLS, self._cause(error), cure) from error
+            raise CheckFailed(CheckStep.TLS, self._cause(error), fix) from error
 
     def _check_name(self, certificate: x509.Certificate, tls: ClientTls) -> Finding:
         expected_name = tls.server_name or split_host_port(self.route.address)[0]
@@ -179,7 +179,8 @@ class RouteTest:
         if str(parse_ip(expected_name) or expected_name.lower()) not in names:
             raise CheckFailed(
                 CheckStep.TLS,
-                f"the certificate of {_describe_subject(certificate)} is valid for {', '.join(names)}, not {expected_name}",
+                f"the certificate of {_describe_subject(certificate)} is valid for {', '.join(names)}, "
+                f"not {expected_name}",
                 f"correct {self.destination.setting}",
             )
         return Finding(
@@ -191,8 +192,8 @@ class RouteTest:
         if problem := find_validity_problem(tls.chain_pem or b"", datetime.now(UTC)):
             if "expired" in problem:
                 raise CheckFailed(CheckStep.IDENTITY, problem, self.destination.renewal)
-            cure = f"{_SET_CLOCK}; if this host's clock is correct, {self.destination.renewal}"
-            raise CheckFailed(CheckStep.CLOCK, f"{problem} This host's shows {_format_now()}", cure)
+            fix = f"{_SET_CLOCK}; if this host's clock is correct, {self.destination.renewal}"
+            raise CheckFailed(CheckStep.CLOCK, f"{problem} (local time is {_format_now()})", fix)
 
     def _ask(
         self, check_role: Callable[[Answer], Finding], handshake_s: float
@@ -224,15 +225,13 @@ class RouteTest:
     def _refusal(self, error: Any) -> CheckFailed:
         destination, tls = self.destination, self.destination.tls
         if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-            cure = f"correct the port in {destination.setting}: use the controller's listen.address"
-            return CheckFailed(CheckStep.ROLE, "this port serves only enrollment", cure)
+            fix = f"correct the port in {destination.setting}: use the controller's listen.address"
+            return CheckFailed(CheckStep.ROLE, "this port serves only enrollment", fix)
         if error.code() is grpc.StatusCode.UNAUTHENTICATED:
-            cure = f"unless the error suggests another fix, {destination.renewal}"
+            fix = f"unless the error suggests another fix, {destination.renewal}"
             if get_error_reason(error) == Reason.UNKNOWN_ISSUER:
-                cure = destination.unknown_ca or cure
-            return CheckFailed(
-                CheckStep.IDENTITY, f"authentication failed: {error.details()}", cure
-            )
+                fix = destination.unknown_ca or fix
+            return CheckFailed(CheckStep.IDENTITY, f"authentication failed: {error.details()}", fix)
         if not isinstance(error, Unreachable) or error.timed_out:
             message = f"the request failed: {error.details()}"
             return CheckFailed(
@@ -240,19 +239,19 @@ class RouteTest:
             )
         cause = error.causes[str(self.route)]
         if tls is None:
-            cure = f"configure TLS on this host if the server uses it, or correct {destination.setting}"
+            fix = f"configure TLS on this host if the server uses it, or correct {destination.setting}"
             return CheckFailed(
                 CheckStep.TLS,
                 f"the server does not respond to plaintext connections ({cause})",
-                cure,
+                fix,
             )
         if attempts.LOCAL_CLOCK_SUFFIX in cause:
-            cure = f"{_SET_CLOCK}; if they are correct, replace the CA that issued the server certificate"
-            return CheckFailed(CheckStep.CLOCK, cause, cure)
+            fix = f"{_SET_CLOCK}; if they are correct, replace the CA that issued the server certificate"
+            return CheckFailed(CheckStep.CLOCK, cause, fix)
         if tls.chain_pem is None:
-            cure = "provide a client certificate, or connect to the controller's listen.user_address to use a token"
+            fix = "provide a client certificate, or connect to the controller's listen.user_address to use a token"
             return CheckFailed(
-                CheckStep.IDENTITY, f"the server requires a client certificate ({cause})", cure
+                CheckStep.IDENTITY, f"the server requires a client certificate ({cause})", fix
             )
         return CheckFailed(
             CheckStep.IDENTITY,
@@ -266,7 +265,10 @@ def _check_validity_period(certificate: x509.Certificate) -> None:
     """Checks the server certificate's validity period. The server's time is unknown, so either side may be wrong."""
     now, owner = datetime.now(UTC), _describe_subject(certificate)
     if now < (not_before := certificate.not_valid_before_utc):
-        message = f"the certificate of {owner} is not valid until {not_before:%FT%TZ}; this host's clock shows {_format_now()}"
+        message = (
+            f"the certificate of {owner} is not valid until {not_before:%FT%TZ}; "
+            f"this host's clock shows {_format_now()}"
+        )
         raise CheckFailed(CheckStep.CLOCK, message, _SET_CLOCK)
     if now > (not_after := certificate.not_valid_after_utc):
         raise CheckFailed(

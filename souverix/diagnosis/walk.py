@@ -51,9 +51,9 @@ class AddressTest:
             targets = resolve(address).result(timeout_s)
         except OSError as error:
             cause = error.strerror or f"no response within {timeout_s:g} s"
-            cure = f"check the host name in {self._destination.setting} and this host's DNS configuration"
+            fix = f"check the host name in {self._destination.setting} and this host's DNS configuration"
             self._name = Finding(
-                CheckStep.NAME, CheckOutcome.FAILED, f"failed to resolve {host}: {cause}", cure
+                CheckStep.NAME, CheckOutcome.FAILED, f"failed to resolve {host}: {cause}", fix
             )
             return []
         if targets != [address]:
@@ -69,10 +69,8 @@ class AddressTest:
         try:
             proxy = proxy_for(address, environment) if self._destination.tls else None
         except ProxyInvalid as error:
-            cure = "correct the proxy variable; percent-encode characters such as / and # in the password"
-            self._unusable_proxy = [
-                Finding(CheckStep.PROXY, CheckOutcome.WARNING, str(error), cure)
-            ]
+            fix = "correct the proxy variable; percent-encode characters such as / and # in the password"
+            self._unusable_proxy = [Finding(CheckStep.PROXY, CheckOutcome.WARNING, str(error), fix)]
             return []
         return [Route(address, address, proxy)] if proxy else []
 
@@ -136,13 +134,13 @@ def diagnose_destination(
     addresses.sort(key=lambda result: max(map(_route_rank, result.tests), default=()), reverse=True)
     findings = [finding for result in addresses for finding in result.findings()]
     if all(finding.outcome is not CheckOutcome.FAILED for finding in findings):
-        cure = (
+        fix = (
             f"add the leader's address to {destination.setting}; if there is no leader, run doctor on "
             "each replica's host"
         )
         message = "only standby replicas are reachable"
         findings.append(
-            Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, cure, destination.name)
+            Finding(CheckStep.SERVICE, CheckOutcome.FAILED, message, fix, destination.name)
         )
     return findings
 
@@ -157,13 +155,13 @@ def as_warnings(findings: Iterable[Finding]) -> list[Finding]:
     ]
 
 
-def check_link_role(answer: Answer, cure: str) -> Finding:
+def check_link_role(answer: Answer, fix: str) -> Finding:
     """The `check_role` for nodes and controllers: reports whether the server would accept their link.
 
-    `cure` is suggested if the link would be rejected.
+    `fix` is suggested if the link would be rejected.
     """
     if answer.link.rejection:
-        return Finding(CheckStep.ROLE, CheckOutcome.FAILED, answer.link.rejection, cure)
+        return Finding(CheckStep.ROLE, CheckOutcome.FAILED, answer.link.rejection, fix)
     if answer.HasField("standby"):
         leader = answer.standby.leader_address or "unknown"
         return Finding(

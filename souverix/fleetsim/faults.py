@@ -37,9 +37,9 @@ class Scenario:
     """
 
     text: str
-    cut_share: float = 0.0
-    cut_every_s: tuple[float, float] = (30.0, 120.0)
-    cut_for_s: tuple[float, float] = (5.0, 40.0)
+    outage_share: float = 0.0
+    outage_period_s: tuple[float, float] = (30.0, 120.0)
+    outage_duration_s: tuple[float, float] = (5.0, 40.0)
     slow_share: float = 0.0
     # Both of the controller's handshake frames are delayed, and must arrive before the agent times out.
     slow_s: tuple[float, float] = (1.1, 1.5)
@@ -50,12 +50,12 @@ class Scenario:
 
 SCENARIOS: Mapping[str, Scenario] = {
     "calm": Scenario("every node works normally"),
-    "outages": Scenario("half of the nodes are cut off now and then", cut_share=0.5),
+    "outages": Scenario("half of the nodes are cut off now and then", outage_share=0.5),
     "slow": Scenario("a third of the nodes are a long way off", slow_share=0.33),
     "upgrades": Scenario("versions that are declared come into force", upgrades=True),
     "unruly": Scenario("a tenth of the nodes break the protocol", unruly_share=0.1),
     "mixed": Scenario(
-        "some of everything", cut_share=0.2, slow_share=0.1, unruly_share=0.03, upgrades=True
+        "some of everything", outage_share=0.2, slow_share=0.1, unruly_share=0.03, upgrades=True
     ),
 }
 
@@ -66,30 +66,30 @@ class FaultProfile:
 
     late_s: float = 0.0
     """The delay added to each received frame."""
-    cut_every_s: float = 0.0
+    outage_period_s: float = 0.0
     """The time between the starts of consecutive outages, or 0 for no outages."""
-    cut_for_s: float = 0.0
-    cut_at_s: float = 0.0
+    outage_duration_s: float = 0.0
+    outage_offset_s: float = 0.0
     """The offset of the outage within each period."""
     misbehaviour: Misbehaviour = Misbehaviour.NONE
     upgrade_after_s: float | None = None
     """How long the node takes to apply a desired version, or None if it never upgrades."""
 
-    def cut_until_s(self, age_s: float) -> float | None:
+    def outage_end_s(self, age_s: float) -> float | None:
         """Returns when the outage at `age_s` ends, or None if there is none. Times are relative to the fleet start."""
-        if not self.cut_every_s:
+        if not self.outage_period_s:
             return None
-        start_s = age_s - (age_s - self.cut_at_s) % self.cut_every_s
-        until_s = start_s + self.cut_for_s
+        start_s = age_s - (age_s - self.outage_offset_s) % self.outage_period_s
+        until_s = start_s + self.outage_duration_s
         return until_s if start_s >= 0 and age_s < until_s else None
 
-    def next_cut_s(self, age_s: float) -> float | None:
+    def next_outage_s(self, age_s: float) -> float | None:
         """Returns when the next outage after `age_s` starts, or None for never. Must not be called during an outage."""
-        if not self.cut_every_s:
+        if not self.outage_period_s:
             return None
-        if age_s < self.cut_at_s:
-            return self.cut_at_s
-        return age_s + self.cut_every_s - (age_s - self.cut_at_s) % self.cut_every_s
+        if age_s < self.outage_offset_s:
+            return self.outage_offset_s
+        return age_s + self.outage_period_s - (age_s - self.outage_offset_s) % self.outage_period_s
 
 
 def generate_faults(scenario: Scenario, seed: int, node: str) -> FaultProfile:
@@ -97,18 +97,18 @@ def generate_faults(scenario: Scenario, seed: int, node: str) -> FaultProfile:
     # A seeded generator makes runs reproducible. It is not used for security.
     rng = random.Random(f"{seed}/{scenario.text}/{node}")  # noqa: S311
     outage_draw, slow_draw, unruly_draw = (rng.random() for _ in range(3))
-    period_s = rng.uniform(*scenario.cut_every_s)
-    duration_s = min(rng.uniform(*scenario.cut_for_s), period_s / 2)
+    period_s = rng.uniform(*scenario.outage_period_s)
+    duration_s = min(rng.uniform(*scenario.outage_duration_s), period_s / 2)
     offset_s = rng.uniform(0, period_s - duration_s)
     late_s = rng.uniform(*scenario.slow_s)
     misbehaviour = rng.choice([m for m in Misbehaviour if m is not Misbehaviour.NONE])
     upgrade_s = rng.uniform(*scenario.upgrade_after_s)
-    has_outages = outage_draw < scenario.cut_share
+    has_outages = outage_draw < scenario.outage_share
     return FaultProfile(
         late_s=late_s if slow_draw < scenario.slow_share else 0.0,
-        cut_every_s=period_s if has_outages else 0.0,
-        cut_for_s=duration_s,
-        cut_at_s=offset_s,
+        outage_period_s=period_s if has_outages else 0.0,
+        outage_duration_s=duration_s,
+        outage_offset_s=offset_s,
         misbehaviour=misbehaviour if unruly_draw < scenario.unruly_share else Misbehaviour.NONE,
         upgrade_after_s=upgrade_s if scenario.upgrades else None,
     )

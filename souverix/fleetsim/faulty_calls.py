@@ -62,7 +62,7 @@ class FaultyCall:
 
     async def read(self) -> Any:
         """Returns the next frame after the configured delay, or EOF when an outage starts."""
-        outage_start_s = self._faults.next_cut_s(self._age_s())
+        outage_start_s = self._faults.next_outage_s(self._age_s())
         try:
             async with asyncio.timeout(
                 None if outage_start_s is None else outage_start_s - self._age_s()
@@ -150,7 +150,7 @@ def with_faults(
 
     @asynccontextmanager
     async def dial(plan: DialPlan) -> AsyncIterator[LinkCall]:
-        if faults.cut_until_s(age_s()) is not None:
+        if faults.outage_end_s(age_s()) is not None:
             yield ClosedCall()
             return
         async with dialler(plan) as inner:

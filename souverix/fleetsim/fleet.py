@@ -284,7 +284,7 @@ class Fleet:
         tally = self._tally
         age_s = self._age_s()
         offline_count = sum(
-            node.faults.cut_until_s(age_s) is not None for node in self._nodes.values()
+            node.faults.outage_end_s(age_s) is not None for node in self._nodes.values()
         )
         parts = [
             datetime.now(UTC).strftime("%H:%M:%S"),

@@ -83,7 +83,10 @@ def find_port_conflicts(listeners: Mapping[str, str]) -> Iterator[str]:
             and first_address.rpartition(":")[2] == second_address.rpartition(":")[2]
         )
         if is_same_port and (len(hosts) == 1 or hosts & {"0.0.0.0", "[::]"}):  # noqa: S104 only compared
-            yield f"{second_name} {second_address} has the same port as {first_name} {first_address}; use a different port for each listener"
+            yield (
+                f"{second_name} {second_address} has the same port as {first_name} {first_address}; "
+                "use a different port for each listener"
+            )
 
 
 def is_safe_url(text: str) -> bool:

@@ -55,7 +55,7 @@ AS_WRITTEN = Rule("a string, an integer, true or false", lambda text: True)
 
 #: Display names for setting types. Tables and enums are described separately.
 TYPE_NAMES: Mapping[type, str] = {
-    str: "text",
+    str: "a string",
     Path: "a path",
     bool: "true or false",
     int: "an integer",

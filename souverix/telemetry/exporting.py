@@ -52,7 +52,7 @@ def start(
     resource: Mapping[str, str],
     directory: Path | None,
 ) -> Telemetry:
-    """Starts the exporters enabled in `settings`. The arguments are the same as for `start_telemetry`.
+    """Starts the exporters enabled in `settings`. The arguments are the same as for `startup.start`.
 
     Raises `TelemetryUnavailable`, and `ImportError` if an optional package is missing.
     """

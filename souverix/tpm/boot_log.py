@@ -178,11 +178,15 @@ def _classify_mismatch(events: Sequence[_Event], mismatched_pcrs: Sequence[int])
     """
     pcrs_with_separator = {pcr for pcr, type, _, _ in events if type == EV_SEPARATOR}
     if PROGRAMS_PCR in mismatched_pcrs and len(set(mismatched_pcrs) - pcrs_with_separator) > 1:
-        text = f"the log ends after event {len(events)}, but the TPM has further measurements in {_format_pcrs(mismatched_pcrs)}"
+        text = (
+            f"the log ends after event {len(events)}, but the TPM has further measurements in "
+            f"{_format_pcrs(mismatched_pcrs)}"
+        )
         return _UnusableLog(BOOT_LOG_STATE_SHORTENED, text)
     return _UnusableLog(
         BOOT_LOG_STATE_CHANGED,
-        f"the log's {len(events)} events do not match {_format_pcrs(mismatched_pcrs)}: events were modified, added or removed",
+        f"the log's {len(events)} events do not match {_format_pcrs(mismatched_pcrs)}: "
+        "events were modified, added or removed",
     )
 
 

@@ -67,8 +67,8 @@ def proof_message(controller: str, node: str, source: str, run: str, nonce: byte
     Args:
         controller: The controller ID. Prevents an intermediary from replaying the proof to another controller.
         node: The node ID.
-        source: The ID of the agent's report sequence.
-        run: The ID of the current agent run.
+        source: The ID of the agent's state directory.
+        run: The ID of the agent process.
         nonce: The controller's challenge.
     """
     return PROOF_TAG + _encode_parts(controller, node, source, run) + nonce

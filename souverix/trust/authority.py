@@ -391,7 +391,7 @@ def describe(certificate: x509.Certificate) -> dict[str, object]:
     if renewed_from:
         properties["renewed_from"] = [ancestor.hex() for ancestor in renewed_from]
     if permitted_names is not None:
-        properties["names_servers_below"] = list(permitted_names)
+        properties["permitted_dns_names"] = list(permitted_names)
     return properties
 
 

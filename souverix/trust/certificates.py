@@ -171,16 +171,16 @@ def check_time(certificate: x509.Certificate, at: datetime) -> None:
 
 
 def check_issued(
-    leaf: x509.Certificate, authorities: Iterable[x509.Certificate], at: datetime
+    leaf: x509.Certificate, cas: Iterable[x509.Certificate], at: datetime
 ) -> x509.Certificate:
-    """Verifies that one of `authorities` directly issued a leaf, and returns that CA. Raises `CertificateRefused`.
+    """Verifies that one of `cas` directly issued a leaf, and returns that CA. Raises `CertificateRefused`.
 
     Both certificates must be valid at `at` and belong to the same domain.
     """
     identity = certificate_identity(leaf)
     _check_leaf(leaf, identity)
     check_time(leaf, at)
-    for ca in authorities:
+    for ca in cas:
         if _is_signed_by(leaf, ca):
             issuer = _check_ca(ca)
             check_time(ca, at)
@@ -193,10 +193,10 @@ def check_issued(
 
 
 def find_issuer(
-    certificate: x509.Certificate, authorities: Iterable[x509.Certificate]
+    certificate: x509.Certificate, cas: Iterable[x509.Certificate]
 ) -> x509.Certificate | None:
-    """Returns the CA in `authorities` that signed a certificate, or None."""
-    return next((ca for ca in authorities if _is_signed_by(certificate, ca)), None)
+    """Returns the CA in `cas` that signed a certificate, or None."""
+    return next((ca for ca in cas if _is_signed_by(certificate, ca)), None)
 
 
 def iter_issuers(
@@ -369,7 +369,7 @@ def _check_ca(certificate: x509.Certificate) -> Identity:
         or usage is None
         or not usage.key_cert_sign
     ):
-        raise CertificateRefused(Reason.NOT_AN_AUTHORITY, f"issuer {identity} is not a CA")
+        raise CertificateRefused(Reason.ISSUER_NOT_CA, f"issuer {identity} is not a CA")
     if identity.name not in (identity.domain, ROOT_NAME):
         raise CertificateRefused(
             Reason.NO_IDENTITY, f"the name of CA {identity} does not match its domain"

@@ -47,7 +47,7 @@ BLOCK_BYTES: Final = 64
 SecretPath = tuple[str, ...]
 
 #: A tree of the fields that may contain secrets. An empty subtree means that the entire value is secret.
-SecretFields = dict[str, "Fields"]
+SecretFields = dict[str, "SecretFields"]
 
 
 def decode_public_key(data: bytes) -> PublicKey:

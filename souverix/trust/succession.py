@@ -96,7 +96,7 @@ def apply_trust_bundle(credentials: Credentials, bundle: trust_pb2.TrustBundle) 
 def rechain_credentials(
     credentials: Credentials,
     roots: Sequence[x509.Certificate],
-    authorities: Sequence[x509.Certificate],
+    cas: Sequence[x509.Certificate],
 ) -> Credentials:
     """Returns credentials with the same leaf certificate, but new roots and intermediate CAs.
 
@@ -104,8 +104,8 @@ def rechain_credentials(
     domain path. The root of the resulting chain always remains trusted. Raises `CertificateRefused`.
     """
     leaf = credentials.leaf
-    if (issuer := find_issuer(leaf, authorities)) is not None:
-        certificates = (leaf, *authorities[authorities.index(issuer) :])
+    if (issuer := find_issuer(leaf, cas)) is not None:
+        certificates = (leaf, *cas[cas.index(issuer) :])
         try:
             if path_to_root(certificates, roots) == credentials.path:
                 return replace(credentials, certificates=certificates, roots=tuple(roots))
@@ -131,7 +131,7 @@ def must_renew(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> bool:
 
 
 def check_not_withdrawn(
-    authorities: Iterable[x509.Certificate],
+    cas: Iterable[x509.Certificate],
     credentials: Credentials,
     withdrawn_keys: Sequence[bytes],
 ) -> None:
@@ -140,7 +140,7 @@ def check_not_withdrawn(
     This exemption lets an operator recover a node after an attacker has told it to distrust the legitimate CA.
     """
     rejected_keys = set(withdrawn_keys) - set(map(certificate_key_hash, credentials.authorities))
-    for ca in authorities:
+    for ca in cas:
         if certificate_key_hash(ca) in rejected_keys:
             raise CertificateRefused(
                 Reason.WITHDRAWN,
@@ -182,16 +182,16 @@ def summarize_installed_trust(
     )
 
 
-def is_bundle_installed(held: trust_pb2.InstalledTrust, bundle: trust_pb2.TrustBundle) -> bool:
+def is_bundle_installed(installed: trust_pb2.InstalledTrust, bundle: trust_pb2.TrustBundle) -> bool:
     """Returns whether a holder has exactly the roots, CAs and withdrawn keys in a trust bundle."""
     root_ids, ca_ids = (
         [hashlib.sha256(der).digest()[:ID_BYTES] for der in certificates]
         for certificates in (bundle.roots, bundle.authorities)
     )
     return (
-        held.authorities == ca_ids
-        and (not root_ids or held.roots == root_ids)
-        and held.withdrawn_keys == _key_list_id(bundle.withdrawn_keys)
+        installed.authorities == ca_ids
+        and (not root_ids or installed.roots == root_ids)
+        and installed.withdrawn_keys == _key_list_id(bundle.withdrawn_keys)
     )
 
 

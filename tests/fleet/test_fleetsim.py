@@ -68,7 +68,7 @@ def test_nodes_connect_report_and_run_commands(
 def test_outages_follow_the_seed(fleet: Fleet) -> None:
     seed = 6  # The first three outages begin before second 10 and end between seconds 20 and 27.
     faults = {node: generate_faults(SCENARIOS["outages"], seed, node) for node in NODES}
-    affected = {node for node in NODES if faults[node].cut_every_s}
+    affected = {node for node in NODES if faults[node].outage_period_s}
     simulate(fleet, "outages", seed=seed, relays=1)
 
     fleet.advance(seconds=16)

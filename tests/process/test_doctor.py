@@ -132,11 +132,11 @@ def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Pa
     federation, certificates = site.federation, site.federation.certificates
     port, closed = site.address.rpartition(":")[2], f"127.0.0.1:{free_port()}"
 
-    def named(report: Any, step: str, cause: str, cure: str) -> None:
+    def named(report: Any, step: str, cause: str, fix: str) -> None:
         failure = report["first_failure"]
         assert failure is not None, report
         assert (failure["step"], cause in failure["message"]) == (step, True), report
-        assert cure in failure["cure"], failure
+        assert fix in failure["fix"], failure
 
     # A node.
     named(site.node(tls=tmp_path / "none"), "settings", "identity.pem cannot be read", "token")
@@ -298,4 +298,4 @@ def test_a_zone_that_its_restored_parent_has_forgotten_is_told_to_keep_its_data(
         failure = site.controller()["first_failure"]
 
     assert failure["step"] == "identity"
-    assert "keep this host's data" in failure["cure"]
+    assert "keep this host's data" in failure["fix"]

@@ -73,7 +73,7 @@ def check_command(config: Path | None, **options: Any) -> None:
             *find_config_warnings(settings),
             *find_pin_warnings(installation.file, settings),
         ):
-            click.echo(f"warning: {warning.message}; {warning.cure}", err=True)
+            click.echo(f"warning: {warning.message}; {warning.fix}", err=True)
     kind = "relay" if installation.is_relay else "node"
     click.echo(f"configuration of {kind} {settings.node} is valid (checked as user {user})")
 

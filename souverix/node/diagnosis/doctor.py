@@ -67,9 +67,9 @@ def diagnose(installation: Installation, timeout_s: float) -> list[Finding]:
     if settings.connect_interval_s and failure is not None and failure.is_of_network:
         remedy = (
             "if the uplink is powered off between scheduled connections, turn it on and retry; otherwise "
-            f"{failure.cure}"
+            f"{failure.fix}"
         )
-        controller_findings[controller_findings.index(failure)] = replace(failure, cure=remedy)
+        controller_findings[controller_findings.index(failure)] = replace(failure, fix=remedy)
     findings += controller_findings
     findings += as_warnings(finding for group in enrollment_findings for finding in group)
     return [*findings, _check_running_service(installation)]

@@ -32,7 +32,7 @@ def test_each_fault_of_a_tpm_has_its_cure(new_tpm: Callable[..., Swtpm], tmp_pat
         diagnose_key(file).message
         == f"in the TPM at {swtpm.path}, endorsement key {swtpm.fingerprints[0]}"
     )
-    for fault, cure in (
+    for fault, fix in (
         (swtpm.clear, "enrolls again"),
         (swtpm.replace, "must approve"),
         (swtpm.stop, "do not clear"),
@@ -40,7 +40,7 @@ def test_each_fault_of_a_tpm_has_its_cure(new_tpm: Callable[..., Swtpm], tmp_pat
         fault()
         found = diagnose_key(file)
         assert found.outcome is CheckOutcome.FAILED
-        assert cure in found.cure
+        assert fix in found.fix
 
 
 @pytest.mark.parametrize("file", [Path("/etc/key.pem"), None])

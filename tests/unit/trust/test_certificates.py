@@ -198,7 +198,7 @@ def test_a_leaf_issues_nothing(certificate_tree: CertificateTree, zone: IssuingC
         )
         _, leaf = forged(node, ["spiffe://souverix.test/edge-zone-a1/user/admin"])
         chain = (leaf, *node.intermediates)
-        assert reason_of(chain, certificate_tree) is Reason.NOT_AN_AUTHORITY
+        assert reason_of(chain, certificate_tree) is Reason.ISSUER_NOT_CA
 
 
 def test_an_authoritys_certificate_admits_nobody(

@@ -382,7 +382,7 @@ def _present_verdicts(
 def _verify_file(
     session: Session, path: Path, root_key: bytes, accepted_gaps: Collection[str]
 ) -> None:
-    """Verifies an exported audit file and prints the results. Raises NotIntact or ClientError."""
+    """Verifies an exported audit file and prints the results. Raises IntegrityError or ClientError."""
     with path.open("rb") as file, session.output.progress() as progress:
         task = progress.add_task("audit events", total=None)
         try:

@@ -118,7 +118,7 @@ def _save_backup(
     backup: backup_pb2.Backup,
     path: Path,
 ) -> None:
-    """Saves a streamed backup atomically and checks its digest. Raises BadInput, ClientError or NotIntact."""
+    """Saves a streamed backup atomically and checks its digest. Raises BadInput, ClientError or IntegrityError."""
     hasher, is_complete = hashlib.sha256(), False
     with (
         create_file_atomically(
@@ -223,7 +223,7 @@ def new_key(session: Session, path: Path) -> None:
 
 @contextmanager
 def _open_backup(path: Path, key_file: Path | None) -> Iterator[BackupReader]:
-    """Opens a backup. Raises BadInput, NotIntact, KeyUnreadable and OSError."""
+    """Opens a backup. Raises BadInput, IntegrityError, KeyUnreadable and OSError."""
     key = keys.read_key(read_bounded(key_file, MAX_KEY_BYTES)) if key_file else None
     with path.open("rb") as file:
         try:

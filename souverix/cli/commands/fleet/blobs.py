@@ -94,7 +94,7 @@ def download_to_path(
 
     Raises:
         BadInput: If the digest is malformed, or the file exists and `replace` is false.
-        NotIntact: If the content does not match the digest.
+        IntegrityError: If the content does not match the digest.
     """
     digest = request.digest
     if not _DIGEST_PATTERN.fullmatch(digest):
@@ -123,7 +123,7 @@ def download_and_verify(
     """Downloads content into `file`, resuming interrupted streams, and verifies its digest.
 
     `stream` sends `request` and yields the response chunks. Raises ClientError if the download stalls or exceeds
-    `max_bytes`, and NotIntact if the content is corrupt.
+    `max_bytes`, and IntegrityError if the content is corrupt.
     """
     digest = request.digest
     hasher = hashlib.sha256()

@@ -89,7 +89,7 @@ def read_release_files(file: IO[bytes], name: str) -> ReleaseFiles:
 
 
 def download_payload(session: Session, digest: str, file: IO[bytes]) -> None:
-    """Downloads a payload, and verifies it. Raises NotIntact and Refused."""
+    """Downloads a payload, and verifies it. Raises IntegrityError and Refused."""
     request = payload_pb2.DownloadPayloadRequest(digest=digest)
     download_and_verify(
         session, request, file, MAX_PAYLOAD_BYTES, partial(_stream_payload, session)
