@@ -49,7 +49,7 @@ def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
     differences = []
     for session in sessions:
         if missing := _missing_program(demo, session):
-            click.echo(f"Skipped for lack of {missing}: {session[0].command}")
+            click.echo(f"Skipped because {missing} is not available: {session[0].command}")
             assert "CI" not in os.environ, f"CI must provide {missing}"
             continue
         for step in session:
@@ -61,7 +61,7 @@ def check_demo(demo: Demo, suggestions: Sequence[str]) -> None:
     assert not differences, "\n\n".join(["the documented output is out of date:", *differences])
 
     processes = demo.federation.processes.values()
-    exited = [each.name for each in processes if each.process.poll() is not None]
+    exited = [running.name for running in processes if running.process.poll() is not None]
     assert not exited, f"these processes exited unexpectedly: {', '.join(exited)}"
     click.echo("The sample data, the README and the quick start passed the check.")
 

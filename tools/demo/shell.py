@@ -47,7 +47,9 @@ def write_contexts(demo: Demo) -> Path:
     federation = demo.federation
     contexts = {plan.domain: federation.context(plan.domain) for plan in federation.plans}
     contexts[VIEWER] = federation.context(ROOT, VIEWER)
-    tables = {name: {"server": each.server, "tls": each.tls} for name, each in contexts.items()}
+    tables = {
+        name: {"server": context.server, "tls": context.tls} for name, context in contexts.items()
+    }
     path = federation.directory / "contexts.toml"
     path.write_text(tomlkit.dumps({"default": ROOT, "contexts": tables}))
     return path

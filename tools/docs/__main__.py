@@ -25,7 +25,7 @@ SCRIPTS = {
 def main() -> int:
     """Builds the site. Returns the exit code."""
     if shutil.which("npm") is None:
-        sys.exit("docs: npm is needed to fetch Mermaid, which draws the diagrams")
+        sys.exit("docs: npm is required to download Mermaid, which renders the diagrams")
     shutil.rmtree(BUILD, ignore_errors=True)
     write_pages(BUILD / "pages")
     fetch(SCRIPTS, BUILD / "pages" / "vendor")

@@ -139,14 +139,17 @@ def _index(contract: Contract) -> str:
     lines = [
         "# API reference",
         "",
-        "The API is gRPC. Each page shows one file of `proto/souverix/`: its service, then its messages and enums.",
-        "[Use the API](../../use/api.md) introduces the core services, and has examples.",
+        "Souverix has a gRPC API. Each page documents the service, messages and enums of one .proto file.",
+        "See the [API guide](../../use/api.md) for an introduction and examples.",
         "",
-        "The column *caller* names the least role that the caller needs. The role must be valid in the domain of the",
-        "request, unless the column names another one. Some methods are for machines only: controllers, nodes, relays,",
-        "and newcomers, which have no certificate yet.",
+        "The *Caller* column shows the minimum RBAC role that a method requires. The role must apply to the",
+        (
+            "request's domain, unless stated otherwise. Some methods can be called only by controllers, "
+            "nodes, relays,"
+        ),
+        "or newcomers (machines that do not have a certificate yet).",
         "",
-        "| package | page | service |",
+        "| Package | Page | Service |",
         "|---|---|---|",
     ]
     for file in sorted(contract.files, key=lambda file: (len(file.package), file.name)):
@@ -160,7 +163,7 @@ def _file_page(contract: Contract, file: FileDescriptorProto) -> Iterator[str]:
     comments = Comments(file)
     yield f"# {file.name}"
     yield ""
-    yield "[All files of the API](README.md)"
+    yield "[API reference index](README.md)"
     for at, service in enumerate(file.service):
         yield from _service(contract, file, service, comments, (FILE_SERVICE, at))
     for at, message in enumerate(file.message_type):
@@ -178,7 +181,7 @@ def _service(
     path: Path_,
 ) -> Iterator[str]:
     yield from ["", f"## {service.name}", "", comments[path], ""]
-    yield from ["| method | caller | takes | returns | |", "|---|---|---|---|---|"]
+    yield from ["| Method | Caller | Request | Response | Description |", "|---|---|---|---|---|"]
     for at, method in enumerate(service.method):
         takes = _link(contract, file, method.input_type)
         gives = _link(contract, file, method.output_type)
@@ -193,9 +196,9 @@ def _service(
 def _caller_of(method: MethodDescriptorProto) -> str:
     """Returns who may call a method, from its options: the least role and where it is needed, or kinds of machines."""
     options: Any = method.options.Extensions
-    callers = [options_pb2.Caller.Name(each) for each in options[options_pb2.callers]]
+    callers = [options_pb2.Caller.Name(caller) for caller in options[options_pb2.callers]]
     if callers:
-        return ", ".join(each.removeprefix("CALLER_").lower() for each in callers)
+        return ", ".join(name.removeprefix("CALLER_").lower() for name in callers)
     role = options_pb2.Role.Name(options[options_pb2.role]).removeprefix("ROLE_").lower()
     return role.replace("_", "-") + SCOPES[options[options_pb2.scope]]
 
@@ -212,7 +215,7 @@ def _message(
     yield from ["", f"### {name}", "", comments[path]]
     entries = {n.name: n for n in message.nested_type if n.options.map_entry}
     if message.field:
-        yield from ["", "| field | type | |", "|---|---|---|"]
+        yield from ["", "| Field | Type | Description |", "|---|---|---|"]
     for at, field in enumerate(message.field):
         kind = _type(contract, file, field, entries)
         about = cell(comments[(*path, MESSAGE_FIELD, at)])
@@ -221,7 +224,7 @@ def _message(
             label = BEHAVIORS[behavior]
             about = f"**{label}** {about.replace(label, '').strip()}"
         if field.HasField("oneof_index") and not field.proto3_optional:
-            about = f"One of `{message.oneof_decl[field.oneof_index].name}`. {about}"
+            about = f"Part of oneof `{message.oneof_decl[field.oneof_index].name}`. {about}"
         yield f"| `{field.name}` = {field.number} | {kind} | {about} |"
     for at, nested in enumerate(message.nested_type):
         if nested.name not in entries:
@@ -233,7 +236,7 @@ def _message(
 
 def _enum(enum: EnumDescriptorProto, comments: Comments, path: Path_, within: str) -> Iterator[str]:
     yield from ["", f"### {within}{enum.name}", "", comments[path], ""]
-    yield from ["| value | |", "|---|---|"]
+    yield from ["| Value | Description |", "|---|---|"]
     for at, value in enumerate(enum.value):
         about = cell(comments[(*path, ENUM_VALUE, at)])
         yield f"| `{value.name}` = {value.number} | {about} |"

@@ -48,4 +48,4 @@ def _traits(kind: AttentionKind) -> Iterator[str]:
     if not kind.dated:
         yield "undated"
     if kind.needs_link:
-        yield "needs a link"
+        yield "requires connectivity"

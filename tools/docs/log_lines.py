@@ -26,7 +26,10 @@ PROGRAMS = {
             "souverix/telemetry",
             "souverix/tunnels",
         ),
-        "Each line is a JSON object with `time`, `level`, `logger`, `message` and the fields.",
+        (
+            "Each line is a JSON object with the keys `time`, `level`, `logger` and `message`, plus the "
+            "listed fields."
+        ),
     ),
     "Agent and relay": (
         ("souverix/node",),
@@ -41,7 +44,7 @@ LEVELS = {
     "error": "error",
     "warning": "warning",
     "info": "info",
-    "log": "by cause",
+    "log": "varies",
 }
 
 
@@ -64,7 +67,9 @@ def page() -> str:
         for line in log_lines(*folders):
             fields.setdefault((line.level, line.message), set()).update(line.fields)
         if stale := advice.keys() - {message for _, message in fields}:
-            raise ValueError(f"log-lines.toml has messages that nothing logs: {sorted(stale)}")
+            raise ValueError(
+                f"log-lines.toml lists messages that are not in the code: {sorted(stale)}"
+            )
         sections += [f"## {title}\n", f"{about}\n"]
         for level in dict.fromkeys(LEVELS.values()):
             rows = [
@@ -73,7 +78,7 @@ def page() -> str:
                 if its_level == level
             ]
             if rows:
-                sections += [f"### Level {level}\n", table(("message", "fields", "meaning"), rows)]
+                sections += [f"### Level: {level}\n", table(("message", "fields", "meaning"), rows)]
     return "\n".join(sections)
 
 

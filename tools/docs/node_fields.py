@@ -27,5 +27,5 @@ def _values(field: Field) -> str:
     if field.type is FieldType.ENUM:
         enum = field.descriptor.enum_type
         return "one of " + ", ".join(enum_name(enum, value.number) for value in enum.values[1:])
-    unset = "" if field.unset_as is None else f"; as {field.unset_as} if it is not set"
+    unset = "" if field.unset_as is None else f"; treated as {field.unset_as} if unset"
     return f"{field.type.value}{unset}"

@@ -77,15 +77,21 @@ def _section(
             rows.append(f"| {setting} | {value} | {_default(field)} | {comment} |")
     doc = " ".join((kind.__doc__ or "").split())
     yield from (heading, "", f"{doc} {about}".strip(), "")
-    yield from ("| setting | value | default | |", "|---|---|---|---|", *rows, "", *inner)
+    yield from (
+        "| Setting | Type | Default | Description |",
+        "|---|---|---|---|",
+        *rows,
+        "",
+        *inner,
+    )
 
 
 def _accepted(hint: object) -> str:
     kind, items, rules = split_annotation(hint)
     words, wanted = TYPE_NAMES.get(kind, "a table"), [rule.expected for rule in rules]
     if items:
-        each = _accepted(items[-1 if kind is dict else 0])
-        return f"{', '.join([words, *wanted])}; each: {each}"
+        item_type = _accepted(items[-1 if kind is dict else 0])
+        return f"{', '.join([words, *wanted])}; each item: {item_type}"
     return ", ".join(wanted) or words
 
 

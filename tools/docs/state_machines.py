@@ -57,99 +57,99 @@ def machines() -> list[Machine]:
         Machine(
             "Sync session",
             "federation/sync/phases.py",
-            "A session between a child and its parent. Both sides use the same table.",
+            "A sync session between a child controller and its parent. Both sides use the same state machine.",
             session_phases.SyncPhase.HANDSHAKE,
             session_phases.TRANSITIONS,
             _frames_in_place(),
         ),
         Machine(
-            "Move of a site",
+            "Site move",
             "federation/writes/moves.py",
-            "The move of a domain below another parent, as the controller above both parents records it.",
+            "A domain's move to a new parent, as recorded by the common ancestor of the old and new parents.",
             moves.MovePhase.ORDERED,
             moves.TRANSITIONS,
         ),
         Machine(
-            "Connectivity of a node",
+            "Node connectivity",
             "controller/fleet/connectivity/spectrum.py",
-            "The connectivity mode of a node, as its controller records it.",
+            "A node's connectivity mode, as recorded by its controller.",
             spectrum.Mode.UNKNOWN,
             spectrum.TRANSITIONS,
         ),
         Machine(
-            "Link between controllers",
+            "Controller link",
             "controller/fleet/connectivity/peer_links.py",
-            "The link between a controller and its parent or child, as each side records it for other controllers.",
+            "The link between a parent and a child controller. Each side records and replicates its own view.",
             peer_links.PeerLinkState.UP,
             peer_links.TRANSITIONS,
         ),
         Machine(
-            "Lifecycle of a node",
+            "Node lifecycle",
             "controller/fleet/lifecycle/stages.py",
-            "The lifecycle state of a node. The master-of-record of its domain makes the transitions.",
+            "A node's lifecycle state. Transitions are performed by the domain's master-of-record.",
             stages.LifecycleStage.PROVISIONING,
             stages.TRANSITIONS,
         ),
         Machine(
-            "Attestation of a node",
+            "Node attestation",
             "controller/fleet/attestation/states.py",
-            "The attestation result of a node, as its controller records it.",
+            "A node's attestation result, as recorded by its controller.",
             states.Integrity.NEVER_ATTESTED,
             states.TRANSITIONS,
         ),
         Machine(
-            "Enrollment of a machine",
+            "Machine enrollment",
             "controller/fleet/enrollment/stages.py",
-            "The enrollment of a machine with a valid token, as the controller that issues certificates records it.",
+            "The enrollment of a machine with a valid join token, as recorded by the issuing controller.",
             enrollment.EnrollmentStage.PENDING,
             enrollment.TRANSITIONS,
         ),
         Machine(
-            "Rotation of an authority",
+            "CA rotation",
             "controller/features/rotation/phases.py",
-            "The replacement of a domain's certificate authority, or of the root of certificates.",
+            "The rotation of a domain's certificate authority (CA) or of the root CA.",
             rotation.RotationPhase.PREPARING,
             rotation.TRANSITIONS,
         ),
         Machine(
-            "Delivery of a command",
+            "Command delivery",
             "controller/fleet/commands/delivery.py",
-            "One command at one node, as the node's controller records it.",
+            "The delivery of one command to one node, as recorded by the node's controller.",
             delivery.DeliveryState.PENDING,
             delivery.TRANSITIONS,
         ),
         Machine(
-            "Session of a node",
+            "Node session",
             "controller/nodelink/session_states.py",
-            "The connection of a node, as its controller sees it, from the handshake until the node is live.",
+            "The controller's view of a node connection, from the handshake until the node is live.",
             session_states.SessionState.GREETED,
             session_states.TRANSITIONS,
         ),
         Machine(
-            "Agent's link",
+            "Agent connection",
             "souverix/node/link/link_states.py",
-            "The connection of an agent to its controller, as the agent sees it.",
+            "The agent's view of its connection to the controller.",
             link_states.LinkState.DISCONNECTED,
             link_states.TRANSITIONS,
         ),
         Machine(
-            "Ledger of a node",
+            "Command ledger",
             "souverix/node/storage/ledger.py",
-            "One command in the ledger of a node's agent.",
+            "The state of one command in the agent's local ledger.",
             ledger.EntryState.PENDING,
             ledger.TRANSITIONS,
         ),
         Machine(
-            "Update of a component",
+            "Component update",
             "souverix/node/updates/states.py",
-            "One update of a component of a node.",
+            "The update of one component on a node.",
             updates.UpdateState.STAGING,
             updates.TRANSITIONS,
         ),
         Machine(
-            "Update of a node by a rollout",
+            "Rollout step",
             "controller/fleet/assignment/states.py",
-            "The state of one step, as the node's controller observes it.",
+            "The update of one node during a rollout, as observed by the node's controller.",
             steps.StepPhase.UPDATING,
             steps.TRANSITIONS,
             _rollout_rules(),
@@ -165,7 +165,7 @@ def page(shown: Sequence[Machine]) -> str:
 def _section(machine: Machine) -> Iterator[str]:
     yield f"## {machine.title}"
     yield ""
-    yield f"{machine.about} The table is in `{machine.module}`."
+    yield f"{machine.about} The transitions are defined in `{machine.module}`."
     yield ""
     yield "```mermaid"
     yield "stateDiagram-v2"
@@ -176,7 +176,7 @@ def _section(machine: Machine) -> Iterator[str]:
         yield f"    {final} --> [*]"
     yield "```"
     yield ""
-    yield "| from | trigger | to | reason |"
+    yield "| From | Trigger | To | Reason |"
     yield "|---|---|---|---|"
     for (before, trigger), transition in machine.transitions.items():
         yield f"| {before.name} | {_label(trigger)} | {transition.to.name} | {transition.description} |"
@@ -188,9 +188,9 @@ def _rollout_rules() -> list[str]:
     return [
         "## Rollout",
         "",
-        "The first matching row decides the state. The table is in `controller/features/rollouts/states.py`.",
+        "The first matching rule determines the state. See `controller/features/rollouts/states.py`.",
         "",
-        "| condition | state |",
+        "| Condition | State |",
         "|---|---|",
         *(
             f"| {rule.description} | {RolloutState.Name(rule.state).removeprefix('ROLLOUT_STATE_')} |"
@@ -202,9 +202,12 @@ def _rollout_rules() -> list[str]:
 
 def _frames_in_place() -> list[str]:
     return [
-        "Allowed frames. `goodbye` is allowed in every phase except CLOSED, where all frames are ignored.",
+        (
+            "Each phase allows the frames below. `goodbye` is allowed in every phase but CLOSED, which "
+            "ignores all frames."
+        ),
         "",
-        "| phase | frame | reason |",
+        "| Phase | Frame | Reason |",
         "|---|---|---|",
         *(
             f"| {phase.name} | `{frame}` | {why} |"

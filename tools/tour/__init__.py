@@ -1,1 +1,1 @@
-"""The tour (`make tour`): a federation of real processes on this machine, and a story with it in steps."""
+"""`make tour`: a scripted walkthrough of a federation of real processes on this machine."""

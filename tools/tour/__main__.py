@@ -21,26 +21,28 @@ FAILED, INTERRUPTED = 1, 130
 
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
-@click.option("--check", is_flag=True, help="Play, check each step, try every line shown, and end.")
+@click.option(
+    "--check", is_flag=True, help="Run the tour, verify the suggested commands, and exit."
+)
 @click.option(
     "--keep",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Directory for all data and logs, which is kept. It must be empty or not exist.",
+    help="Store data and logs in this directory, and keep it afterwards. It must be new or empty.",
 )
 @click.option(
     "--steps",
     type=click.IntRange(1, len(STEPS)),
     default=len(STEPS),
-    help="Play only so many steps. With --check, the lines are shown but not tried: they need the whole story.",
+    help="Run only the first N steps. With --check, suggested commands are verified only if all steps run.",
 )
 def main(check: bool, keep: Path | None, steps: int) -> None:
-    """Play a federation's story on this machine, with real processes on loopback.
+    """Run a guided tour of a federation on this machine, using real processes on the loopback interface.
 
-    Without --check everything stays up afterwards, until Ctrl-C. Exit codes: 0 when every step went as it must,
-    1 when one did not, 130 when interrupted before the end. After a failure, data and logs are kept.
+    Without --check, the federation keeps running afterwards until you press Ctrl-C. The exit code is 0 on success, 1 if
+    a step fails, and 130 if the tour is interrupted. Data and logs are kept after a failure.
     """
     if keep is not None and keep.exists() and any(keep.iterdir()):
-        raise click.BadParameter(f"{keep} is not empty; name a new directory")
+        raise click.BadParameter(f"{keep} is not empty; specify a new directory")
     directory = keep.resolve() if keep else Path(tempfile.mkdtemp(prefix="souverix-tour-"))
     display, code = Display(), FAILED
     try:
@@ -78,7 +80,7 @@ async def _run(directory: Path, display: Display, steps: int, *, check: bool) ->
         display.say("stopping", style="dim")
     left = set_up.left_behind()
     if left:
-        display.failed(f"processes that did not end: {left}")
+        display.failed(f"these processes did not exit: {left}")
         return FAILED
     return code
 

@@ -32,34 +32,45 @@ async def cross_the_gap(stage: Stage) -> str:
     stick = Stick(stage)
     stage.federation.start_agent(ISLAND, ISLAND_NODE)
     stage.remember_processes()
-    stage.display.say("A first exchange: the island learns its place, the region of its node.")
+    stage.display.say(
+        "First, a bundle exchange joins the island to the federation and reports its node to the region."
+    )
     await stick.carry(REGION_B, ISLAND, quiet=True)
-    await stage.until(f"{ISLAND_NODE} at {ISLAND}", lambda: _reported(island))
+    await stage.until(f"waiting for {ISLAND_NODE} to report to {ISLAND}", lambda: _reported(island))
     await stick.carry(ISLAND, REGION_B, quiet=True)
-    _, took_s = await stage.until(f"{ISLAND_NODE} at {GLOBAL}", lambda: _reported(top))
-    stage.display.happened(f"{ISLAND_NODE} of {ISLAND} is known at {GLOBAL}", took_s)
+    _, took_s = await stage.until(
+        f"waiting for {ISLAND_NODE} to appear at {GLOBAL}", lambda: _reported(top)
+    )
+    stage.display.happened(f"node {ISLAND_NODE} in {ISLAND} is visible at {GLOBAL}", took_s)
 
-    ping = command_pb2.Action(ping=command_pb2.Ping(payload=f"hello from {GLOBAL}, by a file"))
+    ping = command_pb2.Action(ping=command_pb2.Ping(payload=f"hello from {GLOBAL}, by file"))
     targets = command_pb2.Targets(nodes=[ISLAND_NODE])
     command = await issue(top, targets, ping, new_request_id("ping"))
-    await stage.until("the command at the region", lambda: _known(stage.client(REGION_B), command))
+    await stage.until(
+        "waiting for the command to reach the region",
+        lambda: _known(stage.client(REGION_B), command),
+    )
     stage.display.happened(
-        f"a command for {ISLAND_NODE} is issued at {GLOBAL}; {REGION_B} cannot deliver it"
+        f"issued a command for {ISLAND_NODE} at {GLOBAL}; it is queued at {REGION_B}"
     )
     out = await stick.carry(REGION_B, ISLAND, look=True)
     _, done_s = await stage.until(
-        f"{ISLAND_NODE} carries it out", lambda: _succeeded(island, command)
+        f"waiting for {ISLAND_NODE} to run the command", lambda: _succeeded(island, command)
     )
-    stage.display.happened(f"{ISLAND_NODE} has carried it out, the island knows", done_s)
+    stage.display.happened(
+        f"{ISLAND_NODE} ran the command, and the island recorded the result", done_s
+    )
     seen = await _succeeded(top, command)
-    expect(seen.value is None, f"{GLOBAL} knows the result before a file has brought it")
+    expect(seen.value is None, f"the result reached {GLOBAL} before the bundle was imported")
     back = await stick.carry(ISLAND, REGION_B)
-    ended, up_s = await stage.until(f"the result at {GLOBAL}", lambda: _succeeded(top, command))
+    ended, up_s = await stage.until(
+        f"waiting for the result to reach {GLOBAL}", lambda: _succeeded(top, command)
+    )
     answer = str(ended.output["payload"])
     expect(answer == ping.ping.payload, f"the node answered {answer!r}")
-    stage.display.happened(f"{GLOBAL} has the result: {answer!r}", up_s)
+    stage.display.happened(f"{GLOBAL} received the result: {answer!r}", up_s)
     await _check_no_link(stage)
-    return f"out by {out.name}, back by {back.name}"
+    return f"command sent in {out.name}, result returned in {back.name}"
 
 
 class Stick:
@@ -84,10 +95,10 @@ class Stick:
             bundle, key = f"{program('souverixctl')} bundle", stage.federation.public_key(source)
             await play_line(stage, f"{bundle} inspect {shown(path)}")
             told = await play_line(stage, f"{bundle} verify {shown(path)} --exporter-key {key}")
-            expect("valid" in told, f"the file was not found valid: {told}")
+            expect("valid" in told, f"bundle verification failed: {told}")
         bring = f"{souverixctl(stage, to)} bundle import {shown(path)}"
         told = await play_line(stage, bring, quiet=quiet)
-        expect(bool(APPLIED.search(told)), f"the file was not taken in: {told}")
+        expect(bool(APPLIED.search(told)), f"the bundle was not applied: {told}")
         if quiet:
             stage.display.happened(told)
         return path
@@ -96,7 +107,7 @@ class Stick:
 async def _reported(client: AsyncClient) -> Seen[node_pb2.Node]:
     """The node, once it has reported its inventory. Raises `Refused` while it is unknown."""
     node = await node_at(client, ISLAND_NODE)
-    seen = "has reported" if node.HasField("inventory") else "is known"
+    seen = "has reported" if node.HasField("inventory") else "has not reported yet"
     return Seen(f"{ISLAND_NODE} {seen}", node if node.HasField("inventory") else None)
 
 
@@ -111,7 +122,7 @@ async def _succeeded(
 ) -> Seen[command_pb2.Delivery]:
     delivery = (await deliveries_of(client, command.name))[0]
     state = command_pb2.DeliveryState.Name(delivery.state).removeprefix("DELIVERY_STATE_")
-    return Seen(f"the command: {state}", delivery if delivery.state == SUCCEEDED else None)
+    return Seen(f"command state: {state}", delivery if delivery.state == SUCCEEDED else None)
 
 
 async def _check_no_link(stage: Stage) -> None:
@@ -120,6 +131,6 @@ async def _check_no_link(stage: Stage) -> None:
     expect(
         peer.state == controller_pb2.PEER_STATE_DISCONNECTED
         and not peer.HasField("last_seen_time"),
-        f"{REGION_B} has had a link to {ISLAND}: {peer}",
+        f"{REGION_B} unexpectedly connected to {ISLAND}: {peer}",
     )
-    stage.display.happened(f"{REGION_B} has never had a link to {ISLAND}")
+    stage.display.happened(f"{REGION_B} was never connected to {ISLAND}")

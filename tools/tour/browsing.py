@@ -22,12 +22,14 @@ async def open_console(stage: Stage) -> None:
 
     async def address() -> Seen[str]:
         printed = console.log_path.read_text()
-        return Seen("it starts", value=printed.split()[0] if printed.endswith("\n") else None)
+        return Seen(
+            "the console is starting", value=printed.split()[0] if printed.endswith("\n") else None
+        )
 
-    found, _ = await stage.until("the console", address)
+    found, _ = await stage.until("waiting for the console", address)
     page = await asyncio.to_thread(_read, found)
-    expect("Needs attention" in page, f"the console shows {page[:200]!r}")
-    stage.display.say(f"follow and steer it in a browser: {found}", style="bold")
+    expect("Needs attention" in page, f"unexpected console page: {page[:200]!r}")
+    stage.display.say(f"follow along in the web console: {found}", style="bold")
 
 
 def _read(address: str) -> str:

@@ -35,44 +35,49 @@ async def command_from_global(stage: Stage) -> str:
     [pinged], took_s = await run_command(stage, client, REAL_NODE, ping)
     answer = pinged.output
     expect(answer["payload"] == payload, f"the node answered {answer['payload']!r}")
-    stage.display.happened(f"ping: the answer is back at {GLOBAL}", took_s)
+    stage.display.happened(f"ping: {GLOBAL} received the reply", took_s)
     await _show_way(stage, client, pinged, took_s)
 
     refresh = command_pb2.Action(refresh_inventory=command_pb2.RefreshInventory())
     [refreshed], refresh_s = await run_command(stage, client, REAL_NODE, refresh)
     observed = str(refreshed.output["observe_time"])
-    stage.display.happened("refresh-inventory: the host looked at itself", refresh_s)
+    stage.display.happened(
+        "refresh-inventory: the agent collected this host's inventory", refresh_s
+    )
     node, _ = await stage.until(
-        f"the new inventory at {GLOBAL}", lambda: _inventory_since(client, observed)
+        f"waiting for the new inventory to reach {GLOBAL}",
+        lambda: _inventory_since(client, observed),
     )
     await _show_host(stage, client, node)
-    return f"ping to the edge and back in {duration(took_s)}"
+    return f"the ping round trip to the edge took {duration(took_s)}"
 
 
 async def run_command(
     stage: Stage, client: AsyncClient, target: str, action: command_pb2.Action
 ) -> tuple[list[command_pb2.Delivery], float]:
-    """Issues a command to a node, or to the nodes of a domain, and follows it until it is done.
+    """Runs `action` on `target`, which is a node or a domain, and waits for the results.
 
-    Returns the deliveries and the seconds that it took. Raises `StepFailed` unless every target succeeds.
+    Returns the deliveries and the elapsed seconds. Raises `StepFailed` unless every node succeeds.
     """
     kind = str(action.WhichOneof("action")).replace("_", "-")
     is_node = all(target != plan.domain for plan in TREE)
     targets = command_pb2.Targets(
         nodes=[target] if is_node else [], domain="" if is_node else target
     )
-    with stage.display.waiting(f"{kind} of {target}") as line:
+    with stage.display.waiting(f"running {kind} on {target}") as line:
         command = await issue(client, targets, action, new_request_id(kind))
         async for done in follow(client, command.name):
             total = command.target_count
-            line.show(f"{kind} of {target}: {done}/{total} nodes", done / total if total else None)
+            line.show(
+                f"running {kind} on {target}: {done}/{total} nodes", done / total if total else None
+            )
         took_s = line.elapsed_s
     deliveries = await deliveries_of(client, command.name)
     for delivery in deliveries:
         state = command_pb2.DeliveryState.Name(delivery.state)
         expect(
             delivery.state == command_pb2.DELIVERY_STATE_SUCCEEDED,
-            f"{kind} of {delivery.node}: {state} {delivery.reason} {delivery.error_message}",
+            f"{kind} failed on {delivery.node}: {state} {delivery.reason} {delivery.error_message}",
         )
     return deliveries, took_s
 
@@ -96,7 +101,7 @@ async def _show_way(
         (what, where, f"+{(moment - began).total_seconds() * 1000:.0f} ms")
         for what, where, moment in places
     ]
-    rows.append(("result seen", command.issuing_controller, f"+{took_s * 1000:.0f} ms"))
+    rows.append(("result received", command.issuing_controller, f"+{took_s * 1000:.0f} ms"))
     stage.display.table(("WHAT", "WHERE", "WHEN"), rows)
 
 
@@ -104,25 +109,34 @@ async def _inventory_since(client: AsyncClient, observed: str) -> Seen[node_pb2.
     node = await node_at(client, REAL_NODE)
     seen_time = node.inventory.observe_time.ToJsonString()
     fresh = _parsed(seen_time) >= _parsed(observed)
-    return Seen(f"inventory of {REAL_NODE} at {GLOBAL} is of {seen_time}", node if fresh else None)
+    return Seen(
+        f"the latest inventory of {REAL_NODE} at {GLOBAL} is from {seen_time}",
+        node if fresh else None,
+    )
 
 
 async def _show_host(stage: Stage, client: AsyncClient, node: node_pb2.Node) -> None:
     inventory = node.inventory
     host = os.uname()
-    expect(inventory.hostname == host.nodename, f"the host is {host.nodename}, not {inventory}")
-    expect(host.release in inventory.kernel, f"the kernel is {host.release}, not {inventory}")
+    expect(
+        inventory.hostname == host.nodename,
+        f"expected hostname {host.nodename} in the inventory: {inventory}",
+    )
+    expect(
+        host.release in inventory.kernel,
+        f"expected kernel {host.release} in the inventory: {inventory}",
+    )
     value = next((v for v in inventory.blobs if v.name == "packages"), None)
     if value is None:
-        raise StepFailed(f"the inventory of {REAL_NODE} names no packages value")
+        raise StepFailed(f"the inventory of {REAL_NODE} has no package list")
     content, took_s = await stage.until(
-        f"the packages value at {GLOBAL}", lambda: _downloaded(client, value)
+        f"waiting for the package list to reach {GLOBAL}", lambda: _downloaded(client, value)
     )
     packages = json.loads(content)
-    storage = sum(each.capacity_bytes for each in inventory.filesystems)
+    storage = sum(filesystem.capacity_bytes for filesystem in inventory.filesystems)
     rows = [
         ("host", f"{inventory.hostname}, {inventory.architecture}"),
-        ("processor", f"{inventory.cpu.model}, {inventory.cpu.logical_processors} logical"),
+        ("processor", f"{inventory.cpu.model}, {inventory.cpu.logical_processors} logical CPUs"),
         ("memory, storage", f"{inventory.memory_bytes // MIB} MiB, {storage // MIB} MiB"),
         ("system", f"{inventory.os.name} {inventory.os.version}, {inventory.kernel}"),
         (
@@ -131,8 +145,10 @@ async def _show_host(stage: Stage, client: AsyncClient, node: node_pb2.Node) -> 
             f"{len(content)} bytes, {value.digest[:19]}…",
         ),
     ]
-    stage.display.table((REAL_NODE.upper(), f"AS KNOWN AT {GLOBAL.upper()}"), rows)
-    stage.display.happened("the packages value was downloaded at global by its digest", took_s)
+    stage.display.table((REAL_NODE.upper(), f"INVENTORY AT {GLOBAL.upper()}"), rows)
+    stage.display.happened(
+        "downloaded the package list from global and verified its digest", took_s
+    )
 
 
 async def _downloaded(client: AsyncClient, value: observation_pb2.BlobRef) -> Seen[bytes]:

@@ -34,11 +34,11 @@ def show_invitation(stage: Stage) -> None:
     """Prints the lines, and how to use them."""
     stage.display.blank()
     stage.display.say(
-        "The federation stays up. Try, in another terminal, from the project's directory:"
+        "The federation is still running. Try these commands in another terminal, from the repository root:"
     )
     show_lines(stage)
     stage.display.blank()
-    stage.display.say("Ctrl-C here stops everything.", style="bold")
+    stage.display.say("Press Ctrl-C in this terminal to stop everything.", style="bold")
 
 
 def show_lines(stage: Stage) -> None:
@@ -58,45 +58,47 @@ async def try_all(stage: Stage, lines: Sequence[Line]) -> bool:
         async with places:
             code, output = await run(line.text)
         tried += 1
-        progress.show(f"tried {tried}/{len(lines)} lines: {line.about}", tried / len(lines))
+        progress.show(f"checked {tried}/{len(lines)} commands: {line.about}", tried / len(lines))
         if code == 0 and output:
             return True
         stage.display.failed(f"{line.text}\nexit code {code}: {output[-600:]}")
         return False
 
-    with stage.display.waiting("the lines to try") as progress:
+    with stage.display.waiting("checking the suggested commands") as progress:
         good = all(await asyncio.gather(*map(is_good, lines)))
         took_s = progress.elapsed_s
     if good:
-        stage.display.happened(f"all {len(lines)} lines to try work", took_s)
+        stage.display.happened(f"all {len(lines)} suggested commands succeeded", took_s)
     return good
 
 
 def _souverixctl(stage: Stage) -> list[Line]:
     above, region, zone = (souverixctl(stage, domain) for domain in (GLOBAL, REGION_A, ZONE_A1))
     return [
-        Line("the tree: authority, terms, links", f"{above} federation status"),
-        Line("the fleet at a glance", f"{above} get overview"),
-        Line("what to look at first", f"{above} get attention"),
-        Line("what hangs together, with its health", f"{above} get graph --depth 2"),
-        Line("how nodes differ from what is desired", f"{above} get drift {ZONE_A1}"),
-        Line("what a node went through", f"{above} get history {REAL_NODE}"),
-        Line("links of the region: two replicas are named", f"{region} get peers"),
-        Line("what is known of this host at global", f"{above} describe node {REAL_NODE}"),
-        Line("nodes of a zone", f"{above} get nodes --domain {ZONE_A1} --limit 5"),
+        Line("Show the domain tree and its links", f"{above} federation status"),
+        Line("Show a fleet overview", f"{above} get overview"),
+        Line("List the most urgent problems", f"{above} get attention"),
+        Line("Show the topology and its health", f"{above} get graph --depth 2"),
+        Line("Show drift from the desired state", f"{above} get drift {ZONE_A1}"),
+        Line("Show a node's history", f"{above} get history {REAL_NODE}"),
+        Line("List the region's peers", f"{region} get peers"),
+        Line("Describe this host, as seen from global", f"{above} describe node {REAL_NODE}"),
+        Line("List the nodes in a zone", f"{above} get nodes --domain {ZONE_A1} --limit 5"),
         Line(
-            "a command to a whole zone, followed to its end",
+            "Ping every node in a zone and wait for the results",
             f"{above} command ping --domain {ZONE_A1} --wait",
         ),
-        Line("conflicts so far", f"{above} get conflicts"),
+        Line("List conflicts", f"{above} get conflicts"),
         Line(
-            "a policy written at global for everyone",
+            "Create a fleet-wide policy",
             f"{above} create policy {GLOBAL}/handshake --policy-version 1 --yes",
         ),
-        Line("policies as the zone knows them", f"{zone} get policies"),
-        Line("who you are, and what you may", f"{zone} auth whoami"),
-        Line("who did what", f"{above} get audit --domain {ZONE_A1} --limit 10"),
-        Line("chains and seals recomputed", f"{above} audit verify --all-lanes"),
+        Line("List the policies at the zone's controller", f"{zone} get policies"),
+        Line("Show your identity and roles", f"{zone} auth whoami"),
+        Line("Read the audit log", f"{above} get audit --domain {ZONE_A1} --limit 10"),
+        Line(
+            "Verify the event log's hash chains and signatures", f"{above} audit verify --all-lanes"
+        ),
     ]
 
 
@@ -114,17 +116,17 @@ def _grpcurl(stage: Stage) -> list[Line]:
         json.dumps({"name": f"nodes/{REAL_NODE}", "readMask": {"paths": ["inventory"]}})
     )
     return [
-        Line("services, by reflection", f"{grpcurl} {above} list"),
-        Line("the node, read by grpcurl", f"{grpcurl} -d {node} {above} {_FLEET}/GetNode"),
+        Line("List the gRPC services", f"{grpcurl} {above} list"),
+        Line("Get a node with grpcurl", f"{grpcurl} -d {node} {above} {_FLEET}/GetNode"),
         Line("health", f"{grpcurl} {zone} grpc.health.v1.Health/Check"),
-        Line("a controller of itself", f"{grpcurl} {zone} {_FEDERATION}/GetStatus"),
+        Line("Get a controller's status", f"{grpcurl} {zone} {_FEDERATION}/GetStatus"),
     ]
 
 
 def _agent(stage: Stage) -> list[Line]:
     directory = shown(stage.federation.directory / f"agent-{REAL_NODE}")
     line = f"{program('souverix-node')} status --state-dir {directory}"
-    return [Line("the agent of this host", line)]
+    return [Line("Show the status of this host's agent", line)]
 
 
 _FLEET = "souverix.v1.NodeService"

@@ -45,44 +45,52 @@ async def cut_off(stage: Stage) -> None:
     """Cuts off zone a1, and shows what each side knows of the other."""
     zone, region = stage.client(ZONE_A1), stage.client(REGION_A)
     await _create_policy(zone)
-    _, took_s = await stage.until("the policy at the region", lambda: _known(region))
-    stage.display.happened(f"{ZONE_A1} wrote its policy radio, known at {REGION_A}", took_s)
+    _, took_s = await stage.until(
+        "waiting for the policy to reach the region", lambda: _known(region)
+    )
+    stage.display.happened(
+        f"created policy radio at {ZONE_A1} and replicated it to {REGION_A}", took_s
+    )
 
     stage.cut()
-    stage.display.happened("the link is cut")
+    stage.display.happened("disconnected the zone from its region")
     zone_controller = stage.federation.plan(ZONE_A1).controller
     region_controller = stage.federation.plan(REGION_A).controller
     _, region_s = await stage.until(
-        f"{REGION_A} notices", lambda: _disconnected(region, zone_controller)
+        f"waiting for {REGION_A} to detect the partition",
+        lambda: _disconnected(region, zone_controller),
     )
     _, zone_s = await stage.until(
-        f"{ZONE_A1} notices", lambda: _disconnected(zone, region_controller)
+        f"waiting for {ZONE_A1} to detect the partition",
+        lambda: _disconnected(zone, region_controller),
     )
     noticed_s = max(region_s, zone_s)
-    stage.display.happened("both sides say DISCONNECTED", noticed_s)
+    stage.display.happened("both sides report DISCONNECTED", noticed_s)
 
     apply = command_pb2.Action()
     apply.apply_config.components[COMPONENT].document.update(DOCUMENT)
     [delivery], command_s = await run_command(stage, zone, REAL_NODE, apply)
     applied = document_of(delivery.output)["components"][COMPONENT]["config_hash"]
-    stage.display.happened(f"the zone works on: apply-config at {REAL_NODE}", command_s)
+    stage.display.happened(f"the disconnected zone ran apply-config on {REAL_NODE}", command_s)
     node = await _declare(zone)
     declared = configuration_hash(node.desired_state.components[COMPONENT].configuration)
     expect(
         declared == applied,
-        f"the node holds {applied}, declared is {declared}",
+        f"the node's configuration hash is {applied}, expected {declared}",
     )
-    stage.display.happened("the zone works on: desired state set, the node holds what it names")
+    stage.display.happened(
+        "the disconnected zone set the node's desired state, and the node matches it"
+    )
     refresh = command_pb2.Action(refresh_inventory=command_pb2.RefreshInventory())
     refreshed, refresh_s = await run_command(stage, zone, ZONE_A1, refresh)
     stage.display.happened(
-        f"the zone works on: refresh-inventory at its {len(refreshed)} nodes", refresh_s
+        f"the disconnected zone ran refresh-inventory on its {len(refreshed)} nodes", refresh_s
     )
     await _check_stale(stage)
     lacking = await show_debt(stage)
     expect(
         lacking[REGION_A] > len(refreshed),
-        f"{ZONE_A1} worked on, and {REGION_A} lacks {lacking[REGION_A]} events of it only",
+        f"expected a larger backlog, but {REGION_A} is missing only {lacking[REGION_A]} events from {ZONE_A1}",
     )
 
 
@@ -90,31 +98,43 @@ async def write_on_both_sides(stage: Stage) -> None:
     """The zone, then its region, change the zone's policy. Another zone is refused."""
     zone, region, sister = (stage.client(d) for d in (ZONE_A1, REGION_A, ZONE_A2))
     receipt = await _change(zone, channel=11, version="2-zone")
-    stage.display.happened(f"{ZONE_A1} wrote channel 11: it is master-of-record")
+    stage.display.happened(f"{ZONE_A1}, the master-of-record, set the channel to 11")
     expect(not receipt.unconfirmed, "the master-of-record's own write must not be unconfirmed")
     receipt = await _change(region, channel=36, version="2-region")
-    stage.display.happened(f"{REGION_A} wrote channel 36: under its autonomy, marked unconfirmed")
+    stage.display.happened(
+        f"{REGION_A} used its autonomy to set the channel to 36; the write is marked unconfirmed"
+    )
     expect(receipt.unconfirmed, "the region is not master-of-record: its write must be unconfirmed")
     try:
         await _change(sister, channel=99, version="2-sister")
     except Refused as error:
-        stage.display.happened(f"{ZONE_A2} tried, and was refused: {error.reason}")
+        stage.display.happened(
+            f"a write from the sibling zone {ZONE_A2} was rejected: {error.reason}"
+        )
     else:
-        raise StepFailed(f"{ZONE_A2} wrote a policy of {ZONE_A1}: it must have been refused")
+        raise StepFailed(
+            f"{ZONE_A2} changed a policy in {ZONE_A1}, but the write should have been rejected"
+        )
     refused = [
         r for r in await refusals_at(sister, ZONE_A2) if r.principal == sister.context.principal
     ]
-    expect(len(refused) == 1, f"{len(refused)} refusals are in the audit of {ZONE_A2}, not 1")
-    stage.display.happened(f"the refusal is in the audit of {ZONE_A2}")
+    expect(
+        len(refused) == 1,
+        f"expected 1 rejection in the audit log of {ZONE_A2}, found {len(refused)}",
+    )
+    stage.display.happened(f"the rejection is recorded in the audit log of {ZONE_A2}")
     rows = []
     for where, client in ((ZONE_A1, zone), (REGION_A, region), (GLOBAL, stage.client(GLOBAL))):
         policy = await policy_at(client, POLICY)
         mark = "unconfirmed" if policy.unconfirmed else ""
         rows.append((where, channel_of(policy), policy.last_controller, mark))
-    stage.display.table(("AT", "CHANNEL", "WRITTEN AT", ""), rows)
+    stage.display.table(("AT", "CHANNEL", "WRITTEN BY", ""), rows)
     lacking = await show_debt(stage)
     for domain, events in lacking.items():
-        expect(events > 0, f"both sides have written, and {domain} lacks nothing of the other's")
+        expect(
+            events > 0,
+            f"both sides wrote during the partition, but {domain} is not missing any events",
+        )
 
 
 async def _create_policy(zone: AsyncClient) -> None:
@@ -139,7 +159,7 @@ async def _change(client: AsyncClient, channel: int, version: str) -> receipt_pb
 
 
 def _spec(channel: int, version: str) -> policy_pb2.PolicySpec:
-    spec = policy_pb2.PolicySpec(display_name="Radio of the zone", version=version)
+    spec = policy_pb2.PolicySpec(display_name="Zone radio settings", version=version)
     spec.components[COMPONENT].configuration.update({"radio": {"channel": channel}})
     return spec
 
@@ -179,7 +199,7 @@ async def _check_stale(stage: Stage) -> None:
     node = await node_at(stage.client(REGION_A), REAL_NODE)
     expect(
         not node.HasField("desired_state"),
-        f"{REGION_A} shows a desired state of {REAL_NODE} that was set behind the cut",
+        f"{REGION_A} shows a desired state for {REAL_NODE} that was set on the other side of the partition",
     )
 
 
@@ -189,7 +209,9 @@ async def show_debt(stage: Stage) -> dict[str, int]:
     A side's sync debt must cover all events that the other lacks. It is higher if the partition has dropped an
     acknowledgement.
     """
-    debts, _ = await stage.until("both sides know the debt", lambda: _debts(stage))
+    debts, _ = await stage.until(
+        "waiting for both sides to report their sync debt", lambda: _debts(stage)
+    )
     rows = [
         (
             d.at,
@@ -202,7 +224,7 @@ async def show_debt(stage: Stage) -> dict[str, int]:
         )
         for d in debts
     ]
-    columns = ("AT", "PEER", "LINK", "LAST HEARD", "ITS DEBT", "IT LACKS", "ZONE KNOWN UP TO")
+    columns = ("AT", "PEER", "LINK", "LAST SEEN", "SYNC DEBT", "MISSING EVENTS", "ZONE DATA AS OF")
     stage.display.table(columns, rows)
     return {debt.peer: debt.lacking for debt in debts}
 
@@ -231,7 +253,8 @@ async def _debts(stage: Stage) -> Seen[list[_Debt]]:
         debts.append(_Debt(at, peer, view, lacking, await as_of(client, ZONE_A1)))
     agree = all(backlog_of(d.view.lag) >= d.lacking for d in debts)
     seen = "; ".join(
-        f"{d.at}: {d.peer} {_debt(d.view)} behind, it lacks {d.lacking}" for d in debts
+        f"{d.at}: {d.peer} has a sync debt of {_debt(d.view)} and is missing {d.lacking} events"
+        for d in debts
     )
     return Seen(seen, debts if agree else None)
 
@@ -254,7 +277,7 @@ def _state(peer: controller_pb2.Peer) -> str:
 
 def _debt(peer: controller_pb2.Peer) -> str:
     if not peer.HasField("lag"):
-        return "not known"
+        return "unknown"
     return f"{backlog_of(peer.lag)} events, {peer.lag.behind.ToMilliseconds() / 1000:.1f} s"
 
 

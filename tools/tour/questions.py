@@ -59,7 +59,9 @@ def backlog_of(lag: connectivity_pb2.ReplicationLag) -> int:
 async def received_of(client: AsyncClient, domain: str) -> dict[tuple[str, int], int]:
     """Number of events in a domain's streams that a controller has, by (controller, lane)."""
     reply = await client.call(controller_pb2.ListStreamsRequest(domain=domain))
-    return {(each.stream.controller, each.stream.lane): each.received for each in reply.streams}
+    return {
+        (status.stream.controller, status.stream.lane): status.received for status in reply.streams
+    }
 
 
 async def node_at(client: AsyncClient, node: str) -> node_pb2.Node:
@@ -81,7 +83,7 @@ async def download(client: AsyncClient, digest: str) -> bytes:
         content += piece.data
     found = "sha256:" + hashlib.sha256(content).hexdigest()
     if found != digest:
-        raise StepFailed(f"the value downloaded as {digest} has the digest {found}")
+        raise StepFailed(f"downloaded blob has digest {found}, expected {digest}")
     return bytes(content)
 
 
@@ -94,7 +96,7 @@ async def policy_at(client: AsyncClient, name: str) -> policy_pb2.Policy:
 async def issue(
     client: AsyncClient, targets: command_pb2.Targets, action: command_pb2.Action, request_id: str
 ) -> command_pb2.Command:
-    """Issues a command and returns it."""
+    """Issues a command and returns it. `request_id` is the idempotency key."""
     reply = await client.call(
         command_pb2.IssueCommandRequest(targets=targets, action=action, request_id=request_id)
     )

@@ -25,37 +25,41 @@ PATH = (ZONE_A1, REGION_A, GLOBAL)
 async def heal_and_converge(stage: Stage) -> str:
     """Restores the link, and waits until all have the same values and the conflict is recorded."""
     stage.heal()
-    stage.display.happened("the link is back")
-    policies, took_s = await stage.until("all agree on the policy", lambda: _agreed(stage))
+    stage.display.happened("reconnected the zone")
+    policies, took_s = await stage.until(
+        "waiting for the policy to converge", lambda: _agreed(stage)
+    )
     winner = policies[0]
-    stage.display.happened(
-        f"{', '.join(PATH)} hold the same: channel {channel_of(winner)} wins", took_s
-    )
+    stage.display.happened(f"{', '.join(PATH)} converged on channel {channel_of(winner)}", took_s)
     conflict, recorded_s = await stage.until(
-        f"the conflict's record at {GLOBAL}", lambda: _open_conflict(stage)
+        f"waiting for the conflict record to reach {GLOBAL}", lambda: _open_conflict(stage)
     )
-    stage.display.happened(f"{conflict.name} is recorded and known at {GLOBAL}", recorded_s)
+    stage.display.happened(f"{conflict.name} is recorded and visible at {GLOBAL}", recorded_s)
     _show_conflict(stage, conflict)
     values = conflict.values
-    expect(len(values) == 2, f"the record names {len(values)} values, not 2")
+    expect(len(values) == 2, f"expected 2 values in the conflict record, found {len(values)}")
     expect(
         values[0].winner and values[0].controller == winner.last_controller,
-        f"the record's winner is {values[0].controller}, the policy's {winner.last_controller}",
+        f"the conflict winner is {values[0].controller}, but the policy was written by "
+        f"{winner.last_controller}",
     )
     expect(
         conflict.win_reason == conflict_pb2.WIN_REASON_LATER_WRITE,
-        f"the later write must win, but the winner won because {conflict.win_explanation}",
+        f"expected last-write-wins, but the value won because {conflict.win_explanation}",
     )
     stage.display.happened(f"channel {channel_of(winner)} won because {conflict.win_explanation}")
     unconfirmed = {s.controller: s.unconfirmed for s in values}
     region, zone = (stage.federation.plan(d).controller for d in (REGION_A, ZONE_A1))
-    expect(unconfirmed == {region: True, zone: False}, f"unconfirmed are {unconfirmed}")
+    expect(
+        unconfirmed == {region: True, zone: False},
+        f"expected only the region's write to be unconfirmed, got {unconfirmed}",
+    )
     node = await node_at(stage.client(GLOBAL), REAL_NODE)
     expect(
         COMPONENT in node.desired_state.components,
-        f"the desired state set behind the cut has not reached {GLOBAL}",
+        f"the desired state set during the partition has not reached {GLOBAL}",
     )
-    return f"converged {duration(took_s)} after the link was back, conflict recorded"
+    return f"converged {duration(took_s)} after reconnecting; conflict recorded"
 
 
 async def _agreed(stage: Stage) -> Seen[Sequence[policy_pb2.Policy]]:
@@ -72,22 +76,22 @@ async def _agreed(stage: Stage) -> Seen[Sequence[policy_pb2.Policy]]:
 
 async def _open_conflict(stage: Stage) -> Seen[conflict_pb2.Conflict]:
     found = await conflicts_at(stage.client(GLOBAL), ZONE_A1)
-    return Seen(f"{len(found)} open conflicts known at {GLOBAL}", found[0] if found else None)
+    return Seen(f"{len(found)} open conflicts at {GLOBAL}", found[0] if found else None)
 
 
 def _show_conflict(stage: Stage, conflict: conflict_pb2.Conflict) -> None:
     rows = []
-    for each in conflict.values:
-        channel = document_of(each.value)["components"][COMPONENT]["configuration"]["radio"][
+    for candidate in conflict.values:
+        channel = document_of(candidate.value)["components"][COMPONENT]["configuration"]["radio"][
             "channel"
         ]
         rows.append(
             (
-                "winner" if each.winner else "loser",
+                "winner" if candidate.winner else "loser",
                 f"channel {channel:g}",
-                f"{each.controller}:{each.sequence}",
-                each.principal,
-                "unconfirmed" if each.unconfirmed else "authoritative",
+                f"{candidate.controller}:{candidate.sequence}",
+                candidate.principal,
+                "unconfirmed" if candidate.unconfirmed else "authoritative",
             )
         )
-    stage.display.table(("", "VALUE", "WRITTEN AT", "BY", "AS"), rows)
+    stage.display.table(("", "VALUE", "EVENT", "BY", "AS"), rows)

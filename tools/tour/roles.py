@@ -19,7 +19,7 @@ DOMAIN_ADMIN = options_pb2.ROLE_DOMAIN_ADMIN
 async def give_role(
     client: AsyncClient, domain: str, role: options_pb2.Role, members: Sequence[str], reason: str
 ) -> str:
-    """Gives a role for a domain and its subtree. Returns the name of the binding. Raises `Refused`."""
+    """Grants `role` to `members` in `domain` and its subtree, and returns the role binding's name."""
     reply = await client.call(
         access_pb2.CreateRoleBindingRequest(
             domain=domain,

@@ -29,7 +29,9 @@ async def roll_out(stage: Stage) -> str:
     region, zone = stage.client(REGION_A), stage.client(ZONE_A1)
     for node, domain in TILLS.items():
         await _start_till(stage, node, domain)
-    await stage.until("the tills at the region", lambda: _run(region, TILLS, ""))
+    await stage.until(
+        "waiting for the tills to appear at the region", lambda: _run(region, TILLS, "")
+    )
 
     await _offer(stage, "5.0", "good")
     ctl = souverixctl(stage, REGION_A)
@@ -38,30 +40,38 @@ async def roll_out(stage: Stage) -> str:
         f"{ctl} create policy {POLICY} --node-tag {COMPONENT} --version {COMPONENT}=5.0 --soak-time 1s "
         f"--wave 'canary: id = {CANARY}'",
     )
-    _, first_s = await stage.until("version 5.0", lambda: _run(region, TILLS, "5.0"))
-    stage.display.happened("all tills have version 5.0", first_s)
+    _, first_s = await stage.until(
+        "waiting for version 5.0 to roll out", lambda: _run(region, TILLS, "5.0")
+    )
+    stage.display.happened("all tills are running version 5.0", first_s)
 
     await _offer(stage, "5.1", "bad")
     await play_line(stage, f"{ctl} set policy {POLICY} --version {COMPONENT}=5.1")
-    _, paused_s = await stage.until("the rollout pauses", lambda: _paused(region))
-    stage.display.happened("the canary fell back, and the rollout paused", paused_s)
+    _, paused_s = await stage.until("waiting for the rollout to pause", lambda: _paused(region))
+    stage.display.happened("the canary rolled back, and the rollout paused", paused_s)
     await play_line(stage, f"{ctl} rollout status {POLICY}")
 
     await _offer(stage, "5.2", "good")
     await play_line(stage, f"{ctl} set policy {POLICY} --version {COMPONENT}=5.2")
     far = [node for node, domain in TILLS.items() if domain == ZONE_A1]
-    await stage.until(f"the first till of {ZONE_A1}", lambda: _begun(zone, far, "5.2"))
+    await stage.until(
+        f"waiting for the first till in {ZONE_A1} to update", lambda: _begun(zone, far, "5.2")
+    )
     stage.cut()
-    stage.display.happened(f"the link of {ZONE_A1} is cut")
-    _, alone_s = await stage.until("the zone finishes", lambda: _run(zone, far, "5.2"))
-    stage.display.happened(f"{ZONE_A1} finished alone", alone_s)
+    stage.display.happened(f"disconnected {ZONE_A1} from its region")
+    _, alone_s = await stage.until(
+        "waiting for the zone to finish the rollout", lambda: _run(zone, far, "5.2")
+    )
+    stage.display.happened(f"{ZONE_A1} finished the rollout while disconnected", alone_s)
     stage.heal()
 
     await _start_till(stage, LATE_TILL, ZONE_A2)
-    _, late_s = await stage.until("the late till", lambda: _run(region, [*TILLS, LATE_TILL], "5.2"))
-    stage.display.happened(f"{LATE_TILL} came late, and has the newest version", late_s)
+    _, late_s = await stage.until(
+        "waiting for the new till to update", lambda: _run(region, [*TILLS, LATE_TILL], "5.2")
+    )
+    stage.display.happened(f"{LATE_TILL} joined later and received the latest version", late_s)
     await play_line(stage, f"{ctl} rollout history {POLICY}")
-    return f"a bad version stopped after {duration(paused_s)} at one node; all have the next one"
+    return f"the bad version stopped at the canary after {duration(paused_s)}; the fix reached all nodes"
 
 
 async def _start_till(stage: Stage, node: str, domain: str) -> None:
@@ -105,8 +115,8 @@ async def _offer(stage: Stage, version: str, file: str) -> None:
 async def _run(client: AsyncClient, nodes: Iterable[str], version: str) -> Seen[bool]:
     """Looks whether all nodes run a version."""
     versions = {node: await _version(client, node) for node in nodes}
-    done = all(each == version for each in versions.values())
-    told = ", ".join(f"{node} {each or 'nothing'}" for node, each in versions.items())
+    done = all(running == version for running in versions.values())
+    told = ", ".join(f"{node} {running or 'nothing'}" for node, running in versions.items())
     return Seen(told, done or None)
 
 

@@ -52,7 +52,7 @@ async def run(text: str) -> tuple[int, str]:
     except TimeoutError:
         process.kill()
         await process.wait()
-        return 1, f"not done within {WAIT_S:g} s"
+        return 1, f"timed out after {WAIT_S:g} s"
     return process.returncode or 0, output.decode(errors="replace").strip()
 
 

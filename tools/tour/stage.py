@@ -195,7 +195,9 @@ class Stage:
                 line.show(seen.text, seen.share)
                 self._check_processes()
                 if line.elapsed_s > timeout_s:
-                    raise StepFailed(f"{what}: not within {timeout_s:g} s; last seen: {seen.text}")
+                    raise StepFailed(
+                        f"timed out after {timeout_s:g} s {what}; last status: {seen.text}"
+                    )
                 await asyncio.sleep(POLL_S)
 
     def remember_processes(self) -> None:
@@ -223,7 +225,7 @@ class Stage:
             if code is not None:
                 lines = running.log_path.read_text(errors="replace").splitlines()[-8:]
                 raise StepFailed(
-                    "\n".join([f"{running.name} ended by itself (exit code {code})", *lines])
+                    "\n".join([f"{running.name} exited unexpectedly (exit code {code})", *lines])
                 )
 
 

@@ -35,27 +35,29 @@ async def start(stage: Stage) -> str:
     stage.remember_processes()
     replicas = sum(plan.replicas for plan in TREE)
     etcds = sum(plan.log == "etcd" for plan in TREE)
-    stage.display.say(f"{etcds} etcds, {replicas} controller replicas started")
-    _, took_s = await stage.until("controllers serve", lambda: _leaders(stage))
-    stage.display.happened(f"{len(TREE)} controllers serve, each with a leader", took_s)
-    _, took_s = await stage.until("the tree is level", lambda: _level(stage))
-    stage.display.happened(
-        f"every link is level, every domain has its place; {ISLAND} has no link", took_s
-    )
+    stage.display.say(f"started {etcds} etcd instances and {replicas} controller replicas")
+    _, took_s = await stage.until("waiting for leader election", lambda: _leaders(stage))
+    stage.display.happened(f"all {len(TREE)} controllers elected a leader", took_s)
+    _, took_s = await stage.until("waiting for the controllers to sync", lambda: _level(stage))
+    stage.display.happened(f"all connected domains are in sync; {ISLAND} is air-gapped", took_s)
     for plan in LINKED:
         await appoint(stage, plan.domain)
-    stage.display.happened(f"{administrator(GLOBAL)} gave each domain its administrator")
+    stage.display.happened(
+        f"{administrator(GLOBAL)} granted domain-admin to each connected domain's administrator"
+    )
     await open_console(stage)
 
     federation.start_agent(ZONE_A1, REAL_NODE)
     for seed, (zone, count) in enumerate(SIMULATED.items()):
         federation.start_simulated_agents(zone, count, seed)
     stage.remember_processes()
-    stage.display.say(f"agents started: this host in {ZONE_A1}, {NODES - 1} simulated ones")
-    _, took_s = await stage.until("nodes visible at global", lambda: _visible(stage))
+    stage.display.say(f"started this host's agent in {ZONE_A1}, and {NODES - 1} simulated agents")
+    _, took_s = await stage.until(
+        "waiting for the nodes to appear at global", lambda: _visible(stage)
+    )
     stage.display.happened(f"{NODES} of {NODES} nodes visible at global", took_s)
     await _show_tree(stage)
-    return f"{len(LINKED)} links level, {NODES} nodes visible at global"
+    return f"{len(LINKED)} links in sync, {NODES} nodes visible at global"
 
 
 async def _leaders(stage: Stage) -> Seen[bool]:
@@ -82,7 +84,7 @@ async def _level(stage: Stage) -> Seen[bool]:
         if peer is None or plan.domain not in known or peer.state != controller_pb2.PEER_STATE_LIVE:
             waiting.append(plan.domain)
     links = len(LINKED)
-    seen = f"links level {links - len(waiting)}/{links}"
+    seen = f"links in sync {links - len(waiting)}/{links}"
     if waiting:
         seen += f", waiting for {', '.join(waiting)}"
     return Seen(seen, None if waiting else True, 1 - len(waiting) / links)

@@ -49,7 +49,7 @@ async def _partition_and_heal(stage: Stage) -> str:
 STEPS: Sequence[Step] = (
     Step(
         "Start",
-        "A root, two regions, two edge zones and an air-gapped island start, each with its own log.",
+        "Start a root, two regions, two edge zones and an air-gapped island, each with its own event log.",
         start,
     ),
     Step(
@@ -59,12 +59,13 @@ STEPS: Sequence[Step] = (
     ),
     Step(
         "Partition",
-        "Zone a1 loses its region and keeps working. Both sides change one policy, and converge after reconnecting.",
+        "A zone is disconnected and keeps working. Both sides change one policy, and converge after "
+        "reconnecting.",
         _partition_and_heal,
     ),
     Step(
         "Failover",
-        "The leader of region a is killed while clients write. The second replica takes over.",
+        "The leader of region-a is killed while clients are writing. The standby replica takes over.",
         kill_the_leader,
     ),
     Step(
@@ -95,7 +96,7 @@ async def play(stage: Stage, steps: int = len(STEPS)) -> list[Outcome]:
             summary = f"{method} at {error.address}: {error.code.name}: {error.message}"
             ok = False
         except grpc.RpcError as error:
-            summary, ok = f"a call failed: {error}", False
+            summary, ok = f"RPC failed: {error}", False
         outcomes.append(Outcome(number, step.title, ok, summary, time.monotonic() - began_s))
         if not ok:
             stage.display.failed("\n".join([summary, *stage.troubles()]))
@@ -117,13 +118,13 @@ def show_summary(stage: Stage, outcomes: Sequence[Outcome]) -> None:
         for outcome in outcomes
     ]
     rows += [
-        (str(number), step.title, "not played", "", "")
+        (str(number), step.title, "skipped", "", "")
         for number, step in enumerate(STEPS, 1)
         if number > len(outcomes)
     ]
     total_s = sum(outcome.took_s for outcome in outcomes)
     rows.append(("", "all", "", duration(total_s), ""))
-    stage.display.table(("", "STEP", "", "TIME", "WHAT WAS SEEN"), rows)
+    stage.display.table(("", "STEP", "", "TIME", "RESULT"), rows)
 
 
 def succeeded(outcomes: Sequence[Outcome], steps: int = len(STEPS)) -> bool:

@@ -89,7 +89,9 @@ async def kill_the_leader(stage: Stage) -> str:
         for number, name in enumerate(names, 1)
     ]
     people = [writer.client.context.principal for writer in writers]
-    await give_role(stage.client(REGION_A), REGION_A, DOMAIN_ADMIN, people, "writers of the story")
+    await give_role(
+        stage.client(REGION_A), REGION_A, DOMAIN_ADMIN, people, "clients for the failover step"
+    )
     notes = len(stage.notes)
     tasks = [asyncio.create_task(writer.run(), name=writer.policy) for writer in writers]
     try:
@@ -104,15 +106,15 @@ async def kill_the_leader(stage: Stage) -> str:
     total = sum(len(writer.acknowledged) for writer in writers)
     await _check_nothing_lost(stage, writers)
     stage.display.happened(
-        f"{total} acknowledged writes, {len(stage.notes) - notes} calls repeated: "
-        "each is found once, none is lost"
+        f"all {total} acknowledged writes were applied exactly once, with {len(stage.notes) - notes} "
+        "RPC retries"
     )
     # Only now: as a standby, it could have answered the check without the last writes.
     stage.federation.start_controller(REGION_A, killed)
     stage.remember_processes()
     await _back_to_two(stage)
     await _remove(stage, names)
-    return f"taken over after {duration(took_over_s)}; {total} writes, none lost, none twice"
+    return f"failed over in {duration(took_over_s)}; {total} writes, none lost or duplicated"
 
 
 async def _kill_under_writes(
@@ -123,21 +125,21 @@ async def _kill_under_writes(
     Returns the number of the killed replica, and the longest time that a client waited, in seconds.
     """
     await stage.until("writes", lambda: _acknowledged(writers, tasks, WRITES_BEFORE))
-    leader = (await stage.until("the leader of region a", lambda: _leader(stage)))[0]
-    stage.display.happened(f"{WRITERS} clients write; the leader is replica r{leader}")
+    leader = (await stage.until("waiting for the leader of region-a", lambda: _leader(stage)))[0]
+    stage.display.happened(f"{WRITERS} clients are writing to the leader, replica r{leader}")
     federation = stage.federation
     process = federation.processes.pop(f"{REGION_A}/r{leader}")
     killed_s = time.monotonic()
     process.kill()
-    stage.display.happened(f"kill -9 {process.pid}, in the middle of the writes")
+    stage.display.happened(f"killed the leader during the writes (kill -9 {process.pid})")
     successor = 3 - leader
-    await stage.until("the other replica takes over", lambda: _is_leader(stage, successor))
+    await stage.until("waiting for the standby to take over", lambda: _is_leader(stage, successor))
     seen = [len(writer.acknowledged) for writer in writers]
     wanted = max(seen) + WRITES_AFTER
     await stage.until("writes", lambda: _acknowledged(writers, tasks, wanted))
     gap_s = max(writer.longest_gap_s for writer in writers)
     stage.display.happened(
-        f"r{successor} has taken over; no client waited longer than {duration(gap_s)} for an answer",
+        f"r{successor} is the new leader; no client waited longer than {duration(gap_s)} for a response",
         time.monotonic() - killed_s,
     )
     return leader, gap_s
@@ -163,7 +165,7 @@ async def _leader(stage: Stage) -> Seen[int]:
 
 async def _is_leader(stage: Stage, number: int) -> Seen[bool]:
     status = await status_of(stage.replica(REGION_A, number))
-    return Seen(f"r{number} waits until the lease of the dead leader ends", status.leader or None)
+    return Seen(f"r{number} is waiting for the old leader's lease to expire", status.leader or None)
 
 
 async def _check_nothing_lost(stage: Stage, writers: list[Writer]) -> None:
@@ -172,13 +174,16 @@ async def _check_nothing_lost(stage: Stage, writers: list[Writer]) -> None:
         count = len(writer.acknowledged)
         policy = await policy_at(stage.client(REGION_A), writer.name)
         value = int(document_of(policy.spec.components["counter"].configuration)["count"])
-        expect(value == count, f"{writer.name} is {value}; {count} writes were acknowledged")
+        expect(
+            value == count,
+            f"the counter in {writer.name} is {value}, but {count} writes were acknowledged",
+        )
         records = await audit_of(stage.client(REGION_A), REGION_A, writer.name)
         found = Counter(record.request_id for record in records)
         lost = [request for request in writer.acknowledged if not found[request]]
         twice = [request for request in writer.acknowledged if found[request] > 1]
         expect(not lost, f"{writer.name}: {len(lost)} acknowledged writes are lost: {lost[:3]}")
-        expect(not twice, f"{writer.name}: {len(twice)} writes were done twice: {twice[:3]}")
+        expect(not twice, f"{writer.name}: {len(twice)} writes were applied twice: {twice[:3]}")
 
     async def at_global() -> Seen[bool]:
         level = 0
@@ -187,10 +192,13 @@ async def _check_nothing_lost(stage: Stage, writers: list[Writer]) -> None:
             level += policy.spec.components["counter"].configuration["count"] == len(
                 writer.acknowledged
             )
-        return Seen(f"{level}/{WRITERS} level at {GLOBAL}", True if level == WRITERS else None)
+        return Seen(
+            f"{level}/{WRITERS} counters are up to date at {GLOBAL}",
+            True if level == WRITERS else None,
+        )
 
-    _, took_s = await stage.until(f"the writes at {GLOBAL}", at_global)
-    stage.display.happened(f"{GLOBAL} has them all", took_s)
+    _, took_s = await stage.until(f"waiting for the writes to reach {GLOBAL}", at_global)
+    stage.display.happened(f"all writes were replicated to {GLOBAL}", took_s)
 
 
 async def _back_to_two(stage: Stage) -> None:
@@ -204,9 +212,9 @@ async def _back_to_two(stage: Stage) -> None:
         done = leaders == 1 and live == len(links)
         return Seen(f"{live}/{len(links)} links of {REGION_A} live", done or None)
 
-    _, took_s = await stage.until("the region is whole again", standing)
+    _, took_s = await stage.until("waiting for the region to recover", standing)
     stage.display.happened(
-        "the killed replica is back as standby, zones and global are linked", took_s
+        "the killed replica rejoined as a standby, and all peers have reconnected", took_s
     )
 
 
