@@ -12,15 +12,19 @@ from tools.docs.markdown import table
 HEAD = """\
 # Attention kinds
 
-These are all kinds of items in the [attention queue](../operate/monitoring.md). Their weights are
-[settings](settings.md#attention).
+This page lists the kinds of items that can appear in the [attention queue](../operate/monitoring.md). You can change
+their weights in the [controller configuration](settings.md#attention).
 
-- **Local** items are shown only by the controller that observes the cause, and not for past times. Its standby replicas
-  have no links, and show no items about links. All other items follow from replicated events.
-- The beginning of **undated** items is in no event. Their age counts from when the controller first saw them.
-- Items that **need a link** are not shown while the controller of their domain is unreachable. Then that is the item.
-- Nodes in maintenance, update, decommissioning or retirement have no items for connectivity, drift, health or failed
-  updates, because somebody is working on them. Nodes in quarantine have none for drift, health or failed updates.
+Most items are derived from replicated events. The *Notes* column marks these special cases:
+
+- **Local:** only the controller that observes the problem shows the item, and it does not appear in point-in-time
+  views. Standby replicas have no peer connections, so they show no items about those connections.
+- **Undated:** no event records when the problem started, so its age is measured from when the controller first saw it.
+- **Requires connectivity:** the item is hidden while its domain's controller is unreachable. The queue shows the
+  disconnected controller instead.
+
+Connectivity, drift, health and failed-update items are suppressed for nodes that are in maintenance, updating, being
+decommissioned or retired. Drift, health and failed-update items are also suppressed for quarantined nodes.
 """
 
 
@@ -39,7 +43,7 @@ def page(contract: Contract) -> str:
         for index, value in enumerate(file.enum_type[enum_index].value)
         if (kind := KINDS.get(value.number))
     ]
-    return "\n".join([HEAD, table(("kind", "appears when", "weight", "traits"), sorted(rows))])
+    return "\n".join([HEAD, table(("Kind", "Description", "Weight", "Notes"), sorted(rows))])
 
 
 def _traits(kind: AttentionKind) -> Iterator[str]:

@@ -32,7 +32,7 @@ def pages() -> dict[str, str]:
         for name, program in PROGRAMS.items()
     ]
     return {
-        "README.md": f"# Commands\n\n{table(('program', 'what it is'), rows)}",
+        "README.md": f"# Commands\n\n{table(('Command', 'Description'), rows)}",
         **{f"{name}.md": _page(name, program) for name, program in PROGRAMS.items()},
     }
 

@@ -12,10 +12,9 @@ from tools.docs.sources import explanations, modules
 HEAD = """\
 # Errors
 
-Every error of a controller is a gRPC status with a `google.rpc.ErrorInfo` of the domain `souverix.controller`. Its
-`reason` is one of those below. `souverixctl` shows the reason, its details and the next step. So does
-`grpcurl -format-error`, without the next step. For problems that are no failed call, see
-[Troubleshoot](../operate/troubleshooting.md).
+Controllers return errors as a gRPC status with a `google.rpc.ErrorInfo` detail whose domain is `souverix.controller`.
+This page lists the possible values of its `reason` field. To see the details with grpcurl, pass `-format-error`.
+For problems other than failed requests, see [Troubleshooting](../operate/troubleshooting.md).
 """
 
 #: The code whose errors reach callers.
@@ -49,7 +48,7 @@ def page() -> str:
     sections = [HEAD]
     for title, group in groups.items():
         rows = [(f"`{reason}`", *texts) for reason, texts in sorted(group.items())]
-        sections += [f"## {title}\n", table(("reason", "cause", "next step"), rows)]
+        sections += [f"## {title}\n", table(("Reason", "Cause", "What to do"), rows)]
     return "\n".join(sections)
 
 

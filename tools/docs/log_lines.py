@@ -11,9 +11,10 @@ from tools.docs.markdown import table
 from tools.docs.sources import explanations, modules
 
 HEAD = """\
-# Log lines
+# Log messages
 
-All programs log to standard error. This page lists each message with its level and its fields. "…" stands for a value.
+All Souverix processes log to standard error. This page lists each message with its level and fields. An ellipsis (…)
+marks a variable part of a message.
 """
 
 #: Title of a section -> folders of the code, and the format of its lines.
@@ -78,7 +79,7 @@ def page() -> str:
                 if its_level == level
             ]
             if rows:
-                sections += [f"### Level: {level}\n", table(("message", "fields", "meaning"), rows)]
+                sections += [f"### Level: {level}\n", table(("Message", "Fields", "Meaning"), rows)]
     return "\n".join(sections)
 
 

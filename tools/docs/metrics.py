@@ -10,8 +10,8 @@ from tools.docs.markdown import escape, table
 HEAD = """\
 # Metrics
 
-[Export traces and metrics](../operate/monitoring.md) shows how to turn these on. Prometheus replaces dots by `_`
-and adds the unit, as in `souverix_log_commit_duration_seconds`. Counters also get the suffix `_total`.
+See [Monitoring](../operate/monitoring.md) for how to enable metrics. In Prometheus, dots become underscores and the
+unit is appended, as in `souverix_log_commit_duration_seconds`. Counters also have the suffix `_total`.
 """
 
 PROGRAMS = {"Controller": catalogue, "Agent and relay": telemetry}
@@ -22,7 +22,7 @@ def page() -> str:
     sections = [HEAD]
     for title, module in PROGRAMS.items():
         rows = [_row(value) for value in vars(module).values() if isinstance(value, Metric)]
-        header = ("metric", "kind", "unit", "attributes", "description")
+        header = ("Metric", "Type", "Unit", "Attributes", "Description")
         sections += [f"## {title}\n", table(header, sorted(rows))]
     return "\n".join(sections)
 

@@ -8,9 +8,10 @@ from souverix.formatting import enum_name
 from tools.docs.markdown import table
 
 HEAD = """\
-# Fields of nodes
+# Node fields
 
-[Filters, orders and counts](queries.md) name these fields, by their path in the [node](api/node.md) or by a short name.
+You can use these fields to [filter, sort and count nodes](queries.md). Refer to a field by its path in the
+[Node message](api/node.md), or by its short name.
 """
 
 
@@ -20,7 +21,7 @@ def page() -> str:
         (f"`{field.path}`", ", ".join(f"`{name}`" for name in field.names), _values(field))
         for field in FIELDS
     ]
-    return "\n".join([HEAD, table(("field", "short name", "compared as"), sorted(rows))])
+    return "\n".join([HEAD, table(("Field", "Short name", "Type"), sorted(rows))])
 
 
 def _values(field: Field) -> str:

@@ -21,8 +21,8 @@ from souverix.settings.declaration import TYPE_NAMES, split_annotation
 HEAD = """\
 # Settings
 
-A configuration is a TOML file. Unknown settings and invalid values are refused. Names that end in `_s` are times in
-seconds. `souverixctl` has [options, variables and contexts](../use/cli.md) instead.
+Configuration files use TOML. Unknown settings and invalid values are rejected. Settings that end in `_s` are durations
+in seconds. `souverixctl` is configured with [flags, environment variables and contexts](../use/cli.md) instead.
 """
 
 

@@ -27,8 +27,8 @@ from souverix.v1.rollout_pb2 import RolloutState
 HEAD = """\
 # State machines
 
-A trigger without a transition in a state has no effect. The sync session is an exception: there, a frame that is not
-allowed ends the session.
+This page shows the states and transitions of each state machine. A trigger is ignored if the current state has no
+transition for it. The exception is the sync session, which is closed if it receives an unexpected frame.
 """
 
 

@@ -102,7 +102,7 @@ async def _show_way(
         for what, where, moment in places
     ]
     rows.append(("result received", command.issuing_controller, f"+{took_s * 1000:.0f} ms"))
-    stage.display.table(("WHAT", "WHERE", "WHEN"), rows)
+    stage.display.table(("EVENT", "LOCATION", "ELAPSED"), rows)
 
 
 async def _inventory_since(client: AsyncClient, observed: str) -> Seen[node_pb2.Node]:

@@ -118,7 +118,7 @@ def _grpcurl(stage: Stage) -> list[Line]:
     return [
         Line("List the gRPC services", f"{grpcurl} {above} list"),
         Line("Get a node with grpcurl", f"{grpcurl} -d {node} {above} {_FLEET}/GetNode"),
-        Line("health", f"{grpcurl} {zone} grpc.health.v1.Health/Check"),
+        Line("Run a gRPC health check", f"{grpcurl} {zone} grpc.health.v1.Health/Check"),
         Line("Get a controller's status", f"{grpcurl} {zone} {_FEDERATION}/GetStatus"),
     ]
 

@@ -128,7 +128,7 @@ async def write_on_both_sides(stage: Stage) -> None:
         policy = await policy_at(client, POLICY)
         mark = "unconfirmed" if policy.unconfirmed else ""
         rows.append((where, channel_of(policy), policy.last_controller, mark))
-    stage.display.table(("AT", "CHANNEL", "WRITTEN BY", ""), rows)
+    stage.display.table(("DOMAIN", "CHANNEL", "WRITTEN BY", ""), rows)
     lacking = await show_debt(stage)
     for domain, events in lacking.items():
         expect(
@@ -224,7 +224,15 @@ async def show_debt(stage: Stage) -> dict[str, int]:
         )
         for d in debts
     ]
-    columns = ("AT", "PEER", "LINK", "LAST SEEN", "SYNC DEBT", "MISSING EVENTS", "ZONE DATA AS OF")
+    columns = (
+        "DOMAIN",
+        "PEER",
+        "LINK",
+        "LAST SEEN",
+        "SYNC DEBT",
+        "MISSING EVENTS",
+        "ZONE DATA AS OF",
+    )
     stage.display.table(columns, rows)
     return {debt.peer: debt.lacking for debt in debts}
 

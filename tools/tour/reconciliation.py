@@ -94,4 +94,4 @@ def _show_conflict(stage: Stage, conflict: conflict_pb2.Conflict) -> None:
                 "unconfirmed" if candidate.unconfirmed else "authoritative",
             )
         )
-    stage.display.table(("", "VALUE", "EVENT", "BY", "AS"), rows)
+    stage.display.table(("", "VALUE", "EVENT", "USER", "STATUS"), rows)

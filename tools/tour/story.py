@@ -123,7 +123,7 @@ def show_summary(stage: Stage, outcomes: Sequence[Outcome]) -> None:
         if number > len(outcomes)
     ]
     total_s = sum(outcome.took_s for outcome in outcomes)
-    rows.append(("", "all", "", duration(total_s), ""))
+    rows.append(("", "Total", "", duration(total_s), ""))
     stage.display.table(("", "STEP", "", "TIME", "RESULT"), rows)
 
 

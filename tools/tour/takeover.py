@@ -124,7 +124,7 @@ async def _kill_under_writes(
 
     Returns the number of the killed replica, and the longest time that a client waited, in seconds.
     """
-    await stage.until("writes", lambda: _acknowledged(writers, tasks, WRITES_BEFORE))
+    await stage.until("waiting for writes", lambda: _acknowledged(writers, tasks, WRITES_BEFORE))
     leader = (await stage.until("waiting for the leader of region-a", lambda: _leader(stage)))[0]
     stage.display.happened(f"{WRITERS} clients are writing to the leader, replica r{leader}")
     federation = stage.federation
@@ -136,7 +136,7 @@ async def _kill_under_writes(
     await stage.until("waiting for the standby to take over", lambda: _is_leader(stage, successor))
     seen = [len(writer.acknowledged) for writer in writers]
     wanted = max(seen) + WRITES_AFTER
-    await stage.until("writes", lambda: _acknowledged(writers, tasks, wanted))
+    await stage.until("waiting for writes", lambda: _acknowledged(writers, tasks, wanted))
     gap_s = max(writer.longest_gap_s for writer in writers)
     stage.display.happened(
         f"r{successor} is the new leader; no client waited longer than {duration(gap_s)} for a response",

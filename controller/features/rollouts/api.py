@@ -93,7 +93,7 @@ async def require_rollout_status(replica: Replica, name: str) -> rollout_pb2.Rol
     """Returns the rollout status of the named policy, job or share. Raises `InvalidField` or `NotFound`."""
     run = parse_run_name(name)
     if (status := _status_with_freshness(replica.state, run, current_freshness(replica))) is None:
-        raise NotFound(f"{name} was not found on this controller", subject=name, domain=run.domain)
+        raise NotFound(f"{name} not found on this controller", subject=name, domain=run.domain)
     if status.complete and status.waves and not run.is_job:
         await replica.nodes.caught_up()
         if not replica.nodes.has_stale_rows():

@@ -37,7 +37,7 @@ def draft_policy_action(
     """
     if history.latest is None:
         raise NotFound(
-            f"{history.name} was not found on this controller",
+            f"{history.name} not found on this controller",
             subject=history.name,
             domain=history.owner,
         )

@@ -3,7 +3,7 @@
 controller:
   replicas: 1
   keySecret: edge-zone-a1-keys
-  caSecret: edge-zone-a1-authority
+  caSecret: edge-zone-a1-ca
   serverName: edge-zone-a1.region-a.global.fleet.example
   settings:
     controller:

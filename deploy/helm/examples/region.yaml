@@ -2,7 +2,7 @@
 
 controller:
   keySecret: region-a-keys
-  caSecret: region-a-authority
+  caSecret: region-a-ca
   webhookSecret: region-a-webhooks
   s3Secret: region-a-s3
   serverName: region-a.global.fleet.example

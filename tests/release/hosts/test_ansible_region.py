@@ -98,7 +98,9 @@ def test_empty_hosts_become_a_region_that_grows(operator: Machine, tmp_path: Pat
         f"souverixctl --tls admin --server {first}:7443 create policy region-a/before --version app=1"
     )
 
-    assert "control-1 has the log of the region" in refusal("hosts.yml --limit control-2,control-3")
+    assert "control-1 stores the region's event log" in refusal(
+        "hosts.yml --limit control-2,control-3"
+    )
     grown = changes(run("ansible-playbook -i hosts.yml region.yml"))
     # The move of its log has given the first one the same settings already.
     assert grown["Configure the controller"] == {"control-2", "control-3"}

@@ -182,7 +182,7 @@ def secrets_in(manifest: str) -> list[str]:
 @pytest.mark.parametrize(
     ("example", "setting", "said"),
     [
-        ("edge-zone", "controller.replicas=2", "replicas need a common etcd"),
+        ("edge-zone", "controller.replicas=2", "multiple replicas require etcd"),
         ("edge-zone", "controller.tlsSecret=x", "either controller.caSecret or"),
         (
             "region",
