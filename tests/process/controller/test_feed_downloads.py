@@ -51,11 +51,11 @@ async def test_a_url_is_imported_on_a_schedule_and_the_age_is_that_of_its_conten
         top.config = replace(top.config, advisories=AdvisoriesSection(sources=(source,)))
         await tree.start()
         feeds = top.host.get(LiveFeeds)
-        await items_say(top, "source pypi: the server answers 404")
+        await items_say(top, "source pypi: the server returned HTTP 404")
         mirror.status, mirror.header = 302, "Location: http://mirror.invalid/all.zip"
-        await until(lambda: "without TLS" in str(feeds.problems), "the refusal")
+        await until(lambda: "non-TLS URL" in str(feeds.problems), "the refusal")
         mirror.header = "Location: /again"
-        await until(lambda: "redirects more" in str(feeds.problems), "the end of a loop")
+        await until(lambda: "too many redirects" in str(feeds.problems), "the end of a loop")
         mirror.status, mirror.body = 200, archive(1, 1)[:-9]
         await until(lambda: "damaged" in str(feeds.problems), "the damage")
         assert not feeds.current

@@ -204,7 +204,7 @@ async def test_a_kernel_counts_only_while_its_release_is_verified(
     entry = await machine.start(served)
     assert (entry.state, entry.reason) == (FAILED, "BOOT_RULE_BROKEN")
     assert "EFI program 3 of 3 does not belong to a verified release" in format_findings(entry)
-    with pytest.raises(grpc.aio.AioRpcError, match=r"tpm\.kernel cannot be accepted"):
+    with pytest.raises(grpc.aio.AioRpcError, match=r"cannot accept tpm\.kernel for"):
         await accept(served)
     await release(served, "vmlinuz-2", state=artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE)
     assert format_findings(await machine.answer()).endswith("vmlinuz-2 is UNVERIFIABLE")

@@ -100,16 +100,16 @@ async def test_all_bad_lines_are_named_and_nothing_is_written(root: Controller) 
         "d": "expected 2 columns",
         f"no_id,{key(3)}": "node",
         f"old,{key(4)}": "node old exists",
-        f"theirs,{key(5)}": "the name theirs is taken in another domain",
-        f"boxed,{key(6)}": "node boxed is listed in another domain",
-        f"e,{key(0)}": "the key is listed in another domain",
+        f"theirs,{key(5)}": "node ID theirs is already in use in another domain",
+        f"boxed,{key(6)}": "node boxed is already registered in another domain",
+        f"e,{key(0)}": "the key is already registered in another domain",
         'f,"open': "invalid CSV",
     }
     said = await run(root, importing(root, "north", f"a,{key(1)}", *problems), "alice", fails=True)
     for number, problem in enumerate(problems.values(), 3):
         assert f"line {number}: {problem}" in said
     taking = importing(root, "north", f"theirs,{key(5)}") + " --replace"
-    assert "is taken" in await run(root, taking, "alice", fails=True)
+    assert "is already in use" in await run(root, taking, "alice", fails=True)
     both = importing(
         root, "north", f"a,{key(1)},", f"b,{key(2)},south", header="node,fingerprint,domain"
     )
@@ -128,7 +128,7 @@ async def test_a_name_has_one_key(root: Controller) -> None:
     await asyncio.gather(*calls, return_exceptions=True)
     assert sum(bool(hardware.find_listing(root.state, "global", key(n))) for n in range(2)) == 1
     command = importing(root, "north", f"a,{key(2)}")
-    assert "listed with another key" in await run(root, command, fails=True)
+    assert "registered with a different key" in await run(root, command, fails=True)
     await run(root, f"{command} --replace", "alice")
     said = await run(root, "get endorsement-keys --node a")
     assert [n for n in range(3) if key(n)[:20] in said] == [2]

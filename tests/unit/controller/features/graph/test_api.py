@@ -108,7 +108,7 @@ async def test_an_end_that_is_not_there_is_not_found(root: Controller) -> None:
     await fleet_of(root)
     code, info, message = await refusal(create(root, between("n1", "n9")))
     assert (code, info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, "nodes/n9")
-    assert "name the domain" in message
+    assert "specify the domain" in message
 
 
 async def test_membership_leads_to_a_cluster(root: Controller) -> None:

@@ -140,7 +140,7 @@ async def test_forgotten_certificates_are_added_to_an_envelope(
     forgotten = await create(root, spec(envelope))
     finding = forgotten.verdict.findings[0]
     assert finding.reason == "SIGNER_UNKNOWN"
-    assert "attach it again with them" in finding.message
+    assert "attach the envelope again with the certificate chain" in finding.message
 
     leaf = factory.issue("builder", public_key(builder), until_ms=factory.now_ms + DAY_MS)
     envelope.certificates.extend(der(leaf))
@@ -385,7 +385,7 @@ async def test_a_large_envelope_is_attached_as_a_blob(
     def upload(data: bytes) -> Any:
         return root.stub.UploadEnvelope(iter([artifact_pb2.UploadEnvelopeRequest(data=data)]))
 
-    assert "the envelope is refused" in (await refusal(upload(bom())))[2]
+    assert "invalid envelope" in (await refusal(upload(bom())))[2]
     envelope = artifact_pb2.SignedEnvelope(blob=(await upload(document)).blob)
     request = artifact_pb2.AttachEnvelopeRequest(name=NAME, envelope=envelope)
     assert (await root.stub.AttachEnvelope(request)).artifact.verdict.state == VERIFIED

@@ -115,7 +115,7 @@ async def test_machines_of_other_parts_of_the_tree_get_nothing(root: Controller)
         root.replica, root.host.payloads, rights, root.host.blobs, lambda _: None
     )
     request = payload_pb2.DownloadPayloadRequest(digest=DIGEST)
-    with pytest.raises(AccessDenied, match="is not below global"):
+    with pytest.raises(AccessDenied, match="is not a descendant of global"):
         await anext(methods.download_payload(request, Caller("node:n1", "", issued_by="other")))
     for caller in (Caller("node:n1", "", issued_by="global"), Caller("user:x", "", issued_by="x")):
         with pytest.raises(PayloadNotFound):

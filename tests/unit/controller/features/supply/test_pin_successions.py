@@ -20,7 +20,7 @@ async def test_successions_change_no_verdict_and_are_not_removed_unasked(root: C
     document = succession(pins(OWNER.pinned("app"), generation=2), [OWNER])
     published = await verify_controller(root, pin_successions=[document])
     assert published.trust_digest == before.trust_digest
-    with pytest.raises(grpc.aio.AioRpcError, match=r"pin_successions\[0\] is unusable"):
+    with pytest.raises(grpc.aio.AioRpcError, match=r"pin_successions\[0\] is invalid"):
         await verify_controller(root, pin_successions=[b"{}"])
     await verify_controller(root, closed=True)
     assert collect_pin_successions(root.replica.state, "global")[0].documents == [document]

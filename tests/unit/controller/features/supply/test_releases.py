@@ -332,9 +332,9 @@ async def test_platforms_must_be_what_the_digest_names(top: Controller) -> None:
     swapped = files(("amd64", "", A))
     swapped.platforms[0].digest = B
     for spec, words in (
-        (swapped, "is not that of the list"),
-        (files(("x86_64", "", A)), "OCI's name"),
-        (files(("amd64", "", A), ("amd64", "", B)), "a second time"),
+        (swapped, "must be the digest of the platform list"),
+        (files(("x86_64", "", A)), "must be an OCI architecture name"),
+        (files(("amd64", "", A), ("amd64", "", B)), "duplicates platform"),
     ):
         assert words in await why(create(top, "global/app", spec))
     await create(top, "global/app", image("amd64"))

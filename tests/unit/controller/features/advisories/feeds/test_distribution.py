@@ -114,7 +114,7 @@ async def test_a_link_carries_what_is_needed_below_and_then_what_has_changed(
 
         for name in (top.name, "stranger"):
             stub = feeds_pb2_grpc.FeedSyncServiceStub(region.channel_as(None))
-            with pytest.raises(grpc.aio.AioRpcError, match="no child or replica"):
+            with pytest.raises(grpc.aio.AioRpcError, match="not a child or replica"):
                 await stub.FindFeedPacks(feeds_pb2.FindFeedPacksRequest(controller=name))
 
 

@@ -31,10 +31,10 @@ async def test_the_command_line_imports_and_lists(root: Controller, tmp_path: Pa
     assert "create advisories FILE" in (await run("get", "feeds")).err
     damaged = await create(archive(1, 3)[:-9])
     assert damaged.exit_code
-    assert "nothing of the file is imported: the archive is damaged" in damaged.err
+    assert "no advisories were imported: the archive is corrupt" in damaged.err
     good = await create(archive(1, 3, b"{"))
     assert "3 new or changed" in good.out
-    assert "skipped 3.json: it is not JSON" in good.err
+    assert "skipped 3.json: the record is not valid JSON" in good.err
     assert "--complete" in (await create(archive(2, 1))).err
     assert "--complete" not in (await create(archive(2, 1), "--complete")).err
     assert re.search(r"PyPI +3 .* old", (await run("get", "feeds")).out)

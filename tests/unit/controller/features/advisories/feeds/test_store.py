@@ -89,9 +89,9 @@ def test_a_damaged_archive_changes_nothing(one: Store) -> None:
 @pytest.mark.parametrize(
     ("module", "limits", "said"),
     [
-        (archives, {"MAX_RATIO": 0, "MAX_ADVISORY_BYTES": 300}, "unpacks to more"),
+        (archives, {"MAX_RATIO": 0, "MAX_ADVISORY_BYTES": 300}, "compression ratio exceeds"),
         (archives, {"MAX_DIRECTORY_BYTES": 200}, "too many records"),
-        (store, {"RESERVED_BYTES": 2**60}, "make room"),
+        (store, {"RESERVED_BYTES": 2**60}, "insufficient disk space"),
     ],
 )
 def test_an_import_has_bounds(

@@ -199,18 +199,20 @@ async def test_the_lowest_later_verified_clean_release_is_offered(root: Controll
         root, 1, "no later release of web is known to fix it souverixctl get affected-nodes"
     )
     await release(root, "4", sbom=None)
-    await items(root, 1, "it is not known whether web 4 has it: no SBOM souverixctl get")
+    await items(root, 1, "cannot determine whether web 4 is affected: no SBOM souverixctl get")
     await release(root, "5", payload_signature=None)
     await items(root, 1, "web 5 would fix it, but is not verified souverixctl get")
     await release(root, "6")
-    await items(root, 1, "web 6 fixes it, but has CVE-2026-1002 souverixctl create")
+    await items(root, 1, "web 6 fixes it, but is affected by CVE-2026-1002 souverixctl create")
     await limit(root, "LOW")
     await items(root, 1, "the severity limit of domain global is low souverixctl get")
     await release(root, "10", "9")
     await items(root, 1, "--version web=9 ")
     image = complete("pkg:pypi/lib@8", "pkg:npm/left@1.0.0")
     await release(root, "8", sbom=await upload(root, image))
-    await items(root, 1, "web 8 fixes it as far as is known (no feed for npm) souverixctl create")
+    await items(
+        root, 1, "web 8 fixes it based on incomplete data (no feed for npm) souverixctl create"
+    )
 
 
 async def test_each_domain_has_items_only_for_what_it_can_and_must_fix(root: Controller) -> None:
@@ -248,9 +250,9 @@ async def test_a_worse_one_gets_an_item_among_many_and_what_makes_room_has_not_e
     await publish(
         root, *(flaw(2000 + n, "introduced=0 fixed=2", "LOW") for n in range(MAX_ITEMS + 5))
     )
-    before = await items(root, MAX_ITEMS + 1, "5 more with a fix")
+    before = await items(root, MAX_ITEMS + 1, "not listed individually: 5 (")
     await publish(root, flaw(1001, "introduced=0 fixed=2", "CRITICAL"))
-    after = await items(root, MAX_ITEMS + 1, "6 more with a fix")
+    after = await items(root, MAX_ITEMS + 1, "not listed individually: 6 (")
     assert after[0].severity == attention_pb2.ATTENTION_SEVERITY_CRITICAL
     assert ended(root, before) == 0
 
@@ -269,9 +271,13 @@ async def test_an_item_stays_while_it_is_unknown_what_its_own_nodes_have(root: C
     await runs(root, "other", "1", digest="")
     await runs(root, "n1", "1")
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
-    await items(root, 1, "whether web 2 has it: the SBOM is not read here yet (without a link")
+    await items(
+        root,
+        1,
+        "whether web 2 is affected: the SBOM has not been indexed yet (for an air-gapped site",
+    )
     await runs(root, "n1", "2")
-    await items(root, 1, "what is installed there now")
+    await items(root, 1, "the currently installed version")
     await upload(root, sbom_of("2"))
     await items(root, 0)
 
@@ -314,7 +320,7 @@ async def test_a_release_that_says_nothing_ends_no_item_but_an_exemption_does(
     await runs(root, "n1", "2")
     await items(root, 2, "on 1 node")
     await runs(root, "n2", "3")
-    await items(root, 2, "on 1 node; it is not known whether what is installed")
+    await items(root, 2, "on 1 node; cannot determine whether the currently installed")
     assert ended(root, announced) == 0
     await exempt(root, 1001)
     await items(root, 1, "CVE-2026-1002")
@@ -358,7 +364,7 @@ async def test_only_a_release_with_the_platforms_of_the_nodes_is_offered(root: C
     )
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
     await release_for("2", "amd64")
-    await items(root, 1, "web 2 would fix it, but has nothing for arm64 souverixctl get")
+    await items(root, 1, "web 2 would fix it, but is not available for arm64 souverixctl get")
     await release_for("3", "arm64")
     await items(root, 1, "--version web=3 ")
 

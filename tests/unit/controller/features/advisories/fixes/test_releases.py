@@ -46,7 +46,9 @@ from tests.unit.controller.rpc.neighbours import ALICE, OURS, bind_alice
 from tests.unit.controller.single_controllers import refusal
 from tools.lab.waiting import until
 
-REFUSED = "web 1 has CVE-2026-1001 (high), and the severity limit of domain global is medium"
+REFUSED = (
+    "web 1 is affected by CVE-2026-1001 (high), but the severity limit of domain global is medium"
+)
 
 
 NAME = "domains/global/policies/web"
@@ -84,7 +86,7 @@ async def test_a_plan_says_what_is_fixed_brought_kept_and_unknown(root: Controll
     await runs(root, "n1", "1")
     await runs(root, "n2", "1")
     assert await changes(root, "3") == {
-        "2: all updates": ["unknown: this controller has no feed of advisories"]
+        "2: all updates": ["unknown: this controller has no advisory feeds"]
     }
     await publish(
         root,
@@ -102,7 +104,7 @@ async def test_a_plan_says_what_is_fixed_brought_kept_and_unknown(root: Controll
     assert sorted(map(vulnerability_lines, (await plan(root, "3")).vulnerability_changes)) == [
         [
             "brings CVE-2026-1002 (critical), CVE-2026-1003 (unknown)",
-            "unknown: version 1: the nodes have measured no declared release",
+            "unknown: version 1: the nodes' measurements match no registered release",
         ],
         [
             "fixes CVE-2026-1001 (high)",

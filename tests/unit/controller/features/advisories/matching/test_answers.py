@@ -146,7 +146,7 @@ async def test_what_cannot_be_ruled_out_is_unknown(root: Controller) -> None:
     for node, document in hosts.items():
         await report(root, node, document)
     nothing_known = dict.fromkeys(hosts, "UNKNOWN_NO_FEED")
-    assert gaps_in(await listing(root)) == {"this controller has no feed": 9}
+    assert gaps_in(await listing(root)) == {"this controller has no advisory feeds": 9}
     assert await exposures(root, include_unknown=True) == nothing_known
 
     await learn(root, LOG4SHELL, record("DSA-1", affected("Debian:12", "zsh", "introduced=0")))
@@ -161,7 +161,7 @@ async def test_what_cannot_be_ruled_out_is_unknown(root: Controller) -> None:
     }
     reply = await listing(root)
     assert (reply.coverage.nodes, reply.coverage.unknown_nodes, len(gaps_in(reply))) == (9, 7, 7)
-    assert {"no advisories for Debian 9", "only single records for PyPI"} < gaps_in(reply).keys()
+    assert {"no advisories for Debian 9", "no complete feed for PyPI"} < gaps_in(reply).keys()
     assert [each.HasField("content_time") for each in reply.coverage.feeds] == [True, True, False]
 
 
@@ -301,7 +301,7 @@ async def test_a_domain_without_nodes_has_no_vulnerabilities(root: Controller) -
 async def test_an_unreadable_record_is_a_gap_and_costs_no_other(root: Controller) -> None:
     await report(root, "fixed", FIXED)
     await learn(root, LOG4SHELL, b"{")
-    assert gaps_in(await listing(root)) == {"1 unreadable record in the archive of Maven": 1}
+    assert gaps_in(await listing(root)) == {"1 unreadable record in the Maven archive": 1}
     assert not await exposures(root, include_unknown=True)
     await learn(root, LOG4SHELL)
     assert not gaps_in(await listing(root))

@@ -194,17 +194,17 @@ def test_a_certified_signer_counts_until_its_certificate_ends() -> None:
 
 
 UNUSABLE: dict[str, bytes | VexDocumentSpec] = {
-    "has signed this content": VexDocumentSpec(
+    "not signed by any signer": VexDocumentSpec(
         content=openvex(LOGGER), signature=signed(openvex(DIGEST)).signature
     ),
     "not signed": VexDocumentSpec(content=openvex(DIGEST)),
-    "is none of": openvex(DIGEST, status="fine"),
-    "is no time": openvex(DIGEST, timestamp="yesterday"),
-    "no statement": case("sbom-image"),
+    "is not one of": openvex(DIGEST, status="fine"),
+    "is not a valid timestamp": openvex(DIGEST, timestamp="yesterday"),
+    "no vulnerability statements": case("sbom-image"),
     "not OpenVEX": case("osv-withdrawn"),
     "draft": case("csaf-vex").replace(b"final", b"draft"),
     "damaged": gzip.compress(openvex(DIGEST))[:-5],
-    "bytes; split": gzip.compress(b" " * (MAX_CONTENT_BYTES + 1)),
+    "bytes when decompressed; split": gzip.compress(b" " * (MAX_CONTENT_BYTES + 1)),
     "statements; split": openvex(*["a"] * 101, subcomponents=["b"] * 100),
 }
 

@@ -111,7 +111,10 @@ async def suppressed(place: Controller, of: int = 1, cve: str = CVE) -> set[str]
 
 async def check_case(root: Controller, name: str, expected: set[str], of: int, cve: str) -> None:
     await verify_controller(root, vendor())
-    assert "no signer" in (await declare(root, "other", signed(case(name), STRANGER))).problem
+    assert (
+        "not signed by any signer"
+        in (await declare(root, "other", signed(case(name), STRANGER))).problem
+    )
     assert not await suppressed(root, of, cve)
 
     document = await declare(root, "trusted", signed(case(name)))
@@ -185,7 +188,10 @@ async def test_a_document_counts_while_its_signer_is_trusted_for_vex(root: Contr
     await add_host(root, "host")
     await learn(root)
     await verify_controller(root, vendor(uses=["SIGNER_USE_PAYLOAD", "SIGNER_USE_SBOM"]))
-    assert "lacks SIGNER_USE_VEX" in (await declare(root, "d", signed(openvex(LOGGER)))).problem
+    assert (
+        "does not grant SIGNER_USE_VEX"
+        in (await declare(root, "d", signed(openvex(LOGGER)))).problem
+    )
     assert not await suppressed(root)
     await verify_controller(root, vendor())
     assert await suppressed(root)
@@ -196,7 +202,7 @@ async def test_a_document_counts_while_its_signer_is_trusted_for_vex(root: Contr
     root.clock.set_wall_clock(ahead_s=3600)
     assert not await suppressed(root)
     (listed,) = (await root.stub.ListVexDocuments(vex_pb2.ListVexDocumentsRequest())).documents
-    assert "has ended" in listed.problem
+    assert "has expired" in listed.problem
     root.clock.set_wall_clock(ahead_s=0)
     assert await suppressed(root)
 

@@ -173,11 +173,11 @@ async def test_ranges_of_advisories_are_read_as_they_are_meant(root: Controller)
         ("pkg:npm/lodash", "<1.0.0|>=1.0.0", ">=1.0.0"),
         ("pkg:npm/lodash", "before 4.17.20", "before"),
         ("pkg:maven/log4j-core", "<2", "group"),
-        ("pkg:deb/debian/bash?distro=stable", "", "no release of debian"),
-        ("pkg:deb/debian/bash?distro=jammy", "", "no release of debian"),
-        ("pkg:deb/bash?distro=12", "", "no release of a distribution"),
+        ("pkg:deb/debian/bash?distro=stable", "", "not identify a release of debian"),
+        ("pkg:deb/debian/bash?distro=jammy", "", "not identify a release of debian"),
+        ("pkg:deb/bash?distro=12", "", "not identify a release of a distribution"),
         ("pkg:openssl", "", "neither a name"),
-        ("openssl", "=<1", "no range"),
+        ("openssl", "=<1", "not a valid range"),
     ],
 )
 async def test_questions_that_cannot_be_read_are_refused_with_their_place(

@@ -119,7 +119,9 @@ def test_root_that_depends_on_every_package_is_read() -> None:
 
 def test_item_that_stands_twice_is_told_with_its_list() -> None:
     depends = [{"ref": "a", "dependsOn": ["b", "c", "b"]}]
-    with pytest.raises(BadDocument, match="dependencies/0/dependsOn: an item stands twice"):
+    with pytest.raises(
+        BadDocument, match="dependencies/0/dependsOn: the list contains duplicate items"
+    ):
         read_sbom(document(component("a"), dependencies=depends))
 
 
