@@ -87,7 +87,7 @@ class DeltaPayloads(Payloads):
     ) -> Delta | None:
         """Returns a delta to a payload from one of `bases` (best first), or None if a full download is needed.
 
-        If the payload is stored locally and `may_create` returns true, the delta is created on demand. If the payload is
+        If the payload is stored locally and `may_create` is true, the delta is created on demand. If the payload is
         not stored, the request is forwarded upstream. Raises `PayloadUnavailable` if neither a delta nor the payload
         can be downloaded now, or `OSError`.
         """
@@ -191,9 +191,9 @@ class DeltaPayloads(Payloads):
         await self._add_to_index(delta)
         return delta if delta.digest else None
 
-    def _through_delta(self, whole: Source, digest: str, offset: int) -> PayloadChunks:
+    def _through_delta(self, full_source: Source, digest: str, offset: int) -> PayloadChunks:
         return self._rebuilder.fetch(
-            digest, offset, find=self._find_own, bring=self._bring, whole=whole
+            digest, offset, find=self._find_own, download_delta=self._bring, full_source=full_source
         )
 
     async def _find_own(self, digest: str) -> Delta | None:

@@ -78,8 +78,8 @@ class Rebuilder:
         offset: int,
         *,
         find: Callable[[str], Awaitable[Delta | None]],
-        bring: Callable[[Delta], Awaitable[tuple[Path, Path]]],
-        whole: Source,
+        download_delta: Callable[[Delta], Awaitable[tuple[Path, Path]]],
+        full_source: Source,
     ) -> PayloadChunks:
         """Yields a payload's chunks, using a delta if that is smaller than the rest of the payload.
 
@@ -100,7 +100,7 @@ class Rebuilder:
         if delta is not None and delta.size_bytes < delta.payload_size_bytes - offset:
             size_bytes, position = delta.payload_size_bytes, 0
             try:
-                files = await bring(delta)
+                files = await download_delta(delta)
                 output = run_codec("apply", *files, digest, size_bytes)
                 async with self._lock, aclosing(output):
                     async for data in output:
@@ -116,6 +116,6 @@ class Rebuilder:
                 _log.warning("failed to use delta; downloading the full payload", extra=fields)
             else:
                 return
-        async with aclosing(whole(digest, offset)) as chunks:
+        async with aclosing(full_source(digest, offset)) as chunks:
             async for chunk in chunks:
                 yield chunk

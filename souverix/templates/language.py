@@ -39,22 +39,22 @@ class _SafeError(Exception):
 class _Fields(dict[Any, Any]):
     """An object in the template context that knows its own path, for error messages."""
 
-    _place: str
+    _path: str
 
 
 class _Multiline:
     """A string that contains control characters. Only the `multiline` and `tojson` filters can read it."""
 
     def __init__(self, text: str, path: str) -> None:
-        self._text, self._place = text, path
+        self._text, self._path = text, path
 
-    def _refuse(self, *_: object) -> NoReturn:
+    def _reject(self, *_: object) -> NoReturn:
         raise _SafeError(
-            f"{self._place} contains a line break or another control character; remove it, or use the "
+            f"{self._path} contains a line break or another control character; remove it, or use the "
             "multiline filter"
         )
 
-    __repr__ = __getitem__ = __add__ = __radd__ = __lt__ = __gt__ = _refuse
+    __repr__ = __getitem__ = __add__ = __radd__ = __lt__ = __gt__ = _reject
 
 
 class _Environment(ImmutableSandboxedEnvironment):
@@ -86,7 +86,7 @@ class _Environment(ImmutableSandboxedEnvironment):
         if argument in obj:
             return obj[argument]
         name = argument if str(argument) in self._source else "(a computed name)"
-        hint = f"{obj._place}.{name} is missing; define it, or use the default filter"
+        hint = f"{obj._path}.{name} is missing; define it, or use the default filter"
         return self.undefined(hint, exc=_SafeError)  # type: ignore[arg-type]
 
 
@@ -171,7 +171,7 @@ def _wrap_value(value: Any, path: str) -> Any:
                 )
                 for name, item in value.items()
             )
-            fields._place = path
+            fields._path = path
             return fields
         case list():
             return [_wrap_value(item, f"{path}[{index}]") for index, item in enumerate(value)]

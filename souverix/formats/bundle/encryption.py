@@ -26,10 +26,10 @@ def recipient_key_id(public_key: bytes) -> str:
 
 
 def encrypt(
-    plaintext: bytes, recipient: X25519PublicKey, set_id: str, volume: int, at: int
+    plaintext: bytes, recipient: X25519PublicKey, set_id: str, volume: int, index: int
 ) -> bytes:
-    """Encrypts segment `at` of a volume. Raises `ValueError` if `recipient` is not a valid key."""
-    return SUITE.encrypt(plaintext, recipient, _hpke_info(set_id, volume, at))
+    """Encrypts segment `index` of a volume. Raises `ValueError` if `recipient` is not a valid key."""
+    return SUITE.encrypt(plaintext, recipient, _hpke_info(set_id, volume, index))
 
 
 def decrypt(

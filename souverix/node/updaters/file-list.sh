@@ -7,7 +7,7 @@
 is_mutable() { # NAME
     # Python regenerates stale bytecode.
     for pattern in '__pycache__/*' '*/__pycache__/*' ${MUTABLE:-}; do
-        # shellcheck disable=SC2254 # it is a pattern
+        # shellcheck disable=SC2254 # glob matching is intended
         case $1 in ./${pattern#/}) return ;; esac
     done
     return 1
@@ -30,7 +30,7 @@ entries_in() ( # ROOT
     done | xargs -0 -r sha256sum
 )
 
-digest_of() { # FILE
+compute_digest() { # FILE
     digest=$(sha256sum < "$1") && printf 'sha256:%s\n' "${digest%% *}"
 }
 
@@ -50,7 +50,7 @@ matches_list() { # LIST ROOT
 
 # A component that was installed without a file list may legitimately modify its own files. Until MUTABLE is set, a
 # modification makes its digest unknown instead of counting as corruption.
-note_if_unlisted() { # LIST
+mark_if_unlisted() { # LIST
     [ -e "$1" ] || touch "$SOUVERIX_DIR/unlisted"
 }
 

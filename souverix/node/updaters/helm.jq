@@ -1,7 +1,7 @@
 # jq functions with which the `helm` updater analyses chart values and cluster objects.
 
 # Input: values. Outputs a reason for each value that `allowed-values` ($text) rejects, without revealing the value.
-def refused_values($text):
+def rejected_values($text):
     [$text | split("\n")[] | capture("^\\s*(?<name>[^#\\s]\\S*)\\s*(?<pattern>.*?)\\s*$")
         | .path = (.name | split(".") | map(if . == "*" then 0 else . end))
         # None of these characters can terminate a YAML or shell string, or start a template.
@@ -15,47 +15,47 @@ def refused_values($text):
     | if $parent and any($rules[]; .path[:$parent | length] == $parent) then empty
       elif $patterns == [] then "the release does not list the value \($name) in allowed-values"
       # Reject null, which would make Helm delete the chart's default value.
-      elif $value != null and any($patterns[]; . as $each | $value | tostring | test("\\A(?:\($each))\\z")) then empty
+      elif $value != null and any($patterns[]; . as $pattern | $value | tostring | test("\\A(?:\($pattern))\\z")) then empty
       else "the value \($name) does not match its pattern in the release's allowed-values" end;
 
 # Input: a message. Masks the strings in $values, except very short ones, which would match ordinary words.
-def without($values):
+def mask_values($values):
     reduce ([$values | .. | strings | select(length > 3) | ., @base64, tojson[1:-1]] | sort_by(-length))[] as $text
         (.; split($text) | join("***"));
 
 # Input: slurped kubectl output. Outputs a flat list of objects.
-def listed: map(if .kind == "List" then .items[] else . end);
+def flatten_lists: map(if .kind == "List" then .items[] else . end);
 
 def title: "\(.kind) \(.metadata.name)";
 
 def identity: [.apiVersion, .kind, .metadata.namespace, .metadata.name];
 
 # Input: a managedFields entry. Restarts, added labels and added annotations do not count as manual edits.
-def is_by_hand:
+def is_manual_edit:
     (.manager | test("^kubectl(?!-rollout)")) and .subresource == null and (.fieldsV1 | keys != ["f:metadata"]);
 
-def edited: select(any(.metadata.managedFields[]?; is_by_hand));
+def edited: select(any(.metadata.managedFields[]?; is_manual_edit));
 
 # Input: an object. Transfers manually edited fields to Helm, which removes only fields that it owns.
 def owned_by_helm:
-    def is_taken: is_by_hand or (.manager == "helm" and .operation == "Apply");
-    .apiVersion as $version | .metadata.managedFields |= map(select(is_taken | not)) + [{
+    def is_for_helm: is_manual_edit or (.manager == "helm" and .operation == "Apply");
+    .apiVersion as $version | .metadata.managedFields |= map(select(is_for_helm | not)) + [{
         manager: "helm", operation: "Apply", apiVersion: $version, fieldsType: "FieldsV1",
-        fieldsV1: (reduce (.[] | select(is_taken).fieldsV1) as $fields ({}; . * $fields))
+        fieldsV1: (reduce (.[] | select(is_for_helm).fieldsV1) as $fields ({}; . * $fields))
     }];
 
 # Input: an object from a dry-run apply of the chart. Outputs how it differs from its counterpart in $live.
 def difference($live):
     def content: del(.status, (select(.aggregationRule) | .rules),
         (.metadata | .managedFields, .generation, .labels["app.kubernetes.io/managed-by"]));
-    identity as $identity | ($live | map(select(identity == $identity))[0]) as $found
-    | if $found == null then select(.spec.ttlSecondsAfterFinished == null) | "\(title) is missing"
+    identity as $identity | ($live | map(select(identity == $identity))[0]) as $actual
+    | if $actual == null then select(.spec.ttlSecondsAfterFinished == null) | "\(title) is missing"
       # The object changed between the two reads, so leave it to the next inspection.
-      elif .metadata.resourceVersion != $found.metadata.resourceVersion then empty
-      else select(content != ($found | content)) | "\(title) was changed" end;
+      elif .metadata.resourceVersion != $actual.metadata.resourceVersion then empty
+      else select(content != ($actual | content)) | "\(title) was changed" end;
 
 # Input: an object. If it is unhealthy, outputs the CHECK exit code and the reason.
-def illness:
+def health_problem:
     def has_condition($type; $status): any(.status.conditions[]?; .type == $type and .status == $status);
     def pods($wanted; $ready; $updated; $all):
         if $ready < $wanted then "\(if $ready == 0 then 1 else 75 end) \(title) has \($ready) of \($wanted) pods ready"

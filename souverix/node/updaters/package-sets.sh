@@ -22,11 +22,11 @@ is_intact() { # SET
     done
 }
 
-dpkg_name() { # NAME: for apt, a name alone means this machine's architecture. For dpkg, it can be ambiguous.
+dpkg_name() { # NAME: a bare name means the native architecture to apt, but can be ambiguous to dpkg
     if dpkg-query --status "$1" > /dev/null 2>&1; then echo "$1"; else echo "$1:$(dpkg --print-architecture)"; fi
 }
 
-unpacked_version() { # NAME: prints the version whose files are there, if any
+unpacked_version() { # NAME: prints the version whose files are on disk, if any
     dpkg-query --show --showformat="\${db:Status-Status} \${Version}\n" "$(dpkg_name "$1")" 2> /dev/null |
         awk '$1 != "not-installed" && $1 != "config-files" { print $2 }'
 }
@@ -43,7 +43,7 @@ apt_install() { # ARGUMENT...
 }
 
 # Installs a set. Packages with an empty file are removed unless others now depend on them. Nothing else is removed.
-# shellcheck disable=SC2086 # `removals` are several words
+# shellcheck disable=SC2086 # word splitting is intended
 install_set() { # SET ARGUMENT...
     directory=$1 removals=''
     shift

@@ -2,19 +2,19 @@
 # shellcheck shell=sh
 
 attempt=$SOUVERIX_DIR/attempt
-boot=$(cat /proc/sys/kernel/random/boot_id) # another one after each start
+boot=$(cat /proc/sys/kernel/random/boot_id) # changes on every boot
 
-restart_for() { # VERSION
+reboot_for() { # VERSION
     printf '%s\n' "$1 $boot" > "$attempt"
     sync
     sh -c "${REBOOT:-systemctl reboot}"
-    exit 75 # the agent calls again after the restart
+    exit 75 # the verb is retried after the reboot
 }
 
 # Returns only if no reboot has been requested for this version yet. Prevents reboot loops.
-not_restarted_for() { # VERSION
+guard_reboot_loop() { # VERSION
     case $(cat "$attempt" 2> /dev/null) in
-    "$1 $boot") restart_for "$1" ;;
-    "$1 "*) rm "$attempt" && echo "the machine has restarted, but not with this version" && exit 77 ;;
+    "$1 $boot") reboot_for "$1" ;;
+    "$1 "*) rm "$attempt" && echo "the machine rebooted, but is not running this version" && exit 77 ;;
     esac
 }

@@ -138,10 +138,8 @@ def describe_difference(measured: Measurement, update: Update) -> str:
     may_be_degraded = update.was_unwell or update.state is UpdateState.ROLLING_BACK
     acceptable_health = ("", "ok", "degraded") if may_be_degraded else ("", "ok")
     if measured.health not in acceptable_health:
-        return (
-            f"health check {'failed' if measured.health == 'failed' else 'reports ' + measured.health}: "
-            f"{measured.reason or 'no reason given'}"
-        )
+        result = "failed" if measured.health == "failed" else f"reports {measured.health}"
+        return f"health check {result}: {measured.reason or 'no reason given'}"
     return ""
 
 

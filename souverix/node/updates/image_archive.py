@@ -5,7 +5,7 @@ Usage: `python -P -m souverix.node.updates.image_archive STATE_DIR COMPONENT DIG
 Only DIGEST is trusted. Its digest chain determines which payloads belong to the image, and each payload is hashed as it
 is copied. Packing runs in a separate process to keep the updater service's memory use low.
 
-On failure, the process prints the reason. It exits with `EXIT_REJECTED` if the image can never be used on this node, and
+On failure, it prints the reason. It exits with `EXIT_REJECTED` if the image can never be used on this node, and
 with `EXIT_TEMPFAIL` otherwise.
 """
 

@@ -11,12 +11,12 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, is_dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, TypeVar, get_type_hints
 
-from souverix.node.updates.file_states import MeasuredFiles
 from souverix.node.updates.states import UpdateState
 from souverix.settings.applications import REMOVALS, is_updater_satisfied
 from souverix.settings.config_files import select_labels
@@ -170,6 +170,33 @@ class Target:
     def is_empty(self) -> bool:
         """Whether the target requests nothing."""
         return not (self.version or self.config or self.is_restart or self.updater)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MeasuredFiles:
+    """The state of a component's rendered files. The first four fields mirror `souverix.v1.ConfigFiles`."""
+
+    paths: tuple[str, ...] = ()
+    changed_paths: tuple[str, ...] = ()
+    label_names: tuple[str, ...] = ()
+    labels: dict[str, str] = field(default_factory=dict)
+    #: Identifies this set of files for a rollback. Empty if no files were written.
+    generation: str = ""
+    #: Whether the files were rendered from a release or configuration other than the current one.
+    is_stale: bool = False
+
+    def difference(self, labels: Mapping[str, str] | None) -> str:
+        """Returns why the files must be rendered again for these node labels, or an empty string if they are
+        current.
+        """
+        if self.changed_paths:
+            return f"{self.changed_paths[0]} was modified after it was rendered"
+        is_same = labels is None or select_labels(self.label_names, labels) == self.labels
+        return (
+            ""
+            if is_same and not self.is_stale
+            else "the rendered configuration files are out of date"
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

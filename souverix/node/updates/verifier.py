@@ -1,7 +1,7 @@
 """`python -P -m souverix.node.updates.verifier`: verifies the signer pins and a release, then exits.
 
-Reads a JSON `VerifierRequest` from standard input and prints a `VerifierResponse`. Runs as a separate process so that the updater
-service does not keep the cryptography libraries in memory. Writes no files and reads no clock.
+Reads a JSON `VerifierRequest` from standard input and prints a `VerifierResponse`. Runs as a separate process so that
+the updater service does not keep the cryptography libraries in memory. Writes no files and reads no clock.
 """
 
 from __future__ import annotations
@@ -82,8 +82,8 @@ def handle_request(request: VerifierRequest) -> VerifierResponse:
     try:
         release = _require_signed_release(request.target, owner_pins.hardware_model)
         proof = _verify_signatures(request, request.target, release, pins)
-    except _Rejected as refusal:
-        return replace(result, refusal=str(refusal))
+    except _Rejected as rejection:
+        return replace(result, refusal=str(rejection))
     return replace(result, proof=replace(proof, key_digest=keys[proof.signer]))
 
 

@@ -87,13 +87,13 @@ async def watch_for_order(
     settings: Settings,
     enrollment: Sequence[str],
     certificate: AgentCertificate,
-    refused: asyncio.Event,
+    identity_rejected: asyncio.Event,
     stop: asyncio.Event,
 ) -> None:
-    """Checks for a wipe order whenever a controller rejects the node's identity. Sets `stop` once one is stored."""
+    """Checks for a wipe order whenever `identity_rejected` is set. Sets `stop` once one is stored."""
     while not stop.is_set():
-        await wait_for_any(stop, refused, timeout_s=None)
-        refused.clear()
+        await wait_for_any(stop, identity_rejected, timeout_s=None)
+        identity_rejected.clear()
         try:
             order, domain = await fetch_wipe_order(enrollment, certificate.current())
             _write_order(

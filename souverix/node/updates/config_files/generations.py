@@ -25,8 +25,13 @@ from souverix.node.host.erasing import overwrite_if_unlinked
 from souverix.node.updates.config_files.directory import Directory, File, SecretFile
 from souverix.node.updates.config_files.sources import TemplateSources
 from souverix.node.updates.declaration import ComponentSettings
-from souverix.node.updates.file_states import MeasuredFiles
-from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update
+from souverix.node.updates.records import (
+    ComponentRecord,
+    MeasuredFiles,
+    Measurement,
+    Target,
+    Update,
+)
 from souverix.node.updates.updater import EXIT_REJECTED, EXIT_TEMPFAIL, CallResult, error_to_result
 from souverix.settings.config_files import ALL_LABELS, MANIFEST_FILE, select_labels
 from souverix.settings.declaration import from_table
