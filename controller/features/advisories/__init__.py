@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from controller.features.advisories.feeds.distribution import FeedDistributor
 from controller.features.advisories.feeds.installation import install as install_feeds
-from controller.features.advisories.fixes.installation import install as install_fixes
+from controller.features.advisories.feeds.live import LiveFeeds
+from controller.features.advisories.fixes.items import VulnerabilityItems
+from controller.features.advisories.fixes.releases import ReleaseReviewer
 from controller.features.advisories.matching.api import install as install_matching
+from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.vex.api import install as install_vex
+from controller.fleet.attention.signals import VulnerabilitySignal
 from controller.rpc.host import Host
 
 
@@ -13,4 +18,14 @@ def install(host: Host) -> None:
     """Installs advisory feeds, suppressions, SBOM matching and fix suggestions. Requires the `supply` feature."""
     feeds = install_feeds(host)
     install_matching(host, feeds, install_vex(host, feeds))
-    install_fixes(host)
+    _install_fixes(host)
+
+
+def _install_fixes(host: Host) -> None:
+    """Installs release reviews and vulnerability attention items. Feeds and matching must be installed first."""
+    replica, matches = host.replica, host.get(LiveMatches)
+    reviewer = ReleaseReviewer(replica.state, matches, host.get(FeedDistributor))
+    replica.review_releases_with(reviewer)
+    items = VulnerabilityItems(replica, host.get(LiveFeeds), matches, reviewer.findings)
+    host.run_always(items)
+    host.signals.provide(VulnerabilitySignal, items.signals)

@@ -201,12 +201,12 @@ class EdgeEvaluator:
         return Mode(link.mode), since.ToMilliseconds() or None
 
 
-def worse_condition(first: HealthCondition, other: HealthCondition) -> HealthCondition:
+def worse_condition(first: HealthCondition, second: HealthCondition) -> HealthCondition:
     """Returns the worse of two conditions. If both are unknown, the earlier `since_ms` is used."""
-    if first.health is other.health is HealthState.UNKNOWN:
-        times = [c.since_ms for c in (first, other) if c.since_ms is not None]
+    if first.health is second.health is HealthState.UNKNOWN:
+        times = [c.since_ms for c in (first, second) if c.since_ms is not None]
         return HealthCondition(HealthState.UNKNOWN, first.reason, min(times, default=None))
-    return max(first, other, key=lambda condition: _RANK[condition.health])
+    return max(first, second, key=lambda condition: _RANK[condition.health])
 
 
 def fill_health(message: graph_pb2.EdgeHealth, condition: HealthCondition) -> None:

@@ -57,7 +57,7 @@ async def test_a_url_is_imported_on_a_schedule_and_the_age_is_that_of_its_conten
         mirror.header = "Location: /again"
         await until(lambda: "too many redirects" in str(feeds.problems), "the end of a loop")
         mirror.status, mirror.body = 200, archive(1, 1)[:-9]
-        await until(lambda: "damaged" in str(feeds.problems), "the damage")
+        await until(lambda: "corrupt" in str(feeds.problems), "the damage")
         assert not feeds.current
 
         mirror.body = archive(1, 1)

@@ -106,7 +106,7 @@ class FeedMethods(ServicePart):
 
         async def import_and_audit(path: Path) -> None:
             before = self._feeds.current
-            reply.CopyFrom(await self._feeds.import_file(path, whole=options.complete))
+            reply.CopyFrom(await self._feeds.import_file(path, complete=options.complete))
             fields = audit_fields(hasher.hexdigest(), reply, before, self._feeds.current)
             await audit_call(self._replica, caller, options, **fields)
 

@@ -79,8 +79,8 @@ class FeedFetcher:
             except (PayloadError, OSError) as error:
                 self._pause_s = min(2 * self._pause_s or FIRST_RETRY_S, MAX_RETRY_S)
                 self._next_s = time.monotonic() + self._pause_s
-                is_wait = isinstance(error, PayloadUnavailable)
-                self._feeds.note(self._peer.name, str(error), is_wait=is_wait)
+                is_postponed = isinstance(error, PayloadUnavailable)
+                self._feeds.note(self._peer.name, str(error), is_postponed=is_postponed)
             else:
                 self._pause_s = 0.0
                 self._feeds.note(self._peer.name, "")

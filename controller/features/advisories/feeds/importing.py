@@ -38,7 +38,9 @@ class ImportResult(NamedTuple):
     changed: frozenset[str]
 
 
-def import_into(store: FeedStore, path: Path, now_ms: int, *, whole: bool = False) -> ImportResult:
+def import_into(
+    store: FeedStore, path: Path, now_ms: int, *, complete: bool = False
+) -> ImportResult:
     """Atomically imports an archive or a single record. Blocks.
 
     Args:
@@ -58,7 +60,7 @@ def import_into(store: FeedStore, path: Path, now_ms: int, *, whole: bool = Fals
             importer.add(name, content)
         importer.check_useful()
         if is_archive(path):
-            importer.note_archive(whole)
+            importer.note_archive(complete)
             importer.add_withdrawals(path)
         importer.reply.feeds.extend(
             feed_message(transaction.state(ecosystem)) for ecosystem in sorted(importer.tallies)
@@ -135,7 +137,7 @@ class _Importer:
             f"the file is neither a zip archive nor an OSV record: {first.reason}"
         )
 
-    def note_archive(self, whole: bool) -> None:
+    def note_archive(self, complete: bool) -> None:
         for ecosystem in self._own_ecosystems():
             state, tally = self._change.state(ecosystem), self.tallies[ecosystem]
             before = state.archive.SerializeToString()
@@ -143,7 +145,7 @@ class _Importer:
                 content_ms=tally.content_ms,
                 advisory_count=tally.count,
                 unreadable_count=self.reply.unreadable_count,
-                peak_count=max(tally.count, state.archive.peak_count if whole else 0),
+                peak_count=max(tally.count, state.archive.peak_count if complete else 0),
                 releases=sorted(tally.releases)[:MAX_RELEASES],
             )
             merge_archive(state, archive)

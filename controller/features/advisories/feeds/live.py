@@ -85,14 +85,14 @@ class LiveFeeds:
         finally:
             self._listeners.remove(listener)
 
-    def note(self, source: str, problem: str, *, is_wait: bool = False) -> None:
+    def note(self, source: str, problem: str, *, is_postponed: bool = False) -> None:
         """Records why an update from `source` failed, or clears the record if `problem` is empty.
 
         Set `is_postponed` for expected delays, which should not raise an attention item.
         """
         before = self._problems.pop(source, ""), self.waits.pop(source, "")
         if problem:
-            (self.waits if is_wait else self._problems)[source] = problem
+            (self.waits if is_postponed else self._problems)[source] = problem
             if problem not in before:
                 _log.warning("failed to update feeds", extra={"source": source, "error": problem})
 
@@ -116,10 +116,10 @@ class LiveFeeds:
         finally:
             path.unlink(missing_ok=True)
 
-    async def import_file(self, path: Path, *, whole: bool = False) -> ImportAdvisoriesResponse:
+    async def import_file(self, path: Path, *, complete: bool = False) -> ImportAdvisoriesResponse:
         """Runs `import_into` in a worker thread and notifies listeners. Raises `InvalidFeedFile` or `OSError`."""
         now_ms = wall_clock_ms()
-        reply = await self._change(lambda: import_into(self.store, path, now_ms, whole=whole))
+        reply = await self._change(lambda: import_into(self.store, path, now_ms, complete=complete))
         stale_ecosystems = {feed.ecosystem for feed in self.listed() if feed.stale}
         for feed in reply.feeds:
             feed.stale = feed.ecosystem in stale_ecosystems
@@ -138,7 +138,7 @@ class LiveFeeds:
             "received an incremental update, but earlier updates are missing; export the parent's next "
             "bundle with --full"
         )
-        self.note(f"feed {ecosystem}", "" if has_base else problem, is_wait=True)
+        self.note(f"feed {ecosystem}", "" if has_base else problem, is_postponed=True)
 
     async def _change(self, work: Callable[[], tuple[T, frozenset[str]]]) -> T:
         async def run() -> T:

@@ -242,13 +242,13 @@ class SbomStore:
         purl = query.purl
         for package in self._named(purl.package) if query.is_plain else [purl.package]:
             any_namespace = package.is_anywhere and not query.is_plain
-            for row in self._rows(package, "package", anywhere=any_namespace):
+            for row in self._rows(package, "package", any_namespace=any_namespace):
                 if not purl.is_source or row.source == NO_SOURCE:
                     is_certain = not purl.is_source and bool(
                         package.namespace or not purl.package.namespace
                     )
                     yield row, row.version, is_certain
-            for row in self._rows(package, "source", anywhere=any_namespace):
+            for row in self._rows(package, "source", any_namespace=any_namespace):
                 yield row, row.source_version, True
         for alternative in purl.maybe:
             for row in self._rows(alternative, "package"):
@@ -414,11 +414,11 @@ class SbomStore:
             )
         return id_
 
-    def _rows(self, package: Package, column: str, *, anywhere: bool = False) -> list[_Row]:
+    def _rows(self, package: Package, column: str, *, any_namespace: bool = False) -> list[_Row]:
         """Returns a package's components or, if `column` is "source", the components built from the package."""
-        condition = "" if anywhere else " AND named.namespace = ?"
+        condition = "" if any_namespace else " AND named.namespace = ?"
         rows = self._db.execute(
-            "SELECT own.type, own.namespace, own.name, version, component.id, source,"  # noqa: S608 own words
+            "SELECT own.type, own.namespace, own.name, version, component.id, source,"  # noqa: S608 constants
             " source_version, distro_release"
             f" FROM package AS named JOIN component ON {column} = named.id JOIN package AS own ON own.id = package"
             f" WHERE named.name = ? AND named.type = ?{condition}",

@@ -99,7 +99,7 @@ async def test_all_bad_lines_are_named_and_nothing_is_written(root: Controller) 
         "c,12ab": "column fingerprint must contain",
         "d": "expected 2 columns",
         f"no_id,{key(3)}": "node",
-        f"old,{key(4)}": "node old exists",
+        f"old,{key(4)}": "node old already exists",
         f"theirs,{key(5)}": "node ID theirs is already in use in another domain",
         f"boxed,{key(6)}": "node boxed is already registered in another domain",
         f"e,{key(0)}": "the key is already registered in another domain",
@@ -201,7 +201,7 @@ async def test_a_list_that_is_written_above_moves_with_its_site(tmp_path: Path) 
             "durable_at": "global",
         }
         await call(top, "ImportEndorsementKeys", domain="zone", **listing)
-        assert "listed in zone" in await refusal(
+        assert "registered in zone" in await refusal(
             top, "ImportEndorsementKeys", domain="b", **listing
         )
         assert hardware.find_listing(top.state, "global", key(1)) is None

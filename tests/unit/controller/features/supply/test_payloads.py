@@ -55,7 +55,7 @@ async def test_an_upload_goes_on_where_it_ended(root: Controller) -> None:
 
     code, info, text = await refusal(root.stub.UploadPayload(pieces()))
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "UPLOAD_OFFSET")
-    assert f"{stored_bytes} bytes" in text
+    assert f"resume at offset {stored_bytes}" in text
 
     reply = await root.stub.UploadPayload(pieces(offset=stored_bytes))
     assert reply.payload.state == payload_pb2.PAYLOAD_STATE_PRESENT

@@ -120,7 +120,7 @@ def test_only_a_whole_archive_makes_a_feed_fresh(one: Store) -> None:
     one.add(flaw("ONE", 21))
     assert one.add(archive(22, 2)).partial_ecosystems == ["PyPI"]
     assert one.has["PyPI"] == (12, 3)
-    one.add(archive(22, 2), whole=True)
+    one.add(archive(22, 2), complete=True)
     one.add(archive(23, 2))
     one.add(archive(3, 10))
     assert one.has["PyPI"] == (12, 23)

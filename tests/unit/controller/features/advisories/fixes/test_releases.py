@@ -96,7 +96,7 @@ async def test_a_plan_says_what_is_fixed_brought_kept_and_unknown(root: Controll
     )
     assert await changes(root, "4") == {
         "2: web from 1 to 4": [
-            "unknown: whether version 4 has CVE-2026-1001, CVE-2026-1003",
+            "unknown: whether version 4 is affected by CVE-2026-1001, CVE-2026-1003",
             "unknown: version 4: no SBOM",
         ]
     }
@@ -226,7 +226,7 @@ async def test_a_move_to_a_distribution_without_a_feed_is_no_fix(root: Controlle
     await publish(root, record("CVE-2026-1001", affected("Debian:12", "bash", "introduced=0")))
     assert await changes(root, "2") == {
         "1: web from 1 to 2": [
-            "unknown: whether version 2 has CVE-2026-1001",
+            "unknown: whether version 2 is affected by CVE-2026-1001",
             "unknown: version 2: no feed for Ubuntu",
         ]
     }
@@ -248,7 +248,7 @@ async def test_a_damaged_store_still_finds_nodes_and_promises_no_fix(root: Contr
     assert await changes(root, "2") == {"1: web from 1 to 2": ["fixes CVE-2026-1001 (high)"]}
     damage_feeds(root)
     assert await changes(root, "2") == {
-        "1: web from 1 to 2": ["unknown: whether version 2 has CVE-2026-1001"]
+        "1: web from 1 to 2": ["unknown: whether version 2 is affected by CVE-2026-1001"]
     }
     assert (await found(), await found("zone")) == (["n1"], [])
 

@@ -197,13 +197,13 @@ UNUSABLE: dict[str, bytes | VexDocumentSpec] = {
     "not signed by any signer": VexDocumentSpec(
         content=openvex(LOGGER), signature=signed(openvex(DIGEST)).signature
     ),
-    "not signed": VexDocumentSpec(content=openvex(DIGEST)),
+    "not signed; provide": VexDocumentSpec(content=openvex(DIGEST)),
     "is not one of": openvex(DIGEST, status="fine"),
     "is not a valid timestamp": openvex(DIGEST, timestamp="yesterday"),
     "no vulnerability statements": case("sbom-image"),
     "not OpenVEX": case("osv-withdrawn"),
     "draft": case("csaf-vex").replace(b"final", b"draft"),
-    "damaged": gzip.compress(openvex(DIGEST))[:-5],
+    "corrupt": gzip.compress(openvex(DIGEST))[:-5],
     "bytes when decompressed; split": gzip.compress(b" " * (MAX_CONTENT_BYTES + 1)),
     "statements; split": openvex(*["a"] * 101, subcomponents=["b"] * 100),
 }

@@ -101,7 +101,7 @@ def test_a_version_without_order_is_itself_and_nothing_more_is_known(text: str) 
 
 
 def test_a_range_of_another_scheme_is_refused() -> None:
-    with pytest.raises(InvalidRange, match="about deb versions"):
+    with pytest.raises(InvalidRange, match="uses deb versions"):
         read_range("vers:deb/<5", Package("npm", "", "lodash"))
 
 

@@ -128,7 +128,7 @@ def test_constraints_are_judged_as_vers_defines_them(text: str, inside: str, out
         (">=1.0|>=2.0", "'>=1.0' is followed by '>=2.0'"),
         ("<1.0|<2.0", "'<1.0' is followed by '<2.0'"),
         ("<1.0|>=1.0", "'<1.0' and '>=1.0'"),
-        ("1.0|<2.0", "'=1.0' is within '<2.0'"),
+        ("1.0|<2.0", "'=1.0' is already included in '<2.0'"),
         ("1.0|*", "'*'"),
         ("~1.0|2.0", "'~1.0'"),
     ],
