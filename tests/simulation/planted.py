@@ -322,18 +322,22 @@ PLANTED: dict[str, PlantedBug] = {
     "retired-keep-slots": PlantedBug(
         "I19", run_module, "free_written_off", rollout_bugs.keep_retired_slots
     ),
-    "never-repaired": PlantedBug("I19", rollout_nodes, "choose", rollout_bugs.never_repair),
-    "empty-canary-skipped": PlantedBug("I20", rollout_progress, "has_evidence", _always(True)),
+    "never-repaired": PlantedBug(
+        "I19", rollout_nodes, "choose_revision", rollout_bugs.never_repair
+    ),
+    "empty-canary-skipped": PlantedBug(
+        "I20", rollout_progress, "has_successful_canary", _always(True)
+    ),
     "completed-without-offline": PlantedBug(
         "I24", rollout_progress, "UNFINISHED", rollout_bugs.complete_without_offline_nodes
     ),
     "failed-nodes-vanish": PlantedBug(
         "I25", rollout_nodes, "_STEP_STATES", rollout_bugs.lose_failed_nodes
     ),
-    "no-way-back-ignored": PlantedBug("I26", guard, "why_irreversible_reason", _always("")),
-    "leftovers-delivered": PlantedBug("I26", guard, "why_left_over", _always("")),
+    "no-way-back-ignored": PlantedBug("I26", guard, "why_version_blocked", _always("")),
+    "leftovers-delivered": PlantedBug("I26", guard, "why_values_orphaned", _always("")),
     "stragglers-forgotten": PlantedBug(
-        "I27", rollout_nodes, "choose", rollout_bugs.forget_stragglers
+        "I27", rollout_nodes, "choose_revision", rollout_bugs.forget_stragglers
     ),
     "steps-stay-behind": PlantedBug(
         "I28", membership, "drop_steps", rollout_bugs.leave_steps_behind
@@ -341,7 +345,9 @@ PLANTED: dict[str, PlantedBug] = {
     "hidden-pinned-early": PlantedBug(
         "I29", rollout_nodes.RolloutNodes, "_classes_of", rollout_bugs.pin_hidden_revisions_early
     ),
-    "pauses-ignored": PlantedBug("I29", rollout_nodes, "choose", rollout_bugs.ignore_pauses),
+    "pauses-ignored": PlantedBug(
+        "I29", rollout_nodes, "choose_revision", rollout_bugs.ignore_pauses
+    ),
     "enrolled-on-current": PlantedBug(
         "I34", membership, "pin_stable", rollout_bugs.enroll_on_current
     ),

@@ -63,7 +63,9 @@ def _arguments_of_errors(module: ast.Module) -> Iterator[ast.expr]:
     """Yields the arguments of the calls that make an error for a caller."""
     for node in ast.walk(module):
         match node:
-            case ast.Call(ast.Name("ServiceError" | "EnrollmentRefused" | "RequestRefused"), args):
+            case ast.Call(
+                ast.Name("ServiceError" | "EnrollmentRejected" | "CertificateRequestRejected"), args
+            ):
                 yield from args
             case ast.Call(_, [ast.Attribute(ast.Attribute(attr="StatusCode")), *args]):
                 yield from args

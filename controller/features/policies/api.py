@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -10,7 +10,6 @@ from controller.auth.caller import Caller
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.features.nodes.reads import take_node_snapshot
-from controller.features.policies.advice import advise
 from controller.features.policies.effects import Edits, PlanAccess, PolicyEffects
 from controller.features.policies.preview import build_node_preview
 from controller.features.policies.revisions import (
@@ -50,7 +49,7 @@ from controller.rpc.resources import ResourceMethods
 from federation.errors import InvalidField
 from federation.events.aspects import POLICY_HISTORY, ROLLOUT_MARKS
 from federation.events.identifiers import Key
-from souverix.v1 import policy_pb2
+from souverix.v1 import advice_pb2, policy_pb2
 
 #: Maximum number of hypothetical policies in a preview. Merging them blocks the event loop.
 MAX_ASSUMED_POLICIES = 256
@@ -125,7 +124,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             ),
             failed_count=int((is_selected & _evaluate_filter(snapshot, "health = FAILED")).sum()),
         )
-        reply.advice, reasons = advise(reply, freshness.why_unknown(subtree))
+        reply.advice, reasons = _advise(reply, freshness.why_unknown(subtree))
         reply.reasons.extend(reasons)
         return reply
 
@@ -260,3 +259,32 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
 
 def _evaluate_filter(snapshot: Snapshot, text: str) -> Mask:
     return compile_filter(text)(snapshot, ALL_ROWS)
+
+
+def _advise(
+    counts: policy_pb2.ExplainPolicyResponse, stale_reasons: Collection[str]
+) -> tuple[advice_pb2.Advice, list[str]]:
+    """Returns the advice for a policy, and the reasons for it.
+
+    Args:
+        counts: The numbers of selected, in-spec and failed nodes.
+        stale_reasons: Why the current state of some downstream domains is unknown.
+    """
+    if counts.failed_count:
+        return advice_pb2.ADVICE_UNSAFE, [
+            f"{counts.failed_count} of {counts.node_count} selected nodes are unhealthy"
+        ]
+    if stale_reasons:
+        return advice_pb2.ADVICE_UNKNOWN, list(stale_reasons)
+    if not counts.node_count:
+        return advice_pb2.ADVICE_WAIT, [
+            "the policy applies to no nodes: it matches none, or other policies override it"
+        ]
+    out_of_spec_count = counts.node_count - counts.following_count
+    if out_of_spec_count:
+        return advice_pb2.ADVICE_WAIT, [
+            f"{out_of_spec_count} of {counts.node_count} nodes have not reported the desired state"
+        ]
+    return advice_pb2.ADVICE_SAFE, [
+        f"{counts.node_count} nodes are in the desired state and healthy"
+    ]

@@ -52,8 +52,8 @@ def rebalance_slots(
     allocation = allocate_slots(ledger, used, demand, child_demand)
     run.needed, run.uncovered = allocation.needed, allocation.uncovered
     for accounts, totals in (
-        (run.upstream, allocation.ledger.above),
-        (run.downstream, allocation.ledger.below),
+        (run.upstream, allocation.ledger.upstream),
+        (run.downstream, allocation.ledger.downstream),
     ):
         for holder, account in totals.items():
             if account.granted:

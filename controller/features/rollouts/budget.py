@@ -52,17 +52,17 @@ class Ledger:
     #: The total budget if this domain owns the rollout, otherwise 0.
     budget: int = 0
     #: Accounts with the parent domain, by holder. There can be several if the parent's controller was replaced.
-    above: Mapping[str, Account] = field(default_factory=dict)
+    upstream: Mapping[str, Account] = field(default_factory=dict)
     #: Accounts with child domains, by holder.
-    below: Mapping[str, Account] = field(default_factory=dict)
+    downstream: Mapping[str, Account] = field(default_factory=dict)
 
     def free(self, used: int) -> int:
         """Returns the number of free slots, given that this domain's own nodes occupy `used` slots.
 
         The result can be negative after the budget has been reduced.
         """
-        owned = self.budget + sum(account.held for account in self.above.values())
-        return owned - used - sum(account.held for account in self.below.values())
+        owned = self.budget + sum(account.held for account in self.upstream.values())
+        return owned - used - sum(account.held for account in self.downstream.values())
 
 
 class SlotAllocation(NamedTuple):
@@ -93,13 +93,13 @@ def allocate_slots(
     needs = {"": demand, **child_demand}
     shares = divide_fairly(free, needs)
     available = shares.pop("")
-    downstream = dict(ledger.below)
+    downstream = dict(ledger.downstream)
     for holder, share in shares.items():
         account = downstream.get(holder, Account())
         downstream[holder] = account._replace(granted=account.granted + share)
     unused = free - available - sum(shares.values())
     upstream = {}
-    for holder, account in ledger.above.items():
+    for holder, account in ledger.upstream.items():
         surplus = min(unused, account.held)
         upstream[holder] = account._replace(returned=account.returned + surplus)
         unused -= surplus

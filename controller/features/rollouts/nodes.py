@@ -279,7 +279,11 @@ class RolloutNodes:
             waves[by_id] = self._waves.of(snapshot, rows, uses_filters=False)[by_id]
         waves = np.where(start_waves < 0, waves, np.minimum(start_waves, self.wave_count - 1))
         states = np.array(
-            [NODE_STATES.index(e.state) if e.state else -1 for e in classes], np.int64
+            [
+                NODE_STATES.index(node_class.state) if node_class.state else -1
+                for node_class in classes
+            ],
+            np.int64,
         )[indexes]
         is_included = states >= 0
         return RolloutSelection(

@@ -248,7 +248,7 @@ def _aggregate_counts(
     run.failures_checksum = local_nodes.failures_checksum
     candidates = [
         candidate
-        for candidate in (local_nodes.candidate, *(e.candidate for e in reports))
+        for candidate in (local_nodes.candidate, *(report.candidate for report in reports))
         if candidate and candidate.node
     ]
     if candidates and not (rollout.is_stable or has_successful_canary(run)):

@@ -480,7 +480,9 @@ class _MergeResult:
                 policy_contribution is None
             ):  # Another source removes the component, or prevents its removal.
                 related = (
-                    c for f, c in effective.contributions.items() if f.component == field.component
+                    values
+                    for other, values in effective.contributions.items()
+                    if other.component == field.component
                 )
                 return next((values[-1].source for values in related), "")
             merged = getattr(field.holder_in(effective.desired), field.name)

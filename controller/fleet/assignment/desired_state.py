@@ -132,7 +132,8 @@ class DesiredStates:
         apply = self._resolve(assigned, names, steps)
         # A release has both a digest and a rejection only if it has no content for the node's platform.
         is_platform_unsupported = any(
-            e.release.digest and e.release.rejection for e in apply.components.values()
+            component.release.digest and component.release.rejection
+            for component in apply.components.values()
         )
         if (
             is_platform_unsupported

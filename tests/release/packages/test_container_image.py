@@ -48,7 +48,7 @@ set -e
 cd "$0"
 mkdir keys data backups tmp
 cp "$1/signing-key.pem" "$1/genesis.bin" keys
-cp -r "$1/ca" authority
+cp -r "$1/ca" ca
 chown -R root:54321 .
 chmod 2770 *
 chmod 440 */*

@@ -88,9 +88,7 @@ def configured(tmp_path: Path) -> ControllerConfig:
     text = (ROOT / "deploy" / "edge-zone.toml").read_text()
     file = tmp_path / "edge-zone.toml"
     file.write_text(
-        re.sub(
-            r"^# (?=\[(tls|authority)\]|directory|passphrase_file)", "", text, flags=re.MULTILINE
-        )
+        re.sub(r"^# (?=\[(tls|ca)\]|directory|passphrase_file)", "", text, flags=re.MULTILINE)
     )
     return load_config(file)
 

@@ -13,7 +13,7 @@ Function = Callable[..., Any]
 
 
 def forget_granted_slots(original: Function) -> Function:
-    return lambda ledger, used: original(replace(ledger, below={}), used)
+    return lambda ledger, used: original(replace(ledger, downstream={}), used)
 
 
 def keep_retired_slots(original: Function) -> Function:

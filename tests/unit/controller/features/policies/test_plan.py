@@ -161,7 +161,7 @@ async def test_no_way_back_is_reported_before_the_upgrade_and_the_downgrade(
 async def test_lost_values_are_named_by_their_keys(controller: Controller) -> None:
     await add(controller, "n1", configuration={"tls": {"key": "secret", "port": 1}})
     assert await warnings(controller, app("1.0", {"tls": {"port": 2}})) == {
-        "node n1: values of app will be removed: tls.key"
+        "node n1: configuration keys of app will be removed: tls.key"
     }
     assert await warnings(controller, {"modem": {"configuration": {"apn": "x"}}}) == {
         "node n1: the existing unmanaged configuration of modem will be replaced entirely"

@@ -205,7 +205,7 @@ async def test_an_inherited_requirement_holds_edits_retries_and_undos(served: Co
     await set_domain(served, "region", requires_approval=True)
     await set_domain(served, "zone", ALICE, requires_approval=False)
     await edit(served, components=app("2.0"), strategy={})
-    assert "domains/region requires" in (await until_shown(served, waits)).reason
+    assert "required by domains/region" in (await until_shown(served, waits)).reason
     assert version_of(served, "n1") == "1.0"
     await approve(served)
     await until(lambda: version_of(served, "n1") == "2.0")
@@ -225,7 +225,7 @@ async def test_a_downstream_requirement_holds_back_only_its_own_nodes(served: Co
     told = await served.stub.ExplainRollout(
         rollout_pb2.ExplainRolloutRequest(name=UPSTREAM), **ADMIN
     )
-    assert "domains/zone requires" in str(told)
+    assert "required by domains/zone" in str(told)
     assert not version_of(served, "n1")
     await set_domain(served, "zone", requires_approval=False)
     await until(lambda: version_of(served, "n1") == "2.0")
@@ -239,7 +239,7 @@ async def test_a_downstream_requirement_raises_an_attention_item(
         reply = await served.stub.ListAttentionItems(
             attention_pb2.ListAttentionItemsRequest(), **ADMIN
         )
-        return any("domains/zone requires" in str(each) for each in reply.items)
+        return any("required by domains/zone" in str(each) for each in reply.items)
 
     await set_domain(served, "zone", requires_approval=True)
     await start(served, ADMIN, UPSTREAM, strategy=strategy)

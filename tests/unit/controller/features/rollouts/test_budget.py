@@ -90,16 +90,16 @@ def told_by(site: Site) -> list[Callable[[], None]]:
     ledger, holder, missing = site.ledger, site.holder, site.missing
 
     def to_below(below: Site) -> None:
-        granted = ledger.below.get(below.holder, Account()).granted
-        known = below.ledger.above.get(holder, Account())
+        granted = ledger.downstream.get(below.holder, Account()).granted
+        known = below.ledger.upstream.get(holder, Account())
         heard = known._replace(granted=max(known.granted, granted))
-        below.ledger = replace(below.ledger, above={**below.ledger.above, holder: heard})
+        below.ledger = replace(below.ledger, upstream={**below.ledger.upstream, holder: heard})
 
     def to_above(above: Site) -> None:
-        returned = ledger.above.get(above.holder, Account()).returned
-        known = above.ledger.below.get(holder, Account())
+        returned = ledger.upstream.get(above.holder, Account()).returned
+        known = above.ledger.downstream.get(holder, Account())
         heard = known._replace(returned=max(known.returned, returned))
-        above.ledger = replace(above.ledger, below={**above.ledger.below, holder: heard})
+        above.ledger = replace(above.ledger, downstream={**above.ledger.downstream, holder: heard})
         above.needed[holder] = missing
 
     told: list[Callable[[], None]] = [lambda b=below: to_below(b) for below in site.below]  # type: ignore[misc]
@@ -122,13 +122,13 @@ def test_nodes_get_places_until_all_are_in_use() -> None:
 
 
 def test_places_that_nobody_needs_are_returned() -> None:
-    settled = allocate_slots(Ledger(above={"region/1": Account(5)}), 1, 1, {})
-    assert settled.ledger.above == {"region/1": Account(5, 3)}
+    settled = allocate_slots(Ledger(upstream={"region/1": Account(5)}), 1, 1, {})
+    assert settled.ledger.upstream == {"region/1": Account(5, 3)}
     assert settled.ledger.free(2) == 0
 
 
 def test_a_reduced_budget_gives_no_places_until_enough_are_free() -> None:
-    ledger = Ledger(2, below={"zone/1": Account(3)})
+    ledger = Ledger(2, downstream={"zone/1": Account(3)})
     assert allocate_slots(ledger, 0, 1, {"zone/1": 1}).available == 0
 
 
