@@ -7,6 +7,6 @@ node: it *pins* one revision of each policy, and the node receives the merge of 
 - `record` reads and writes the per-node record, and `assigned` computes the node's spec from it.
 - `guard` withholds components that are unsafe to deliver.
 - `rules` chooses a node's next revision, and `stepping` pins it.
-- `following` advances a step through its `states`, based on the `evidence` in the node's `report`.
+- `tracking` advances a step through its `states`, based on the `evidence` in the node's `report`.
 - `membership` pins the stable revisions for new, retagged and moved nodes.
 """
