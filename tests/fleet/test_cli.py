@@ -220,7 +220,10 @@ def test_exit_codes_identify_the_error(fleet: Fleet) -> None:
     assert "next step" in zone.ctl("get nodes", code=6).err
 
     (fleet.directory / "users/contexts.toml").unlink()
-    assert "not on this host" in fleet.ctl("--server=192.0.2.1:7400", "get", "nodes", code=2).err
+    assert (
+        "TLS is required to connect to the non-loopback address"
+        in fleet.ctl("--server=192.0.2.1:7400", "get", "nodes", code=2).err
+    )
 
 
 def test_a_conflict_is_listed_described_and_resolved(fleet: Fleet) -> None:

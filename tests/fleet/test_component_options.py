@@ -50,7 +50,7 @@ def test_options_change_only_what_they_name(fleet: Fleet) -> None:
     assert "REPLACE" in ctl("describe policy global/base").out
     assert "db=7,sip=1" in ctl("get policies").out
     mistyped = ctl("set policy global/base --unset-config spi:kept", code=ExitCode.USAGE)
-    assert "no configuration of spi" in mistyped.err
+    assert "no configuration for component spi" in mistyped.err
 
 
 def test_the_name_is_optional_where_only_one_component_is_possible(fleet: Fleet) -> None:

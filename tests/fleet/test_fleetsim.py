@@ -105,7 +105,7 @@ def test_misbehaving_nodes_are_labelled_and_do_not_affect_others(
     root.ctl("command ping --wait", *orderly)
     progress = capsys.readouterr().out
     assert "violations" in progress
-    assert "sent away" in progress
+    assert "closed by controller" in progress
 
 
 def test_the_help_lists_every_scenario_and_an_example() -> None:

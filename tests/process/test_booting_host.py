@@ -77,7 +77,7 @@ def test_a_controller_without_its_address_is_started_again(
 def test_a_controller_with_a_clock_of_1970_is_started_again(federation: LocalFederation) -> None:
     code, said = ended_in_1970("controller.main", "run", "--config", federation.config_path(ROOT))
     assert code == EXIT_TEMPFAIL
-    assert "is a clock wrong?" in said
+    assert "check for clock skew" in said
     federation.start_all()
 
 
@@ -115,7 +115,7 @@ def test_programs_whose_files_are_not_mounted_are_started_again(tmp_path: Path) 
     agent = ("--node", "edge-7", "--controller", "127.0.0.1:1", "--state-dir", tmp_path / "state")
     code, said = ended("souverix.node.main", "run", *agent, "--tls", unmounted)
     assert code == 1
-    assert "identity.pem cannot be read" in said
+    assert "identity.pem: No such file" in said
 
 
 def test_a_relay_without_its_address_is_started_again(
@@ -141,7 +141,7 @@ def test_a_machine_with_a_wrong_clock_tries_to_enroll_again(
         *("--roots", roots, "--tls", tmp_path / "tls"),
     )
     assert code == 1
-    assert "is a clock wrong?" in said
+    assert "check for clock skew" in said
 
 
 def test_no_unit_gives_up_after_some_restarts() -> None:

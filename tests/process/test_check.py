@@ -133,11 +133,11 @@ def test_the_nodes_check_refuses_what_its_start_refuses(federation: LocalFederat
 
     twice = 'listen = "0.0.0.0:7443"\nenrollment_listen = "127.0.0.1:7443"\nenrollment = ["a:2"]'
     for tls, more, cause in (
-        (federation.directory / "missing", "", "identity.pem cannot be read"),
+        (federation.directory / "missing", "", "identity.pem: No such file"),
         (leaf(ZONE, Kind.NODE, "edge-2"), "", "node/edge-2, but this is"),
         (node, 'listen = "127.0.0.1:7443"', "and this is relay edge-1"),
         (relay, twice, "has the same port"),
-        (relay, 'listen = "203.0.113.7:7443"', "does not have the address"),
+        (relay, 'listen = "203.0.113.7:7443"', "is not a local address"),
     ):
         refused = checked(tls, more)
         assert (refused.returncode != 0, cause in refused.stderr) == (True, True), refused

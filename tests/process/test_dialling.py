@@ -63,7 +63,7 @@ def test_every_program_goes_through_a_proxy(
 
         refused = ctl_at(federation, ROOT, hub, https_proxy=proxy.endpoint).run("get", "nodes")
         assert "the proxy refuses with status 407" in " ".join(refused.err.split())
-        assert "or the proxy's rules" in " ".join(refused.err.split())
+        assert "the proxy's access rules" in " ".join(refused.err.split())
     assert set(proxy.asked) == {hub}
     assert not [log for log in tmp_path.glob("*.log") if "site:secret" in log.read_text()]
 

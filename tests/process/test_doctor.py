@@ -139,22 +139,32 @@ def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Pa
         assert fix in failure["fix"], failure
 
     # A node.
-    named(site.node(tls=tmp_path / "none"), "settings", "identity.pem cannot be read", "token")
-    named(site.node(f"zone.invalid:{port}"), "name", "zone.invalid is not resolved", "name servers")
+    named(site.node(tls=tmp_path / "none"), "settings", "identity.pem: No such file", "token")
+    named(
+        site.node(f"zone.invalid:{port}"),
+        "name",
+        "failed to resolve zone.invalid",
+        "DNS configuration",
+    )
     refused = site.node(closed)
-    named(refused, "route", "Connection refused", "correct the port")
+    named(refused, "route", "Connection refused", "that the port in")
     assert {("tls", "untested"), ("identity", "untested")} <= outcomes(refused)
     with behind_firewall() as dropped:
-        named(site.node(dropped, "--timeout", "0.3"), "route", "no answer within", "firewalls")
+        named(site.node(dropped, "--timeout", "0.3"), "route", "no response within", "firewalls")
     with HttpProxy({"zone.invalid": "127.0.0.1"}, "edge:right") as proxy:
         name, login = f"zone.invalid:{port}", f"http://edge:%s@{proxy.endpoint}"
         named(site.node(name, proxy=login % "wrong"), "proxy", "status 407", "https_proxy")
-        named(site.node(name, proxy="socks5://gate"), "proxy", "is ignored", "correct the variable")
+        named(
+            site.node(name, proxy="socks5://gate"),
+            "proxy",
+            "is ignored",
+            "correct the proxy variable",
+        )
         assert site.node(name, proxy=login % "right")["first_failure"] is None
         named(site.node(proxy.endpoint), "tls", "does not use TLS", "correct the port")
     stranger = LocalCertificates(tmp_path / "other", [(ROOT, ""), (ZONE, ROOT)])
     foreign = stranger.leaf(ZONE, Kind.NODE, "edge-1")
-    named(site.node(tls=foreign), "tls", "no root that is trusted", "another federation")
+    named(site.node(tls=foreign), "tls", "not signed by a trusted root CA", "another federation")
     named(site.node(federation.address(ROOT)), "tls", "global-control of", "correct controllers")
     named(site.node(federation.enrollment_address(ZONE)), "role", "for enrollment", "the port")
     (tmp_path / "ahead").write_text("1200")

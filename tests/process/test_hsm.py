@@ -140,7 +140,10 @@ def test_only_issuing_stops_while_the_hsm_is_gone_or_hangs(
     wait_until(lambda: renew(federation, nodes[1]), "a renewal")
     with halted_module(controller.pid):
         goes_on("hung")
-        wait_until(lambda: "does not answer" in controller.log_path.read_text(), "the log line")
+        wait_until(
+            lambda: "timed out waiting for the PKCS#11 token" in controller.log_path.read_text(),
+            "the log line",
+        )
         controller.process.terminate()
         assert controller.process.wait(DEADLINE_S) == 0
 
@@ -163,7 +166,7 @@ def test_the_commands_of_the_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         ctl, offline = Ctl("", **os.environ), tmp_path / "offline"
         issue = ("pki", "issue-ca", "global", "--ca-dir", offline, "--out", tmp_path / "ca")
         same = ctl(*issue, "--key-uri", str(hsm.uri("root-authority")), code=1)
-        assert "name another object" in same.err
+        assert "specify a different object" in same.err
         ctl(*issue, "--key-uri", str(hsm.uri("second")))
         keys = ("--old-key", offline / "root-key.pem", "--new-key", str(hsm.uri("signer")))
         files = ("--genesis", tmp_path / "etc/global-genesis.bin", "--out", tmp_path / "chain")

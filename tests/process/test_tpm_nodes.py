@@ -220,7 +220,7 @@ def test_a_listed_machine_learns_its_name_and_has_no_key_on_its_disk(
     assert not any(b"PRIVATE KEY" in file.read_bytes() for file in machine.tls.glob("*.pem"))
     assert not (machine.disk / "secrets.key").exists()
     doctor = forked_programs.run(machine.command("doctor", "--timeout", "60"))
-    assert f"accepted as node:{machine.name}" in doctor.stdout, doctor
+    assert f"authenticated as node:{machine.name}" in doctor.stdout, doctor
     machine.agent.process.terminate()
     assert machine.agent.process.wait(DEADLINE_S) == 0
 
@@ -272,7 +272,7 @@ def test_a_copied_disk_never_links_and_is_reported(
     copy = machine.copy(new_tpm())
     copy.start()
     copy.wait_for("tpm_waits_for_approval")
-    wait_until(lambda: "this disk is a copy" in link_status(copy.disk).message, "the status")
+    wait_until(lambda: "the disk was cloned" in link_status(copy.disk).message, "the status")
     machine.link()
     wait_until(lambda: "NODE_CLONED" in ctl("get", "attention", "-o", "json").out, "the item")
     assert "info linked" not in copy.log()

@@ -112,7 +112,7 @@ def test_a_copied_disk_reveals_no_secret(
 
         copy = shutil.copytree(state, tmp_path / "copy", symlinks=True)
         stolen = NodeKeys.from_pem((copy / "tls/identity.pem").read_bytes(), new_tpm().tpm)
-        with pytest.raises(SecretUnreadable, match="this disk is a copy"):
+        with pytest.raises(SecretUnreadable, match="the disk was cloned"):
             TpmSecrets(copy, str(tmpfs), stolen.secrets).prepare(is_needed=True)
 
         tpm.power_cut()

@@ -40,7 +40,7 @@ def test_an_agent_makes_an_existing_state_directory_private(tmp_path: Path) -> N
 
 def test_an_agent_does_not_take_a_directory_that_all_users_share(tmp_path: Path) -> None:
     tmp_path.chmod(0o1777)
-    with pytest.raises(StateDirUnusable, match="All users share"):
+    with pytest.raises(StateDirUnusable, match="shared by all users"):
         StateDir.open(tmp_path)
     assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o1777
 

@@ -50,7 +50,7 @@ def test_keys_of_each_type_sign_and_cannot_be_read(hsm: SoftHsm) -> None:
 
 def test_another_key_is_neither_replaced_nor_believed(hsm: SoftHsm) -> None:
     first = import_key(new_tls_key(), hsm.uri("a"))
-    with pytest.raises(KeyUnavailable, match="the signature is wrong"):
+    with pytest.raises(KeyUnavailable, match="returned an invalid signature"):
         import_key(new_tls_key(), hsm.uri("a"))
     first.check()
 
@@ -58,7 +58,7 @@ def test_another_key_is_neither_replaced_nor_believed(hsm: SoftHsm) -> None:
 def test_a_wrong_pin_is_tried_once(hsm: SoftHsm) -> None:
     hsm.pin_file.write_text("not-the-pin\n")
     for is_tried in (True, False):
-        with pytest.raises(KeyUnavailable, match="the PIN is wrong") as caught:
+        with pytest.raises(KeyUnavailable, match="incorrect PIN") as caught:
             ensure_ca_key(hsm.uri("a"))
         assert "not-the-pin" not in str(caught.value)
         assert ("user PIN count low" in hsm.tool("--list-slots")) is is_tried
@@ -71,7 +71,7 @@ def test_a_module_that_hangs_is_replaced(hsm: SoftHsm, monkeypatch: pytest.Monke
     key = import_key(new_tls_key(), hsm.uri("a"))
     with halted_module(os.getpid()), monkeypatch.context() as impatient:
         impatient.setattr(process, "HUNG_S", 0.01)
-        with pytest.raises(KeyUnavailable, match="does not answer"):
+        with pytest.raises(KeyUnavailable, match="timed out waiting for the PKCS#11 token"):
             key.check()
         impatient.undo()
         key.check()
@@ -83,5 +83,7 @@ def test_a_late_answer_is_not_taken_for_the_next(
     key = import_key(new_tls_key(), hsm.uri("a"))
     monkeypatch.setattr(process, "THREAD_WAIT_S", 0.01)
     with halted_module(os.getpid()), ThreadPoolExecutor() as threads:
-        assert "does not answer" in str(threads.submit(key.check).exception())
+        assert "timed out waiting for the PKCS#11 token" in str(
+            threads.submit(key.check).exception()
+        )
     key.check()

@@ -103,7 +103,7 @@ def test_three_power_cuts_lock_out_a_usual_key_but_not_ours(
         swtpm.tpm.sign(usual, NONCE)
         swtpm.power_cut()
     assert wrong_passwords(swtpm) == 3
-    with pytest.raises(TpmCommandError, match="locked after wrong passwords"):
+    with pytest.raises(TpmCommandError, match="locked out after too many wrong passwords"):
         swtpm.tpm.sign(usual, NONCE)
     use_all(ours)
 
@@ -274,7 +274,7 @@ def test_waiting_for_a_tpm_ends(new_tpm: NewTpm) -> None:
     swtpm = new_tpm()
     with (
         open_connection(swtpm.path, DEADLINE_S),
-        pytest.raises(TpmUnavailableError, match="not answered"),
+        pytest.raises(TpmUnavailableError, match="did not respond"),
     ):
         Tpm(swtpm.path, timeout_s=0.05).active_banks()
     assert swtpm.tpm.active_banks()
@@ -303,7 +303,7 @@ def test_a_character_device_is_asked_again_while_it_is_not_ready() -> None:
 
 def test_a_wrong_path_is_named_and_not_written_to(tmp_path: Path) -> None:
     tpm = Tpm(tmp_path / "file")
-    with pytest.raises(TpmUnavailableError, match="there is no TPM at"):
+    with pytest.raises(TpmUnavailableError, match="no TPM found at"):
         tpm.active_banks()
     tpm.path.write_text("mine")
     with pytest.raises(TpmUnavailableError, match="neither a character device nor a socket"):

@@ -237,7 +237,7 @@ def test_hosts_boot_without_an_address_and_with_a_wrong_clock(fleet: Fleet) -> N
         host.power_on()
     hq = fleet.hosts["hq"]
     wait_until(
-        lambda: "is a clock wrong?" in hq.run("journalctl", f"--unit={services['hq']}"),
+        lambda: "check for clock skew" in hq.run("journalctl", f"--unit={services['hq']}"),
         "the controller has tried to start",
         timeout_s=WAIT_S,
     )

@@ -125,7 +125,7 @@ def test_a_swapped_blob_stops_the_import_which_then_continues(top: Ctl, registry
     last = blobs.image(digest, "arm64").layers[-1].digest
     registry.file_of(last).write_bytes(blobs[last][::-1])
 
-    assert f"{last} is damaged or was replaced" in top(*command, code=ExitCode.NOT_INTACT).err
+    assert f"digest mismatch: expected {last}" in top(*command, code=ExitCode.NOT_INTACT).err
     top("get", "artifact", "global/swapped-1", code=ExitCode.NOT_FOUND)
 
     registry.file_of(last).write_bytes(blobs[last])

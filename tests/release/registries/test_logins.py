@@ -57,9 +57,9 @@ def test_a_real_registry_with_a_private_authority_and_passwords(
             scripted.open(name, plain_http=False, auth_file=auth_file, **options)
         ).digest
 
-    with pytest.raises(BadInput, match="is not trusted"):
+    with pytest.raises(BadInput, match="failed to verify the TLS certificate"):
         digest(ALICE)
-    with pytest.raises(BadInput, match="the login of alice was found"):
+    with pytest.raises(BadInput, match="using the credentials for alice"):
         digest(RegistryCredentials("alice", "wrong"), ca_file=files.roots)
     assert digest(ALICE, ca_file=files.roots) == signed_images[2].digest
     installed = tmp_path / "XDG_CONFIG_HOME/containers/certs.d" / private.address

@@ -303,7 +303,7 @@ async def test_a_watch_resumes_by_its_token(serve: Serve, controller: ScriptedCo
     assert ran.exit_code == ExitCode.NOT_FOUND
     tokens = [each.resume_token for each in controller.requests(node_pb2.WatchNodesRequest)]
     assert tokens == ["", "t1", "", ""]
-    assert "starting again" in ran.err
+    assert "the watch is restarting" in ran.err
     assert [line.split()[:2] for line in ran.out.splitlines()] == [
         ["EVENT", "ID"],
         ["existing", "n1"],

@@ -129,7 +129,7 @@ async def test_an_outcome_is_called_unknown_only_where_it_is(
     controller.on(policy_pb2.CreatePolicyRequest, fail)
     ran = await ctl("--server", await serve(controller), *CREATE)
     assert f"reason: {reason}" in ran.err
-    assert ("it is unknown whether" in ran.err) is not known
+    assert ("may or may not have been applied" in ran.err) is not known
 
 
 @pytest.mark.usefixtures("one_round")
@@ -137,9 +137,9 @@ async def test_an_outcome_is_called_unknown_only_where_it_is(
     ("code", "reason", "advice"),
     [
         (grpc.StatusCode.UNAVAILABLE, "NOT_CURRENT", "remove --current"),
-        (grpc.StatusCode.UNAVAILABLE, "LINK_DOWN", "when the link is up again"),
-        (grpc.StatusCode.UNAVAILABLE, "LOG_UNAVAILABLE", "repeat later"),
-        (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE", "that domain's own controller"),
+        (grpc.StatusCode.UNAVAILABLE, "LINK_DOWN", "when the link is back up"),
+        (grpc.StatusCode.UNAVAILABLE, "LOG_UNAVAILABLE", "retry later"),
+        (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE", "that domain's controller"),
     ],
 )
 async def test_who_was_answered_is_not_sent_to_look_for_a_controller(
@@ -148,7 +148,7 @@ async def test_who_was_answered_is_not_sent_to_look_for_a_controller(
     controller.on(controller_pb2.ListPeersRequest, Fail(code, "as scripted", reason=reason))
     ran = await ctl("get", "peers", "--server", await serve(controller))
     assert advice in " ".join(ran.err.split())
-    assert "check that a controller listens" not in ran.err
+    assert "check that a controller is listening" not in ran.err
     assert "whoami" not in ran.err
 
 
@@ -165,7 +165,7 @@ async def test_an_outcome_stays_unknown_when_the_next_address_has_no_leader(
     )
     ran = await ctl("--server", f"{await serve(controller)},{await serve(standby)}", *CREATE)
     assert "error: UNAVAILABLE: no answer came" in ran.err
-    assert "it is unknown whether" in ran.err
+    assert "may or may not have been applied" in ran.err
 
 
 async def test_a_rejected_retry_does_not_hide_an_unknown_outcome(
@@ -175,7 +175,7 @@ async def test_a_rejected_retry_does_not_hide_an_unknown_outcome(
     controller.on(policy_pb2.CreatePolicyRequest, lost, Fail(grpc.StatusCode.FAILED_PRECONDITION))
     ran = await ctl("--server", await serve(controller), *CREATE, "--request-id", "mine")
     assert ran.exit_code == ExitCode.UNAVAILABLE
-    assert "it is unknown whether" in ran.err
+    assert "may or may not have been applied" in ran.err
     assert "--request-id mine" in ran.err
 
 
@@ -199,7 +199,7 @@ async def test_a_link_that_is_closed_on_purpose_is_not_called_down(
     as_of = ("souverix-as-of", "2026-03-01T10:00:00.000Z")
     controller.initial_metadata = (as_of, ("souverix-as-of-cause", "schedule"))
     ran = await ctl("get", "peers", "--server", await serve(controller))
-    assert "a link awaits its next sync" in ran.err
+    assert "a link is waiting for its next scheduled sync" in ran.err
     assert "is down" not in ran.err
 
 
@@ -383,10 +383,10 @@ async def test_who_forgets_the_certificate_is_told_so(
             *CREATE, "--server", address, "--tls", str(stranger.certificate.parent)
         )
     assert forgotten.exit_code == ExitCode.UNAVAILABLE
-    assert "uses TLS: prove your identity with --tls" in forgotten.err
-    assert "it is unknown whether" not in forgotten.err
+    assert "requires TLS; authenticate with --tls" in forgotten.err
+    assert "may or may not have been applied" not in forgotten.err
     assert "souverixctl doctor" in disbelieved.err
-    assert "it is unknown whether" not in disbelieved.err
+    assert "may or may not have been applied" not in disbelieved.err
 
 
 async def test_who_speaks_tls_to_a_server_in_clear_is_told_so(
@@ -401,4 +401,4 @@ async def test_who_speaks_tls_to_a_server_in_clear_is_told_so(
 
 async def test_where_nobody_listens_that_is_said() -> None:
     ran = await ctl(*CREATE, "--server", UNUSED_ADDRESS)
-    assert "check that a controller listens at this address" in ran.err
+    assert "check that a controller is listening on this address" in ran.err

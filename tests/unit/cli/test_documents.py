@@ -70,8 +70,8 @@ def test_assignments_that_make_no_sense_are_refused(assignment: str) -> None:
         ("a: [1", "not valid YAML"),
         ("- 1\n", "is not a mapping"),
         ("", "is not a mapping"),
-        ("a: 1\na: 2\n", "is given twice"),
-        ("1: x\n", "not text"),
+        ("a: 1\na: 2\n", "duplicate key"),
+        ("1: x\n", "not a string"),
         ("a: !!python/object:os.system {}\n", "not valid YAML"),
         ("[" * 2000, "not valid YAML"),
     ],
@@ -82,9 +82,9 @@ def test_files_that_are_no_documents_are_refused(tmp_path: Path, text: str, caus
 
 
 def test_a_file_that_is_missing_too_large_or_binary_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(FilesUnusable, match="cannot be read"):
+    with pytest.raises(FilesUnusable, match="failed to read"):
         read_document(str(tmp_path / "none.yaml"))
-    with pytest.raises(FilesUnusable, match="longer than"):
+    with pytest.raises(FilesUnusable, match="exceeds the size limit"):
         read_document(written(tmp_path / "big.yaml", "#" * (MAX_INPUT_BYTES + 1)))
     (tmp_path / "binary").write_bytes(b"\xff\xfe")
     with pytest.raises(BadInput, match="UTF-8"):
@@ -114,7 +114,7 @@ def test_an_unknown_field_beside_the_spec_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("spec", "problem"),
     [
-        ("verison: v1", "verison is not a field; the fields are displayName, version,"),
+        ("verison: v1", "unknown field verison; valid fields: displayName, version,"),
         ("components: [sip]", "components must be a mapping"),
         ("components: {a: {targetVersion: 1.10}}", "components.a.targetVersion must be a string"),
         ("components: {a: {configuration: x}}", "components.a.configuration must be a mapping"),

@@ -86,7 +86,7 @@ async def test_a_file_is_encrypted_once_and_keeps_its_comments(
     ("spec", "cause"),
     [
         ("components: {app: {configuration: {a: &x !secret b, c: *x}}}", "is a YAML alias"),
-        ("version: !secret b", "is in no configuration"),
+        ("version: !secret b", "only configuration values can be secret"),
     ],
 )
 async def test_a_file_with_a_misplaced_secret_is_not_changed(
@@ -135,5 +135,5 @@ def test_a_controller_above_cannot_give_its_own_key(certificate_tree: Certificat
         {"signer": ZONE, "kind": Kind.NODE},
     ]
     for lie in lies:
-        with pytest.raises(BadInput, match="is not confirmed"):
+        with pytest.raises(BadInput, match="failed to verify the encryption key"):
             encrypt(**lie)

@@ -101,7 +101,7 @@ async def test_domains_are_shown_with_their_drifting_nodes_worst_first(
     address = await serve(controller)
     ran = await ctl("get", "drift", "region-a", "--server", address)
     assert ran.exit_code == ExitCode.OK, ran.err
-    assert "2 nodes with changes that are not included yet" in ran.err
+    assert "changes to 2 nodes are not included yet" in ran.err
     lines = ran.out.splitlines()
     assert lines[1].split()[:11] == [
         "region-a", "7", "2", "1", "3", "0", "HIGH", "9", "7", "15m", "-",

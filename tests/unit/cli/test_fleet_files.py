@@ -264,7 +264,7 @@ async def test_on_a_terminal_it_asks_before_the_first_change(
     [
         (
             "policy: {name: a1/base, spec: {versoin: 1}}",
-            "document 1: policy: spec.versoin is not a field",
+            "document 1: policy: unknown field spec.versoin",
         ),
         ("owner: a\n---\nnode: {name: a/b/c}", "document 2: node.name: 'a/b/c' is"),
         (

@@ -53,7 +53,7 @@ async def test_a_limit_stops_and_says_that_there_is_more(
     address = await serve(controller)
     ran = await ctl("get", "nodes", "--limit", "1", "-o", "json", "--server", address)
     assert json.loads(ran.out)["nextPageToken"] == "t1"
-    assert "--limit 0 shows all" in ran.err
+    assert "set --limit to 0 to show all" in ran.err
     assert controller.calls[0].request.page_size == 1
 
 
@@ -394,8 +394,8 @@ async def test_unconfirmed_and_repeated_writes_are_said_so(
     )
     controller.on(node_pb2.DeleteNodeRequest, node_pb2.DeleteNodeResponse(receipt=receipt))
     ran = await ctl("delete", "node", "n1", "--server", await serve(controller))
-    assert "under its autonomy" in ran.err
-    assert "already carried out earlier" in ran.err
+    assert "written autonomously" in ran.err
+    assert "was already applied" in ran.err
 
 
 async def test_validate_only_says_that_nothing_was_written(

@@ -116,11 +116,11 @@ async def test_an_option_is_suggested_only_where_it_exists() -> None:
 @pytest.mark.parametrize(
     ("guess", "hint"),
     [
-        ("get nodes -A", "Without --domain, a list covers all domains"),
+        ("get nodes -A", "All domains are listed by default"),
         ("get nodes -n a1", "Use --domain DOMAIN"),
         ("-n a1 get nodes", "Use --domain DOMAIN"),
         ("get node n1 n2", "--filter 'id = A OR id = B'"),
-        ("get domain a1 a2", "Give one name"),
+        ("get domain a1 a2", "Specify one name"),
         ("get xyz", "No such kind 'xyz'. `souverixctl get --help` lists the kinds."),
         ("get ndoes", "No such kind 'ndoes'. Did you mean 'nodes'?"),
         ("delete peers", "`delete` does not apply to 'peers'. Commands for this kind: get peers"),
@@ -132,7 +132,10 @@ async def test_an_option_is_suggested_only_where_it_exists() -> None:
         ("create backup", "Use: souverixctl backup create"),
         ("remove node n1 --dry-run", "Use: souverixctl delete node n1 --dry-run"),
         ("watch nodes", "Use: souverixctl get nodes -w"),
-        ("wait node n1 --for mode=LIVE --timeout 30s", "--wait-timeout limits the wait (5m)"),
+        (
+            "wait node n1 --for mode=LIVE --timeout 30s",
+            "use --wait-timeout to limit the wait (currently 5m)",
+        ),
     ],
 )
 async def test_a_habit_from_kubectl_is_answered_with_our_spelling(guess: str, hint: str) -> None:

@@ -245,7 +245,7 @@ async def test_the_overview_counts_by_mode_phase_and_drift(
         " 9 ",
     ):
         assert shown in ran.out
-    assert "5 nodes with changes that are not included yet" in ran.err
+    assert "changes to 5 nodes are not included yet" in ran.err
     (request,) = controller.requests(domain_pb2.ListDomainsRequest)
     assert (request.domain, request.include_subtree) == ("region-a", True)
 

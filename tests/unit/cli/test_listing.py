@@ -81,7 +81,7 @@ def test_a_selector_means_what_it_means_to_kubectl(text: str, selected: str) -> 
     ["", " ", ",", "a,", "=b", "a b", "a in ()", "a in (b", "!a=b", "a=b=c", "a=*", 'a="b"', "a>1"],
 )
 def test_an_invalid_or_empty_selector_is_refused(text: str) -> None:
-    with pytest.raises(BadInput, match="not a label selector"):
+    with pytest.raises(BadInput, match="invalid label selector"):
         parse_selector(text)
 
 
@@ -90,7 +90,7 @@ async def test_the_limit_counts_what_the_selector_matches(address: str) -> None:
         "get", "policies", "-l", "!tier", "--limit", "2", "-o", "name", "--server", address
     )
     assert ran.out.split() == ["domains/z/policies/b", "domains/z/policies/c"]
-    assert "longer than 2" in ran.err
+    assert "only the first 2" in ran.err
     ran = await ctl("get", "policies", "-l", "tier", "-o", "json", "--server", address)
     assert [each["id"] for each in json.loads(ran.out)["policies"]] == ["a"]
 
@@ -136,9 +136,9 @@ async def test_a_watch_shows_what_enters_and_leaves_the_selection(address: str) 
     ("arguments", "reason"),
     [
         (("get", "revocations", "-l", "a=b"), "no labels"),
-        (("get", "revocations", "-w"), "cannot watch"),
+        (("get", "revocations", "-w"), "cannot be watched"),
         (("get", "nodes", "-w", "--order-by", "id"), "--order-by and --watch cannot be combined"),
-        (("delete", "node", "edge-7", "-o", "csv"), "has no rows for -o csv"),
+        (("delete", "node", "edge-7", "-o", "csv"), "does not support -o csv"),
     ],
 )
 async def test_what_a_command_cannot_do_is_refused_before_any_call(

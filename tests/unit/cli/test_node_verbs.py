@@ -250,7 +250,7 @@ async def test_lists_take_filters_and_orders(serve: Serve, controller: ScriptedC
         "get", "nodes", "--subtree", "--filter", "version < 1.4.7", "--order-by", "score desc", "--server", address,
     )  # fmt: skip
     assert "n1" in ran.out
-    assert "3 nodes with changes that are not included yet: new nodes are missing" in ran.err
+    assert "changes to 3 nodes are not included yet, so results may be incomplete" in ran.err
     (request,) = controller.requests(node_pb2.ListNodesRequest)
     assert (request.filter, request.order_by) == ("version < 1.4.7", "score desc")
     assert request.include_subtree

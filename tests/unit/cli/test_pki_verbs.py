@@ -104,16 +104,16 @@ async def test_while_roots_are_exchanged_a_renewal_trusts_the_old_one_and_the_ne
     [
         (
             ("issue", "user", "al ice", "--ca-dir", "ca-region-a", "--out", "new"),
-            "is not a name",
+            "invalid name",
         ),
-        (("issue", "user", "a", "--ca-dir", "missing", "--out", "new"), "cannot be read"),
+        (("issue", "user", "a", "--ca-dir", "missing", "--out", "new"), "failed to read"),
         (
             ("issue", "user", "a", "--ca-dir", "ca-region-a", "--ip", "::1", "--out", "new"),
-            "serves nobody",
+            "cannot have server names",
         ),
         (
             ("issue-ca", "global", "--ca-dir", "ca-region-a", "--out", "new"),
-            "not below it",
+            "already in the issuer's path",
         ),
         (
             ("issue-ca", "x", "--ca-dir", "root", "--passphrase-file", "no", "--out", "new"),
@@ -121,7 +121,7 @@ async def test_while_roots_are_exchanged_a_renewal_trusts_the_old_one_and_the_ne
         ),
         (
             ("init", "--trust-domain", "Fleet!", "--passphrase-file", "secret", "--out", "new"),
-            "not a trust domain",
+            "invalid trust domain",
         ),
         (
             ("init", "--trust-domain", "a.b", "--passphrase-file", "short", "--out", "new"),
@@ -148,7 +148,7 @@ async def test_a_wrong_passphrase_opens_nothing(at: Path) -> None:
         *("--passphrase-file", "guess", "--out", "new"),
     )
     assert ran.exit_code == ExitCode.USAGE
-    assert "another passphrase" in ran.err
+    assert "wrong passphrase" in ran.err
 
 
 async def test_a_chain_that_is_not_good_ends_with_its_own_code(at: Path) -> None:

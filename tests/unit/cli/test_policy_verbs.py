@@ -71,7 +71,10 @@ async def test_policies_of_domains_above_are_mentioned(
     reply = policy_pb2.ListPoliciesResponse(inherited_from=["global", "region-a"])
     controller.on(policy_pb2.ListPoliciesRequest, reply)
     ran = await ctl("get", "policies", "--domain", "a1", "--server", await serve(controller))
-    assert "policies of domains above can apply here too: see --domain global, region-a" in ran.err
+    assert (
+        "policies may also be inherited from ancestor domains; see --domain global, region-a"
+        in ran.err
+    )
 
 
 @pytest.mark.parametrize("name", ["p1", "a/b/c", "/p1", "a1/", "domains/a1/p/p1"])

@@ -97,7 +97,7 @@ async def test_who_has_no_role_is_refused_told_and_not_delayed_again(zone: Enrol
     await bob.runs()
     assert bob.credentials == bob.first
     [note] = bob.notes
-    assert "was not renewed" in note
+    assert "renewal failed" in note
     assert "no role" in note
 
 
@@ -138,7 +138,7 @@ async def test_a_directory_that_cannot_be_written_is_told_of_in_time(zone: Enrol
         (person.directory / STAMP_FILE).mkdir()  # Modes do not stop root.
         await person.runs()
     assert not early.notes
-    assert "cannot be written" in late.notes[0]
+    assert "cannot write to" in late.notes[0]
     assert not zone.audited("certificate.renewed")
 
 

@@ -73,7 +73,7 @@ async def test_the_limit_counts_only_the_reconnects_of_the_selected_domain(
         "--server", await serve(controller),
     )  # fmt: skip
     assert ran.out.split() == ["n2"]
-    assert "longer than 1" in ran.err
+    assert "only the first 1" in ran.err
 
 
 async def test_returns_are_followed(

@@ -60,7 +60,7 @@ async def test_a_secret_from_a_file_is_added_to_the_present_document(
     given = ("--secret", f"app:db.password={tmp_path / 'password'}", "--server", await serve(known))
     ran = await ctl("set", "desired-state", "n1", *given)
     assert ran.exit_code == ExitCode.OK, ran.err
-    assert "confirmed by nobody, because there is no TLS" in ran.err
+    assert "not verified because TLS is disabled" in ran.err
     [request] = known.requests(node_pb2.UpdateNodeRequest)
     assert "correct horse" not in str(request)
     sent = in_clear(request.node.desired_state.components["app"].configuration)
@@ -92,7 +92,7 @@ async def test_a_secret_for_several_nodes_is_refused_with_the_next_step(
     given = ("--config-file", str(tmp_path / "all.yaml"), "--server", await serve(known))
     ran = await ctl("command", "apply-config", "n1", "n2", *given)
     assert ran.exit_code == ExitCode.USAGE
-    assert "for which node or domain" in ran.err
+    assert "no single target node or domain" in ran.err
     assert "set desired-state NODE" in ran.err
     assert "correct horse" not in ran.err
     assert known.calls == []
@@ -111,7 +111,7 @@ async def test_a_node_without_a_key_gets_no_secret(
     )
     ran = await ctl("set", "desired-state", "n1", *given)
     assert ran.exit_code == ExitCode.USAGE
-    assert "node n1 has no key for secrets yet" in ran.err
+    assert "node n1 has no encryption key yet" in ran.err
 
 
 def answer(request: Any, key: reconnect_pb2.EncryptionKey) -> Any:
@@ -156,17 +156,19 @@ def test_by_tls_the_nodes_certificate_must_confirm_its_key(
     exchanged.public_key = X25519PrivateKey.generate().public_key().public_bytes_raw()
     stranger = CertificateTree(tmp_path)
     for key, cause in (
-        (exchanged, "did not sign it"),
-        (reconnect_pb2.EncryptionKey(public_key=PUBLIC_KEY), "no certificate"),
-        (confirmed(certificate_tree, "n2"), "the certificate is of .*n2"),
-        (confirmed(certificate_tree, "n1", Kind.USER), "the certificate is of .*user/n1"),
+        (exchanged, "signature does not match the certificate"),
+        (reconnect_pb2.EncryptionKey(public_key=PUBLIC_KEY), "no accompanying certificate"),
+        (confirmed(certificate_tree, "n2"), "the certificate belongs to .*n2"),
+        (confirmed(certificate_tree, "n1", Kind.USER), "the certificate belongs to .*user/n1"),
         (
             confirmed(certificate_tree, "n1", domain="edge-zone-a2"),
-            "the node lives in edge-zone-a1",
+            "the node is in domain edge-zone-a1",
         ),
         (confirmed(stranger, "n1"), "neither a trusted root nor part of the chain"),
     ):
-        with pytest.raises(BadInput, match=f"is not confirmed: .*{cause}"):
+        with pytest.raises(
+            BadInput, match=f"failed to verify the encryption key for node n1: .*{cause}"
+        ):
             encrypt_by_tls(certificate_tree, key)
 
 

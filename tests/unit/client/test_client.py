@@ -46,7 +46,7 @@ async def test_a_refusal_says_what_the_controller_said(
         with pytest.raises(Refused, match="changed") as refused:
             await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))
     assert (refused.value.reason, refused.value.metadata) == ("ETAG_MISMATCH", {"etag": "e2"})
-    assert "read the resource again" in refused.value.next_step
+    assert "fetch the resource again" in refused.value.next_step
 
 
 LOST = Fail(grpc.StatusCode.UNAVAILABLE, reason="OUTCOME_UNKNOWN")
@@ -78,7 +78,7 @@ async def test_the_outcome_of_a_write_is_unknown_if_any_attempt_may_have_succeed
         with pytest.raises(Refused) as refused:
             await client.call(sent)
     assert refused.value.outcome_unknown == is_unknown
-    assert ("it is unknown whether" in refused.value.next_step) == is_unknown
+    assert ("may or may not have been applied" in refused.value.next_step) == is_unknown
 
 
 async def test_pages_are_joined_up_to_the_limit(

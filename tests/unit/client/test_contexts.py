@@ -21,7 +21,7 @@ def test_addresses_that_are_none_are_refused(text: str) -> None:
     "text", ["10.1.2.3:7400", "example.test:7400", "0.0.0.0:1", "[fe80::1]:1", "127.example.test:1"]
 )
 def test_other_hosts_need_tls(text: str) -> None:
-    with pytest.raises(BadInput, match="need TLS"):
+    with pytest.raises(BadInput, match="TLS is required"):
         Context(server=text).addresses()
     assert Context(server=text, ca="roots.pem").addresses() == [text]
 
@@ -58,7 +58,7 @@ def test_a_token_is_read_for_each_call_and_must_be_secret(tmp_path: Path) -> Non
         file.write_text(f"{token}\n")
         assert dict(context.metadata())["authorization"] == f"Bearer {token}"
     file.chmod(0o644)
-    with pytest.raises(BadInput, match="every user of this host"):
+    with pytest.raises(BadInput, match="accessible to all users on this host"):
         context.metadata()
 
 

@@ -332,4 +332,4 @@ async def test_a_desired_state_that_cannot_be_applied_is_told(tmp_path: Path) ->
         await controller.send(NODE, desired_state=desired)
         await until((tmp_path / "config/app.json").exists)
     [text] = told()
-    assert text.startswith("the secret password was encrypted for key 0123, and this node has key ")
+    assert text.startswith("secret password was encrypted for key 0123, but this node has key ")

@@ -82,7 +82,7 @@ def test_a_controller_under_a_withdrawn_authority_is_refused(
         tree.leaf(ZONE, Kind.NODE, NODE).read(), [certificate_key_hash(other.certificate)]
     )
     node.complete(stream.hello)
-    with pytest.raises(NotAuthentic, match="is withdrawn"):
+    with pytest.raises(NotAuthentic, match="has been withdrawn"):
         node.open(Sealer(stream.signer, stream.hello, CHALLENGE).challenge)
 
 
@@ -127,7 +127,7 @@ def another_controller(tree: CertificateTree) -> Credentials:
         (relay_with_the_controllers_chain, "not signed by"),
         (sibling, "not of the controller of global > region-a > edge-zone-a1"),
         (namesake_below_a_sibling, "edge-zone-a2 > edge-zone-a1, not of"),
-        (expired, "was valid until"),
+        (expired, "the certificate expired at"),
         (another_controller, "fence of another controller"),
     ],
 )

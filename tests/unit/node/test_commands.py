@@ -56,7 +56,7 @@ async def test_a_command_is_carried_out_by_a_node_whose_clock_is_a_year_ahead(de
         (apply({}, name=".hidden"), "is not a valid component name"),
         (apply({"a": float("nan")}), "nan is not representable"),
         (apply({"a": "x" * MAX_DOCUMENT_BYTES}), "split it"),
-        (apply(nested(17)), "nests deeper"),
+        (apply(nested(17)), "nested deeper"),
         (command("c", ping=command_pb2.Ping(payload="x" * (MAX_PING_BYTES + 1))), "1024 bytes"),
         (
             command("c", apply_config=action_pb2.ResolvedConfig(policy="x" * 129)),

@@ -32,7 +32,9 @@ def test_old_secrets_are_dropped_unless_they_are_in_use(
     failed = [send(secrets, f"fails {number}", working) for number in range(3)]
     assert secrets.decrypted(working) == '{"password":"works"}'
     assert secrets.masked("fails 1, fails 2") == "[secret], [secret]"
-    with pytest.raises(SecretNotDelivered, match="of domain zone is not on this node"):
+    with pytest.raises(
+        SecretNotDelivered, match="from domain zone has not been delivered to this node"
+    ):
         secrets.decrypted(failed[0])
 
 

@@ -67,11 +67,11 @@ def test_the_command_line_goes_before_the_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("nodes = 1", "nodes is not a setting"),
+        ("nodes = 1", "unknown setting nodes;"),
         ("logs = 1", "logs is 1, but must be a list"),
         ("heartbeat_s = true", "heartbeat_s is True"),
         ("telemetry = 1", "telemetry is 1"),
-        ("= 1", "is not TOML"),
+        ("= 1", "is not valid TOML"),
     ],
 )
 def test_a_faulty_file_is_told_with_the_setting(tmp_path: Path, text: str, cause: str) -> None:

@@ -69,13 +69,13 @@ def test_a_default_is_accepted_though_it_breaks_the_rules() -> None:
 @pytest.mark.parametrize(
     ("table", "says"),
     [
-        ({"nam": "a"}, "nam is not a setting; known are name, plan, doors"),
+        ({"nam": "a"}, "unknown setting nam; valid settings: name, plan, doors"),
         ({}, "name is required"),
         ({"shelf": {}}, "shelf.height_m is required"),
         ({"name": 1}, "name is 1, but must be text"),
         ({"plan": 1}, "plan is 1, but must be a path"),
-        ({"doors": True}, "doors is True, but must be a whole number"),
-        ({"doors": 1.5}, "doors is 1.5, but must be a whole number"),
+        ({"doors": True}, "doors is True, but must be an integer"),
+        ({"doors": 1.5}, "doors is 1.5, but must be an integer"),
         ({"doors": 0}, "doors is 0, but must be at least 1"),
         ({"area_m2": "a"}, "area_m2 is 'a', but must be a number"),
         ({"area_m2": -1}, "area_m2 is -1.0, but must be at least 0"),
@@ -87,9 +87,9 @@ def test_a_default_is_accepted_though_it_breaks_the_rules() -> None:
         ({"shelves": [{"height_m": 1}] * 3}, "but must be at most 2 entries"),
         (
             {"shelves": [{"height_m": 1}, {"height_m": 0}]},
-            "shelves[1].height_m is 0.0, but must be above 0 and at most 3",
+            "shelves[1].height_m is 0.0, but must be greater than 0 and at most 3",
         ),
-        ({"labels": {"size": "a"}}, "a name in labels is 'size', but must be one of use, floor"),
+        ({"labels": {"size": "a"}}, "a key in labels is 'size', but must be one of use, floor"),
         ({"labels": {"use": 1}}, "labels.use is 1, but must be text"),
         ({"notes": {"release": 2.10}}, "notes.release is 2.1, but must be text"),
     ],

@@ -65,12 +65,12 @@ FAULTS = {
     "CHANGED: event 3 in PCR 7": log_of(swapped(ON, ON._replace(data=OFF.data))),
     "CHANGED: .* PCR 7": log_of(swapped(ON, ON._replace(type=EV_NO_ACTION))),
     "CHANGED: .* PCR 5 .* are missing": log_of(EVENTS[:-1]),
-    "SHORTENED: it ends after event 9,": log_of(EVENTS[:9]),
-    f"SHORTENED: it ends within event {len(EVENTS)},": LOG[:-1],
-    "SHORTENED: it ends within event 0": LOG[:20],
-    "UNREADABLE: it is no TCG boot log": b"hello",
-    "UNREADABLE: event 1 does not have the digests": LOG[:73] + b"\xff" * 4 + LOG[77:],
-    "UNREADABLE: it has more than": log_of([ON] * (MAX_EVENTS + 1)),
+    "SHORTENED: the log ends after event 9,": log_of(EVENTS[:9]),
+    f"SHORTENED: the log is truncated in event {len(EVENTS)},": LOG[:-1],
+    "SHORTENED: the log is truncated in event 0": LOG[:20],
+    "UNREADABLE: not a TCG boot log": b"hello",
+    "UNREADABLE: event 1 does not contain the digests": LOG[:73] + b"\xff" * 4 + LOG[77:],
+    "UNREADABLE: the log has more than": log_of([ON] * (MAX_EVENTS + 1)),
 }
 
 
@@ -97,8 +97,10 @@ def test_the_programs_of_a_boot_are_bounded() -> None:
 def test_what_linux_and_late_firmware_measure_without_the_log_is_no_fault() -> None:
     systemd = [event(pcr, EV_IPL, b"os-separator") for pcr in (*range(8), 9)]
     measured = [*EVENTS, *systemd, event(9, EV_IPL, b"nvpcr-separator")]
-    assert re.match("MATCHES: .* does not explain PCR 9,", told(LOG, measured))
-    assert re.match("MATCHES: .* lacks the two events", told(log_of(EVENTS[:-2]), measured))
+    assert re.match("MATCHES: .* does not match PCR 9,", told(LOG, measured))
+    assert re.match(
+        "MATCHES: .* two ExitBootServices events are missing", told(log_of(EVENTS[:-2]), measured)
+    )
     assert told(LOG, [*EVENTS, started("other"), *systemd]).startswith("CHANGED")
 
 

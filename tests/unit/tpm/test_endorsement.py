@@ -65,9 +65,9 @@ def test_only_the_manufacturers_certificate_for_this_key_leads_to_its_root() -> 
 
 def test_a_manufacturer_has_only_authorities_with_their_roots() -> None:
     for pem, problem in (
-        ("", "no certificate"),
-        (FACTORY.pem, "without the root"),
-        (ROOT.pem + FACTORY.pem + TPM.pem, "no certificate authority"),
+        ("", "valid PEM certificates"),
+        (FACTORY.pem, "not a chain to its root"),
+        (ROOT.pem + FACTORY.pem + TPM.pem, "not a CA certificate"),
     ):
         with pytest.raises(ValueError, match=problem):
             ManufacturerCas(pem)

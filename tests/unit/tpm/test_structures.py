@@ -92,7 +92,7 @@ def test_a_changed_signature_is_refused(signature: bytes) -> None:
 def test_signed_data_that_the_tpm_has_not_made_are_refused() -> None:
     assert verify_attest(SIGNER, ATTEST, signature_of(ATTEST)).selection == {"sha256": (7,)}
     outside = b"\0" + ATTEST[1:]
-    with pytest.raises(StructureError, match="not a TPM's"):
+    with pytest.raises(StructureError, match="not a TPM quote"):
         verify_attest(SIGNER, outside, signature_of(outside))
 
 

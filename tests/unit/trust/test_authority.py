@@ -55,7 +55,7 @@ def test_an_authority_names_no_server_outside_its_domain(
 ) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     for name in (f"region-a.global.{TRUST_DOMAIN}", f"edge-zone-a2.region-a.global.{TRUST_DOMAIN}"):
-        with pytest.raises(NameInvalid, match="names servers below"):
+        with pytest.raises(NameInvalid, match="may issue server names only under"):
             zone.issue(
                 new_tls_key().public_key(),
                 Kind.CONTROLLER,
@@ -70,7 +70,7 @@ def test_names_of_ones_own_need_leave_all_the_way_up(certificate_tree: Certifica
     root_key, key = new_tls_key(), new_tls_key()
     plain = certificate_tree.root.issue_authority(root_key.public_key(), "global", at)
     above = IssuingCa(root_key, (plain, *certificate_tree.root.certificates))
-    with pytest.raises(NameInvalid, match="names servers below"):
+    with pytest.raises(NameInvalid, match="may issue server names only under"):
         above.issue_authority(key.public_key(), "region-c", at, permit_dns=["example.net"])
     widened = certificate_tree.root.issue_authority(
         root_key.public_key(), "global", at, permit_dns=["example.net"]
@@ -122,7 +122,7 @@ def test_lives_are_bounded_by_the_authoritys_and_backdated(
 def test_no_authority_is_made_for_a_domain_that_is_above(certificate_tree: CertificateTree) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     for domain in ("global", "region-a", "edge-zone-a1"):
-        with pytest.raises(NameInvalid, match="not below it"):
+        with pytest.raises(NameInvalid, match="already in the issuer's path"):
             zone.issue_authority(new_tls_key().public_key(), domain, certificate_tree.made_at)
 
 

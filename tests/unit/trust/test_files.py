@@ -56,7 +56,7 @@ def test_key_and_chain_may_lie_in_files_of_their_own(files: TrustFiles, tmp_path
     write_file(apart.key, credentials.key_pem, private=True)
     assert apart.read().certificates == credentials.certificates
     write_file(apart.key, to_pem(new_tls_key()), private=True)
-    with pytest.raises(FilesUnusable, match="is not the key of"):
+    with pytest.raises(FilesUnusable, match="does not match the first certificate"):
         apart.read()
 
 
@@ -129,11 +129,11 @@ def test_a_file_touched_without_a_change_is_no_renewal(files: TrustFiles) -> Non
 def test_a_file_is_not_overwritten_unless_it_may_be(tmp_path: Path) -> None:
     path = tmp_path / "root.key"
     write_file(path, b"one", private=True, replace=False)
-    with pytest.raises(FilesUnusable, match="not overwritten"):
+    with pytest.raises(FilesUnusable, match="will not be overwritten"):
         write_file(path, b"two", private=True, replace=False)
     assert path.read_bytes() == b"one"
     assert list(tmp_path.iterdir()) == [path]
-    with pytest.raises(FilesUnusable, match="cannot be written"):
+    with pytest.raises(FilesUnusable, match="failed to write"):
         write_file(tmp_path / "missing" / "file", b"", private=True)
 
 

@@ -52,7 +52,7 @@ def test_a_controllers_dns_name_follows_from_its_path() -> None:
     assert (
         domain_dns_name(("global", "region-a"), "fleet.example") == "region-a.global.fleet.example"
     )
-    with pytest.raises(NameInvalid, match="longer than a DNS name"):
+    with pytest.raises(NameInvalid, match="longer than 253 characters"):
         domain_dns_name([f"{'d' * 60}{n}" for n in range(5)], "fleet.example")
 
 

@@ -33,7 +33,7 @@ def test_a_key_in_clear_takes_no_passphrase() -> None:
     pem = to_pem(SigningKey.generate())
     assert not is_encrypted(pem)
     assert read_signing_key(pem)
-    with pytest.raises(KeyUnreadable, match="no passphrase, and one was"):
+    with pytest.raises(KeyUnreadable, match="not encrypted, but a passphrase was given"):
         read_signing_key(pem, PASSPHRASE)
 
 

@@ -55,7 +55,7 @@ def test_a_list_can_be_ordered_anew() -> None:
 
 @pytest.mark.parametrize("damage", ["", "AAAA", "no base64!"])
 def test_a_damaged_value_is_told(damage: str) -> None:
-    with pytest.raises(SecretUnreadable, match="the secret a is damaged"):
+    with pytest.raises(SecretUnreadable, match="secret a is corrupt"):
         decrypt_secrets(
             {"a": f"souverix-secret:{encryption_key_id(KEY.public_key())}:{damage}"}, KEY
         )

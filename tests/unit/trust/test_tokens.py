@@ -348,10 +348,12 @@ def test_what_is_no_set_of_keys_is_refused(provider: Provider) -> None:
     documents: list[Any] = [b"", b"torn {", b"[" * 100_000, [], {}, {"keys": {}}, {"keys": ["k1"]}]
     for document in documents:
         assert "JSON" in problem(document)
-    assert "no key can be used" in problem({"keys": []})
+    assert "no usable keys" in problem({"keys": []})
     many = [provider.public("k1") | {"kid": f"k{n}"} for n in range(MAX_KEYS + 1)]
-    assert "at most" in problem({"keys": many})
-    assert "two keys" in problem({"keys": [provider.public("k1"), provider.public("k1")]})
+    assert "too many keys" in problem({"keys": many})
+    assert "multiple RS256 keys" in problem(
+        {"keys": [provider.public("k1"), provider.public("k1")]}
+    )
 
 
 def test_secrets_have_no_place_in_the_file(provider: Provider) -> None:
@@ -408,7 +410,7 @@ def test_a_key_that_cannot_be_used_costs_nobody_the_rest(provider: Provider) -> 
     listed = ["k1", None, doubled, other, provider.public("k1")]
     keys = parse_keys(json.dumps({"keys": listed}).encode())
     assert verify_token(provider.token(at=NOW), keys, rules(), NOW)
-    assert "two keys for ES256 have the kid 'k2'" in keys.skipped[-1]
+    assert "multiple ES256 keys have the kid 'k2'" in keys.skipped[-1]
     with pytest.raises(TokenRefused):
         keys.of({"alg": "ES256", "kid": "k2"})
 
@@ -425,7 +427,7 @@ def test_a_replaced_file_is_read_again_and_a_torn_one_is_not_used(
     with pytest.raises(TokenRefused, match="signature"):
         verify_token(provider.token(at=NOW), held.current, rules(), NOW)
     path.write_bytes(b"torn")
-    with pytest.raises(FilesUnusable, match=r"jwks\.json: no JSON"):
+    with pytest.raises(FilesUnusable, match=r"jwks\.json: invalid JSON"):
         held.reload()
     assert verify_token(next_one.token(at=NOW), held.current, rules(), NOW)
     next_one.write(path)
@@ -440,10 +442,10 @@ def test_a_file_that_everybody_may_write_is_refused(provider: Provider, tmp_path
 
 
 def test_a_file_that_is_absent_or_huge_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(FilesUnusable, match="cannot be read"):
+    with pytest.raises(FilesUnusable, match="failed to read"):
         read_keys(tmp_path / "none.json")
     path = tmp_path / "huge.json"
     with path.open("wb") as file:
         os.truncate(file.fileno(), MAX_KEYS_BYTES + 1)
-    with pytest.raises(FilesUnusable, match="longer than"):
+    with pytest.raises(FilesUnusable, match="exceeds the size limit"):
         read_keys(path)

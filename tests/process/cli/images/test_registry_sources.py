@@ -82,7 +82,7 @@ def test_the_referrers_api_is_read_page_by_page_and_bad_evidence_spoils_nothing(
 
     assert [each.document for each in evidence.signatures] == [good]
     assert len(warnings) == 4
-    assert "it is about another image" in "".join(warnings)
+    assert "refers to a different image" in "".join(warnings)
 
 
 @pytest.mark.parametrize(
@@ -133,16 +133,20 @@ def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None
             "404, manifest unknown",
         ),
         ("tag", Answer(500, ENDLESS), "500"),
-        ("tag", Answer(302, ENDLESS, {"Location": "1"}), "redirects more than 5 times"),
-        ("tag", Answer(302, b"", {"Location": "file:///etc/hostname"}), "without TLS"),
+        ("tag", Answer(302, ENDLESS, {"Location": "1"}), r"too many redirects from .* \(limit 5\)"),
+        ("tag", Answer(302, b"", {"Location": "file:///etc/hostname"}), "non-TLS URL"),
         ("tag", Answer(302, b"", {"Location": "http://127.0.0.1:99999/"}), "failed to read"),
         ("tag", Answer(302, b"", {"Location": "http://[/"}), "failed to read"),
-        ("tag", Answer(401, b"", {"WWW-Authenticate": "Bearer"}), "names no server"),
-        ("tag", Answer(401, b"", {"WWW-Authenticate": "Basic"}), "no login was found"),
-        ("manifest", Answer(200, b"{}"), "damaged or was replaced"),
+        (
+            "tag",
+            Answer(401, b"", {"WWW-Authenticate": "Bearer"}),
+            "does not specify a token server",
+        ),
+        ("tag", Answer(401, b"", {"WWW-Authenticate": "Basic"}), "no credentials found"),
+        ("manifest", Answer(200, b"{}"), "corrupt or was replaced"),
         ("config", Answer(200, ENDLESS), "more than 4194304 bytes"),
-        ("layer", Answer(200, ENDLESS), "has more than"),
-        ("layer", Answer(200, b"short"), "damaged or was replaced"),
+        ("layer", Answer(200, ENDLESS), "exceeds its declared size"),
+        ("layer", Answer(200, b"short"), "corrupt or was replaced"),
         ("layer", Answer(200, b"cut", {"Content-Length": "9"}), "failed to read"),
     ],
 )
@@ -178,9 +182,9 @@ def test_documents_and_layers_cannot_fill_memory_or_disk(
 ) -> None:
     monkeypatch.setattr(source, "MAX_DOCUMENTS_BYTES", image.manifest.size_bytes)
     reader = ImageReader(scripted.open("app:1"))
-    with pytest.raises(oci.InvalidImage, match="its documents have more than"):
+    with pytest.raises(oci.InvalidImage, match="the image's metadata exceeds"):
         reader.images(())
-    with pytest.raises(BadInput, match="has no room"):
+    with pytest.raises(BadInput, match="not enough free space"):
         reader.save(image.layers[0]._replace(size_bytes=2**62), tmp_path / "blob", print)
 
 

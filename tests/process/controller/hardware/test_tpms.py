@@ -140,10 +140,10 @@ async def test_forged_proofs_are_refused(site: Site, monkeypatch: pytest.MonkeyP
     proof.tls_certification.CopyFrom(earlier.tls_certification)
     await refused(send(proof), "did not certify")
     proof.tls_certification.CopyFrom((await victim.proof(foreign)).tls_certification)
-    await refused(send(proof), "not that of the attestation key")
+    await refused(send(proof), "does not match the attestation key")
 
     machine.keys = replace(machine.keys, attestation=machine.keys.tls)
-    await refused(machine.enroll(), "the attestation key has the attributes")
+    await refused(machine.enroll(), "the attestation key has the wrong usage attributes")
 
     fixed = vars(device)["key_template"]
 
@@ -155,7 +155,7 @@ async def test_forged_proofs_are_refused(site: Site, monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(device, "key_template", exportable)
     await machine.make_keys()
-    await refused(machine.enroll(), "can exist outside its TPM")
+    await refused(machine.enroll(), "is not bound to its TPM")
     claim = await machine.claim()
     claim.tls_key = claim.tls_key[:4] + foreign.tls_key[4:8] + claim.tls_key[8:]
     await refused(machine.enroll(claim=claim), "did not certify")

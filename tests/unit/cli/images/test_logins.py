@@ -26,5 +26,5 @@ def test_the_first_file_and_the_longest_path_count(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("document", [[], {"auths": []}, {"auths": {"a.example": {"auth": "x"}}}])
 def test_a_damaged_file_is_named(tmp_path: Path, document: Any) -> None:
-    with pytest.raises(BadInput, match="is not a valid file of logins"):
+    with pytest.raises(BadInput, match="is not a valid registry auth file"):
         find_credentials("a.example", "app", written(tmp_path / "auth.json", document))

@@ -37,7 +37,7 @@ def test_a_layout_is_read_by_tag_and_may_have_one_platform_only(tmp_path: Path) 
     reader = ImageReader(Layout(f"oci:{tmp_path}:1"))
     assert [each.architecture for each in reader.images(())] == ["amd64", "arm64"]
     assert len(collect_evidence(reader, digest, print).signatures) == 1
-    with pytest.raises(BadInput, match=r"which has: 1, 2$"):
+    with pytest.raises(BadInput, match=r"available images: 1, 2$"):
         ImageReader(Layout(f"oci:{tmp_path}"))
 
     tmp_path.joinpath("blobs", absent["digest"].replace(":", "/")).unlink()
@@ -62,7 +62,7 @@ def test_a_reference_names_its_registry(reference: str, uri: str | None) -> None
     if uri:
         assert Repository(reference).uri("D") == uri
     else:
-        with pytest.raises(BadInput, match="is not HOST/REPOSITORY"):
+        with pytest.raises(BadInput, match="expected HOST/REPOSITORY"):
             Repository(reference)
 
 

@@ -68,9 +68,9 @@ def test_what_is_set_counts(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "named"),
     [
-        ("weight = 3", "attention.weight is not a setting"),
+        ("weight = 3", "unknown setting attention.weight;"),
         ("group_threshold = 0", "attention.group_threshold is 0"),
-        ("flaps = 3", "attention.flaps is not a setting"),
+        ("flaps = 3", "unknown setting attention.flaps;"),
         ("waiver_notice_s = -1", "attention.waiver_notice_s is -1"),
         ("age_cap = inf", "attention.age_cap is inf"),
         ("age_doubles_after_s = 0", "attention.age_doubles_after_s"),

@@ -144,7 +144,7 @@ def test_roles_are_enforced_by_tls_unless_it_is_said_otherwise(
         ),
         (
             'directory = "ca"\nmachine_lifetime_h = 9601.0',
-            "machine_lifetime_h is 9601.0, but must be above 0 and at most 9600",
+            "machine_lifetime_h is 9601.0, but must be greater than 0 and at most 9600",
         ),
     ],
 )
@@ -209,7 +209,7 @@ def test_people_can_be_without_a_provider(tmp_path: Path) -> None:
             "max_lifetime_s = 1e9\njwks =",
             "access.oidc.max_lifetime_s is 1000000000.0, but must be",
         ),
-        ("jwks =", "algorithms = []\njwks =", "access.oidc.algorithms is not a setting"),
+        ("jwks =", "algorithms = []\njwks =", "unknown setting access.oidc.algorithms;"),
     ],
 )
 def test_people_by_token_are_configured_whole_or_not_at_all(

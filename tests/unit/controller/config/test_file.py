@@ -52,20 +52,20 @@ def test_example_of_each_authority_level_is_read() -> None:
         (
             'replica = "r2"',
             "replicas = 2",
-            "controller.replicas is not a setting; known are id, domain",
+            "unknown setting controller.replicas; valid settings: id, domain",
         ),
         ('replica = "r2"', "replica = 2", "controller.replica is 2, but must be text"),
-        ("[sync]", "[snyc]", "snyc is not a setting; known are"),
+        ("[sync]", "[snyc]", "unknown setting snyc; valid settings:"),
         ("lease_ttl_s = 3", "lease_ttl_s = true", "log.lease_ttl_s is True, but must be a number"),
         (
             "frequency_s = 60",
             "batch_size = true",
-            "sync.batch_size is True, but must be a whole number",
+            "sync.batch_size is True, but must be an integer",
         ),
         (
             "frequency_s = 60",
             "batch_size = 1.5",
-            "sync.batch_size is 1.5, but must be a whole number",
+            "sync.batch_size is 1.5, but must be an integer",
         ),
         (
             'addresses = ["127.0.0.1:7400", ',
@@ -90,7 +90,7 @@ def test_mistake_is_refused_with_its_place(tmp_path: Path, old: str, new: str, s
 def test_file_that_is_missing_or_no_toml_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read"):
         load_config(tmp_path / "none.toml")
-    with pytest.raises(ConfigError, match="is not TOML"):
+    with pytest.raises(ConfigError, match="is not valid TOML"):
         loaded(tmp_path, "controller = [")
     with pytest.raises(ConfigError, match="controller is 1, but must be a table"):
         loaded(tmp_path, "controller = 1\ntrust = 1")

@@ -36,7 +36,7 @@ enrollment = "automatic"
             "lifecycle.enrollment is 'maybe', but must be one of automatic, by-operator",
         ),
         ("recover_after_s = -1", "lifecycle.recover_after_s is -1.0, but must be"),
-        ("settle_s = 1", "lifecycle.settle_s is not a setting"),
+        ("settle_s = 1", "unknown setting lifecycle.settle_s;"),
         (
             '[[lifecycle.domains]]\ndomain = "A"',
             "lifecycle.domains[0].domain is 'A', but must be an ID",

@@ -98,7 +98,7 @@ def test_the_own_certificate_keeps_its_names(region: Region) -> None:
 
 def test_an_authority_that_has_ended_issues_nothing_and_says_so(region: Region) -> None:
     region.now += timedelta(days=4 * 365)
-    with pytest.raises(CaUnavailable, match="was valid until"):
+    with pytest.raises(CaUnavailable, match="the certificate expired at"):
         region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n1")
 
 

@@ -96,4 +96,4 @@ def test_a_component_without_a_signer_is_not_pinned_and_unusable_pins_pin_all() 
     assert not ask(target(), component="other").pins.is_pinned
     unusable = ask(target(BUILD.signature(DIGEST)), "name =", "other")
     assert (unusable.pins.is_pinned, unusable.proof) == (True, None)
-    assert "not TOML" in unusable.pins.problem
+    assert "invalid TOML" in unusable.pins.problem

@@ -66,8 +66,8 @@ def test_refusals_name_what_the_document_is_in_words_for_people() -> None:
         b"": "the document is empty",
         b"\xef\xbb\xbf \n": "the document is empty",
         b" \n<bom/>": "the document is XML",
-        '{"a": 1}'.encode("utf-16"): "the text is in UTF-16; write it in UTF-8",
-        b'{"a": 1,\n b: 2}': "no JSON: it cannot be read on at line 2, column 2",
+        '{"a": 1}'.encode("utf-16"): "the document is encoded as UTF-16; convert it to UTF-8",
+        b'{"a": 1,\n b: 2}': "invalid JSON at line 2, column 2",
     }.items():
         with pytest.raises(BadDocument, match=words):
             read(data)

@@ -214,7 +214,7 @@ async def test_a_token_is_shown_to_nobody_but_its_domains_controller(zone: Enrol
     with pytest.raises(JoinRefused, match="not the controller of elsewhere"):
         await call_controller([zone.address], "elsewhere", zone.pinned, verified)
     later = utc_now() + timedelta(days=30)
-    with pytest.raises(JoinRefused, match="was valid until"):
+    with pytest.raises(JoinRefused, match="the certificate expired at"):
         await call_controller([zone.address], DOMAIN, zone.pinned, verified, lambda: later)
     files = zone.federation.certificates.leaf(DOMAIN, Kind.NODE, "n1")
     roots = PinnedRoots(roots=TrustFiles.in_directory(files).read().roots)

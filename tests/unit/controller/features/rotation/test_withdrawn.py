@@ -154,7 +154,7 @@ async def test_those_who_were_left_behind_are_listed_and_hold_up_no_later_rotati
     certificate.refuse(bundle.withdrawn_keys)
     restarted = AgentCertificate(files, EventLog("away"))
     assert is_bundle_installed(restarted.held(), bundle)
-    with pytest.raises(CertificateRefused, match="is withdrawn"):
+    with pytest.raises(CertificateRefused, match="has been withdrawn"):
         restarted.replace(old)
 
 

@@ -125,7 +125,7 @@ async def test_two_domains_of_one_controller_do_not_share_secrets(tree: Tree) ->
     for domain in ("t2", "zone"):
         assert "is encrypted for domain t1" in received(zone, domain, text)
     assert "does not have key" in received(zone, "t2", text.replace("t1/", "t2/"))
-    assert "is damaged" in received(zone, "t2", text.replace(key.name, other.name))
+    assert "is corrupt" in received(zone, "t2", text.replace(key.name, other.name))
 
 
 async def test_a_revoked_controller_gets_no_new_key_and_a_late_one_gets_all(tree: Tree) -> None:
@@ -152,7 +152,10 @@ async def test_nothing_is_wrapped_for_a_key_that_is_not_authentic(
     reconciler = region.host.get(SecretKeyReconciler)
 
     # With TLS, the zone's own word is not enough.
-    with monkeypatch.context() as patch, pytest.raises(CertificateRefused, match="no certificate"):  # noqa: PT012
+    with (
+        monkeypatch.context() as patch,
+        pytest.raises(CertificateRefused, match="no accompanying certificate"),
+    ):  # noqa: PT012
         patch.setattr(
             region.replica, "credentials", SimpleNamespace(current=SimpleNamespace(roots=()))
         )
