@@ -376,7 +376,7 @@ PLANTED: dict[str, PlantedBug] = {
     "decisions-not-copied": PlantedBug("I31", copies_module, "_is_decision", _always(False)),
     "late-zones-not-retired": PlantedBug("I31", MembershipCopies, "_lost_join", _always(None)),
     "parent-never-answers": PlantedBug(
-        "I32", recovery_module, "_unanswered_children", _always(iter(()))
+        "I32", recovery_module, "_children_awaiting_target", _always(iter(()))
     ),
     "copies-in-plaintext": PlantedBug("I33", cipher_module, "AESSIV", _always(_NoCipher())),
     "never-resent": PlantedBug("I15", Outbox, "reposition", _always(None)),

@@ -45,9 +45,9 @@ def test_the_reference_has_what_the_code_declares_and_is_not_committed(
     for settings in (ControllerConfig, Settings, ConsoleSettings):
         for setting in dataclasses.fields(settings):
             assert re.search(rf"`\[*{setting.name}\]*`", reference[DOCS / "reference/settings.md"])
-    assert "| **No side effects.** Returns one node." in text
+    assert "| **No side effects.** Returns a node." in text
     assert "| **Required.** The target nodes. |" in text
-    assert "| **Output only.** Id of the node." in text
+    assert "| **Output only.** ID of the node." in text
     assert "| all waves have passed | TAIL |" in text
     assert "### souverixctl rollout undo\n" in text
     assert "| `souverix.log.age` | gauge |" in text
