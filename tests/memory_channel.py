@@ -300,7 +300,7 @@ def served_certificate(address: str) -> bytes:
     """Returns a listener's leaf certificate in DER, without verifying it. Raises `ConnectionError`."""
     _, credentials = _listener_at(address, current_machine.get())
     if credentials is None:
-        raise ConnectionError("it does not use TLS")
+        raise ConnectionError("the server does not use TLS")
     return credentials.current().chain[0].public_bytes(Encoding.DER)
 
 

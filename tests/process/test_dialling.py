@@ -62,7 +62,7 @@ def test_every_program_goes_through_a_proxy(
         assert fetched.read_bytes() == sent.read_bytes()
 
         refused = ctl_at(federation, ROOT, hub, https_proxy=proxy.endpoint).run("get", "nodes")
-        assert "the proxy refuses with status 407" in " ".join(refused.err.split())
+        assert "the proxy returned status 407" in " ".join(refused.err.split())
         assert "the proxy's access rules" in " ".join(refused.err.split())
     assert set(proxy.asked) == {hub}
     assert not [log for log in tmp_path.glob("*.log") if "site:secret" in log.read_text()]

@@ -157,7 +157,7 @@ def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Pa
         named(
             site.node(name, proxy="socks5://gate"),
             "proxy",
-            "is ignored",
+            "ignoring https_proxy",
             "correct the proxy variable",
         )
         assert site.node(name, proxy=login % "right")["first_failure"] is None
@@ -173,9 +173,19 @@ def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Pa
     ahead = subprocess.run(command, capture_output=True, text=True, check=False)
     named(report_of(ahead), "clock", "20m ahead", "NTP")
     certificates.issue(ZONE, Kind.NODE, "old", at=LONG_AGO)
-    named(site.node(node="old"), "identity", "our certificate expired at", "souverix-node recover")
-    named(site.node(state=tmp_path / "lost"), "role", "another agent key", "delete agent-key")
-    named(site.node(node="edge-2"), "service", "no agent runs", "start it")
+    named(
+        site.node(node="old"),
+        "identity",
+        "the client certificate expired at",
+        "souverix-node recover",
+    )
+    named(
+        site.node(state=tmp_path / "lost"),
+        "role",
+        "does not match the key that the controller has pinned",
+        "delete agent-key",
+    )
+    named(site.node(node="edge-2"), "service", "no agent is running", "start it")
     for words in (("create", "node", "gone", "--domain", ZONE), ("delete", "node", "gone")):
         assert site.ctl(*words).returncode == 0
     named(site.node(node="gone"), "role", "gone was deleted", "")
@@ -196,7 +206,7 @@ def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Pa
     # A person.
     named(site.person("bob"), "role", "user:bob has no role", "create role-binding")
     certificates.issue(ZONE, Kind.USER, "carol", at=LONG_AGO)
-    named(site.person("carol"), "identity", "our certificate expired at", "new certificate")
+    named(site.person("carol"), "identity", "the client certificate expired at", "new certificate")
     revoked = site.ctl("pki", "revoke", "user:bob", "--reason", "left")
     assert revoked.returncode == 0, revoked.stderr
     named(site.person("bob"), "identity", "revoked", "new certificate")
@@ -226,7 +236,7 @@ def test_a_node_behind_a_relay_learns_that_the_relay_is_cut_off(site: Site) -> N
     relay = federation.start_relay(ZONE, "relay-1", server=closed)
     site.wait_for_log("agent/relay-1", "upstream_dial_failed")
     failure = site.node(federation.relay_address("relay-1"))["first_failure"]
-    assert "the relay relay-1 has no link" in failure["message"]
+    assert "relay relay-1 is not connected" in failure["message"]
     relay.stop()
 
     federation.start_relay(ZONE, "relay-1")
@@ -258,12 +268,12 @@ def test_a_node_between_two_visits_is_in_order(site: Site) -> None:
     site.wait_for_log("agent/buoy", "scheduled_connection_closed")
     report = site.node(node="buoy")
     assert report["first_failure"] is None
-    assert "between two visits" in report["findings"][-1]["message"]
+    assert "idle; next scheduled connection" in report["findings"][-1]["message"]
 
 
 @with_old_ca
 def test_programs_name_their_expired_certificate(site: Site) -> None:
-    federation, expired = site.federation, "our certificate expired at"
+    federation, expired = site.federation, "the client certificate expired at"
     for kind, name in ((Kind.NODE, "late"), (Kind.RELAY, "late-relay"), (Kind.USER, "dave")):
         federation.certificates.issue(ZONE, kind, name, at=LONG_AGO)
     processes = (federation.start_agent(ZONE, "late"), federation.start_relay(ZONE, "late-relay"))
@@ -278,7 +288,7 @@ def test_enrollment_says_at_once_that_the_port_is_wrong(site: Site, tmp_path: Pa
     fingerprint = federation.certificates.root_fingerprint
     for name, address, cause in (
         ("closed", f"127.0.0.1:{free_port()}", "Connection refused; still trying"),
-        ("main", site.address, "no listener for enrollment"),
+        ("main", site.address, "not an enrollment listener"),
     ):
         words = ["enroll", "--node", "new", "--token", f"{ZONE}.id.secret", "--controller", address]
         words += ["--root-fingerprint", fingerprint, "--tls", str(tmp_path / name)]

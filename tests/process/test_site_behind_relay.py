@@ -103,7 +103,9 @@ def test_a_site_returns_by_itself_after_all_its_certificates_have_expired_and_en
         link.cut()
     site.start_relay("--tls", str(site.expired(Kind.RELAY, RELAY)))
     site.start_agent("edge-1", tls=site.expired(Kind.NODE, "edge-1"))
-    wait_until(lambda: "while it reaches no controller" in site.log("edge-1"), "a failed recovery")
+    wait_until(
+        lambda: "when it cannot reach a controller" in site.log("edge-1"), "a failed recovery"
+    )
     wait_until(lambda: "enrollment_not_carried" in site.log(RELAY), "the relay's word of it")
     for link in links:
         link.heal()

@@ -172,7 +172,7 @@ def test_the_bundle_of_a_node(federation: LocalFederation, tmp_path: Path) -> No
         "LOGIN",
         "PIN",
     }
-    assert json.loads(files["status.json"])[0]["link"] == f"linked to {federation.address(ROOT)}"
+    assert json.loads(files["status.json"])[0]["link"] == f"connected to {federation.address(ROOT)}"
     assert "component=app state=FAILED reason=(withheld)" in files["logs/1-program.log"]
 
 

@@ -215,7 +215,7 @@ def test_a_listed_machine_learns_its_name_and_has_no_key_on_its_disk(
 ) -> None:
     tpm = new_tpm(endorsement_keys=[endorsement_key])
     assert f"{machine.name} is enrolled in {ZONE}" in machine.join_listed(tpm)
-    assert "in the TPM already" in machine.join(*machine.line(tpm.path))
+    assert "already uses TPM keys" in machine.join(*machine.line(tpm.path))
     machine.link()
     assert not any(b"PRIVATE KEY" in file.read_bytes() for file in machine.tls.glob("*.pem"))
     assert not (machine.disk / "secrets.key").exists()
@@ -348,7 +348,9 @@ def test_a_silent_tpm_hangs_neither_the_agent_nor_its_end(
     with silent(tpm) as listener:
         machine.start()
         with listener.accept()[0]:
-            wait_until(lambda: "not linked" in link_status(machine.disk).message, "its answer")
+            wait_until(
+                lambda: "disconnected for" in link_status(machine.disk).message, "its answer"
+            )
             machine.agent.process.terminate()
             assert machine.agent.process.wait(DEADLINE_S) == 0
     machine.agent.stop()

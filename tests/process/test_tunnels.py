@@ -229,7 +229,7 @@ def test_a_log_is_read_at_any_level_and_cannot_control_the_terminal(site: Site, 
     [
         ("logs n1 /etc/hostname", "NOT_FOUND", "it has: app, gone, souverix"),
         ("logs n1 gone", "UNAVAILABLE", "No such file"),
-        ("logs n1 app --since 1h", "USAGE", "is a file"),
+        ("logs n1 app --since 1h", "USAGE", "is a plain file"),
         ("port-forward n1 22", "NOT_FOUND", "it has: closed, echo, ssh"),
         ("port-forward relay-1 ssh", "NOT_FOUND", "it has: none"),
         ("port-forward n1 closed", "UNAVAILABLE", "port closed of n1: Connection refused"),
@@ -329,7 +329,7 @@ def test_a_tunnel_counts_against_the_volume_of_the_day(site: Site) -> None:
     site.add("metered", site.federation.server(ZONE), **{"uplink.max_mib_per_day": 0.1})
     site.log.write_text("a line of the log\n" * 100_000)
     printed = site.ctl("logs metered app --tail 100000", ExitCode.UNAVAILABLE)
-    assert "metered keeps to the limits of its uplink" in printed.err
+    assert "blocked by the uplink limits of metered" in printed.err
     # The agent writes it down after the caller has got the error.
     state_dir = site.federation.directory / "agent-metered"
 
@@ -344,7 +344,7 @@ def test_frames_without_data_count_against_the_volume(site: Site) -> None:
     padding, not_granted = [{"end": {"message": "x" * 100_000}}] * 3, {"data": bytes(MIB // 2)}
     with (
         site.following("padded", "alice", *padding, not_granted) as replies,
-        pytest.raises(ClientError, match="keeps to the limits"),
+        pytest.raises(ClientError, match="blocked by the uplink limits"),
     ):
         list(replies)
 

@@ -20,7 +20,7 @@ def test_a_key_in_a_file_and_a_move_that_waits(tmp_path: Path) -> None:
     file = tmp_path / "identity.pem"
     assert diagnose_key(file).message.startswith("unknown: ")
     file.write_bytes(to_pem(new_tls_key()))
-    assert diagnose_key(file).message == f"in the file {file}"
+    assert diagnose_key(file).message == f"stored in file {file}"
     (tmp_path / TPM_KEYS_FILE).touch()
     assert diagnose_key(file).outcome is CheckOutcome.WARNING
 
@@ -30,12 +30,12 @@ def test_each_fault_of_a_tpm_has_its_cure(new_tpm: Callable[..., Swtpm], tmp_pat
     file.write_bytes(NodeKeys.create(swtpm.tpm).to_pem())
     assert (
         diagnose_key(file).message
-        == f"in the TPM at {swtpm.path}, endorsement key {swtpm.fingerprints[0]}"
+        == f"stored in the TPM at {swtpm.path}, endorsement key {swtpm.fingerprints[0]}"
     )
     for fault, fix in (
-        (swtpm.clear, "enrolls again"),
+        (swtpm.clear, "re-enrolls automatically"),
         (swtpm.replace, "must approve"),
-        (swtpm.stop, "do not clear"),
+        (swtpm.stop, "without clearing"),
     ):
         fault()
         found = diagnose_key(file)

@@ -88,31 +88,31 @@ async def test_the_check_passes_once_the_installed_program_has_reached_a_control
     async with serving(ScriptedController()) as controller:
         arguments = ("--controller", controller.address, "--state-dir", str(tmp_path))
         async with program("souverix.node.main", "run", "--node", "edge-7", *arguments) as process:
-            linked = (0, f"in order: linked to {controller.address}")
+            linked = (0, f"healthy: connected to {controller.address}")
             assert await asyncio.to_thread(check, "--wait", "60") == linked
             with monkeypatch.context() as patch:
                 patch.setattr(status, "PROGRAM", "2.0 in /opt/new")
                 assert await asyncio.to_thread(check) == (
                     1,
-                    "2.0 in /opt/new has not reached a controller yet",
+                    "agent 2.0 in /opt/new has not connected to a controller yet",
                 )
             await stopped(process)
-    assert check() == (1, "no agent runs with this state directory")
+    assert check() == (1, "no agent is running with this state directory")
     async with program("souverix.node.main", "run", *arguments):
         await until(lambda: "Connection refused" in check()[1])
         assert check()[0] == 1
-        assert check()[1].startswith("not linked for ")
+        assert check()[1].startswith("disconnected for ")
         # For an updater, a program that has reached a controller before passes during an outage.
         monkeypatch.setenv("SOUVERIX_COMPONENT", "agent")
-        assert check() == (0, "the agent runs, and has reached its controller")
+        assert check() == (0, "the agent is running and has connected to its controller")
 
 
 def test_wrong_settings_end_with_a_cause_and_code_2(tmp_path: Path) -> None:
     state_dir = str(tmp_path / "state")
     runs = {
-        "give it a certificate": ["--node", "a", "--controller", "10.0.0.1:1"],
-        "Add --node ID": ["--controller", "127.0.0.1:1"],
-        "add --controller, or controllers in the file": ["--node", "a"],
+        "Provide a certificate": ["--node", "a", "--controller", "10.0.0.1:1"],
+        "pass --node ID": ["--controller", "127.0.0.1:1"],
+        "pass --controller or set `controllers` in the configuration file": ["--node", "a"],
     }
     for cause, arguments in runs.items():
         result = CliRunner().invoke(main, ["run", "--state-dir", state_dir, *arguments])

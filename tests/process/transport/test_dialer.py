@@ -83,7 +83,7 @@ async def target_of(dialer: Dialer, hub: Hub, *addresses: str) -> routes.Route:
 async def test_each_address_of_a_name_gets_its_turn_and_the_name_is_resolved_anew(hub: Hub) -> None:
     name = hub.at("hub.example")
     async with Dialer(environment={}) as dialer:
-        with pytest.raises(Unreachable, match="the name is not resolved"):
+        with pytest.raises(Unreachable, match="DNS lookup failed"):
             await dialer.open([name], hub.tls)
         hub.names["hub.example"] = ["127.0.0.9", "127.0.0.2", "127.0.0.3"]
         first = await target_of(dialer, hub, name)
@@ -155,7 +155,7 @@ async def test_a_name_that_hangs_delays_no_other_also_when_blocking(hub: Hub) ->
 async def test_silence_is_named_when_the_time_is_up(hub: Hub) -> None:
     async with TcpProxy("127.0.0.2", hub.port) as silent:
         silent.swallow_replies()
-        with pytest.raises(Unreachable, match=r"no answer within 0\.3 s") as unreachable:
+        with pytest.raises(Unreachable, match=r"timed out after 0\.3 s") as unreachable:
             await Dialer().open([silent.endpoint], hub.tls, 0.3)
         assert unreachable.value.timed_out
         await until(lambda: not silent.connections, "the attempt to be closed")
@@ -188,7 +188,10 @@ async def test_a_refused_connection_is_told_in_few_words(hub: Hub) -> None:
 
 @pytest.mark.parametrize(
     ("password", "advice"),
-    [("secret-2", "407: give USER:PASSWORD@"), ("secret-1", "403: it must allow CONNECT")],
+    [
+        ("secret-2", "407; set valid credentials"),
+        ("secret-1", "403; configure the proxy to allow CONNECT"),
+    ],
 )
 async def test_a_refusal_of_the_proxy_is_explained_without_the_password(
     hub: Hub, password: str, advice: str
@@ -199,9 +202,7 @@ async def test_a_refusal_of_the_proxy_is_explained_without_the_password(
             dialer.open([hub.at("hub.example")], hub.tls),
             dialer.certificate([hub.at("hub.example")]),
         ):
-            with pytest.raises(
-                Unreachable, match=f"through the proxy {proxy.endpoint}.*{advice}"
-            ) as error:
+            with pytest.raises(Unreachable, match=f"via proxy {proxy.endpoint}.*{advice}") as error:
                 await dial
             assert "secret" not in str(error.value)
 
@@ -244,7 +245,7 @@ async def test_an_expired_certificate_is_named_whoever_has_it(
 ) -> None:
     then = certificate_tree.made_at - timedelta(minutes=4)
     expired = certificate_tree.leaf(ZONE, Kind.CONTROLLER, "c", at=then, life=timedelta(minutes=1))
-    with pytest.raises(Unreachable, match="our certificate expired at"):
+    with pytest.raises(Unreachable, match="the client certificate expired at"):
         await Dialer().open(
             [hub.at("127.0.0.2")], ClientTls.of(expired.read(), hub.tls.server_name)
         )
@@ -252,6 +253,8 @@ async def test_an_expired_certificate_is_named_whoever_has_it(
     credentials = ListenerTls(ReloadedCredentials(expired)).credentials()
     port = server.add_secure_port("127.0.0.1:0", credentials)
     await server.start()
-    with pytest.raises(Unreachable, match="its certificate has expired by this host's clock"):
+    with pytest.raises(
+        Unreachable, match="the server certificate has expired according to the local clock"
+    ):
         await Dialer().open([f"127.0.0.1:{port}"], hub.tls)
     await server.stop(0)

@@ -47,7 +47,7 @@ def test_credentials_are_decoded_and_not_shown() -> None:
     "url", ["socks5://me:secret@p:1", "http://secret:12/34@p:1", "http://me:secret", "http://"]
 )
 def test_an_unusable_value_is_not_quoted(url: str) -> None:
-    with pytest.raises(ProxyInvalid, match="https_proxy is ignored") as invalid:
+    with pytest.raises(ProxyInvalid, match="ignoring https_proxy") as invalid:
         proxy_for("hub.example:7400", {"https_proxy": url})
     assert "secret" not in str(invalid.value)
 

@@ -22,5 +22,8 @@ def test_it_agrees_with_the_library_in_both_encodings_of_times(made_at: datetime
     (root,) = new_root(new_tls_key(), "fleet.example", "global", made_at).certificates
     pem, begins, ends = to_pem([root]), root.not_valid_before_utc, root.not_valid_after_utc
     assert find_validity_problem(pem, begins) == find_validity_problem(pem, ends) == ""
-    assert find_validity_problem(pem, ends + SECOND) == f"our certificate expired at {ends:%FT%TZ}"
-    assert f"valid only from {begins:%FT%TZ}" in find_validity_problem(pem, begins - SECOND)
+    assert (
+        find_validity_problem(pem, ends + SECOND)
+        == f"the client certificate expired at {ends:%FT%TZ}"
+    )
+    assert f"not valid until {begins:%FT%TZ}" in find_validity_problem(pem, begins - SECOND)

@@ -60,7 +60,7 @@ def test_a_token_for_another_command_names_that_one() -> None:
 def test_a_request_is_read_again_and_a_token_alone_is_none() -> None:
     request = join_pb2.JoinControllerRequest(token=TOKEN.secret, signing_key=bytes(32))
     assert read_request(io.StringIO(format_request_file(TOKEN, request))) == (TOKEN, request)
-    with pytest.raises(JoinRefused, match="no request"):
+    with pytest.raises(JoinRefused, match="invalid join request file"):
         read_request(io.StringIO(TOKEN.text))
 
 

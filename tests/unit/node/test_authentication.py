@@ -125,10 +125,10 @@ def another_controller(tree: CertificateTree) -> Credentials:
     [
         (relay, "is of relay:"),
         (relay_with_the_controllers_chain, "not signed by"),
-        (sibling, "not of the controller of global > region-a > edge-zone-a1"),
+        (sibling, "not from the controller of global > region-a > edge-zone-a1"),
         (namesake_below_a_sibling, "edge-zone-a2 > edge-zone-a1, not of"),
         (expired, "the certificate expired at"),
-        (another_controller, "fence of another controller"),
+        (another_controller, "another controller's fence"),
     ],
 )
 def test_nobody_else_can_sign_the_challenge(
@@ -151,7 +151,7 @@ def test_a_challenge_is_valid_for_one_unchanged_hello(certificate_tree: Certific
     stream, other = Stream(certificate_tree), Stream(certificate_tree)
     stream.hello.agent_version = "changed"
     for challenge in (other.controller, Sealer(stream.signer, stream.hello, CHALLENGE)):
-        with pytest.raises(NotAuthentic, match="another hello"):
+        with pytest.raises(NotAuthentic, match="does not match the hello"):
             stream.node.open(challenge.challenge)
 
 
@@ -197,7 +197,7 @@ def test_a_sealed_frame_is_valid_only_unchanged_and_at_its_place(
 ) -> None:
     stream = Stream(certificate_tree).begun()
     frame = forge(stream, Stream(certificate_tree))
-    with pytest.raises(NotAuthentic, match="not the next"):
+    with pytest.raises(NotAuthentic, match="invalid authentication tag"):
         stream.node.open(frame)
 
 

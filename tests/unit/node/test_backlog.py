@@ -167,6 +167,6 @@ def test_a_report_that_is_damaged_on_the_disk_is_named_and_never_left_out(tmp_pa
         disk.execute("UPDATE report SET body = X'ff' WHERE entry = 2")
     assert kept.next_after(0)
     for _ in range(2):
-        with pytest.raises(StateUnavailable, match="report 2 is damaged"):
+        with pytest.raises(StateUnavailable, match="report 2 is corrupt"):
             kept.next_after(1)
     assert kept.waiting == 3

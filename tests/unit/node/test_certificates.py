@@ -53,7 +53,7 @@ def test_the_names_that_are_demanded_follow_from_the_own_chain(files: TrustFiles
 
 def test_another_ones_certificate_is_refused_at_the_start(files: TrustFiles) -> None:
     for name, kind in (("n2", Kind.NODE), ("n1", Kind.RELAY)):
-        with pytest.raises(SettingsInvalid, match="the certificate is of"):
+        with pytest.raises(SettingsInvalid, match="the certificate belongs to"):
             load_agent_certificate(files, name, [kind])
     files.certificate.unlink()
     with pytest.raises(SettingsInvalid, match=r"identity\.pem"):
@@ -91,7 +91,7 @@ def test_a_relay_takes_the_agents_of_its_own_domain_only(
         assert "not global > region-a > edge-zone-a1" in result(domain, "n1")
     sibling = certificate_tree.authorities["edge-zone-a2"]
     false = authority_below(sibling, "edge-zone-a1", certificate_tree.made_at)
-    assert "by way of" in result("edge-zone-a1", "n1", authority=false)
+    assert "was issued under" in result("edge-zone-a1", "n1", authority=false)
     successor = authority_below(
         certificate_tree.authorities["region-a"], "edge-zone-a1", certificate_tree.made_at
     )
@@ -102,7 +102,7 @@ def test_a_relay_takes_the_agents_of_its_own_domain_only(
     alien = certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", authority=stranger)
     write_roots(alien.roots.parent, stranger.certificates[-1:])
     assert "neither a trusted root" in relay.check_agent(Shown(alien.read()), "n1")
-    assert relay.check_agent(Shown(None), "n1") == "no certificate was shown"
+    assert relay.check_agent(Shown(None), "n1") == "no client certificate was presented"
 
 
 async def test_a_renewal_counts_once_the_other_side_takes_it(

@@ -123,7 +123,7 @@ async def test_a_disk_that_refuses_fails_the_command(desk: Desk, tmp_path: Path)
     (tmp_path / "config").write_text("in the way")
     result = await desk.result_of(apply({"a": 1}))
     assert result.state == command_pb2.DELIVERY_STATE_FAILED
-    assert "cannot be written" in result.error_message
+    assert "cannot write" in result.error_message
 
 
 def test_a_cancel_stops_what_waits_and_nothing_else(desk: Desk) -> None:

@@ -55,7 +55,7 @@ def test_a_damaged_file_is_told_with_the_next_step(
 ) -> None:
     store.apply("n", {"a": 1.0}, NOW_US)
     (tmp_path / "config/n.json").write_text(damage)
-    with pytest.raises(StateUnavailable, match="apply it again"):
+    with pytest.raises(StateUnavailable, match="apply the configuration again"):
         store.read("n")
 
 

@@ -118,7 +118,7 @@ async def test_only_the_own_controller_can_order_a_wipe(
         if server == "controller":
             assert await asking == ("wipe", ZONE)
         else:
-            with pytest.raises(JoinRefused, match="nothing was sent"):
+            with pytest.raises(JoinRefused, match="no credentials were sent"):
                 await asking
     finally:
         await listener.stop(None)

@@ -188,7 +188,7 @@ def test_a_relay_that_offers_custody_gets_one_batch_and_cannot_hold_the_node() -
     assert left(link, effects) is LinkTrigger.SILENCE
     assert effects == [
         LinkClosed(
-            link.address, LinkTrigger.SILENCE, "the relay has no link to its controller", False
+            link.address, LinkTrigger.SILENCE, "the relay is not connected to its controller", False
         )
     ]
     for again in (frame(custody_offer={}), frame(heartbeat_ack={})):

@@ -15,7 +15,7 @@ def test_an_outage_counts_from_the_end_of_the_link_and_names_the_last_cause() ->
     watch.closed(
         LinkClosed("a:1", LinkTrigger.STREAM_ENDED, "refused", was_established=False), 130.0
     )
-    assert watch.status(145.0) == (False, "not linked for 45s: refused")
+    assert watch.status(145.0) == (False, "disconnected for 45s: refused")
 
 
 def test_a_pause_between_visits_is_in_order_until_the_next_visit_is_overdue() -> None:
@@ -24,8 +24,8 @@ def test_a_pause_between_visits_is_in_order_until_the_next_visit_is_overdue() ->
     watch = LinkWatch(link, 0.0)
     plan.pause_until(700.0)
     watch.closed(LinkClosed("a:1", LinkTrigger.VISIT_OVER, "", was_established=True), 100.0)
-    assert watch.status(100.0) == (True, "between two visits; the next is due in 10m")
+    assert watch.status(100.0) == (True, "idle; next scheduled connection in 10m")
     link.tick(700.0)
     assert watch.status(701.0).is_in_order
     overdue = watch.status(700.0 + SCHEDULE_GRACE_S)
-    assert overdue == (False, "not linked for 10s: a:1 has not answered yet")
+    assert overdue == (False, "disconnected for 10s: a:1 has not responded yet")

@@ -35,10 +35,11 @@ def test_unusable_pins_and_components_without_a_signer_are_named(tmp_path: Path)
 
     assert warnings() == ""
     file.write_text("name =")
-    assert "is unusable, so no release is installed: it is not TOML" in warnings()
+    assert "so all releases will be rejected: it is not TOML" in warnings()
     file.write_text(pins(Signer("build").pinned("app")))
-    assert (
-        warnings() == f"{file} has no signer for the component modem, so any release is installed"
+    assert warnings() == (
+        f"{file} has no signer for component modem, so its releases are installed without signature "
+        "verification"
     )
     file.chmod(0o666)
-    assert "is unusable" in warnings(by_service=True)
+    assert "so all releases will be rejected" in warnings(by_service=True)

@@ -261,7 +261,7 @@ async def test_a_ping_is_answered_without_a_fence() -> None:
     welcome, answer, goodbye = await frames_of(passage)
     assert welcome.fence == fence
     assert answer == nodelink_pb2.ConnectResponse(heartbeat_ack={"ping_ms": 77})
-    assert "lost its controller" in goodbye.goodbye.message
+    assert "lost its connection to the controller" in goodbye.goodbye.message
 
 
 async def test_an_agent_that_was_sent_away_is_told_nothing_more() -> None:

@@ -25,9 +25,9 @@ def test_loopback_is_dialled(address: str) -> None:
 )
 def test_without_tls_nothing_else_is(address: str) -> None:
     assert loaded(controllers=(address,), tls="tls").controllers == (address,)
-    with pytest.raises(SettingsInvalid, match="give it a certificate"):
+    with pytest.raises(SettingsInvalid, match="Provide a certificate"):
         loaded(controllers=(address,))
-    with pytest.raises(SettingsInvalid, match="give it a certificate"):
+    with pytest.raises(SettingsInvalid, match="Provide a certificate"):
         loaded(controllers=("localhost:1",), listen=address)
 
 

@@ -34,7 +34,7 @@ def test_it_is_durable_by_its_settings_and_private(tmp_path: Path) -> None:
 
 
 def test_a_directory_without_an_initialized_database_cannot_be_read(tmp_path: Path) -> None:
-    with pytest.raises(StateDirUnusable, match=r"holds no agent\.db"):
+    with pytest.raises(StateDirUnusable, match=r"agent\.db is missing"):
         open_read_only(tmp_path)
     STATE_FORMAT.mark(tmp_path)
     (tmp_path / "agent.db").touch()
@@ -57,7 +57,7 @@ def test_a_directory_of_a_later_version_goes_on_after_the_way_back(tmp_path: Pat
 def test_a_file_that_is_no_database_is_told_with_the_next_step(tmp_path: Path) -> None:
     STATE_FORMAT.mark(tmp_path)
     (tmp_path / "agent.db").write_text("something else, and long enough to be looked at" * 100)
-    with pytest.raises(StateDirUnusable, match="move it away to start over"):
+    with pytest.raises(StateDirUnusable, match="move the file aside to start over"):
         StateDir.open(tmp_path)
 
 

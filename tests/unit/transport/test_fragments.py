@@ -50,7 +50,7 @@ def test_the_message_that_waited_longest_is_dropped(max_messages: int, max_bytes
     ("change", "error"),
     [
         ({"total_bytes": 11}, "too large"),
-        ({"offset": 3, "data": b"d"}, "begins at byte 3"),
+        ({"offset": 3, "data": b"d"}, "starts at offset 3"),
         ({"data": b"cde"}, "malformed"),
         ({"data": b""}, "malformed"),
         ({"data": b"cx"}, "digest"),

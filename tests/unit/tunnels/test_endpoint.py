@@ -57,6 +57,6 @@ async def test_a_reader_that_stops_holds_back_its_sender_but_not_the_other_direc
 async def test_more_than_was_granted_breaks_the_tunnel() -> None:
     wire, written = Wire(asyncio.Queue(), asyncio.Queue()), asyncio.Queue[bytes]()
     wire.incoming.put_nowait(TunnelFrame(data=await endless()))
-    with pytest.raises(TunnelError, match="more than it was granted"):
+    with pytest.raises(TunnelError, match="exceeded its flow control window"):
         await Endpoint(wire, LocalIO(endless, written.put)).run()
     assert written.empty()

@@ -55,7 +55,7 @@ def test_the_owner_can_close_the_default_logs() -> None:
 
 def test_without_roles_only_the_owner_opens_a_log() -> None:
     request = TunnelRequest(logs={"component": "web"})
-    with pytest.raises(TunnelError, match="no controller on the way enforces roles"):
+    with pytest.raises(TunnelError, match="because RBAC is not enforced"):
         build_log_command(parse_settings(components=COMPONENTS), request)
     for tunnels in ({"default_logs": True}, {"logs": {"web": "nginx.service"}}):
         settings = parse_settings(components=COMPONENTS, tunnels=tunnels)

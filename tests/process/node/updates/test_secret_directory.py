@@ -99,7 +99,7 @@ def test_a_soak_waits_for_the_tpm_after_a_boot_and_keeps_its_way_back(box: Box) 
     box.boot()
     box.run_for(2 * SOAK_S)
     assert (box.files(), box.states()) == ({}, states)
-    assert "wait for the TPM" in box.measured.reason
+    assert "waiting for the TPM" in box.measured.reason
     assert box.store.secrets.masked(SECRET) == WITHHELD
 
     box.swtpm.start()
@@ -164,7 +164,7 @@ def test_after_a_clear_the_secrets_of_a_domain_come_again_and_the_own_are_lost(b
 
     assert box.send(own).endswith("set it again")
     assert not box.store.config_hash("default")
-    with pytest.raises(StateUnavailable, match="lost when its TPM was cleared or replaced"):
+    with pytest.raises(StateUnavailable, match="lost when the TPM was cleared or replaced"):
         box.store.read("default")
 
 
@@ -172,7 +172,7 @@ def test_only_a_new_secret_needs_the_tpm_and_waits_for_it(box: Box) -> None:
     known, new = box.sent(SECRET), config(port=box.encrypted("new"))
     box.swtpm.stop()
     assert not box.send(known)
-    assert "wait for the TPM" in box.send(new)
+    assert "waiting for the TPM" in box.send(new)
     box.swtpm.start()
     assert not box.send(new)
 
@@ -181,7 +181,7 @@ def test_a_directory_that_is_not_on_tmpfs_or_is_shared_gets_no_secret(box: Box) 
     earlier, shared = config(port=box.secret(SECRET)), Path(box.secrets_directory)
     shared.mkdir()
     shared.chmod(0o777)
-    for path, why in (("/proc/secrets", "not on tmpfs"), (shared, "other users can change it")):
+    for path, why in (("/proc/secrets", "not on tmpfs"), (shared, "writable by other users")):
         box.secrets_directory = str(path)
         assert why in box.send(config(port=box.encrypted("new")))
     assert SECRET in box.store.secrets.decrypted(earlier)
@@ -217,7 +217,7 @@ def test_what_others_have_put_on_tmpfs_is_not_used(box: Box, tmp_path: Path) -> 
     root.symlink_to(theirs := root.rename(root.with_name("theirs")))
     box.start()
     box.run_for(2)
-    assert "other users can change it" in box.measured.reason
+    assert "writable by other users" in box.measured.reason
     WorkDirectory(tmp_path / "work/app", AgentFiles(box.path, "work", "app"), str(root)).erase()
     assert files_with(theirs, SECRET)
 

@@ -209,7 +209,7 @@ async def test_a_token_is_shown_to_nobody_but_its_domains_controller(zone: Enrol
     async def verified(controller: VerifiedController, _: object) -> VerifiedController:
         return controller
 
-    with pytest.raises(JoinRefused, match="no root there has the fingerprint"):
+    with pytest.raises(JoinRefused, match="has no root CA with fingerprint"):
         await call_controller([zone.address], DOMAIN, PinnedRoots(fingerprint="0" * 64), verified)
     with pytest.raises(JoinRefused, match="not the controller of elsewhere"):
         await call_controller([zone.address], "elsewhere", zone.pinned, verified)

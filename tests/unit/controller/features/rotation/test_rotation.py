@@ -314,7 +314,7 @@ async def test_a_stolen_root_is_replaced_without_a_succession(tree: Tree, clock:
     add_roots(operator.directory, [operator.root.certificate])
     await to_thread(operator.advance, ROOT, SWITCH)
     await to_thread(operator.advance, ROOT, FINISH)
-    with pytest.raises(JoinRefused, match="is not trusted"):
+    with pytest.raises(JoinRefused, match="failed to verify the certificate"):
         await recovered(tree, own, agent_key)
     trust = read_domain_trust(tree.hosts[ROOT].replica.state, ROOT)
     assert trust is not None
