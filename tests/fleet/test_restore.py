@@ -194,7 +194,7 @@ def test_a_damaged_backup_or_a_wrong_key_changes_nothing(fleet: Fleet, tmp_path:
     for content, key_file, error in (
         (intact[:-10], key, "truncated"),
         (bytes(damaged), key, "damaged"),
-        (intact, wrong_key, "does not open the backup"),
+        (intact, wrong_key, "failed to decrypt the backup with the key"),
     ):
         backup.write_bytes(content)
         arguments = (backup, "--key-file", key_file)

@@ -252,7 +252,7 @@ def test_events_told_while_cut_off_arrive_in_order_and_a_flood_is_bounded(fleet:
         send_event(str(fleet.event_socket), program="noisy", type=f"flood-{number}")
     refused = fleet.observe("too-much", "noisy")
     assert refused.returncode == 1
-    assert "too many events of noisy" in refused.stderr
+    assert "too many events from noisy" in refused.stderr
     assert fleet.observe("second", "backup").returncode == 0
     wait_until(lambda: _reports_refused(fleet), "the agent told of the refused event")
     fleet.federation.processes[f"agent/{NODE}"].kill()

@@ -64,7 +64,7 @@ def test_the_node_writes_what_was_shown_and_follows_its_labels(site: Site, tmp_p
     create("{{ labels.site }}:{{ values.port }}\n")
     ctl("label", "node", "one", "site=lyon")
     assert "values.port is missing" in preview({}, 2)
-    assert "may not give" in preview({"souverix/files": {"other": ""}}, 2)
+    assert "not allowed to set file" in preview({"souverix/files": {"other": ""}}, 2)
     assert "+lyon:<secret " in preview({"port": "souverix-secret:a:b"}, 9)
     assert "@@ -0,0 +1 @@\n+lyon:80\n" in preview({"port": 80}, 9)
     ctl("apply", "-f", str(declared), "--yes")

@@ -189,7 +189,7 @@ def test_a_full_disk_refuses_payloads_and_nothing_else(tree: Tree, tmp_path: Pat
         pytest.skip("a disk to fill can be mounted by root only")
     digest = tree.upload()
     with SmallDisk(tree.federation.data_dir(ZONE) / "payloads", 2 * SIZE_BYTES):
-        with pytest.raises(InsufficientSpace, match="are reserved for other data"):
+        with pytest.raises(InsufficientSpace, match="reserved for other data"):
             tree.fetch(digest, "n1")
         assert tree.stored_bytes(digest) == 0
     tree.fetch(digest, "n1")
@@ -202,12 +202,12 @@ def test_the_volume_of_a_day_holds_over_restarts_and_the_zone_tells_what_waits(t
     config.write_text(f"{without_limits}\n[uplink]\nmax_mib_per_day = 8\n")
     for _ in range(2):
         tree.restart_zone()
-        with pytest.raises(PayloadUnavailable, match="are used up: it waits until"):
+        with pytest.raises(PayloadUnavailable, match="is used up; postponed until"):
             tree.fetch(digest, "n1")
         assert 8 * MIB <= tree.stored_bytes(digest) < 9 * MIB
         [missing] = tree.zone.stub.GetStatus(controller_pb2.GetStatusRequest()).missing_payloads
         assert missing.digest == digest
-        assert "are used up: it waits until" in missing.reason
+        assert "is used up; postponed until" in missing.reason
     config.write_text(without_limits)
     tree.restart_zone()
     tree.fetch(digest, "n1")
@@ -230,5 +230,5 @@ def test_an_update_waits_for_the_window_of_its_link_and_says_so(tree: Tree, tmp_
         f"[components.gateway]\nupdater = 'files'\nenvironment = {{ DIRECTORY = '{tmp_path}' }}\n"
     )
     federation.start_agent(ZONE, "gateway-1", "--config", str(settings))
-    reason = f"payloads are fetched at {window} only: it waits until "
+    reason = f"transfers are allowed only during {window}; postponed until "
     wait_until(lambda: reason in ctl.run("describe", "node", "gateway-1").out, "the reason")

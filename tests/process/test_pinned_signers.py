@@ -165,12 +165,18 @@ def test_a_node_follows_its_pins_and_refuses_what_its_controller_makes_up(site: 
     (archive, evil), old, new = site.pack("evil"), site.pack("1")[1], site.pack("4")[1]
     site.zone("create", "payload", archive)
     lies: list[tuple[tuple[Any, ...], str]] = [
-        (("5", ""), "it has no content"),
-        (("6", evil), "it is not signed"),
-        (("7", evil, evil, THIEF.statement(evil, "7", 7)), "it has no statement"),
-        (("4", evil, new, BUILD.statement(new, "4", 4)), "its content is not the one"),
-        (("9", old, old, BUILD.statement(old, "1", 1)), "build has signed it as app 1"),
-        (("1", old, old, BUILD.statement(old, "1", 1)), "its counter 1 is below 3"),
+        (("5", ""), "no artifact is registered for the version"),
+        (("6", evil), "the release is not signed"),
+        (("7", evil, evil, THIEF.statement(evil, "7", 7)), "no release statement"),
+        (
+            ("4", evil, new, BUILD.statement(new, "4", 4)),
+            "the artifact does not match the signed digest",
+        ),
+        (("9", old, old, BUILD.statement(old, "1", 1)), "build signed this artifact as app 1"),
+        (
+            ("1", old, old, BUILD.statement(old, "1", 1)),
+            "downgrade not allowed: release counter 1 is below 3",
+        ),
     ]
     for lie, cause in lies:
         site.lie(*lie)
@@ -206,7 +212,7 @@ def test_a_lying_controller_adds_only_what_is_signed_under_that_name(site: Site)
     add("unnamed", "1", "unnamed", BUILD)
     await_report("no signer is pinned for unnamed")
     add("web", "2", "web", THIEF)
-    await_report("no signer who is pinned for web has signed it")
+    await_report("no signature from a signer pinned for web")
     add("web", "3", "app", BUILD)
     await_report("the release needs a souverix.toml with component")
     add("web", "4", "web", BUILD)
@@ -247,11 +253,14 @@ def test_files_follow_the_signed_release_and_no_lie_about_them_runs_a_program(si
     escape = f"{{{{ cycler.__init__.__globals__.os.system('{run}') }}}}"
     lies: list[tuple[dict[str, Any], str]] = [
         ({FILES_KEY: {"../current/souverix.toml": f"validate = '{run}'"}}, "a relative path"),
-        ({FILES_KEY: {"more.conf": f"run {run}"}}, "may not give the file more.conf"),
-        ({FILES_KEY: {"app.conf": f"run {run}"}}, "may not give the file app.conf"),
+        ({FILES_KEY: {"more.conf": f"run {run}"}}, "not allowed to set file more.conf"),
+        ({FILES_KEY: {"app.conf": f"run {run}"}}, "not allowed to set file app.conf"),
         ({FILES_KEY: {"motd": escape}}, "motd, line 1"),
-        ({"name": f"a\nrun {run}\n"}, "values.name has a line break"),
-        ({"name": f"wrong $({run}) {escape}", "validate": run}, "not valid: name wrong $(touch"),
+        ({"name": f"a\nrun {run}\n"}, "values.name contains a line break"),
+        (
+            {"name": f"wrong $({run}) {escape}", "validate": run},
+            "validation failed: name wrong $(touch",
+        ),
     ]
     for number, (values, cause) in enumerate(lies):
         desired = action_pb2.ResolvedConfig()
@@ -263,6 +272,6 @@ def test_files_follow_the_signed_release_and_no_lie_about_them_runs_a_program(si
     archive, unsigned = site.pack("evil")
     site.zone("create", "payload", archive)
     site.lie("6", unsigned)
-    site.await_refusal("6", "it is not signed")
+    site.await_refusal("6", "the release is not signed")
     assert not marker.exists()
     assert [each.read_text() for each in file.parent.iterdir()] == ["name a at oslo"]

@@ -108,7 +108,7 @@ def test_a_version_without_content_is_warned_of_and_explained(site: Site) -> Non
     assert "no artifact is registered for app 2.0.0" in site.ctl(*plan, "2.0.0").out
 
     rollout = site.roll_out("typo", "--version", "app=2.0.0")
-    wait_until(lambda: "there is no archive" in rollout.do("status"), "the node's reason")
+    wait_until(lambda: "no archive is available" in rollout.do("status"), "the node's reason")
     rollout.explains("WAIT", {node.id: "updating"})
     assert (node.runs(), node.starts()) == ("app 1.0", [])
 

@@ -50,8 +50,8 @@ async def test_a_program_that_says_later_is_called_again(
     ("script", "cause"),
     [
         ("echo no node has room; exit 1", "export-data failed: no node has room"),
-        ("echo done", "printed no file=PATH"),
-        ("echo file=nothing", "nothing cannot be read: No such file"),
+        ("echo done", "did not print a file=PATH line"),
+        ("echo file=nothing", "failed to read export file .*nothing: No such file"),
     ],
 )
 async def test_a_failed_step_says_why(tmp_path: Path, script: str, cause: str) -> None:
@@ -61,7 +61,7 @@ async def test_a_failed_step_says_why(tmp_path: Path, script: str, cause: str) -
 
 async def test_without_a_program_a_person_must_act(tmp_path: Path) -> None:
     nothing = DecommissionHooks(DecommissioningSettings(), tmp_path, "edge-7")
-    with pytest.raises(CommandRefused, match="no program for DECOMMISSION_STEP_DATA_EXPORTED"):
+    with pytest.raises(CommandRefused, match="no hook for DECOMMISSION_STEP_DATA_EXPORTED"):
         await nothing.complete(EXPORTED)
     with pytest.raises(CommandRefused):
         await nothing.complete(lifecycle_pb2.DECOMMISSION_STEP_AUDIT_CLOSED)

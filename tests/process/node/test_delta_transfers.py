@@ -188,7 +188,7 @@ async def test_a_node_with_a_damaged_base_gets_the_whole_payload(
     node = Node(tmp_path / "node", root, OLD)
     node.damage(OLD_DIGEST)
     assert await node.fetch() == NEW
-    assert [vars(record)["error"] for record in caplog.records] == ["the base is damaged"]
+    assert [vars(record)["error"] for record in caplog.records] == ["the delta base is corrupt"]
     assert node.files() == {OLD_DIGEST, NEW_DIGEST}
 
 
@@ -237,7 +237,7 @@ async def test_a_false_delta_gives_way_to_the_whole_payload(
     liar.max_bytes = 2**40
     assert await node.fetch() == NEW
     assert [record.message for record in caplog.records] == [
-        "delta unusable; fetching the whole payload"
+        "failed to use delta; downloading the full payload"
     ]
 
 

@@ -73,14 +73,14 @@ async def test_a_script_tells_an_event_that_reaches_the_controller(tmp_path: Pat
 async def test_an_invalid_line_gets_its_error_and_loses_no_other(socket: str) -> None:
     good = json.dumps({"program": "cron", "type": "ran"})
     wrong = {
-        "{": "not JSON",
-        "[" * 10_000: "not JSON",
+        "{": "not valid JSON",
+        "[" * 10_000: "not valid JSON",
         "[]": "a JSON object",
         "{}": "program must be",
         '{"program": "cron", "type": "ran", "severity": ["error"]}': "severity must be one of info",
         '{"program": "cron", "type": "ran", "severe": 1}': "severe",
         '{"program": "cron", "type": "ran", "text": "\\ud800"}': "",
-        '{"program": "cron", "type": "ran", "event_time": "2027-01-15T08:00:00Z"}': "sets the time",
+        '{"program": "cron", "type": "ran", "event_time": "2027-01-15T08:00:00Z"}': "event_time must not be set",
     }
     told = await answers(socket, good, *wrong, good)
     assert told[0] == told[-1] == "ok"
@@ -88,7 +88,7 @@ async def test_an_invalid_line_gets_its_error_and_loses_no_other(socket: str) ->
     for answer, problem in zip(told[1:-1], wrong.values(), strict=True):
         assert answer.startswith("error: ")
         assert problem in answer
-    assert "at most" in (await answers(socket, b"x" * (MAX_LINE_BYTES + 1)))[0]
+    assert "must not exceed" in (await answers(socket, b"x" * (MAX_LINE_BYTES + 1)))[0]
 
 
 async def test_connections_are_limited(socket: str) -> None:
@@ -103,7 +103,7 @@ async def test_connections_are_limited(socket: str) -> None:
 async def test_without_an_agent_the_command_says_so(tmp_path: Path) -> None:
     ran = await observe(str(tmp_path / "events.sock"), "ran", "--program", "cron")
     assert ran.exit_code == 1
-    assert "no agent answers at" in ran.stderr
+    assert "failed to reach the agent at" in ran.stderr
     assert "--socket" in ran.stderr
 
 

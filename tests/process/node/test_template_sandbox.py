@@ -25,10 +25,13 @@ def test_a_check_needs_no_values() -> None:
 @pytest.mark.parametrize(
     ("source", "cause"),
     [
-        ("{{ ('x' * values.port * 100000) | length }}", "line 1: it needs too much memory"),
+        (
+            "{{ ('x' * values.port * 100000) | length }}",
+            "line 1: the template uses too much memory",
+        ),
         (
             "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}",
-            "processor time",
+            "CPU time limit",
         ),
     ],
 )

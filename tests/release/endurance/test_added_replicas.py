@@ -101,7 +101,9 @@ def test_a_controller_grows_to_three_replicas_and_loses_its_first(
     token, request, answer = create_token("r3"), directory / "request", directory / "answer"
     join(3, token, "--request-out", request)
     ctl("pki", "admit", request, "--out", answer)
-    assert "does not open" in join(STRANGER, token, "--answer", answer, code=1)
+    assert "failed to decrypt the backup with the key" in join(
+        STRANGER, token, "--answer", answer, code=1
+    )
     join(3, token, "--answer", answer)
     start_replica(3)
     others = [federation.address(ROOT, 2), federation.address(ROOT, 3)]

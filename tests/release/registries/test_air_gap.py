@@ -166,5 +166,7 @@ def test_a_signed_image_crosses_the_gap_in_four_commands_and_the_node_verifies_i
     gap.top("create", "image", f"{registry.address}/web:3.0", "--domain", TOP)
     gap.top("create", "policy", f"{TOP}/web", "--version", "web=3.0", "--enforced", "--yes")
     assert f"for {OWN}: 4 of its 5 payloads" in gap.carry(gap.top, ZONE)
-    assert "it is not signed" in gap.wait_for_update("3.0", "FAILED")["updates"][0]["reason"]
+    assert (
+        "the release is not signed" in gap.wait_for_update("3.0", "FAILED")["updates"][0]["reason"]
+    )
     assert gap.running() == "signed"

@@ -52,7 +52,7 @@ def test_a_backup_is_read_as_it_was_written() -> None:
 
 def test_members_that_nobody_reads_are_verified_too() -> None:
     assert [member.name for member in BackupReader(io.BytesIO(PLAIN)).members()] == [*MEMBERS]
-    with pytest.raises(InvalidBackup, match="damaged in blobs/"):
+    with pytest.raises(InvalidBackup, match="checksum mismatch in blobs/"):
         for _ in BackupReader(io.BytesIO(PLAIN.replace(b"blobblob", b"blobBlob", 1))).members():
             pass
 
@@ -63,7 +63,7 @@ def test_an_encrypted_backup_opens_with_its_keys_only() -> None:
     assert read(ENCRYPTED, SECOND_KEY) == MEMBERS
     with pytest.raises(BackupEncrypted):
         read(ENCRYPTED)
-    with pytest.raises(InvalidBackup, match="does not open the backup"):
+    with pytest.raises(InvalidBackup, match="failed to decrypt the backup with the key"):
         read(ENCRYPTED, EncryptionKey.generate())
     assert "age" not in [thread.name for thread in threading.enumerate()]
 
@@ -124,7 +124,7 @@ def test_an_encrypted_backup_cannot_be_cut_off_between_two_pieces_or_prolonged()
     # The header, a nonce, and a chunk with its tag.
     end = ENCRYPTED.index(b"\n", ENCRYPTED.index(b"\n--- ") + 1) + 1 + 16 + 64 * 1024 + 16
     for data in (ENCRYPTED[:end], ENCRYPTED + b"more"):
-        with pytest.raises(InvalidBackup, match="truncated or damaged"):
+        with pytest.raises(InvalidBackup, match="truncated or corrupt"):
             read(data, KEY)
 
 
@@ -154,7 +154,7 @@ def test_other_files_are_refused() -> None:
 
 
 def test_a_manifest_that_is_no_text_is_refused() -> None:
-    with pytest.raises(InvalidBackup, match="its manifest cannot be read"):
+    with pytest.raises(InvalidBackup, match="its manifest cannot be parsed"):
         BackupReader(io.BytesIO(PLAIN.replace(b"region-a", b"\xffegion-a", 1)))
 
 

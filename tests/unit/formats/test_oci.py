@@ -38,7 +38,7 @@ def test_a_swapped_document_breaks_the_chain(position: int) -> None:
     digest = two_platforms(blobs)
     swapped = blobs.image(digest, "amd64").blobs[position].digest
     blobs[swapped] = blobs[swapped].replace(b" ", b"\t")
-    with pytest.raises(oci.InvalidImage, match=f"{swapped} has another digest"):
+    with pytest.raises(oci.InvalidImage, match=f"{swapped} does not match its digest"):
         blobs.image(digest, "amd64")
 
 
@@ -51,7 +51,7 @@ def test_an_image_for_another_platform_is_refused() -> None:
     with pytest.raises(oci.InvalidImage, match="is for amd64, arm64, not for riscv64"):
         blobs.image(two_platforms(blobs), "riscv64")
     mislabelled = blobs.index({**single, "platform": {"os": "linux", "architecture": "amd64"}})
-    with pytest.raises(oci.InvalidImage, match="listed for amd64, but is for arm64"):
+    with pytest.raises(oci.InvalidImage, match="as amd64, but the image is built for arm64"):
         blobs.image(mislabelled, "amd64")
 
 

@@ -56,7 +56,9 @@ def test_the_longest_chain_fits_its_file() -> None:
 
 def test_only_the_root_at_the_end_names_the_next_one() -> None:
     once = extend_chain([], GENESIS, FIRST, SECOND)
-    with pytest.raises(InvalidRootFile, match="the chain ends with root " + raw(SECOND).hex()):
+    with pytest.raises(
+        InvalidRootFile, match=r"not the latest root in the chain \(" + raw(SECOND).hex()
+    ):
         extend_chain(once.successions, GENESIS, FIRST, THIRD)
     with pytest.raises(InvalidRootFile, match="missing a valid signature"):
         extend_chain([], GENESIS, SECOND, THIRD)
@@ -69,7 +71,9 @@ def test_the_genesis_must_be_the_chains() -> None:
     another = create_genesis(
         Ed25519Signer(FIRST), Ed25519Signer.generate(), "global-control", "global"
     )
-    with pytest.raises(InvalidRootFile, match="the genesis is of another root or federation"):
+    with pytest.raises(
+        InvalidRootFile, match="the genesis record belongs to another root or federation"
+    ):
         extend_chain(once.successions, another, SECOND, THIRD)
 
 

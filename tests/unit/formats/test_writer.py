@@ -103,7 +103,7 @@ def test_a_run_that_does_not_follow_the_one_before_is_not_written(tmp_path: Path
     policies = [run for run in export.runs if run.first_sequence > 1]
     for run in (policies[0], policies[2]):
         writer.put_run(run)
-    with pytest.raises(ValueError, match="goes on at"):
+    with pytest.raises(ValueError, match="is not contiguous"):
         writer.finish()
     writer.discard()
     assert list(tmp_path.iterdir()) == []

@@ -102,7 +102,7 @@ async def test_what_has_arrived_of_a_content_is_kept_for_the_next_attempt(tmp_pa
 @pytest.mark.parametrize(
     ("error", "is_linked", "waits_s"),
     [
-        (PayloadPostponed("it waits until 22:00"), True, 0.0),
+        (PayloadPostponed("postponed until 22:00"), True, 0.0),
         (InsufficientSpace("the disk is full"), True, 0.0),
         (PayloadUnavailable("the parent is away"), True, MAX_STALL_S),
         (PayloadUnavailable("the relay is away"), False, MAX_OUTAGE_S),
@@ -153,7 +153,7 @@ async def test_what_no_updater_can_get_is_refused(
     [
         ((UpdateState.SUCCEEDED,), ""),
         ((UpdateState.ROLLED_BACK,), "ROLLED_BACK: it did not come up"),
-        ((), "has not restarted"),
+        ((), "did not restart"),
     ],
 )
 async def test_a_restart_keeps_what_is_known_of_the_component(
@@ -233,7 +233,7 @@ async def test_a_refused_version_is_reported_and_its_configuration_is_not_applie
     refused = configuring({"a": 1}, "gateway")
     refused.components["gateway"].target_version = "2"
     refused.components["gateway"].release.rejection = "it is for arm64"
-    with pytest.raises(UpdateFailed, match="version 2 is held back: it is for arm64"):
+    with pytest.raises(UpdateFailed, match="version 2 is blocked: it is for arm64"):
         await node.applier.apply(refused, "c1")
     async with node.running():
         node.applier.receive(refused)
@@ -279,7 +279,7 @@ async def test_only_the_component_whose_secret_is_missing_waits(tmp_path: Path) 
     async with node.running():
         node.applier.receive(desired)
         await until(lambda: node.components.target("gateway").version == "2")
-        assert "has not sent the secret password" in node.components.fetching["db"].reason
+        assert "did not send secret password" in node.components.fetching["db"].reason
         assert node.components.target("db").is_empty
         complete = action_pb2.ResolvedConfig(secrets={compute_secret_id(text): "for this node"})
         complete.MergeFrom(desired)

@@ -62,7 +62,7 @@ async def test_a_command_is_carried_out_by_a_node_whose_clock_is_a_year_ahead(de
             command("c", apply_config=action_pb2.ResolvedConfig(policy="x" * 129)),
             "at most 128 bytes",
         ),
-        (command("c", expire_us=0, left_us=0), "needs a send_time"),
+        (command("c", expire_us=0, left_us=0), "requires a valid send_time"),
     ],
     ids=[
         "no-document",
@@ -116,7 +116,7 @@ async def test_a_node_that_nothing_governs_says_so(desk: Desk) -> None:
     action = command_pb2.ApplyDesiredState()
     result = await desk.result_of(command("c", apply_desired_state=action))
     assert result.state == REJECTED
-    assert "nothing is declared for this node" in result.error_message
+    assert "this node has no desired state" in result.error_message
 
 
 async def test_a_disk_that_refuses_fails_the_command(desk: Desk, tmp_path: Path) -> None:
@@ -192,20 +192,20 @@ async def test_nobody_can_have_a_node_wiped_by_command(desk: Desk) -> None:
     step = lifecycle_pb2.DECOMMISSION_STEP_WIPED
     result = await desk.result_of(command("c", complete_step=command_pb2.CompleteStep(step=step)))
     assert result.state == REJECTED
-    assert "does not wipe itself by command" in result.error_message
+    assert "cannot be wiped by a command" in result.error_message
 
 
 async def test_a_step_without_a_program_is_rejected(desk: Desk) -> None:
     result = await desk.result_of(command("c", complete_step=command_pb2.CompleteStep(step=1)))  # type: ignore[arg-type]
     assert result.state == REJECTED
-    assert "do it by hand" in result.error_message
+    assert "perform the step manually" in result.error_message
 
 
 async def test_a_script_that_the_owner_has_not_allowed_is_rejected(desk: Desk) -> None:
     script = command_pb2.RunScript(script="/bin/rm")
     result = await desk.result_of(command("c", run_script=script))
     assert result.state == REJECTED
-    assert "has not allowed a script '/bin/rm'; allowed are: clean" in result.error_message
+    assert "script '/bin/rm' is not allowed on this node (allowed: clean)" in result.error_message
 
 
 async def test_the_end_of_the_logs_becomes_a_blob_of_the_inventory(desk: Desk) -> None:
@@ -224,7 +224,7 @@ async def test_the_end_of_the_logs_becomes_a_blob_of_the_inventory(desk: Desk) -
 
 
 async def test_a_node_without_named_logs_rejects_their_collection(tmp_path: Path) -> None:
-    with pytest.raises(CommandRefused, match="named no `logs`"):
+    with pytest.raises(CommandRefused, match="no logs are configured"):
         CollectedLogs([], tmp_path).collect()
 
 
@@ -269,5 +269,5 @@ def test_too_many_commands_that_cannot_be_recorded_end_the_stream(desk: Desk) ->
         desk.commands.receive(command("expired", left_us=0))
         for number in range(MAX_OPEN):
             desk.commands.receive(command(str(number)))
-        with pytest.raises(StateUnavailable, match="cannot be recorded: full"):
+        with pytest.raises(StateUnavailable, match="waiting to be written to disk .*: full"):
             desk.commands.receive(command("one more"))

@@ -81,7 +81,7 @@ def test_without_the_updating_process_the_health_is_not_known(tmp_path: Path) ->
     state = described(components(tmp_path, gateway=Measurement(version="1", health="ok")), OK)
     assert (state.runtime.health, state.runtime.health_reason) == (
         UNKNOWN,
-        "gateway: no process updates the components",
+        "gateway: the updater service is not running",
     )
 
 
@@ -183,7 +183,7 @@ async def test_a_command_fails_if_nothing_updates_the_component(
     monkeypatch.setattr("souverix.node.work.components.MAX_UPDATER_DOWN_S", 0)
     known = components(tmp_path, gateway=Measurement(version="1"))
     standing = Target(version="1")
-    with pytest.raises(UpdateFailed, match="no process updates the components"):
+    with pytest.raises(UpdateFailed, match="the updater service is not running"):
         await known.update_to("gateway", Target(version="2", command="c1", standing=standing))
     assert known.target("gateway") == standing, "it is not tried later either"
 

@@ -73,7 +73,7 @@ def test_events_are_sent_in_order_with_the_other_reports(desk: Desk) -> None:
 def test_a_program_that_tells_too_much_is_refused_and_that_is_told(desk: Desk) -> None:
     desk.tell("again", "noisy", count=60)
     for _ in range(7):
-        with pytest.raises(EventRefused, match="60 are allowed at once, and then one every 60"):
+        with pytest.raises(EventRefused, match="a burst of 60, then one every 60"):
             desk.tell("too much", "noisy")
     desk.tell("heard", "quiet")
     desk.events.report_refused()
@@ -91,7 +91,7 @@ def test_programs_that_change_their_names_are_counted_together(desk: Desk) -> No
             desk.tell("", program=f"p{number}")
     desk.events.report_refused()
     told = desk.told()[-1]
-    assert told.text == f"{MAX_PROGRAMS * 2} events were refused, because there were too many"
+    assert told.text == f"{MAX_PROGRAMS * 2} events were rejected by the rate or backlog limit"
     assert told.values["others"] == str(MAX_PROGRAMS)
 
 
@@ -101,7 +101,7 @@ def test_the_room_for_events_is_shared_and_state_reports_have_their_own(tmp_path
     for _ in range(512):
         desk.clock.monotonic_s += 60
         desk.tell("again", "noisy")
-    with pytest.raises(EventRefused, match="512 events of noisy wait for a controller"):
+    with pytest.raises(EventRefused, match="512 events from noisy are waiting to be sent"):
         desk.tell("too much", "noisy")
     desk.tell("heard", "quiet")
     desk.backlog.append(state_report("1.1"), {})
@@ -125,11 +125,11 @@ def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
     ("fields", "problem"),
     [
         ({"program": ""}, "program must be"),
-        ({"program": AGENT}, "is the agent itself"),
+        ({"program": AGENT}, "is reserved for the agent"),
         ({"type": "two words"}, "type must be"),
         ({"text": "two\nlines"}, "text must be one line"),
         ({"text": "x" * (MAX_TEXT + 1)}, "at most 500"),
-        ({"values": {"": "x"}}, "name of a value"),
+        ({"values": {"": "x"}}, "value names must be"),
         ({"values": {"size": "\x1b[2J"}}, "value size must be one line"),
         ({"values": {str(n): "" for n in range(MAX_VALUES + 1)}}, "at most 16 values"),
     ],

@@ -109,7 +109,7 @@ async def test_a_payload_is_absent_only_if_no_replica_has_it(serving: Any, tmp_p
         await fetch(DIGEST, tmp_path, replicas(addresses[:1]))
     with pytest.raises(PayloadUnavailable):
         await fetch(DIGEST, tmp_path, replicas(addresses))
-    with pytest.raises(PayloadNotFound, match="not of the form"):
+    with pytest.raises(PayloadNotFound, match="invalid digest"):
         await fetch("sha256:../../etc/passwd", tmp_path, replicas(addresses))
     assert not files_in(tmp_path)
 

@@ -37,6 +37,6 @@ async def test_an_order_is_not_carried_out_again_or_on_a_machine_that_was_enroll
     assert not has_wipe_order(tmp_path)
     (tmp_path / WIPE_FILE).write_text(json.dumps(asdict(order)))
     assert has_wipe_order(tmp_path)
-    with pytest.raises(StateDirUnusable, match="was to wipe itself"):
+    with pytest.raises(StateDirUnusable, match="received a wipe order"):
         await wipe(Settings(state_dir=str(tmp_path)), asyncio.Event())
     assert new.read().leaf

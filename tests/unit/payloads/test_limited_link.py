@@ -42,7 +42,7 @@ async def test_the_volume_of_a_day_holds_over_restarts(tmp_path: Path) -> None:
     assert await arrived(tmp_path, limits, 2 * MIB) == 2 * MIB
     usage = read_usage(tmp_path)
     assert usage.carried_bytes == 2 * MIB
-    assert usage.waits.startswith(f"{DIGEST}: the 2 MiB of this day are used up")
+    assert usage.waits.startswith(f"{DIGEST}: the daily transfer limit of 2 MiB is used up")
 
 
 async def test_a_closed_link_carries_no_question_for_a_delta(tmp_path: Path) -> None:
@@ -51,7 +51,7 @@ async def test_a_closed_link_carries_no_question_for_a_delta(tmp_path: Path) -> 
     )
     assert await find_delta(DIGEST, []) is None
     assert [piece async for piece in source(DIGEST, 0)]
-    with pytest.raises(PayloadPostponed, match="are used up"):
+    with pytest.raises(PayloadPostponed, match="is used up"):
         await find_delta(DIGEST, [])
 
 

@@ -33,7 +33,7 @@ def at(text: str) -> datetime:
 )
 def test_payloads_wait_for_the_window(window: str, now: str, until: str) -> None:
     blocker = LinkBudget(LinkLimits(window=window)).blocker(at(now))
-    assert blocker.rpartition("waits until ")[2] == until
+    assert blocker.rpartition("postponed until ")[2] == until
 
 
 def test_a_window_keeps_its_local_time_when_the_clocks_change() -> None:
@@ -62,7 +62,7 @@ def test_a_used_up_volume_waits_for_the_next_day(
 ) -> None:
     limits = LinkLimits(max_mib_per_day=10, window=window)
     budget = LinkBudget(limits, "2026-12-24", used_mib * MIB)
-    assert budget.blocker(at(now)).rpartition("waits until ")[2] == until
+    assert budget.blocker(at(now)).rpartition("postponed until ")[2] == until
 
 
 def test_the_link_rests_so_long_that_it_keeps_to_its_rate() -> None:

@@ -87,5 +87,5 @@ async def test_a_receiver_that_grants_nothing_is_given_up() -> None:
         await asyncio.Event().wait()
         yield Grant()
 
-    with pytest.raises(PayloadUnavailable, match="asks for no more"):
+    with pytest.raises(PayloadUnavailable, match="stopped requesting data"):
         _ = [piece async for piece in pace_chunks(whole(b"x"), Grant(), silence())]

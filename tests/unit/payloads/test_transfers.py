@@ -162,7 +162,7 @@ async def test_uploads_stay_and_the_least_recently_used_of_the_others_make_room(
     present = [(await payloads.stat(digest)).stored_bytes for digest in digests]
     assert present == [1000, 0, 1000, 1000]
     too_large = Parent(bytes(2001))
-    with pytest.raises(InsufficientSpace, match="payloads may take 3000"):
+    with pytest.raises(InsufficientSpace, match="the payload storage limit is 3000"):
         await payloads.take(sha256_digest(too_large.content), too_large.send)
 
 
@@ -177,7 +177,7 @@ async def test_a_copy_that_an_undo_needs_makes_no_room(tmp_path: Path) -> None:
     await read(payloads, digests[2])
     assert await payloads.complete() == sorted(digests[::2])
     too_large = Parent(bytes(1001))
-    with pytest.raises(InsufficientSpace, match="kept for rollbacks of domains/a/policies/p1"):
+    with pytest.raises(InsufficientSpace, match="retained for rollbacks of domains/a/policies/p1"):
         await payloads.take(sha256_digest(too_large.content), too_large.send)
 
 
@@ -198,7 +198,7 @@ async def test_a_payload_does_not_take_the_last_space_of_the_disk(
 
 async def test_without_a_source_a_payload_must_be_uploaded(tmp_path: Path) -> None:
     payloads = payloads_in(tmp_path, None)
-    with pytest.raises(PayloadNotFound, match="was not uploaded here"):
+    with pytest.raises(PayloadNotFound, match="has not been uploaded"):
         await read(payloads)
     await payloads.take(DIGEST, Parent().send)
     assert await read(payloads, offset=len(CONTENT) - 3) == CONTENT[-3:]

@@ -125,8 +125,8 @@ def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None
     ("part", "answer", "told"),
     [
         ("tag", Answer(200, ENDLESS), "more than 4194304 bytes"),
-        ("tag", Answer(200, b"<html>"), "not JSON"),
-        ("tag", Answer(200, gzip.compress(b"{}"), {"Content-Encoding": "gzip"}), "not JSON"),
+        ("tag", Answer(200, b"<html>"), "not valid JSON"),
+        ("tag", Answer(200, gzip.compress(b"{}"), {"Content-Encoding": "gzip"}), "not valid JSON"),
         (
             "tag",
             Answer(404, b'{"errors":[{"message":"manifest unknown"}]}'),

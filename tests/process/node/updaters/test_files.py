@@ -189,9 +189,9 @@ def test_the_same_version_with_another_content_and_the_way_back(
         ("rm 'a b'", "a b is missing"),
         ("echo other > 'a b'", "a b was changed"),
         (r"echo other > 'unit\x2d'", r"unit\x2d was changed"),
-        ("rm 'a b'; mkfifo 'a b'", "a b is not a file"),
+        ("rm 'a b'; mkfifo 'a b'", "a b is not a regular file"),
         ("chmod a-x run", "run is not executable"),
-        ("ln -sf 'a b' link", "link is not the link that it was"),
+        ("ln -sf 'a b' link", "link is not the expected symlink"),
         ("touch run; echo > new; echo > state.db; echo > __pycache__/a.pyc", ""),
     ],
 )
@@ -228,7 +228,7 @@ def test_health(updater: Updater) -> None:
     assert updater.inspect()["health"] == "failed"
     assert updater.inspect()["reason"] == r"bad \n news"
     updater.environment["CHECK"] = "false"
-    assert updater.inspect()["reason"] == "CHECK fails"
+    assert updater.inspect()["reason"] == "the CHECK command exited with code 1"
     updater.environment["CHECK"] = "true"
     assert updater.inspect()["health"] == "ok"
 
@@ -258,16 +258,16 @@ def test_what_is_no_archive_is_refused(updater: Updater, place: Path, new: Targe
     new.payload.write_bytes(b"no archive")
     code, output = updater.call("stage", new)
     assert code == REFUSED
-    assert output.endswith("this is not a tar archive\n")
+    assert output.endswith("the artifact is not a tar archive\n")
     assert os.listdir(place / "releases") == ["1.0"]
 
 
 def test_without_an_archive_it_waits(updater: Updater) -> None:
     assert updater.call("stage", Target("2.0")) == (
         NOT_NOW,
-        "there is no archive of this version\n",
+        "no archive is available for this version\n",
     )
-    assert updater.call("apply", Target("2.0")) == (1, "this version is not unpacked\n")
+    assert updater.call("apply", Target("2.0")) == (1, "this version is not unpacked on the node\n")
 
 
 def test_killed_while_it_unpacks(

@@ -110,7 +110,7 @@ def test_updates_end_as_they_should(tmp_path: Path) -> None:
 
     state, reason = gateway.set_target("4.0", gateway.store_bytes(b"no archive"), '{"port":4}')
     assert state == UpdateState.FAILED
-    assert "this is not a tar archive" in reason
+    assert "the artifact is not a tar archive" in reason
     assert gateway.state == ("releases/2.0", '{"port":2}')
 
 

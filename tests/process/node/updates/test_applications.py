@@ -153,9 +153,9 @@ def test_a_failed_release_is_taken_back_with_the_commands_of_the_one_before(
         ("web", application("other", "1"), 'component = "web"'),
         ("web", application("web", "1", "systemd"), 'updater = "files"'),
         ("web", b"no archive", "souverix.toml"),
-        ("web", application("web", "1", UNIT="own.service"), "is the unit of own"),
+        ("web", application("web", "1", UNIT="own.service"), "is already used by own"),
         ("taken", b"", "overlaps"),
-        ("precious", b"", "is not of an application"),
+        ("precious", b"", "is not managed by Souverix"),
     ],
     ids=["name", "updater", "manifest", "unit", "directory of a component", "other directory"],
 )
@@ -172,13 +172,13 @@ def test_two_applications_do_not_share_a_unit_or_choose_their_directory(node: No
     for name in ("web", "second"):
         content = application(name, "1", UNIT="web.service", DIRECTORY=str(node.path))
         update = node.follow(node.release("1", content, name), name)
-    assert "is the unit of web" in update.reason
+    assert "is already used by web" in update.reason
     assert node.calls() == ["start web 1"]
 
 
 def test_the_agent_cannot_choose_an_updater_or_skip_the_verification(node: Node) -> None:
     target = replace(node.release("1", application("web", "1", "systemd")), updater="systemd")
-    assert "has not allowed" in node.follow(target).reason
+    assert "is not allowed by applications.updaters" in node.follow(target).reason
     node.pins_file.write_text(pins(OWNER.pinned("own")))
     target = node.release("2")
     assert "no signer is pinned for web" in node.follow(target).reason
@@ -244,8 +244,8 @@ def test_a_directory_that_others_can_write_is_warned_of_and_not_used(node: Node)
     assert not [*find_config_warnings(settings)]
     node.apps.mkdir()
     node.apps.chmod(0o777)
-    assert "others than its owner" in next(find_config_warnings(settings)).message
-    assert "others than its owner" in node.follow(node.release("1")).reason
+    assert "writable by group or others" in next(find_config_warnings(settings)).message
+    assert "writable by group or others" in node.follow(node.release("1")).reason
 
 
 def test_a_removal_keeps_what_the_application_has_written_where_it_starts(node: Node) -> None:
@@ -326,6 +326,6 @@ def test_the_hook_of_the_installed_release_postpones_a_change(node: Node) -> Non
     for _ in range(5):
         node.step()
 
-    assert node.components["web"].record.updates[0].reason == "web says not now: a call is on"
+    assert node.components["web"].record.updates[0].reason == "postponed by web: a call is on"
     (node.apps / "web/busy").unlink()
     assert node.follow(target).state is UpdateState.SUCCEEDED

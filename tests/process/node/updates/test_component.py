@@ -185,13 +185,18 @@ def test_a_component_that_cannot_be_put_back_is_stuck(program: Program) -> None:
     program.write("broken", "3")
     program.write("faults", "rollback does nothing")
     assert program.set_target(Target(version="3")) == [UpdateState.STUCK]
-    assert program.record.history[0].reason == "it is failed: broken; version 3 is there, not 1"
+    assert (
+        program.record.history[0].reason
+        == "health check failed: broken; installed version is 3, expected 1"
+    )
 
 
 def test_a_first_version_that_does_not_come_up_has_no_way_back(program: Program) -> None:
     program.write("broken", "1")
     assert program.set_target(Target(version="1")) == [UpdateState.STUCK]
-    assert program.record.history[0].reason == "it is failed: broken; there was nothing before it"
+    assert program.record.history[0].reason == (
+        "health check failed: broken; there is no previous version to roll back to"
+    )
 
 
 def test_a_component_is_inspected_while_its_update_waits(program: Program) -> None:
@@ -242,7 +247,7 @@ def test_drift_is_put_right_until_others_undo_it_too_often(program: Program) -> 
         assert program.read("config.json") == "{}"
     program.write("config.json", '{"by": "hand"}')
     assert program.set_target(target) == [UpdateState.UNDONE]
-    assert "others have undone it" in program.record.history[0].reason
+    assert "keeps being reverted" in program.record.history[0].reason
     assert program.set_target(target) == []
     program.now_s += 3600
     assert program.set_target(target) == [UpdateState.SUCCEEDED]
@@ -265,7 +270,7 @@ def test_an_update_waits_for_its_content(program: Program) -> None:
     target = Target(version="1", payload=f"sha256:{digest}")
     assert program.set_target(target) == []
     assert program.record.update is not None
-    assert program.record.update.reason == "the content is damaged"
+    assert program.record.update.reason == "the artifact is corrupt"
     assert not file.exists(), "the agent fetches what is not there"
     file.write_bytes(content)
     program.now_s += TEMPFAIL_RETRY_S
@@ -282,7 +287,7 @@ def test_a_command_does_not_wait_for_content(program: Program) -> None:
     target = Target(version="1", payload="sha256:" + "a" * 64, command="c1")
     assert program.set_target(target) == [UpdateState.FAILED]
     reason = program.record.history[0].reason
-    assert reason == "stage: the content of the version is not here: No such file or directory"
+    assert reason == "stage: the artifact is not available on the node: No such file or directory"
 
 
 def test_a_command_does_not_wait_for_long(program: Program) -> None:
@@ -323,7 +328,7 @@ def test_a_damaged_configuration_is_put_right(program: Program, damage: str) -> 
     measured = program.record.measured
     assert measured is not None
     assert (measured.health, measured.config) == ("failed", "")
-    assert "config.json is damaged: " in measured.reason
+    assert "config.json is corrupt: " in measured.reason
     assert program.set_target(target) == [UpdateState.SUCCEEDED]
     assert program.read("config.json") == '{"port":1}'
 
@@ -353,7 +358,7 @@ def test_an_updater_that_cannot_run_says_why(program: Program) -> None:
     updater = program.home.parent / "updater"
     updater.chmod(0o644)
     assert program.set_target(Target(version="2")) == []
-    assert program.record.problem == f"{updater} cannot be run: Permission denied"
+    assert program.record.problem == f"failed to run {updater}: Permission denied"
     updater.write_text("#!/bin/sh\necho no such tool\nexit 3\n")
     updater.chmod(0o755)
     assert program.set_target(Target(version="3")) == []

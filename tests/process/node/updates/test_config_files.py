@@ -48,7 +48,7 @@ def test_secrets_are_not_readable_by_all_and_not_in_the_message_of_a_validation(
     failed = host.update(
         Target(config=config(port=host.secret("wrong-sesame"))), UpdateState.FAILED
     )
-    assert failed.reason == "stage: the new files are not valid: app.conf:port [secret]"
+    assert failed.reason == "stage: configuration validation failed: app.conf:port [secret]"
     assert host.files() == {"app.conf": "port sesame\n"}
     assert "sesame" not in repr(host.record())
     host.update(Target(config=config(port=3)))
@@ -137,10 +137,10 @@ def test_no_file_is_written_outside_of_the_directory_or_over_a_program(host: Hos
     for path, cause in {
         "../../marker": "must be a relative path",
         str(host.path / "marker"): "must be a relative path",
-        "up/marker": "A link or a file is in the way",
-        "link": "A link or a file is in the way",
-        "program": "no template replaces a program",
-        "souverix.toml": "only a release has a manifest",
+        "up/marker": "Path contains a symlink",
+        "link": "Path contains a symlink",
+        "program": "templates cannot replace executables",
+        "souverix.toml": "reserved for the release manifest",
     }.items():
         assert cause in host.update(Target(config=config({path: "x"})), UpdateState.FAILED).reason
     assert not (host.path / "marker").exists()
@@ -151,10 +151,10 @@ def test_no_file_is_written_outside_of_the_directory_or_over_a_program(host: Hos
     ("manifest", "cause"),
     [
         ("validate = ", "souverix.toml: Invalid value"),
-        ("files.a = { template = 'app.j2', mode = '0755' }", "not executable"),
+        ("files.a = { template = 'app.j2', mode = '0755' }", "neither executable"),
         ("files.a.template = 'other'", "the template other is not in the release"),
-        ("files.a = { template = 'app.j2', owner = 'no-such' }", "no user or group no-such"),
-        ("policy_files = ['*']", "a policy may not give the file sites/a"),
+        ("files.a = { template = 'app.j2', owner = 'no-such' }", "user or group no-such"),
+        ("policy_files = ['*']", "policies are not allowed to set file sites/a"),
     ],
 )
 def test_what_a_manifest_rules_out_changes_nothing(host: Host, manifest: str, cause: str) -> None:

@@ -105,7 +105,7 @@ def test_a_swapped_blob_reaches_no_updater_and_is_fetched_again(
     update = node.update(target)
     assert (update.state, update.reason) == (
         UpdateState.STAGING,
-        f"{swapped} of the image is damaged",
+        f"image blob {swapped} is corrupt",
     )
     assert not node.staged.exists()
     assert [each for each in target.payloads if not node.file(each).exists()] == [swapped]
@@ -116,7 +116,7 @@ def test_an_image_for_another_platform_is_refused(tmp_path: Path) -> None:
     node = Node(tmp_path)
     update = node.update(node.fetch(node.blobs.index(node.blobs.manifest(OTHER, b"x")), OTHER))
     assert update.state is UpdateState.FAILED
-    assert update.reason == f"stage: the image is for {OTHER}, not for {OWN}"
+    assert update.reason == f"stage: the image does not support {OWN} (available: {OTHER})"
     assert not node.staged.exists()
 
 

@@ -63,7 +63,7 @@ def test_a_revision_asks_the_application_and_fails_with_a_member_that_soaks(grou
     busy.touch()
     revise(group, "3")
     group.run_for(3)
-    assert group.reason() == "app says not now: a call is on"
+    assert group.reason() == "postponed by app: a call is on"
     busy.unlink()
     group.start()
     group.reach(UpdateState.SOAKING, UpdateState.UNDONE)
@@ -75,7 +75,7 @@ def test_a_further_change_in_the_same_attempt_asks_the_application(group: Node) 
     (group.path / "app/busy").touch()
     group.want(replace(group.release("2"), config=GOOD))
     group.run_for(2)
-    assert group.reason() == "app says not now: a call is on"
+    assert group.reason() == "postponed by app: a call is on"
 
 
 def test_a_next_attempt_does_not_hold_a_group_that_has_begun(tmp_path: Path) -> None:

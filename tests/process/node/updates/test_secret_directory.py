@@ -241,7 +241,7 @@ def test_a_silent_tpm_does_not_delay_the_end_of_the_agent(box: Box) -> None:
         await asyncio.to_thread(asked.wait)
         stop.set()
         await running
-        with pytest.raises(StateUnavailable, match="was stopped while secrets waited"):
+        with pytest.raises(StateUnavailable, match="stopped while waiting for the TPM"):
             await command
 
     with (
@@ -257,7 +257,7 @@ def test_a_file_that_cannot_be_copied_is_reported(box: Box) -> None:
     box.update(Target(config=box.sent(SECRET)))
     large = (box.path / "app/config.json").resolve().with_name("large")
     large.write_bytes(bytes(2 * 1024 * 1024))
-    box.run_until(lambda: "large: It is larger than" in str(box.record()), 120)
+    box.run_until(lambda: "large: File is larger than" in str(box.record()), 120)
     assert box.measured.health != "ok"
     large.unlink()
     box.run_until(lambda: box.measured.health == "ok", 120)

@@ -165,7 +165,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
 
 def test_a_refused_release_is_never_staged_and_is_installed_once_it_is_signed(node: Node) -> None:
     assert node.run(node.release("3")) == node.run() == "2"
-    assert (node.read("calls"), node.refusal) == ("", "it is not signed")
+    assert (node.read("calls"), node.refusal) == ("", "the release is not signed")
     assert [each.state for each in node.record.history] == [
         UpdateState.FAILED,
         UpdateState.SUCCEEDED,
@@ -177,14 +177,14 @@ def test_a_refused_release_is_never_staged_and_is_installed_once_it_is_signed(no
     )
     node.start()
     assert node.run(replace(node.release("2"), config="{}")) == "2"
-    assert (node.read("config.json"), node.refusal) == ("{}", "it is not signed")
+    assert (node.read("config.json"), node.refusal) == ("{}", "the release is not signed")
     assert (node.run(node.release("3", 3)), node.refusal) == ("3", "")
     assert node.read("calls").endswith("stage 3 yes\napply 3 yes\ncommit 3 yes\n")
 
 
 def test_other_content_for_the_version_that_runs_is_refused(node: Node) -> None:
     assert node.run(replace(node.release("evil"), version="2")) == "2"
-    assert node.refusal == "it is not signed"
+    assert node.refusal == "the release is not signed"
     assert node.run(replace(node.release("evil"), version="", config="{}")) == "2"
 
 
@@ -335,7 +335,7 @@ def test_unusable_pins_admit_no_release_until_they_are_mended(node: Node, fault:
         case "counter":
             ledger.write_text("{")
     assert node.run(node.release("3", 3)) == "2"
-    assert node.refusal == f"the pins are unusable: {node.report.pins.problem}"
+    assert node.refusal == f"failed to load the signer pins: {node.report.pins.problem}"
     ledger.write_text(counters)
     node.pin(PINS)
     assert node.run() == "3"
@@ -358,7 +358,7 @@ def test_a_verifier_that_fails_admits_nothing(
         node = Node(tmp_path)
         assert node.run(node.release("2", 2)) == ""
     assert node.record.update is not None
-    assert "the verifier has failed" in node.record.update.reason
+    assert "the release verifier failed" in node.record.update.reason
     assert node.run() == "2"
 
 

@@ -143,7 +143,7 @@ def test_an_application_delays_its_group_but_no_fall_back(tmp_path: Path) -> Non
     for name in GROUP:
         node.want(node.release("2", name=name), name)
     node.run_for(5)
-    assert (node.reason("modem"), node.restarts) == ("app says not now: a call is on", [])
+    assert (node.reason("modem"), node.restarts) == ("postponed by app: a call is on", [])
     busy.unlink()
     node.reach(UpdateState.SOAKING, within_s=40)
     busy.touch()
@@ -168,7 +168,7 @@ def test_a_group_changes_nothing_unless_all_are_staged(tmp_path: Path) -> None:
     node = Node(tmp_path, *GROUP)
     node.want(node.release("2", name="modem"), "modem")
     node.run_for(5)
-    assert node.reason("modem") == "it waits for app"
+    assert node.reason("modem") == "waiting for component app"
     node.want(replace(node.release("2"), version=".2"))
     node.reach(UpdateState.FAILED, name="modem")
     assert node.reason("modem").startswith("app failed: stage: ")

@@ -150,7 +150,7 @@ def test_all_packages_of_an_update_are_taken_back_despite_a_hold(
     machine.run("dpkg-divert", "--rename", "--divert", "/opt/diverted", "/opt/common/version")
     machine.run("apt-mark", "hold", "common")
     code, output = preinstalled.call("stage", Target("2"))
-    assert (code, output.splitlines()[-1]) == (NOT_NOW, "the package common is held")
+    assert (code, output.splitlines()[-1]) == (NOT_NOW, "package common is on hold in apt")
     machine.run("apt-mark", "unhold", "common")
     preinstalled.do("stage", "apply", target=Target("2", config=library.config))
     machine.run("dpkg-divert", "--rename", "--remove", "/opt/common/version")
@@ -204,7 +204,7 @@ def test_without_a_way_back_nothing_is_staged(
     machine.run("mkdir", place / "packages")
     machine.run("mount", "-t", "tmpfs", "-o", "size=1M", "tmpfs", place / "packages")
     code, output = preinstalled.call("stage", package(place, "2"))
-    assert (code, "there would be no way back" in output) == (NOT_NOW, True)
+    assert (code, "failed to save the installed package" in output) == (NOT_NOW, True)
     assert preinstalled.inspect()["version"] == "1"
 
 
@@ -314,7 +314,7 @@ def test_a_package_that_others_installed_is_compared_with_the_content(
     assert updater.measure().is_adoptable
     for change in ("echo other > /opt/gateway/version", "rm /opt/gateway/version"):
         machine.run("sh", "-c", change)
-        assert updater.call("adopt", new) == (1, "other files are installed\n")
+        assert updater.call("adopt", new) == (1, "the installed files do not match the artifact\n")
     machine.run("dpkg", "--install", str(new.payload))
     updater.do("adopt", target=new)
     assert updater.measure().digest == new.digest

@@ -175,17 +175,17 @@ def test_a_failing_health_check_and_a_crash_are_seen(shop: Shop) -> None:
     degraded = ("degraded", "client was restarted after 1 crashes")
     wait_until(lambda: shop.state[1:] == degraded, "the crash is seen")
     shop.run("web", "touch /ill")
-    wait_until(lambda: shop.state[1:] == ("failed", "web fails its health check"), "it is ill")
+    wait_until(lambda: shop.state[1:] == ("failed", "web is unhealthy"), "it is ill")
     assert shop.updater.call("remove", SOUVERIX_PURGE="1")[0] == DONE
 
 
 @pytest.mark.parametrize(
     ("service", "reason"),
     [
-        ({"image": "nginx:1"}, "must name its image by its id"),
-        ({"build": "."}, "builds or fetches"),
+        ({"image": "nginx:1"}, "must reference its image by ID"),
+        ({"build": "."}, "builds or downloads"),
         ({"image": f"sha256:{'0' * 64}"}, "has no archive"),
-        ({"image": f"sha256:{'1' * 64}"}, "has another image"),
+        ({"image": f"sha256:{'1' * 64}"}, "contains a different image"),
         ({"extends": {"file": "${DIRECTORY}/config.json", "service": "x"}}, "not-in-the-release"),
     ],
 )
@@ -222,7 +222,10 @@ def test_no_container_keeps_data_in_the_release_which_an_update_deletes(shop: Sh
     for volume, expected in (("./db:/db", REFUSED), (".:/db", REFUSED), ("./images:/db:ro", DONE)):
         release = shop.release("1", more=shop.service("1", volumes=[volume]))
         code, output = shop.updater.call("stage", release)
-        assert (code, "can write into the release" in output) == (expected, expected == REFUSED)
+        assert (code, "has a writable mount inside the release" in output) == (
+            expected,
+            expected == REFUSED,
+        )
 
 
 def test_a_service_gets_only_the_secrets_that_its_mounts_have_links_to(shop: Shop) -> None:

@@ -136,14 +136,14 @@ def test_a_device_that_needs_a_restart(updater: Updater, webcam: Webcam) -> None
     webcam.restart(needs_reboot=True)
     code, output = updater.call("apply", new)
     assert code == REFUSED
-    assert output == "the machine has restarted, but not with this version\n"
+    assert output == "the machine rebooted, but is not running this version\n"
     updater.do("rollback", target=webcam.firmware("1.2.2"))
 
 
 def test_devices_and_firmware_that_are_not_there(updater: Updater, webcam: Webcam) -> None:
     assert updater.call("apply", Target("1.2.4"))[0] not in {DONE, NOT_NOW}
     required = updater.call("rollback", Target("1.2.4"), SOUVERIX_CONTENT_REQUIRED="yes")
-    assert required == (REFUSED, "there is no cabinet of this version\n")
+    assert required == (REFUSED, "no firmware cabinet file is available for this version\n")
     updater.environment["DEVICE"] = "nothing"
     assert updater.inspect()["health"] == "failed"
     assert updater.call("apply", webcam.firmware("1.2.3"))[0] not in {DONE, NOT_NOW}

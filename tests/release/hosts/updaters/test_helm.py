@@ -207,7 +207,7 @@ def test_changes_by_hand_are_seen_and_put_right(shop: Shop) -> None:
         "kubectl scale deployment web --replicas=5": "Deployment web was changed",
         "kubectl set env deployment/web ADDED=yes": "Deployment web was changed",
         f"kubectl delete secret {shop.name} --namespace=default": "is missing",
-        f"helm rollback {shop.name} 1": "is not the one that was installed",
+        f"helm rollback {shop.name} 1": "does not match the revision that Souverix installed",
     }
     for change, damage in changes.items():
         shop.run(change)

@@ -200,7 +200,10 @@ def test_images_that_cannot_be_had(updater: Updater, place: Path) -> None:
     assert updater.call("stage", Target("2.0", write_config(place / "x")))[0] == REFUSED
     updater.environment["IMAGE"] = "localhost:1/gateway"  # nobody listens there
     refusal = updater.call("stage", Target("2.0"), SOUVERIX_CONTENT_REQUIRED="yes")
-    assert refusal == (REFUSED, "this version has no content, and may not be pulled\n")
+    assert refusal == (
+        REFUSED,
+        "no artifact is available for this version, and pulling is not allowed\n",
+    )
     assert updater.call("stage", Target("sha256:" + 64 * "0"))[0] == NOT_NOW
     assert updater.inspect()["health"] == "ok"
 

@@ -202,14 +202,14 @@ def test_a_version_that_does_not_start(updater: Updater, device: Device) -> None
     device.restart(falls_back=True)
     code, output = updater.call("apply", bad)
     assert code == REFUSED
-    assert output == "the machine has restarted, but not with this version\n"
+    assert output == "the machine rebooted, but is not running this version\n"
     updater.do("rollback", target=Target("1.0"))
     assert updater.inspect() == running(device, "1.0")
 
     # The soak of 1.0 fails now. Its way back was in the slot that has the bad version.
     primary = device.place.joinpath("primary").read_text()
     code, output = updater.call("rollback", Target("0.9"))
-    assert (code, output) == (REFUSED, "the other slot does not have this version any more\n")
+    assert (code, output) == (REFUSED, "the other slot no longer contains this version\n")
     assert device.place.joinpath("primary").read_text() == primary
     updater.do("rollback", target=Target("1.0"))
 

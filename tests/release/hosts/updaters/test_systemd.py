@@ -130,7 +130,7 @@ def test_an_added_unit_takes_no_other_unit_and_is_removed_wholly(
     added = Updater(shared / "updaters" / "systemd", place, settings, machine)
     machine.write(f"/lib/systemd/system/{unit}", UNIT.format(program="/bin/sleep infinity"))
     machine.run("systemctl", "start", unit)
-    with pytest.raises(AssertionError, match="the node has another unit"):
+    with pytest.raises(AssertionError, match="already exists on the node and does not belong"):
         added.do("stage", target=old)
     added.do("remove", target=Target())
     machine.run(

@@ -54,7 +54,7 @@ def test_files_are_read_once_a_day_and_when_they_change(
 def test_a_list_that_cannot_be_used_proves_nothing(tmp_path: Path) -> None:
     files, checker = listed(tmp_path, "a"), FileChecker(lambda: 0.0)
     tmp_path.joinpath("list").write_bytes(bytes(100))
-    assert checker.damage(files) == "the list of its files is damaged"
+    assert checker.damage(files) == "the list of installed files is corrupt"
     tmp_path.joinpath("list").unlink()
-    with pytest.raises(ValueError, match="cannot be checked"):
+    with pytest.raises(ValueError, match="failed to check the installed files"):
         checker.damage(files)

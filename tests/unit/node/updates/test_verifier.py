@@ -31,23 +31,32 @@ def test_a_statement_is_the_higher_grade_and_bad_documents_spoil_nothing() -> No
     bad = (b"", b"\xff", b"[]", b'{"messageSignature": {"signature": "?"}}')
     assert grade_of(ask(target(*bad, signature))) == (Grade.SIGNATURE, "build", 0)
     assert grade_of(ask(target(*bad, signature, statement))) == (Grade.STATEMENT, "build", 7)
-    assert "it has no statement" in ask(target(signature), DEMANDING).refusal
+    assert "no release statement" in ask(target(signature), DEMANDING).refusal
 
 
 @pytest.mark.parametrize(
     ("desired", "cause"),
     [
-        (Target(version="2.0"), "no content"),
-        (target(BUILD.signature(DIGEST), payload=""), "no content"),
+        (Target(version="2.0"), "no artifact"),
+        (target(BUILD.signature(DIGEST), payload=""), "no artifact"),
         (Target(version="2.0", payload=DIGEST), "not signed"),
         (target(), "not signed"),
-        (replace(target(BUILD.signature(DIGEST)), version="2\nconfig_file=x"), "not printable"),
-        (target(STRANGER.signature(DIGEST), STRANGER.statement(DIGEST, "2.0", 1)), "no signer"),
-        (target(VENDOR.signature(DIGEST), VENDOR.statement(DIGEST, "2.0", 1)), "no signer"),
-        (target(BUILD.signature(OTHER), BUILD.statement(OTHER, "2.0", 1)), "no signer"),
-        (target(BUILD.signature(DIGEST), payload=OTHER), "not the one that its signatures name"),
-        (target(BUILD.statement(DIGEST, "1.0", 1)), "has signed it as app 1.0"),
-        (target(BUILD.statement(DIGEST, "2.0", 1, "tool")), "has signed it as tool 2.0"),
+        (replace(target(BUILD.signature(DIGEST)), version="2\nconfig_file=x"), "non-printable"),
+        (
+            target(STRANGER.signature(DIGEST), STRANGER.statement(DIGEST, "2.0", 1)),
+            "no signature from a signer",
+        ),
+        (
+            target(VENDOR.signature(DIGEST), VENDOR.statement(DIGEST, "2.0", 1)),
+            "no signature from a signer",
+        ),
+        (
+            target(BUILD.signature(OTHER), BUILD.statement(OTHER, "2.0", 1)),
+            "no signature from a signer",
+        ),
+        (target(BUILD.signature(DIGEST), payload=OTHER), "does not match the signed digest"),
+        (target(BUILD.statement(DIGEST, "1.0", 1)), "signed this artifact as app 1.0"),
+        (target(BUILD.statement(DIGEST, "2.0", 1, "tool")), "signed this artifact as tool 2.0"),
     ],
 )
 def test_a_forged_release_is_refused(desired: Target, cause: str) -> None:
@@ -89,7 +98,7 @@ def test_a_signed_text_that_only_contains_the_line_of_a_platform_is_no_list() ->
     text = f"Withdrawn:\n{OTHER} {oci_architecture(os.uname().machine)}\n"
     digest = sha256_digest(text.encode())
     desired = target(BUILD.signature(digest), digest=digest, payload=OTHER, platform_list=text)
-    assert "not the one that its signatures name" in ask(desired).refusal
+    assert "does not match the signed digest" in ask(desired).refusal
 
 
 def test_a_component_without_a_signer_is_not_pinned_and_unusable_pins_pin_all() -> None:

@@ -69,13 +69,13 @@ async def test_an_upload_of_other_content_is_refused_and_forgotten(root: Control
     assert (code, info.reason) == (grpc.StatusCode.DATA_LOSS, "PAYLOAD_CORRUPT")
     state = await look(root)
     assert state.stored_bytes == 0
-    assert "has another digest" in state.reason
+    assert "does not match digest" in state.reason
 
 
 async def test_what_nobody_uploaded_is_not_found(root: Controller) -> None:
     code, info, text = await refusal(download(root))
     assert (code, info.reason) == (grpc.StatusCode.NOT_FOUND, "PAYLOAD_NOT_FOUND")
-    assert "was not uploaded here" in text
+    assert "has not been uploaded" in text
     request = payload_pb2.DeletePayloadRequest(digest=DIGEST)
     code, _, _ = await refusal(root.stub.DeletePayload(request))
     assert code is grpc.StatusCode.NOT_FOUND
