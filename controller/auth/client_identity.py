@@ -52,7 +52,7 @@ from souverix.trust.certificates import (
     to_der,
     to_pem,
 )
-from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.files import Credentials, ReloadedCredentials
 from souverix.trust.identity import Kind
 from souverix.trust.lineage import get_lineage
@@ -179,7 +179,7 @@ class CertificateAuthenticator:
         try:
             # Normalise the PEM, so that surrounding text cannot create additional cache entries.
             leaf = to_pem(parse_pem(leaf, limit=1))
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             raise _to_client_error(error) from error
         return self._admit(leaf)
 
@@ -277,14 +277,14 @@ class CertificateAuthenticator:
             at = at if abs(at - now) <= recovery else now
             issuer = withdrawn or self.former_domains.issuer_of(certificate)
             client = self._client_of(certificate, to_pem([certificate]), at, issuer)
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             raise _to_client_error(error) from error
         return self._run_checks(self.former_domains.adopted(client))
 
     def _verify(self, leaf: bytes) -> ClientIdentity:
         try:
             client = self._client_of(parse_pem(leaf)[0], leaf, self._now())
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             # A new site that reuses a retired domain's ID has a different CA. Report the actual cause.
             if error.reason is Reason.UNKNOWN_ISSUER:
                 domain = certificate_identity(parse_pem(leaf)[0]).domain
@@ -323,7 +323,7 @@ class CertificateAuthenticator:
 
     def withdrawn_issuer(self, der: bytes) -> WithdrawnCa | None:
         """Returns the withdrawn CA that issued a certificate, or None if there is none or `der` is malformed."""
-        with contextlib.suppress(CertificateRefused):
+        with contextlib.suppress(CertificateRejected):
             certificate = parse_der(der)
             domain = certificate_identity(certificate).domain
             trust, former = (
@@ -352,7 +352,7 @@ class CertificateAuthenticator:
         at: datetime,
         withdrawn: x509.Certificate | None = None,
     ) -> ClientIdentity:
-        """Verifies a certificate as of time `at` and returns its identity. Raises `CertificateRefused`."""
+        """Verifies a certificate as of time `at` and returns its identity. Raises `CertificateRejected`."""
         identity = certificate_identity(certificate)
         issuer = self._issuer_of(certificate, at, withdrawn)
         chain = (certificate, *self._authorities_above(issuer))
@@ -371,7 +371,7 @@ class CertificateAuthenticator:
     def _issuer_of(
         self, certificate: x509.Certificate, at: datetime, withdrawn: x509.Certificate | None
     ) -> x509.Certificate:
-        """Returns the trusted CA that issued a certificate. Raises `CertificateRefused`."""
+        """Returns the trusted CA that issued a certificate. Raises `CertificateRejected`."""
         identity = certificate_identity(certificate)
         trusted_cas = self.authorities_of(identity.domain) if withdrawn is None else [withdrawn]
         record = self._state.authority.records.get(identity.domain)
@@ -381,12 +381,12 @@ class CertificateAuthenticator:
             trusted_cas += self.published_authorities(identity.domain)
         try:
             return check_issued(certificate, trusted_cas, at)
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             withdrawn_ca = self.withdrawn_issuer(to_der(certificate))
             if error.reason is not Reason.UNKNOWN_ISSUER or withdrawn_ca is None:
                 raise
             ca_status = "withdrawn" if withdrawn_ca.stolen_ms is None else "compromised"
-            raise CertificateRefused(
+            raise CertificateRejected(
                 Reason.WITHDRAWN,
                 f"the certificate of {identity.principal} was issued by a {ca_status} CA of domain "
                 f"{identity.domain}; run `souverix-node recover` on a machine, or ask an "
@@ -477,7 +477,7 @@ def _issuer_key(client: ClientIdentity) -> _IssuerKey:
     return client.domain, client.identity.kind, client.issuer_key
 
 
-def _to_client_error(error: CertificateRefused) -> ClientRejected:
+def _to_client_error(error: CertificateRejected) -> ClientRejected:
     return ClientRejected(grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error))
 
 

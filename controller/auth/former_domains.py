@@ -38,7 +38,7 @@ class FormerDomains:
     def issuer_of(self, certificate: x509.Certificate) -> x509.Certificate | None:
         """Returns the former domain's CA that issued a machine certificate, provided that its key is still active.
 
-        Raises `CertificateRefused`.
+        Raises `CertificateRejected`.
         """
         identity, current_trust = (
             certificate_identity(certificate),

@@ -21,7 +21,7 @@ from controller.auth.identities import TokenIdentity
 from controller.auth.provider_keys import FetchedKeys
 from controller.fleet.attention.signals import ProviderKeysSignal
 from controller.scheduling.steady_clock import utc_now
-from souverix.trust.errors import TokenReason, TokenRefused, TrustError
+from souverix.trust.errors import TokenReason, TokenRejected, TrustError
 from souverix.trust.tokens import ReloadedTokenKeys, TokenRules, TokenUser, verify_token
 
 _log = logging.getLogger(__name__)
@@ -133,7 +133,7 @@ class OidcAuthenticator:
     def _verify(self, token: str) -> TokenUser:
         try:
             return verify_token(token, self._keys.current, self._rules, self._now())
-        except TokenRefused as error:
+        except TokenRejected as error:
             if error.reason is TokenReason.UNKNOWN_KEY:
                 self._unknown_key_at = self._now()
                 if isinstance(self._keys, FetchedKeys) and self._keys.fetch_soon():

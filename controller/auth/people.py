@@ -19,7 +19,7 @@ from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedId
 from controller.auth.oidc import OidcAuthenticator, extract_bearer_token
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.certificate_tokens import extract_token_certificate, verify_certificate_token
-from souverix.trust.errors import CertificateRefused, TokenReason, TokenRefused
+from souverix.trust.errors import CertificateRejected, TokenReason, TokenRejected
 from souverix.trust.identity import Kind
 
 
@@ -61,7 +61,7 @@ class UserAuthenticator:
     def _of_signed(self, token: str, certificate: bytes) -> ClientIdentity:
         try:
             not_after = verify_certificate_token(token, certificate, self._domain, self._now())
-        except (TokenRefused, CertificateRefused) as error:
+        except (TokenRejected, CertificateRejected) as error:
             raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)
             ) from error

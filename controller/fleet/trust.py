@@ -27,7 +27,7 @@ from souverix.trust.certificates import (
     iter_issuers,
     parse_der,
 )
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.v1 import audit_pb2, rotation_pb2
 
 #: Maximum number of active CAs per domain. A rotation needs two, and the rest is headroom.
@@ -174,7 +174,7 @@ def resolve_issuer_chain(
 ) -> tuple[x509.Certificate, ...]:
     """Returns a certificate's issuer chain, as far as it can be built from the CA records and `known`.
 
-    If a key has several certificates, the active certificate is preferred. Raises `CertificateRefused`.
+    If a key has several certificates, the active certificate is preferred. Raises `CertificateRejected`.
     """
     records = trust_on_path(facts, certificate_identity(certificate).domain)
     active = [ca for trust in records for ca in (*trust.certificates, *trust.roots)]
@@ -220,7 +220,7 @@ def _decode_trust(raw: bytes) -> DomainTrust:
 
 def _parse_certificates(certificates: Iterable[bytes], domain: str) -> Iterator[x509.Certificate]:
     for der in certificates:
-        with contextlib.suppress(CertificateRefused):
+        with contextlib.suppress(CertificateRejected):
             certificate = parse_der(der)
             if certificate_identity(certificate).domain == domain and has_tls_key(certificate):
                 yield certificate

@@ -28,7 +28,7 @@ from souverix.trust.certificates import (
     to_der,
     verify_ca_chain,
 )
-from souverix.trust.errors import CertificateRefused, Reason, TrustError
+from souverix.trust.errors import CertificateRejected, Reason, TrustError
 from souverix.trust.files import ReloadedCredentials, file_stamp
 
 
@@ -111,11 +111,11 @@ def read_ca_file(file: CaFile, credentials: ReloadedCredentials | None) -> tuple
 
 
 def check_position(certificate: x509.Certificate, position: TreePosition) -> None:
-    """Raises `CertificateRefused` unless the CA chains to a root through the required domains."""
+    """Raises `CertificateRejected` unless the CA chains to a root through the required domains."""
     chain = [certificate, *iter_issuers(certificate, position.known)]
     verify_ca_chain(chain, position.roots, utc_now())
     if ca_domain_path(chain) != position.path:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.OUT_OF_SCOPE,
             f"the CA belongs to {' > '.join(ca_domain_path(chain))}; expected {' > '.join(position.path)}",
         )

@@ -14,7 +14,7 @@ from controller.config.sections import ConfigError, ControllerConfig
 from controller.pki.key_store import KeyStore
 from controller.pki.signing_keys import SigningKeys
 from controller.scheduling.steady_clock import utc_now
-from souverix.trust.errors import CertificateRefused, FilesUnusable, KeyUnreadable
+from souverix.trust.errors import CertificateRejected, FilesUnusable, KeyUnreadable
 from souverix.trust.files import Credentials, Reloaded, ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import EncryptionKey, read_encryption_key
@@ -77,7 +77,7 @@ def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:
         stored_files = TrustFiles.in_directory(config.controller.data_dir / KEY_DIRECTORY)
         credentials = _OwnCredentials(stored_files, config.tls.files or stored_files)
         identity = credentials.current.identity
-    except (FilesUnusable, CertificateRefused) as error:
+    except (FilesUnusable, CertificateRejected) as error:
         raise ConfigError(f"tls: {error}") from error
     controller = config.controller
     if (identity.kind, identity.name, identity.domain) != (

@@ -30,7 +30,7 @@ from souverix.trust.certificates import (
     to_der,
 )
 from souverix.trust.errors import (
-    CertificateRefused,
+    CertificateRejected,
     FilesUnusable,
     KeyUnreadable,
     NameInvalid,
@@ -77,7 +77,7 @@ class Issuer:
         """Returns the CA from the key store, falling back to the configured files. Raises `CaUnavailable`."""
         try:
             ca = self._store.authority(self.now()) or self._in_files()
-        except (FilesUnusable, KeyUnreadable, CertificateRefused) as error:
+        except (FilesUnusable, KeyUnreadable, CertificateRejected) as error:
             raise CaUnavailable(
                 f"failed to load the CA of domain {self.own_domain}: {error}",
                 domain=self.own_domain,
@@ -177,7 +177,7 @@ class Issuer:
                 life=user_life if kind is Kind.USER else self.machine_life,
                 renewed_from=renewed_from,
             )
-        except (CertificateRefused, NameInvalid) as error:
+        except (CertificateRejected, NameInvalid) as error:
             raise CaUnavailable(
                 f"the CA of domain {self.own_domain} cannot issue the certificate: {error}",
                 domain=self.own_domain,
@@ -187,7 +187,7 @@ class Issuer:
         """Issues a new certificate for this controller with the same names, and returns it with its intermediates.
 
         Call this through `sign` or in a thread. Use `check_published` first to make sure that peers trust the CA.
-        Raises `CaUnavailable`, `CertificateRefused` or `NameInvalid`.
+        Raises `CaUnavailable`, `CertificateRejected` or `NameInvalid`.
         """
         current, ca = self._authenticator.credentials.current.leaf, self.authority()
         controller_name = domain_dns_name(ca.path, ca.identity.trust_domain)
@@ -211,7 +211,7 @@ class Issuer:
         """Returns whether the CA has been replaced since `leaf` was issued. Raises `CaUnavailable`."""
         try:
             check_issued(leaf, [self.authority().certificate], leaf.not_valid_after_utc)
-        except CertificateRefused:
+        except CertificateRejected:
             return True
         return False
 
@@ -242,7 +242,7 @@ class Issuer:
         """Raises `CaUnavailable` if this controller would reject the certificate and lock out its owner."""
         try:
             check_issued(leaf, self._authenticator.authorities_of(self.own_domain), self.now())
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             raise CaUnavailable(
                 f"the CA for domain {self.own_domain} in {self._directory} is not trusted according "
                 f"to the event log; run `souverixctl get rotation {self.own_domain}` to list the "

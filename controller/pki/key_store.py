@@ -145,7 +145,7 @@ class KeyStore:
         return self.shared.entries.get(name)
 
     def authority(self, at: datetime, name: str = CA_ENTRY) -> IssuingCa | None:
-        """Returns the CA in entry `name`, or None. Raises `KeyUnreadable` or `CertificateRefused`."""
+        """Returns the CA in entry `name`, or None. Raises `KeyUnreadable` or `CertificateRejected`."""
         # Read the cache before the entry, because another thread may call `replace` in between.
         cache, pem = self._authorities, self.get(name)
         if pem is None:

@@ -155,7 +155,7 @@ class ComponentEdits:
 def fetch_reported_components(session: Session, **selection: Any) -> set[str]:
     """Returns the names of the components that the selected nodes report.
 
-    `selection` contains `CountNodesRequest` fields. Raises `Refused`.
+    `selection` contains `CountNodesRequest` fields. Raises `ApiError`.
     """
     reply = session.connection.call(node_pb2.CountNodesRequest(group_by="components", **selection))
     return {group.value for group in reply.groups if group.value}

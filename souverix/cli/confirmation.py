@@ -33,7 +33,7 @@ class Subtree:
     filter: str = ""
 
     def count(self, session: Session) -> int | None:
-        """Returns the number of nodes, or None if one of the domains has never synced. Raises `Refused`."""
+        """Returns the number of nodes, or None if one of the domains has never synced. Raises `ApiError`."""
         request = node_pb2.CountNodesRequest(
             group_by="domain",
             max_groups=1,
@@ -54,7 +54,7 @@ class Subtree:
         return reply.total.node_count if is_known else None
 
     def names(self, session: Session) -> set[str]:
-        """Returns the resource names of the matching nodes known to the controller. Raises `Refused`."""
+        """Returns the resource names of the matching nodes known to the controller. Raises `ApiError`."""
         request = node_pb2.ListNodesRequest(
             include_subtree=True,
             read_mask={"paths": ["name"]},
@@ -98,7 +98,7 @@ def confirm(session: Session, node_count: int | None, option_values: Mapping[str
 
 
 def dry_run(session: Session, request: Any) -> Any:
-    """Sends a copy of a write request with `validate_only`, and returns the reply. Raises `Refused`."""
+    """Sends a copy of a write request with `validate_only`, and returns the reply. Raises `ApiError`."""
     copy = type(request)()
     copy.CopyFrom(request)
     copy.validate_only = True

@@ -14,7 +14,7 @@ from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.requests import retry_on_etag_mismatch
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
-from souverix.client.errors import ETAG_MISMATCH, BadInput, Refused
+from souverix.client.errors import ETAG_MISMATCH, ApiError, BadInput
 
 LABELS_HELP = (
     "KEY=VALUE adds or updates a label, and KEY- removes it. Other labels are preserved, even if "
@@ -41,7 +41,7 @@ def add_edit(kind: Resource) -> None:
             _apply_file(session, kind, before, file.name, option_values)
         except BaseException as error:
             session.output.note(f"your changes were saved to {file.name}", "")
-            if isinstance(error, Refused) and error.reason == ETAG_MISMATCH:
+            if isinstance(error, ApiError) and error.reason == ETAG_MISMATCH:
                 error.next_step = (
                     "the resource was modified while you were editing it; edit it again"
                 )
@@ -60,7 +60,7 @@ def add_edit(kind: Resource) -> None:
 def _apply_file(
     session: Session, kind: Resource, before: Any, path: str, option_values: Mapping[str, Any]
 ) -> None:
-    """Updates the resource fields that were changed in the edited file. Raises `BadInput` and `Refused`."""
+    """Updates the resource fields that were changed in the edited file. Raises `BadInput` and `ApiError`."""
     document = read_document(path)
     if document.keys() != set(kind.json_parts):
         raise BadInput(
@@ -134,7 +134,7 @@ def write_labels(
     changes: Mapping[str, str | None],
     option_values: Mapping[str, Any],
 ) -> Any:
-    """Updates a resource's labels and returns the reply. Raises `Refused`.
+    """Updates a resource's labels and returns the reply. Raises `ApiError`.
 
     Args:
         session: The CLI session.

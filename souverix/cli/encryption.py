@@ -16,7 +16,7 @@ from souverix.cli.documents import Encrypt
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError
 from souverix.trust.agent_proofs import encryption_key_message
-from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.files import read_roots
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.secret_messages import check_domain_key, verify_key_endorsement
@@ -91,7 +91,7 @@ def _verify_domain_key(
                     key, signer_domain, _fetch_domain_path(session, domain), roots
                 )
                 return f"signed by {chain.identity} in {'/'.join(chain.path)}"
-            except CertificateRefused as error:
+            except CertificateRejected as error:
                 problem = str(error)
     raise BadInput(
         f"failed to verify the encryption key for domain {domain}: {problem}",
@@ -113,7 +113,7 @@ def node_encryptor(session: Session, name: str) -> Encrypt:
 def _fetch_node_key(session: Session, name: str) -> PublicKey:
     """Fetches a node's encryption key and, with TLS, verifies it against the node certificate.
 
-    Raises BadInput and Refused.
+    Raises BadInput and ApiError.
     """
     node = name.removeprefix("nodes/")
     read_mask = FieldMask(paths=["agent_key", "domain"])
@@ -138,7 +138,7 @@ def _fetch_node_key(session: Session, name: str) -> PublicKey:
         try:
             owner = _verify_node_key(node, published_key, roots)
             _check_domain(session, owner, node_resource.domain)
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             raise BadInput(
                 f"failed to verify the encryption key for node {node}: {error}",
                 "do not send the secret; check the node certificate and restart the agent",
@@ -161,12 +161,12 @@ def _read_trusted_roots(session: Session) -> Sequence[x509.Certificate] | None:
 def _verify_node_key(
     node: str, key: reconnect_pb2.EncryptionKey, roots: Sequence[x509.Certificate]
 ) -> Identity:
-    """Verifies that a node signed its encryption key, and returns the node's identity. Raises CertificateRefused."""
+    """Verifies that a node signed its encryption key, and returns the node's identity. Raises CertificateRejected."""
     owner = verify_key_endorsement(
         key, encryption_key_message(node, key.public_key), roots
     ).identity
     if owner.name != node or owner.kind not in (Kind.NODE, Kind.RELAY):
-        raise CertificateRefused(Reason.OUT_OF_SCOPE, f"the certificate belongs to {owner}")
+        raise CertificateRejected(Reason.OUT_OF_SCOPE, f"the certificate belongs to {owner}")
     return owner
 
 
@@ -177,12 +177,12 @@ def _fetch_domain_path(session: Session, domain: str) -> Sequence[str]:
 
 
 def _check_domain(session: Session, owner: Identity, domain: str) -> None:
-    """Raises CertificateRefused unless a certificate was issued in the node's domain or one of its ancestors.
+    """Raises CertificateRejected unless a certificate was issued in the node's domain or one of its ancestors.
 
     Without this check, an unrelated domain's CA could issue a certificate for a node with the same name.
     """
     if owner.domain not in _fetch_domain_path(session, domain):
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.OUT_OF_SCOPE,
             f"the certificate belongs to {owner}, but the node is in domain {domain}",
         )

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from souverix.cli.exit_codes import ExitCode
 from souverix.client import StatusCode
-from souverix.client.errors import BadInput, ClientError, Refused, WaitedTooLong
+from souverix.client.errors import ApiError, BadInput, ClientError, WaitedTooLong
 from souverix.join.errors import JoinRefused, JoinUnavailable
 from souverix.trust.errors import (
     FilesUnusable,
@@ -61,7 +61,7 @@ class _Unavailable(ClientError):
 
 def exit_code_for_error(error: ClientError) -> ExitCode:
     """Returns the exit code for an error."""
-    kind = error.code if isinstance(error, Refused) else type(error)
+    kind = error.code if isinstance(error, ApiError) else type(error)
     default_code: ExitCode = getattr(error, "exit_code", ExitCode.FAILED)
     code = _EXIT_CODES.get(kind, default_code)
     if error.outcome_unknown and code is not ExitCode.TIMEOUT:

@@ -126,7 +126,7 @@ def send_list(
 
     Raises:
         BadInput: If an option cannot be combined with -w.
-        Refused: If an RPC fails.
+        ApiError: If an RPC fails.
     """
     fill(request, option_values)
     if option_values.get("watch"):
@@ -144,7 +144,7 @@ def send_list(
 def fetch_list(
     session: Session, request: Unary[Reply], limit: int, keep: Callable[[Any], bool] | None = None
 ) -> Reply:
-    """Fetches the first `limit` items (0 for all) that satisfy the predicate `keep`. Raises `Refused`."""
+    """Fetches the first `limit` items (0 for all) that satisfy the predicate `keep`. Raises `ApiError`."""
     if not hasattr(request, "page_size"):
         reply = session.connection.call(request)
     else:

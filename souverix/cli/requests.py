@@ -16,7 +16,7 @@ import click
 from souverix.cli.documents import split_assignment
 from souverix.cli.session import Session
 from souverix.client.client import Unary
-from souverix.client.errors import ETAG_MISMATCH, BadInput, Refused
+from souverix.client.errors import ETAG_MISMATCH, ApiError, BadInput
 from souverix.formatting import enum_name
 from souverix.settings.options import Decorator, combined, option
 
@@ -29,17 +29,17 @@ ATTEMPT_INTERVAL_S = 0.2
 
 
 def send(session: Session, request: Unary[Reply], option_values: Mapping[str, Any]) -> Reply:
-    """Fills a request like `fill`, sends it, and returns the reply. Raises BadInput and Refused."""
+    """Fills a request like `fill`, sends it, and returns the reply. Raises BadInput and ApiError."""
     fill(request, option_values)
     return session.connection.call(request)
 
 
 def retry_on_etag_mismatch(write: Callable[[], Reply]) -> Reply:
-    """Calls `write`, a read-modify-write operation, and retries it on an etag mismatch. Raises Refused."""
+    """Calls `write`, a read-modify-write operation, and retries it on an etag mismatch. Raises ApiError."""
     for _ in range(MAX_ATTEMPTS - 1):
         try:
             return write()
-        except Refused as error:
+        except ApiError as error:
             if error.reason != ETAG_MISMATCH:
                 raise
         time.sleep(ATTEMPT_INTERVAL_S)

@@ -37,7 +37,7 @@ from souverix.cli.requests import (
 )
 from souverix.cli.results import Columns, present_details, present_rows, present_write
 from souverix.cli.session import Session, Verbs
-from souverix.client.errors import BadInput, Refused
+from souverix.client.errors import ApiError, BadInput
 from souverix.formatting import normalize_numbers
 from souverix.settings.options import Decorator, combined
 
@@ -159,14 +159,14 @@ class Resource:
         return getattr(reply, self._field(reply))
 
     def fetch(self, session: Session, name: str, **fields: Any) -> tuple[Any, Any]:
-        """Fetches a resource by full name and returns (reply, resource). Raises `Refused`."""
+        """Fetches a resource by full name and returns (reply, resource). Raises `ApiError`."""
         reply = session.connection.call(self.get_request(name, **fields))
         return reply, self.resource_in(reply)
 
     def update(
         self, session: Session, changed: Any, paths: Iterable[str], option_values: Mapping[str, Any]
     ) -> Any:
-        """Updates a resource and returns the reply. Raises `Refused` and any error from `confirm`.
+        """Updates a resource and returns the reply. Raises `ApiError` and any error from `confirm`.
 
         Args:
             session: The CLI session.
@@ -225,7 +225,7 @@ class Resource:
     ) -> None:
         """Previews a write and asks for confirmation. `versions` fetches the resource before and after the write."""
         if self.preview:
-            with suppress(Refused):  # The actual write will report the error.
+            with suppress(ApiError):  # The actual write will report the error.
                 self.preview(session, *versions(), option_values["validate_only"])
 
         def count_nodes() -> int | None:
@@ -235,7 +235,7 @@ class Resource:
                     return count
                 affected_nodes = self.changed_nodes(*versions())
                 return affected_nodes.count(session) if affected_nodes else 0
-            except Refused:
+            except ApiError:
                 return None
 
         count = count_nodes()

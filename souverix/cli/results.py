@@ -232,7 +232,7 @@ def warn_about_writes(session: Session, receipts: Iterable[WriteReceipt]) -> Non
     for receipt in receipts:
         if receipt.unconfirmed:
             notes.append(
-                f"written autonomously by {receipt.controller}; the write is unconfirmed until the "
+                f"written by {receipt.controller} autonomously; the write is unconfirmed until the "
                 "master-of-record has received it"
             )
         if receipt.arrival_pending:

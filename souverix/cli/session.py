@@ -21,7 +21,7 @@ from souverix.cli.groups import Group
 from souverix.cli.options import REASON, metadata_reason_option
 from souverix.cli.output.output import Output
 from souverix.cli.renewal import renew_if_due
-from souverix.client import Context, Refused, audit_reason
+from souverix.client import ApiError, Context, audit_reason
 from souverix.client.errors import BadInput
 from souverix.settings.declaration import from_table
 from souverix.telemetry.context import new_trace, parse
@@ -161,7 +161,7 @@ class Verb(click.Command):
         try:
             with audit_reason(self._reason(ctx), client):
                 verb(session, **ctx.params)
-        except Refused as error:
+        except ApiError as error:
             field = error.metadata.get("field", "").rpartition(".")[2]
             if error.outcome_unknown:
                 raise

@@ -17,7 +17,7 @@ from souverix.cli.output.times import duration_seconds
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import Client, Context, StatusCode
-from souverix.client.errors import BadInput, Refused, WaitedTooLong
+from souverix.client.errors import ApiError, BadInput, WaitedTooLong
 from souverix.formatting import enum_name, format_duration
 from souverix.settings.options import option
 
@@ -32,14 +32,14 @@ _TRANSIENT_CODES = (
 )
 
 #: A function of (client, full name, conditions) that explains why the conditions are not met, or returns an empty
-#: string if they are. Raises `Refused`.
+#: string if they are. Raises `ApiError`.
 ConditionCheck = Callable[[Client, str, Sequence[str]], str]
 
 
 def check_fields(kind: Resource, client: Client, name: str, conditions: Sequence[str]) -> str:
     """Compares the resource's fields with `conditions`. With `kind` bound, this is the default `ConditionCheck`.
 
-    Raises `BadInput` and `Refused`.
+    Raises `BadInput` and `ApiError`.
     """
     comparisons = [_Comparison(kind.message.DESCRIPTOR, text) for text in conditions]
     resource = kind.resource_in(client.call(kind.get_request(name)))
@@ -124,7 +124,7 @@ def _wait(
     conditions: Sequence[str],
     timeout_s: float,
 ) -> None:
-    """Polls until the conditions are met. Raises `WaitedTooLong`, `BadInput` and `Refused`."""
+    """Polls until the conditions are met. Raises `WaitedTooLong`, `BadInput` and `ApiError`."""
     deadline_s = time.monotonic() + timeout_s
     for_deletion = DELETE in conditions
     reported_state = ""
@@ -133,7 +133,7 @@ def _wait(
             try:
                 mismatch = check(client, name, () if for_deletion else conditions)
                 mismatch = mismatch or ("it still exists" if for_deletion else "")
-            except Refused as error:
+            except ApiError as error:
                 if error.code is StatusCode.NOT_FOUND:
                     mismatch = "" if for_deletion else "not found"
                 elif error.code in _TRANSIENT_CODES:

@@ -5,10 +5,11 @@ from grpc import StatusCode
 from souverix.client.blocking import Client, Command
 from souverix.client.client import AsyncClient, AsyncCommand
 from souverix.client.contexts import Context
-from souverix.client.errors import BadInput, ClientError, Refused, WaitedTooLong
+from souverix.client.errors import ApiError, BadInput, ClientError, WaitedTooLong
 from souverix.client.reasons import audit_reason
 
 __all__ = [
+    "ApiError",
     "AsyncClient",
     "AsyncCommand",
     "BadInput",
@@ -16,7 +17,6 @@ __all__ = [
     "ClientError",
     "Command",
     "Context",
-    "Refused",
     "StatusCode",
     "WaitedTooLong",
     "audit_reason",

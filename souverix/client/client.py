@@ -20,7 +20,7 @@ from grpc import StatusCode
 
 from souverix.client.connections import Connections
 from souverix.client.contexts import Context
-from souverix.client.errors import ClientError, Refused, WaitedTooLong
+from souverix.client.errors import ApiError, ClientError, WaitedTooLong
 from souverix.dial.attempts import maybe_await
 from souverix.dial.dialer import Connection, Unreachable
 from souverix.dial.limits import chunk_bytes, transit_s
@@ -124,7 +124,7 @@ class AsyncClient:
         return self._connections.handshake_s
 
     async def call(self, request: Unary[T] | Callable[[], Iterator[Unary[T]]]) -> T:
-        """Sends a request and returns the reply. Raises Refused.
+        """Sends a request and returns the reply. Raises ApiError.
 
         If an address is unreachable or is not the leader, the next one is tried. A write without a request ID is
         assigned one, so that it is applied at most once. For a client-streaming RPC, pass a function that returns the
@@ -138,7 +138,7 @@ class AsyncClient:
         request: Streaming[T] | Callable[[], Iterator[Streaming[T]] | AsyncIterable[Streaming[T]]],
         limit_s: float | None = None,
     ) -> AsyncGenerator[T, None]:
-        """Yields the replies of a streaming RPC for at most `limit_s` seconds. Raises Refused.
+        """Yields the replies of a streaming RPC for at most `limit_s` seconds. Raises ApiError.
 
         The client fails over to other addresses only until the first reply arrives.
         """
@@ -150,7 +150,7 @@ class AsyncClient:
         limit_s: float | None = None,
         opened: Callable[[], object] = lambda: None,
     ) -> AsyncGenerator[T, None]:
-        """Yields watch replies for at most `limit_s` seconds, reconnecting as needed. Raises Refused.
+        """Yields watch replies for at most `limit_s` seconds, reconnecting as needed. Raises ApiError.
 
         After a reconnect, the watch continues from the last resume token. If there is no token or it has expired, the
         watch relists the current state and reports items that have disappeared as `deleted`. `opened` is called before
@@ -173,13 +173,13 @@ class AsyncClient:
                         if token := _resume_token(reply):
                             watch_request.resume_token = token
                         yield reply
-                raise Refused(
+                raise ApiError(
                     StatusCode.UNAVAILABLE,
                     "the stream ended",
                     type(watch_request).__name__,
                     self.address,
                 )
-            except Refused as error:
+            except ApiError as error:
                 if time.monotonic() >= deadline_s:
                     return
                 failures += 1
@@ -198,7 +198,7 @@ class AsyncClient:
         `next_page_token` is set if more entries remain. Other singular fields come from the last page that sets them.
 
         Raises:
-            Refused: If an RPC fails.
+            ApiError: If an RPC fails.
             ClientError: If the controller repeats a page token.
         """
         page_request = _copy(request)
@@ -234,7 +234,7 @@ class AsyncClient:
         return result
 
     async def command(self, request: command_pb2.IssueCommandRequest) -> AsyncCommand:
-        """Issues a command to nodes. Raises Refused."""
+        """Issues a command to nodes. Raises ApiError."""
         return AsyncCommand(self, (await self.call(request)).command)
 
     async def _replies(
@@ -245,7 +245,7 @@ class AsyncClient:
         is_unary: bool = False,
         fit: Callable[[Any, float], None] = lambda request, handshake_s: None,
     ) -> AsyncGenerator[Any, None]:
-        """Sends a request or request stream with retries and failover, and yields the replies. Raises Refused.
+        """Sends a request or request stream with retries and failover, and yields the replies. Raises ApiError.
 
         `fit` is called with the handshake duration before each attempt, to adapt the request to the link speed.
         """
@@ -260,7 +260,7 @@ class AsyncClient:
         request_id = getattr(request, "request_id", "")
         deadline_s = time.monotonic() + (math.inf if limit_s is None else limit_s)
         first_failure_s, rounds, timed_out = math.inf, 0, False
-        ambiguous_error: Refused | None = None
+        ambiguous_error: ApiError | None = None
         failed_route: tuple[Route, str] | None = None
         while True:
             start_s, has_replied, has_other_route = time.monotonic(), False, False
@@ -282,8 +282,8 @@ class AsyncClient:
                             yield reply
                 return
             except Unreachable as error:
-                unreachable, last_error = error, Refused.of(error, method, self.address)
-            except Refused as error:
+                unreachable, last_error = error, ApiError.of(error, method, self.address)
+            except ApiError as error:
                 last_error, is_timeout = error, error.code is StatusCode.DEADLINE_EXCEEDED
                 if last_error.outcome_unknown and _is_write(sample):
                     ambiguous_error = last_error
@@ -332,7 +332,7 @@ class AsyncClient:
         deadline_s: float,
         is_unary: bool,
     ) -> AsyncGenerator[Any, None]:
-        """Makes one RPC attempt and yields its replies. The type of `sample` selects the method. Raises Refused."""
+        """Makes one RPC attempt and yields its replies. The type of `sample` selects the method. Raises ApiError."""
         address, handshake_s = connection.route.address, connection.handshake_s
         method, reply_type = _find_method(sample.DESCRIPTOR)
         limit_s = None if deadline_s == math.inf else deadline_s - time.monotonic()
@@ -356,14 +356,14 @@ class AsyncClient:
         replies, is_first = _iterate(call), True
         try:
             if header_timeout_s is not None and not await self._begins(call, header_timeout_s):
-                raise Refused(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded", method, address)
+                raise ApiError(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded", method, address)
             async for reply in replies:
                 if is_first:
                     is_first = False
                     self._note_if_stale(address, await maybe_await(call.initial_metadata()))
                 yield reply
         except grpc.RpcError as error:
-            raise Refused.of(error, method, address) from error
+            raise ApiError.of(error, method, address) from error
         finally:
             call.cancel()
             await replies.aclose()
@@ -378,7 +378,7 @@ class AsyncClient:
         return True
 
     async def _pause(
-        self, error: Refused, rounds: int, first_failure_s: float, deadline_s: float
+        self, error: ApiError, rounds: int, first_failure_s: float, deadline_s: float
     ) -> bool:
         """Sleeps after all routes have failed. Returns False, without sleeping, if there is no time left to retry."""
         backoff_s = min(INITIAL_BACKOFF_S * 2 ** min(rounds - 1, 8), MAX_BACKOFF_S)
@@ -438,7 +438,7 @@ class AsyncCommand:
         self.state = state
 
     async def wait(self, limit_s: float | None = None) -> command_pb2.Command:
-        """Waits until all targets have finished, and returns the command. Raises WaitedTooLong, Refused.
+        """Waits until all targets have finished, and returns the command. Raises WaitedTooLong, ApiError.
 
         If a delivery is indeterminate, waits for the node's late result until the command expires.
         """

@@ -84,7 +84,7 @@ class WaitedTooLong(ClientError):
     """The operation did not finish in time. It may still finish later."""
 
 
-class Refused(ClientError):
+class ApiError(ClientError):
     """An RPC failed with a non-OK gRPC status. `details` is the serialized `google.rpc.Status`."""
 
     def __init__(
@@ -109,7 +109,7 @@ class Refused(ClientError):
         super().__init__(message or "no message", self.metadata.pop("next_step", "") or advice)
 
     @classmethod
-    def of(cls, error: Any, method: str, address: str) -> Refused:
+    def of(cls, error: Any, method: str, address: str) -> ApiError:
         """Creates an instance from a gRPC error."""
         details = dict(error.trailing_metadata() or ()).get(_DETAILS_KEY, b"")
         return cls(error.code(), error.details() or "", method, address, details)

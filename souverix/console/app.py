@@ -19,7 +19,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Match, Route
 
-from souverix.client import AsyncClient, BadInput, ClientError, Refused, StatusCode
+from souverix.client import ApiError, AsyncClient, BadInput, ClientError, StatusCode
 from souverix.client.rollouts import count_wave_nodes
 from souverix.client.software import declared_versions, format_versions, reported_versions
 from souverix.console import display, frame
@@ -280,7 +280,7 @@ class Console:
                         return await load(self.client, route_scope["path_params"], query)
                 except (ValueError, OverflowError) as error:
                     raise BadInput(str(error)) from error
-                except Refused as rpc_error:
+                except ApiError as rpc_error:
                     if rpc_error.reason != HISTORY_QUERY_TOO_LARGE:
                         raise
                     domain = route_scope["path_params"].get("domain", "")
@@ -400,7 +400,7 @@ def _error_page(error: ClientError) -> tuple[PageView, int]:
     title, status = "Controller unavailable", 502
     if isinstance(error, BadInput):
         title, status = _ERROR_PAGES[StatusCode.INVALID_ARGUMENT]
-    elif isinstance(error, Refused):
+    elif isinstance(error, ApiError):
         title, status = _ERROR_PAGES.get(error.code, (title, status))
     return PageView("error", title, {"error": simplify_denial(str(error))}), status
 

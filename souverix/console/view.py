@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
-from souverix.client import AsyncClient, Refused, StatusCode
+from souverix.client import ApiError, AsyncClient, StatusCode
 
 T = TypeVar("T")
 
@@ -30,7 +30,7 @@ async def ignore_invalid_argument(rpc: Awaitable[T]) -> T | None:
     """Awaits an RPC and returns its response, or None if it fails with INVALID_ARGUMENT."""
     try:
         return await rpc
-    except Refused as error:
+    except ApiError as error:
         if error.code is not StatusCode.INVALID_ARGUMENT:
             raise
     return None

@@ -33,7 +33,7 @@ from souverix.trust.certificates import (
     parse_der,
 )
 from souverix.trust.channels import ClientTls
-from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.errors import CertificateRejected, Reason
 from souverix.v1 import access_pb2, access_pb2_grpc
 
 #: Clock skew beyond this limit produces a warning. With NTP, skew is much smaller.
@@ -156,7 +156,7 @@ class RouteTest:
         try:
             with context.wrap_socket(connection) as tls_socket:
                 return parse_der(tls_socket.getpeercert(binary_form=True) or b"")
-        except (ssl.SSLCertVerificationError, CertificateRefused) as error:
+        except (ssl.SSLCertVerificationError, CertificateRejected) as error:
             raise CheckFailed(
                 CheckStep.TLS,
                 "the server certificate is not signed by a trusted root CA "
@@ -302,7 +302,7 @@ def _check_clock(answer: Answer, request_time_s: float, response_time_s: float) 
 def _describe_subject(certificate: x509.Certificate) -> str:
     try:
         identity = certificate_identity(certificate)
-    except CertificateRefused:
+    except CertificateRejected:
         return certificate.subject.rfc4514_string()
     return f"{identity.principal} in domain {identity.domain}"
 

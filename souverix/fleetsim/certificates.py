@@ -10,7 +10,7 @@ from pathlib import Path
 
 from souverix.node.errors import SettingsInvalid
 from souverix.trust.authority import IssuingCa
-from souverix.trust.errors import CertificateRefused, TrustError
+from souverix.trust.errors import CertificateRejected, TrustError
 from souverix.trust.files import Credentials, read_ca
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
@@ -19,10 +19,10 @@ from souverix.trust.keys import new_tls_key
 class SimulatedCertificates:
     """The certificates for one domain's simulated nodes. Raises SettingsInvalid if the CA cannot be loaded."""
 
-    def __init__(self, authority: Path) -> None:
+    def __init__(self, ca_dir: Path) -> None:
         try:
-            self._authority: IssuingCa = read_ca(authority, None, datetime.now(UTC))
-        except (TrustError, CertificateRefused) as error:
+            self._authority: IssuingCa = read_ca(ca_dir, None, datetime.now(UTC))
+        except (TrustError, CertificateRejected) as error:
             raise SettingsInvalid(f"failed to load the CA: {error}") from error
         self._issued: dict[tuple[Kind, str], Credentials] = {}
 

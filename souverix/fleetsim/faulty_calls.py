@@ -32,7 +32,6 @@ class FleetCounters:
     """Fleet-wide counters."""
 
     linked: int = 0
-    cut_off: int = 0
     heartbeats: int = 0
     reports: int = 0
     acknowledged: int = 0

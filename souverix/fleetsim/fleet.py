@@ -66,7 +66,7 @@ class FleetSettings:
     #: ID.
     tls: Path | None = None
     #: Directory of the CA that issues the node certificates. Must be set if and only if `tls` is set.
-    authority: Path | None = None
+    ca_dir: Path | None = None
 
 
 class SimulatedNode:
@@ -159,8 +159,8 @@ class Fleet:
         self._nodes: dict[str, SimulatedNode] = {}
         names = relay_names(settings.nodes, settings.relays)
         self._certificate = self._certificate_of(names[0] if names else "")
-        authority = settings.authority
-        self._certificates = SimulatedCertificates(authority) if authority is not None else None
+        ca_dir = settings.ca_dir
+        self._certificates = SimulatedCertificates(ca_dir) if ca_dir is not None else None
 
     async def run(self, stop: asyncio.Event) -> None:
         """Runs the fleet until `stop` is set."""

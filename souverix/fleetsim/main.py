@@ -163,7 +163,7 @@ def main(
             registered_spec=spec if registers else None,
             echo=click.echo,
             tls=settings.tls.certificate.parent if settings.tls else None,
-            authority=ca_dir,
+            ca_dir=ca_dir,
         )
         asyncio.run(run_fleet(fleet))
 

@@ -93,7 +93,7 @@ class PinnedRoots:
     ) -> tuple[x509.Certificate, ...]:
         """Returns the offered root CAs that are pinned or are successors of a pinned root.
 
-        Raises JoinRefused, CertificateRefused.
+        Raises JoinRefused, CertificateRejected.
         """
         if self.roots and not successions:
             return self.roots

@@ -32,7 +32,7 @@ from souverix.trust.certificates import (
     permitted_dns_names,
     verify_ca_chain,
 )
-from souverix.trust.errors import CertificateRefused, NameInvalid, Reason
+from souverix.trust.errors import CertificateRejected, NameInvalid, Reason
 from souverix.trust.identity import (
     ROOT_NAME,
     Identity,
@@ -127,7 +127,7 @@ class IssuingCa:
         roots: Sequence[x509.Certificate],
         at: datetime,
     ) -> IssuingCa:
-        """Verifies a CA's chain and key, and returns the CA. Raises `CertificateRefused`.
+        """Verifies a CA's chain and key, and returns the CA. Raises `CertificateRejected`.
 
         Args:
             key: The CA's private key.
@@ -137,7 +137,7 @@ class IssuingCa:
         """
         chain = verify_ca_chain(certificates, roots, at)
         if key.public_key() != chain[0].public_key():
-            raise CertificateRefused(
+            raise CertificateRejected(
                 Reason.KEY_UNSUPPORTED,
                 f"the private key does not match the certificate of {certificate_identity(chain[0])}",
             )
@@ -154,7 +154,7 @@ class IssuingCa:
         servers: ServerNames | None = None,
         renewed_from: x509.Certificate | None = None,
     ) -> x509.Certificate:
-        """Issues a leaf certificate in this CA's domain. Raises `NameInvalid`, `CertificateRefused`.
+        """Issues a leaf certificate in this CA's domain. Raises `NameInvalid`, `CertificateRejected`.
 
         Controller and relay certificates always include the DNS name that nodes connect to. Controller certificates
         also include the domain's DNS name.
@@ -169,13 +169,13 @@ class IssuingCa:
             renewed_from: The certificate whose key signed the renewal request. The new certificate is backdated to the
                 start of that certificate's lifetime (see `souverix.trust.lineage`).
         """
-        if kind is Kind.AUTHORITY:
+        if kind is Kind.CA:
             raise NameInvalid("cannot issue a CA certificate as a leaf certificate")
         issuer = self.identity
         identity = Identity(issuer.trust_domain, issuer.domain, kind, name)
         life = life or LEAF_LIFETIMES[kind]
         if not timedelta(0) < life <= MAX_LEAF_LIFETIME:
-            raise CertificateRefused(
+            raise CertificateRejected(
                 Reason.OUT_OF_SCOPE,
                 f"invalid certificate lifetime {life}: must be positive and at most "
                 f"{MAX_LEAF_LIFETIME.days} days",
@@ -207,7 +207,7 @@ class IssuingCa:
         may_delegate: bool = True,
         renewed_from: x509.Certificate | None = None,
     ) -> x509.Certificate:
-        """Issues an intermediate CA certificate. Raises `NameInvalid`, `CertificateRefused`.
+        """Issues an intermediate CA certificate. Raises `NameInvalid`, `CertificateRejected`.
 
         Args:
             public_key: The new CA's P-256 public key.
@@ -226,7 +226,7 @@ class IssuingCa:
                 f"({' > '.join(self.path)})"
             )
         if isinstance(self.key, NamedKey) and public_key == self.key.public_key():
-            raise CertificateRefused(
+            raise CertificateRejected(
                 Reason.KEY_UNSUPPORTED,
                 f"the key already belongs to {issuer}; specify a different object in the PKCS#11 URI",
             )
@@ -251,7 +251,7 @@ class IssuingCa:
     ) -> x509.Certificate:
         """Issues a CA certificate with the same domain and constraints as `like`.
 
-        Raises `NameInvalid`, `CertificateRefused`.
+        Raises `NameInvalid`, `CertificateRejected`.
         """
         constraints = get_extension(like, x509.BasicConstraints)
         return self.issue_authority(
@@ -264,7 +264,7 @@ class IssuingCa:
         )
 
     def _end(self, at: datetime, life: timedelta) -> datetime:
-        """Returns the expiry for a certificate issued at `at`, capped at the CA's own. Raises `CertificateRefused`."""
+        """Returns the expiry for a certificate issued at `at`, capped at the CA's own. Raises `CertificateRejected`."""
         check_time(self.certificate, at)
         return min(at + life, self.certificate.not_valid_after_utc)
 
@@ -311,7 +311,7 @@ def new_root(key: TlsKey, trust_domain: str, domain: str, at: datetime) -> Issui
         at: The issue time.
     """
     check_trust_domain(trust_domain)
-    identity = Identity(trust_domain, domain, Kind.AUTHORITY, ROOT_NAME)
+    identity = Identity(trust_domain, domain, Kind.CA, ROOT_NAME)
     validity = (at - BACKDATED, at + ROOT_LIFETIME)
     extensions = [x509.BasicConstraints(True, None)]
     return IssuingCa(
@@ -330,9 +330,9 @@ def new_csr(key: TlsKey) -> bytes:
 
 
 def verify_csr(request: bytes) -> EllipticCurvePublicKey:
-    """Verifies a DER or PEM CSR and returns its public key. Raises `CertificateRefused`."""
+    """Verifies a DER or PEM CSR and returns its public key. Raises `CertificateRejected`."""
     if len(request) > MAX_REQUEST_BYTES:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.TOO_LARGE,
             f"the certificate request is too large ({len(request)} bytes, limit {MAX_REQUEST_BYTES})",
         )
@@ -342,11 +342,11 @@ def verify_csr(request: bytes) -> EllipticCurvePublicKey:
         key = _require_p256_key(csr.public_key())
         is_signature_valid = csr.is_signature_valid
     except (ValueError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion) as error:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.MALFORMED, f"invalid certificate request: {error}"
         ) from error
     if not is_signature_valid:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.KEY_UNSUPPORTED,
             "the certificate request's signature does not match its public key",
         )
@@ -356,24 +356,24 @@ def verify_csr(request: bytes) -> EllipticCurvePublicKey:
 def issue_time(certificate: x509.Certificate) -> datetime:
     """Returns when a certificate was issued, which is later than its backdated `notBefore` time.
 
-    Raises `CertificateRefused` if its lineage is malformed.
+    Raises `CertificateRejected` if its lineage is malformed.
     """
     return get_lineage(certificate).life_began + BACKDATED
 
 
 def renewal_time(certificate: x509.Certificate, share: float = RENEWED_AT) -> datetime:
-    """Returns when the fraction `share` of a certificate's lifetime has passed. Raises `CertificateRefused`."""
+    """Returns when the fraction `share` of a certificate's lifetime has passed. Raises `CertificateRejected`."""
     start, end = issue_time(certificate), certificate.not_valid_after_utc
     return start + (end - start) * share
 
 
 def is_from_future(certificate: x509.Certificate, at: datetime) -> bool:
-    """Returns whether a leaf was issued by a clock that was ahead, and needs renewal. Raises `CertificateRefused`."""
+    """Returns whether a leaf was issued by a clock that was ahead, and needs renewal. Raises `CertificateRejected`."""
     return get_lineage(certificate).life_began > at
 
 
 def describe(certificate: x509.Certificate) -> dict[str, object]:
-    """Returns a certificate's main properties for display. Raises `CertificateRefused` if it has no identity."""
+    """Returns a certificate's main properties for display. Raises `CertificateRejected` if it has no identity."""
     identity = certificate_identity(certificate)
     permitted_names = permitted_dns_names(certificate)
     properties: dict[str, object] = {
@@ -420,7 +420,7 @@ def _sign_certificate(
         x509.SubjectKeyIdentifier.from_public_key(subject_key),
         x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()),
         x509.SubjectAlternativeName([uri, *names]),
-        _build_key_usage(signs_certificates=identity.kind is Kind.AUTHORITY),
+        _build_key_usage(signs_certificates=identity.kind is Kind.CA),
         *extensions,
     ):
         builder = builder.add_extension(extension, critical=isinstance(extension, _CRITICAL))
@@ -454,7 +454,7 @@ def _build_key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 
 def _require_p256_key(key: object) -> EllipticCurvePublicKey:
     if not is_tls_key(key) or not isinstance(key, EllipticCurvePublicKey):
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.KEY_UNSUPPORTED,
             "unsupported key type: certificates can be issued only for ECDSA P-256 keys",
         )

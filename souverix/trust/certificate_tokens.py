@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from jwt.algorithms import ECAlgorithm
 
 from souverix.trust.certificates import parse_der, to_der
-from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.files import Credentials
 from souverix.trust.keys import is_tls_key
 from souverix.trust.tokens import TokenKeys, TokenRules, verify_token
@@ -33,7 +33,7 @@ _ISSUER: Final = "certificate"
 
 
 def sign_token(credentials: Credentials, domain: str, now: datetime) -> str:
-    """Signs a token for use with a domain's controller. Raises `CertificateRefused`."""
+    """Signs a token for use with a domain's controller. Raises `CertificateRejected`."""
     claims = {
         "iss": _ISSUER,
         "sub": credentials.identity.name,
@@ -58,7 +58,7 @@ def extract_token_certificate(token: str) -> bytes | None:
 def verify_certificate_token(
     token: str, certificate: bytes, domain: str, now: datetime
 ) -> datetime:
-    """Verifies a certificate-signed token and returns its expiry. Raises `TokenRefused`, `CertificateRefused`.
+    """Verifies a certificate-signed token and returns its expiry. Raises `TokenRejected`, `CertificateRejected`.
 
     Args:
         token: The encoded JWT.
@@ -68,7 +68,7 @@ def verify_certificate_token(
     """
     public_key = parse_der(certificate).public_key()
     if not isinstance(public_key, EllipticCurvePublicKey) or not is_tls_key(public_key):
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.KEY_UNSUPPORTED, "the certificate does not have an ECDSA P-256 key"
         )
     key = jwt.PyJWK(ECAlgorithm.to_jwk(public_key, as_dict=True), _ALGORITHM)

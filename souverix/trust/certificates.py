@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from souverix.trust.canonical_certificates import canonicalize
-from souverix.trust.errors import CertificateRefused, NameInvalid, Reason
+from souverix.trust.errors import CertificateRejected, NameInvalid, Reason
 from souverix.trust.identity import ROOT_NAME, Identity, Kind
 from souverix.trust.keys import is_tls_key, public_key_hash
 
@@ -65,18 +65,18 @@ def is_pem(data: bytes) -> bool:
 
 
 def parse_pem(data: bytes, limit: int = MAX_CHAIN) -> tuple[x509.Certificate, ...]:
-    """Parses up to `limit` PEM certificates in order, ignoring other blocks. Raises `CertificateRefused`."""
+    """Parses up to `limit` PEM certificates in order, ignoring other blocks. Raises `CertificateRejected`."""
     if len(data) > MAX_PEM_BYTES:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.TOO_LARGE,
             f"the PEM data is too large ({len(data)} bytes, limit {MAX_PEM_BYTES})",
         )
     try:
         certificates = tuple(x509.load_pem_x509_certificates(data))
     except (ValueError, x509.InvalidVersion) as error:
-        raise CertificateRefused(Reason.MALFORMED, f"invalid PEM certificate: {error}") from error
+        raise CertificateRejected(Reason.MALFORMED, f"invalid PEM certificate: {error}") from error
     if len(certificates) > limit:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.TOO_LARGE, f"too many certificates ({len(certificates)}, limit {limit})"
         )
     for certificate in certificates:
@@ -85,12 +85,12 @@ def parse_pem(data: bytes, limit: int = MAX_CHAIN) -> tuple[x509.Certificate, ..
 
 
 def parse_der(data: bytes) -> x509.Certificate:
-    """Parses a DER certificate. Raises `CertificateRefused`."""
+    """Parses a DER certificate. Raises `CertificateRejected`."""
     _check_size(data)
     try:
         certificate = x509.load_der_x509_certificate(data)
     except (ValueError, x509.InvalidVersion) as error:
-        raise CertificateRefused(Reason.MALFORMED, f"invalid DER certificate: {error}") from error
+        raise CertificateRejected(Reason.MALFORMED, f"invalid DER certificate: {error}") from error
     _check_well_formed(certificate)
     return certificate
 
@@ -121,7 +121,7 @@ def certificate_key_hash(certificate: x509.Certificate) -> bytes:
 
 
 def certificate_identity(certificate: x509.Certificate) -> Identity:
-    """Parses the identity in a certificate's single URI SAN. Raises `CertificateRefused`."""
+    """Parses the identity in a certificate's single URI SAN. Raises `CertificateRejected`."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         uris = names.get_values_for_type(x509.UniformResourceIdentifier)
@@ -129,11 +129,11 @@ def certificate_identity(certificate: x509.Certificate) -> Identity:
             raise NameInvalid(f"expected exactly one URI, found {len(uris)}")
         return Identity.parse(uris[0])
     except x509.ExtensionNotFound as error:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.NO_IDENTITY, "the certificate has no SPIFFE ID in its subject alternative names"
         ) from error
     except NameInvalid as error:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.NO_IDENTITY, f"invalid identity in certificate: {error}"
         ) from error
 
@@ -151,20 +151,20 @@ def ca_domain_path(cas: Sequence[x509.Certificate]) -> tuple[str, ...]:
 def path_to_root(
     certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate]
 ) -> tuple[str, ...]:
-    """Returns the domain path from the root to the leaf, ignoring validity periods. Raises `CertificateRefused`."""
+    """Returns the domain path from the root to the leaf, ignoring validity periods. Raises `CertificateRejected`."""
     return ca_domain_path(_build_chain(certificates, roots)[1:])
 
 
 def check_time(certificate: x509.Certificate, at: datetime) -> None:
-    """Raises `CertificateRefused` unless the certificate is valid at the timezone-aware time `at`."""
+    """Raises `CertificateRejected` unless the certificate is valid at the timezone-aware time `at`."""
     if at < certificate.not_valid_before_utc:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.NOT_YET_VALID,
             "the certificate is not valid until "
             f"{certificate.not_valid_before_utc:%Y-%m-%dT%H:%M:%SZ}; check for clock skew",
         )
     if at > certificate.not_valid_after_utc:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.EXPIRED,
             f"the certificate expired at {certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ}; renew it",
         )
@@ -173,7 +173,7 @@ def check_time(certificate: x509.Certificate, at: datetime) -> None:
 def check_issued(
     leaf: x509.Certificate, cas: Iterable[x509.Certificate], at: datetime
 ) -> x509.Certificate:
-    """Verifies that one of `cas` directly issued a leaf, and returns that CA. Raises `CertificateRefused`.
+    """Verifies that one of `cas` directly issued a leaf, and returns that CA. Raises `CertificateRejected`.
 
     Both certificates must be valid at `at` and belong to the same domain.
     """
@@ -186,7 +186,7 @@ def check_issued(
             check_time(ca, at)
             _check_names(leaf, identity, issuer)
             return ca
-    raise CertificateRefused(
+    raise CertificateRejected(
         Reason.UNKNOWN_ISSUER,
         f"{identity} was not issued by a known CA of domain {identity.domain}",
     )
@@ -214,7 +214,7 @@ def iter_issuers(
 def verify_chain(
     certificates: Sequence[x509.Certificate], roots: Iterable[x509.Certificate], at: datetime
 ) -> Chain:
-    """Verifies a chain from the leaf, `certificates[0]`, to one of `roots` at time `at`. Raises `CertificateRefused`.
+    """Verifies a chain from the leaf, `certificates[0]`, to one of `roots` at time `at`. Raises `CertificateRejected`.
 
     The intermediates may be in any order, but an unrelated certificate causes the chain to be rejected.
 
@@ -239,7 +239,7 @@ def verify_ca_chain(
 ) -> tuple[x509.Certificate, ...]:
     """Verifies a CA chain at time `at`, and returns it in order from `certificates[0]` to the root.
 
-    Raises `CertificateRefused`.
+    Raises `CertificateRejected`.
     """
     chain = _build_chain(certificates, roots)
     _check_ca_chain(chain, at)
@@ -247,14 +247,14 @@ def verify_ca_chain(
 
 
 def check_constraints(cas: Sequence[x509.Certificate], at: datetime) -> None:
-    """Checks that a CA chain, root last, can issue leaves, ignoring signatures. Raises `CertificateRefused`."""
+    """Checks that a CA chain, root last, can issue leaves, ignoring signatures. Raises `CertificateRejected`."""
     _check_length(cas)  # A presented chain adds the leaf and omits the root.
     _check_ca_chain(cas, at)
 
 
 def _check_length(certificates: Sequence[x509.Certificate]) -> None:
     if not 0 < len(certificates) <= MAX_CHAIN:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.TOO_LARGE,
             f"invalid certificate chain length {len(certificates)}: expected 1 to {MAX_CHAIN}",
         )
@@ -270,7 +270,7 @@ def _build_chain(
     while chain[-1] not in anchors:
         issuer = next(issuers, None)
         if issuer is None:
-            raise CertificateRefused(
+            raise CertificateRejected(
                 Reason.UNKNOWN_ISSUER,
                 f"the issuer of {certificate_identity(chain[-1])} is neither a trusted root nor part of the chain",
             )
@@ -279,7 +279,7 @@ def _build_chain(
         sum(c not in anchors for c in group) for group in (certificates, chain)
     )
     if presented_count > used_count:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.MALFORMED,
             f"{presented_count - used_count} certificates do not belong to the chain",
         )
@@ -293,14 +293,14 @@ def _check_ca_chain(chain: Sequence[x509.Certificate], at: datetime) -> None:
         identity = _check_ca(ca)
         check_time(ca, at)
         if identity.trust_domain != trust_domain:
-            raise CertificateRefused(
+            raise CertificateRejected(
                 Reason.OUT_OF_SCOPE,
                 f"{identity} cannot issue certificates for trust domain {trust_domain}",
             )
         constraints = get_extension(ca, x509.BasicConstraints)
         limit = constraints.path_length if constraints is not None else None
         if limit is not None and depth > limit:
-            raise CertificateRefused(
+            raise CertificateRejected(
                 Reason.OUT_OF_SCOPE,
                 f"path length constraint exceeded: {identity} allows {limit} subordinate CAs, but the "
                 f"chain has {depth}",
@@ -311,7 +311,7 @@ def _check_ca_chain(chain: Sequence[x509.Certificate], at: datetime) -> None:
 
 def _check_size(der: bytes) -> None:
     if len(der) > MAX_CERTIFICATE_BYTES:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.TOO_LARGE,
             f"the certificate is too large ({len(der)} bytes, limit {MAX_CERTIFICATE_BYTES})",
         )
@@ -329,7 +329,7 @@ def _check_well_formed(certificate: x509.Certificate) -> None:
             certificate.not_valid_after_utc,
         )
     except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
-        raise CertificateRefused(Reason.MALFORMED, f"malformed certificate: {error}") from error
+        raise CertificateRejected(Reason.MALFORMED, f"malformed certificate: {error}") from error
 
 
 def _is_signed_by(certificate: x509.Certificate, ca: x509.Certificate) -> bool:
@@ -358,20 +358,20 @@ def get_extension(certificate: x509.Certificate, kind: type[_Extension]) -> _Ext
 
 
 def _check_ca(certificate: x509.Certificate) -> Identity:
-    """Returns a CA certificate's identity. Raises `CertificateRefused` if it is not a valid CA."""
+    """Returns a CA certificate's identity. Raises `CertificateRejected` if it is not a valid CA."""
     identity = certificate_identity(certificate)
     constraints = get_extension(certificate, x509.BasicConstraints)
     usage = get_extension(certificate, x509.KeyUsage)
     if (
-        identity.kind is not Kind.AUTHORITY
+        identity.kind is not Kind.CA
         or constraints is None
         or not constraints.ca
         or usage is None
         or not usage.key_cert_sign
     ):
-        raise CertificateRefused(Reason.ISSUER_NOT_CA, f"issuer {identity} is not a CA")
+        raise CertificateRejected(Reason.ISSUER_NOT_CA, f"issuer {identity} is not a CA")
     if identity.name not in (identity.domain, ROOT_NAME):
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.NO_IDENTITY, f"the name of CA {identity} does not match its domain"
         )
     return identity
@@ -380,24 +380,24 @@ def _check_ca(certificate: x509.Certificate) -> Identity:
 def _check_leaf(certificate: x509.Certificate, identity: Identity) -> None:
     constraints = get_extension(certificate, x509.BasicConstraints)
     usages = get_extension(certificate, x509.ExtendedKeyUsage)
-    if identity.kind is Kind.AUTHORITY or (constraints is not None and constraints.ca):
-        raise CertificateRefused(
+    if identity.kind is Kind.CA or (constraints is not None and constraints.ca):
+        raise CertificateRejected(
             Reason.NOT_A_LEAF, f"{identity} is a CA certificate, not a leaf certificate"
         )
     if usages is None or ExtendedKeyUsageOID.CLIENT_AUTH not in usages:
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.NOT_A_LEAF,
             f"the certificate of {identity} is not valid for TLS client authentication",
         )
     if not has_tls_key(certificate):
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.KEY_UNSUPPORTED, f"{identity} does not have an ECDSA P-256 key"
         )
 
 
 def _check_names(leaf: x509.Certificate, identity: Identity, issuer: Identity) -> None:
     if (identity.trust_domain, identity.domain) != (issuer.trust_domain, issuer.domain):
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.OUT_OF_SCOPE,
             f"{identity} was issued by {issuer}, which may issue certificates only for domain {issuer.domain}",
         )
@@ -436,7 +436,7 @@ def _check_permitted(
     if permitted is None:
         return
     if names is None or not all(is_permitted(name, permitted) for name in names):
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.OUT_OF_SCOPE,
             f"name constraint violated: {certificate_identity(ca)} permits only names under "
             f"{', '.join(permitted)}, but {certificate_identity(certificate)} covers "

@@ -57,7 +57,7 @@ class KeyUnavailable(TrustError):
     """A key in a PKCS#11 token is currently unusable. The message never contains the PIN."""
 
 
-class CertificateRefused(TrustError):
+class CertificateRejected(TrustError):
     """A certificate, certificate request or chain was rejected. `reason` is machine-readable."""
 
     def __init__(self, reason: Reason, message: str) -> None:
@@ -65,7 +65,7 @@ class CertificateRefused(TrustError):
         self.reason = reason
 
 
-class TokenRefused(TrustError):
+class TokenRejected(TrustError):
     """A user token was rejected. `reason` is machine-readable."""
 
     def __init__(self, reason: TokenReason, message: str) -> None:

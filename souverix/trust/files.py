@@ -31,7 +31,7 @@ from souverix.trust.certificates import (
     verify_chain,
 )
 from souverix.trust.durable_files import write_durably
-from souverix.trust.errors import CertificateRefused, FilesUnusable, KeyUnreadable
+from souverix.trust.errors import CertificateRejected, FilesUnusable, KeyUnreadable
 from souverix.trust.identity import Identity, domain_dns_name
 from souverix.trust.keys import MAX_KEY_BYTES, TlsKey, is_encrypted, read_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
@@ -78,12 +78,12 @@ class Credentials:
 
     @property
     def identity(self) -> Identity:
-        """The identity in the leaf certificate. Raises `CertificateRefused`."""
+        """The identity in the leaf certificate. Raises `CertificateRejected`."""
         return certificate_identity(self.leaf)
 
     @property
     def authorities(self) -> tuple[x509.Certificate, ...]:
-        """The CA chain, from the direct issuer to the root. Raises `CertificateRefused`."""
+        """The CA chain, from the direct issuer to the root. Raises `CertificateRejected`."""
         # Match the root by signature, because the old and new roots have the same name during a rotation.
         root = find_issuer(self.certificates[-1], self.roots)
         missing_root = () if root is None or root in self.certificates else (root,)
@@ -91,19 +91,19 @@ class Credentials:
 
     @property
     def path(self) -> tuple[str, ...]:
-        """The domain path from the root domain to the leaf's domain. Raises `CertificateRefused`."""
+        """The domain path from the root domain to the leaf's domain. Raises `CertificateRejected`."""
         return path_to_root(self.certificates, self.roots)
 
     def controller_name(self, levels_up: int = 0) -> str:
         """Returns the controller DNS name for the leaf's domain, or for its ancestor `levels_up` levels higher.
 
-        Raises `CertificateRefused`, `NameInvalid`.
+        Raises `CertificateRejected`, `NameInvalid`.
         """
         path = self.path
         return domain_dns_name(path[: max(1, len(path) - levels_up)], self.identity.trust_domain)
 
     def verified(self, at: datetime) -> Chain:
-        """Verifies the chain at time `at` and returns it. Raises `CertificateRefused`."""
+        """Verifies the chain at time `at` and returns it. Raises `CertificateRejected`."""
         return verify_chain(self.certificates, self.roots, at)
 
     @property
@@ -161,7 +161,7 @@ class TrustFiles:
         credentials = Credentials(key, certificates, read_roots(self.roots), tpm_keys)
         try:
             _ = credentials.path, get_lineage(credentials.leaf)
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             raise FilesUnusable(f"{self.certificate}: {error}") from error
         return credentials
 
@@ -265,7 +265,7 @@ def read_ca(
     key = read_key(key_pem, passphrase, certificates[0].public_key())
     try:
         return IssuingCa.opened(key, certificates, read_roots(directory / ROOTS_FILE), at)
-    except CertificateRefused as error:
+    except CertificateRejected as error:
         raise FilesUnusable(f"{file}: {error}") from error
 
 
@@ -332,7 +332,7 @@ def _parse_certificates(
 ) -> tuple[x509.Certificate, ...]:
     try:
         return parse_pem(data, limit)
-    except CertificateRefused as error:
+    except CertificateRejected as error:
         raise FilesUnusable(f"{path}: {error}") from error
 
 

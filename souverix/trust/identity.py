@@ -44,7 +44,7 @@ class Kind(enum.StrEnum):
     NODE = "node"
     RELAY = "relay"
     USER = "user"
-    AUTHORITY = "ca"
+    CA = "ca"
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class Identity:
     @property
     def is_root(self) -> bool:
         """Whether this is the identity of the self-signed root certificate."""
-        return self.kind is Kind.AUTHORITY and self.name == ROOT_NAME
+        return self.kind is Kind.CA and self.name == ROOT_NAME
 
     @classmethod
     def parse(cls, text: str) -> Identity:
@@ -98,7 +98,7 @@ class Identity:
 
 def domain_ca_identity(trust_domain: str, domain: str) -> Identity:
     """Returns the identity of a domain's CA. Raises `NameInvalid`."""
-    return Identity(trust_domain, domain, Kind.AUTHORITY, domain)
+    return Identity(trust_domain, domain, Kind.CA, domain)
 
 
 def check_identity_name(text: str) -> None:

@@ -31,7 +31,7 @@ from cryptography.x509.oid import NameOID
 
 from souverix.trust.canonical_certificates import canonicalize
 from souverix.trust.certificates import get_extension
-from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.errors import CertificateRejected, Reason
 
 #: Maximum number of listed predecessors: the original certificate and the most recent ones. With renewal at two thirds
 #: of the lifetime, they cover ten lifetimes (ten days for a node). Each adds 43 bytes to every handshake.
@@ -55,7 +55,7 @@ class Lineage(NamedTuple):
 
 
 def get_lineage(certificate: x509.Certificate) -> Lineage:
-    """Returns a certificate's lineage. Raises `CertificateRefused` if it is malformed.
+    """Returns a certificate's lineage. Raises `CertificateRejected` if it is malformed.
 
     For a non-canonical certificate, its plain hash is added, so that the fingerprint shown by other tools can revoke
     it.
@@ -67,14 +67,14 @@ def get_lineage(certificate: x509.Certificate) -> Lineage:
 
 
 def renewed_not_before(certificate: x509.Certificate, lifetime_start: datetime) -> datetime:
-    """Returns the `notBefore` time for a renewal of `certificate`. Raises `CertificateRefused`."""
+    """Returns the `notBefore` time for a renewal of `certificate`. Raises `CertificateRejected`."""
     return min(lifetime_start, get_lineage(certificate).life_began)
 
 
 def lineage_name(predecessor: x509.Certificate, lifetime_start: datetime) -> x509.DirectoryName:
     """Returns the alternative name for a renewal of `predecessor` whose own lifetime starts at `lifetime_start`.
 
-    Raises `CertificateRefused` if the predecessor's lineage is malformed.
+    Raises `CertificateRejected` if the predecessor's lineage is malformed.
     """
     lineage = get_lineage(predecessor)
     lineage_start = min(lineage.began, lifetime_start)
@@ -131,8 +131,8 @@ def _unix_seconds(time: datetime) -> int:
     return int((time - _EPOCH).total_seconds())
 
 
-def _malformed_lineage_error() -> CertificateRefused:
-    return CertificateRefused(
+def _malformed_lineage_error() -> CertificateRejected:
+    return CertificateRejected(
         Reason.MALFORMED,
         "the certificate's renewal lineage is malformed",
     )

@@ -25,7 +25,7 @@ from souverix.trust.certificates import (
     to_der,
     verify_ca_chain,
 )
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.keys import is_signed_by_tls_key, sign_with_tls_key
 
 #: Maximum number of moves that an offline machine can catch up on. Each notice uses about 2 KiB of a 64 KiB response.
@@ -65,7 +65,7 @@ def apply_move_notices(
                 [since, *(certificate.not_valid_before_utc for certificate in certificates)]
             )
             chain = verify_ca_chain(certificates, roots, verify_time)
-        except CertificateRefused:
+        except CertificateRejected:
             continue
         message = _notice_message(path, notice.path)
         if ca_domain_path(chain) == path and is_signed_by_tls_key(

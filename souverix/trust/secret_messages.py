@@ -15,7 +15,7 @@ from cryptography import x509
 from souverix.agent.v1.action_pb2 import ResolvedConfig
 from souverix.trust.certificates import Chain, parse_der, to_der, verify_chain
 from souverix.trust.documents import message_digest, struct_to_document
-from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import is_signed_by_tls_key, sign_with_tls_key
@@ -68,15 +68,15 @@ def verify_key_endorsement(
     """Verifies an encryption key's signature over `message`, and returns the signer's chain.
 
     An expired certificate is accepted, because its holder may be offline for longer than the certificate's lifetime.
-    Raises CertificateRefused.
+    Raises CertificateRejected.
     """
     certificates = [parse_der(der) for der in key.certificates]
     if not certificates:
-        raise CertificateRefused(Reason.MALFORMED, "the key has no accompanying certificate")
+        raise CertificateRejected(Reason.MALFORMED, "the key has no accompanying certificate")
     verify_time = min(datetime.now(UTC), certificates[0].not_valid_after_utc)
     chain = verify_chain(certificates, roots, verify_time)
     if not is_signed_by_tls_key(chain.leaf.public_key(), message, key.signature):
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.MALFORMED,
             f"the key's signature does not match the certificate of {chain.identity}",
         )
@@ -92,7 +92,7 @@ def domain_key_message(key: SecretKey) -> bytes:
 def check_domain_key(
     key: SecretKey, holder: str, path: Iterable[str], roots: Iterable[x509.Certificate]
 ) -> Chain:
-    """Verifies that a controller signed a domain key, and returns its chain. Raises CertificateRefused.
+    """Verifies that a controller signed a domain key, and returns its chain. Raises CertificateRejected.
 
     Args:
         key: The published domain key.
@@ -104,7 +104,7 @@ def check_domain_key(
     chain = verify_key_endorsement(key.key, domain_key_message(key), roots)
     owner = chain.identity
     if (owner.kind, owner.domain) != (Kind.CONTROLLER, holder) or set(chain.path) - set(path):
-        raise CertificateRefused(
+        raise CertificateRejected(
             Reason.OUT_OF_SCOPE, f"the certificate belongs to {owner} in {'/'.join(chain.path)}"
         )
     return chain

@@ -33,7 +33,7 @@ from souverix.trust.certificates import (
     to_der,
     to_pem,
 )
-from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.files import Credentials, TrustFiles, write_file
 from souverix.trust.keys import is_signed_by_tls_key, sign_with_tls_key
 from souverix.v1 import trust_pb2
@@ -64,7 +64,7 @@ def sign_succession(root: IssuingCa, successor: x509.Certificate) -> Succession:
 def find_reachable_roots(
     trusted: Iterable[x509.Certificate], successions: Sequence[Succession]
 ) -> set[x509.Certificate]:
-    """Returns the trusted roots plus all roots reachable through valid successions. Raises `CertificateRefused`."""
+    """Returns the trusted roots plus all roots reachable through valid successions. Raises `CertificateRejected`."""
     reachable_roots = set(trusted)
     for succession in successions[-MAX_SUCCESSIONS:]:
         previous, successor = parse_der(succession.previous), parse_der(succession.next)
@@ -80,7 +80,7 @@ def select_trusted_roots(
 ) -> tuple[x509.Certificate, ...]:
     """Returns the new set of trusted roots: the bundle's roots that are reachable from `trusted`.
 
-    If none is reachable, returns `trusted` unchanged. Raises `CertificateRefused`.
+    If none is reachable, returns `trusted` unchanged. Raises `CertificateRejected`.
     """
     reachable_roots = find_reachable_roots(trusted, bundle.successions)
     bundle_roots = (parse_der(root) for root in bundle.roots[:MAX_ROOTS])
@@ -88,7 +88,7 @@ def select_trusted_roots(
 
 
 def apply_trust_bundle(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> Credentials:
-    """Returns the credentials updated with a trust bundle's roots and CAs. Raises `CertificateRefused`."""
+    """Returns the credentials updated with a trust bundle's roots and CAs. Raises `CertificateRejected`."""
     cas = [parse_der(der) for der in bundle.authorities[:MAX_CHAIN]]
     return rechain_credentials(credentials, select_trusted_roots(credentials.roots, bundle), cas)
 
@@ -101,7 +101,7 @@ def rechain_credentials(
     """Returns credentials with the same leaf certificate, but new roots and intermediate CAs.
 
     The new CAs are used only if one of them has the leaf issuer's key, and they chain to one of `roots` along the same
-    domain path. The root of the resulting chain always remains trusted. Raises `CertificateRefused`.
+    domain path. The root of the resulting chain always remains trusted. Raises `CertificateRejected`.
     """
     leaf = credentials.leaf
     if (issuer := find_issuer(leaf, cas)) is not None:
@@ -109,14 +109,14 @@ def rechain_credentials(
         try:
             if path_to_root(certificates, roots) == credentials.path:
                 return replace(credentials, certificates=certificates, roots=tuple(roots))
-        except CertificateRefused:
+        except CertificateRejected:
             pass  # The new CAs chain to a root that the holder does not trust.
     trusted_roots = dict.fromkeys((*roots, credentials.authorities[-1]))
     return replace(credentials, roots=tuple(trusted_roots))
 
 
 def must_renew(credentials: Credentials, bundle: trust_pb2.TrustBundle) -> bool:
-    """Returns whether the holder's domain now issues certificates with a different key. Raises `CertificateRefused`.
+    """Returns whether the holder's domain now issues certificates with a different key. Raises `CertificateRejected`.
 
     A certificate issued directly by the active root is not renewed, because it is needed if the domain CA is
     compromised.
@@ -135,14 +135,14 @@ def check_not_withdrawn(
     credentials: Credentials,
     withdrawn_keys: Sequence[bytes],
 ) -> None:
-    """Raises `CertificateRefused` if any CA has a withdrawn key, unless that key is in the holder's own chain.
+    """Raises `CertificateRejected` if any CA has a withdrawn key, unless that key is in the holder's own chain.
 
     This exemption lets an operator recover a node after an attacker has told it to distrust the legitimate CA.
     """
     rejected_keys = set(withdrawn_keys) - set(map(certificate_key_hash, credentials.authorities))
     for ca in cas:
         if certificate_key_hash(ca) in rejected_keys:
-            raise CertificateRefused(
+            raise CertificateRejected(
                 Reason.WITHDRAWN,
                 f"this CA for domain {certificate_identity(ca).domain} has been withdrawn",
             )

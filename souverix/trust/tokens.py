@@ -22,7 +22,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import rsa
 
 from souverix.trust.bounded_files import read_bounded
-from souverix.trust.errors import FilesUnusable, TokenReason, TokenRefused
+from souverix.trust.errors import FilesUnusable, TokenReason, TokenRejected
 from souverix.trust.files import Reloaded
 from souverix.trust.principals import MAX_NAME, NAME_PUNCTUATION, is_principal
 
@@ -112,17 +112,17 @@ class TokenKeys:
         return len(self._keys)
 
     def of(self, header: Mapping[str, Any]) -> jwt.PyJWK:
-        """Returns the key that matches a token's header. Raises `TokenRefused`."""
+        """Returns the key that matches a token's header. Raises `TokenRejected`."""
         algorithm, key_id = header.get("alg"), header.get("kid")
         if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
-            raise TokenRefused(
+            raise TokenRejected(
                 TokenReason.ALGORITHM,
                 f"unsupported token algorithm {_quote(algorithm)}; supported algorithms: "
                 f"{', '.join(sorted(ALGORITHMS))}",
             )
         matches = [entry for entry in self._keys if entry[0] == key_id]
         if not matches:
-            raise TokenRefused(
+            raise TokenRejected(
                 TokenReason.UNKNOWN_KEY,
                 f"the token is signed by key {_quote(key_id)}, which is not in the provider's "
                 "configured key set",
@@ -130,7 +130,7 @@ class TokenKeys:
         for name in matches:
             if name[1] == algorithm:
                 return self._keys[name]
-        raise TokenRefused(
+        raise TokenRejected(
             TokenReason.ALGORITHM,
             f"the token uses algorithm {algorithm}, but key {_quote(key_id)} is for "
             f"{', '.join(name[1] for name in matches)}",
@@ -206,7 +206,7 @@ def parse_keys(data: bytes) -> TokenKeys:
 
 
 def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) -> TokenUser:
-    """Verifies a token and returns the user that it identifies. Raises `TokenRefused`.
+    """Verifies a token and returns the user that it identifies. Raises `TokenRejected`.
 
     Args:
         token: The encoded JWT.
@@ -215,7 +215,7 @@ def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) 
         now: The time at which the token must be valid.
     """
     if len(token) > MAX_TOKEN_BYTES:
-        raise TokenRefused(
+        raise TokenRejected(
             TokenReason.TOO_LARGE,
             f"the token is too long ({len(token)} characters, limit {MAX_TOKEN_BYTES})",
         )
@@ -239,7 +239,7 @@ def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) 
         raise _translate_error(error, rules) from error
     except (ValueError, RecursionError) as error:
         # The JSON is nested too deeply, or has numbers that are too long.
-        raise TokenRefused(TokenReason.MALFORMED, "the token is not a JSON Web Token") from error
+        raise TokenRejected(TokenReason.MALFORMED, "the token is not a JSON Web Token") from error
     principal = _extract_principal(claims, rules)
     return TokenUser(
         principal,
@@ -276,43 +276,45 @@ def _parse_signing_key(key: dict[str, Any]) -> jwt.PyJWK | str:
     return jwk
 
 
-def _translate_error(error: jwt.PyJWTError, rules: TokenRules) -> TokenRefused:
+def _translate_error(error: jwt.PyJWTError, rules: TokenRules) -> TokenRejected:
     match error:
         case jwt.InvalidSignatureError():
-            return TokenRefused(TokenReason.SIGNATURE, "the token's signature is invalid")
+            return TokenRejected(TokenReason.SIGNATURE, "the token's signature is invalid")
         case jwt.InvalidIssuerError():
-            return TokenRefused(
+            return TokenRejected(
                 TokenReason.ISSUER,
                 f"the token was not issued by the configured issuer {rules.issuer}",
             )
         case jwt.InvalidAudienceError():
-            return TokenRefused(
+            return TokenRejected(
                 TokenReason.AUDIENCE,
                 f"the token's audience is not {rules.audience!r}; request a token for that audience "
                 "from the provider",
             )
         case jwt.MissingRequiredClaimError():
-            return TokenRefused(
+            return TokenRejected(
                 TokenReason.CLAIM_MISSING, f"the token is missing the {error.claim!r} claim"
             )
         case jwt.InvalidAlgorithmError():
-            return TokenRefused(
+            return TokenRejected(
                 TokenReason.ALGORITHM, "the token's algorithm does not match its key"
             )
-    return TokenRefused(TokenReason.MALFORMED, f"the token is malformed: {error}"[:MAX_ERROR_CHARS])
+    return TokenRejected(
+        TokenReason.MALFORMED, f"the token is malformed: {error}"[:MAX_ERROR_CHARS]
+    )
 
 
 def _extract_principal(claims: Mapping[str, Any], rules: TokenRules) -> str:
     principal = _format_principal(KIND, claims[rules.name_claim], rules)
     if principal is None:
-        raise TokenRefused(
+        raise TokenRejected(
             TokenReason.IDENTITY_MISSING,
             f"claim {rules.name_claim!r} is not a valid user name: it may contain only letters, "
             f"digits and {NAME_PUNCTUATION}, up to {MAX_NAME} characters including the provider name; configure "
             "a different name_claim",
         )
     if rules.name_claim == _EMAIL and claims.get(_EMAIL_VERIFIED) is not True:
-        raise TokenRefused(
+        raise TokenRejected(
             TokenReason.IDENTITY_MISSING,
             f"the provider has not verified the user's email address (claim {_EMAIL_VERIFIED} is not true)",
         )
@@ -325,7 +327,7 @@ def _extract_groups(claims: Mapping[str, Any], rules: TokenRules) -> tuple[str, 
     # Providers may encode a single group as a string, and an empty list as null.
     values = claim if isinstance(claim, list) else [claim]
     if len(values) > MAX_GROUPS:
-        raise TokenRefused(
+        raise TokenRejected(
             TokenReason.TOO_MANY_GROUPS,
             f"the token has too many groups ({len(values)}, limit {MAX_GROUPS})",
         )
@@ -344,21 +346,21 @@ def _format_principal(kind: str, value: object, rules: TokenRules) -> str | None
 def _check_validity_period(
     claims: Mapping[str, Any], rules: TokenRules, principal: str, now: datetime
 ) -> datetime:
-    """Checks the time claims, and returns the expiry including clock skew. Raises `TokenRefused`."""
+    """Checks the time claims, and returns the expiry including clock skew. Raises `TokenRejected`."""
     issued_at, expiry = _parse_time_claim(claims, "iat"), _parse_time_claim(claims, "exp")
     not_before = max(issued_at, _parse_time_claim(claims, "nbf")) if "nbf" in claims else issued_at
     if not_before > now + rules.clock_skew:
-        raise TokenRefused(
+        raise TokenRejected(
             TokenReason.NOT_YET_VALID,
             f"the token for {principal} is not valid until {not_before:%Y-%m-%dT%H:%M:%SZ}; check for clock skew",
         )
     if not timedelta() < expiry - issued_at <= rules.max_life:
-        raise TokenRefused(
+        raise TokenRejected(
             TokenReason.LIFETIME_TOO_LONG,
             f"the token for {principal} has a lifetime of {expiry - issued_at}; the maximum is {rules.max_life}",
         )
     if now > expiry + rules.clock_skew:
-        raise TokenRefused(
+        raise TokenRejected(
             TokenReason.EXPIRED,
             f"the token for {principal} expired at {expiry:%Y-%m-%dT%H:%M:%SZ}; get a new token",
         )
@@ -373,7 +375,7 @@ def _parse_time_claim(claims: Mapping[str, Any], name: str) -> datetime:
         or not math.isfinite(value)
         or not 0 <= value < _LAST_S
     ):
-        raise TokenRefused(TokenReason.MALFORMED, f"claim {name!r} is not a valid timestamp")
+        raise TokenRejected(TokenReason.MALFORMED, f"claim {name!r} is not a valid timestamp")
     return datetime.fromtimestamp(value, UTC)
 
 

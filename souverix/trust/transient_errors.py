@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ssl
 
-from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.errors import CertificateRejected, Reason
 
 #: Certificate errors that an incorrect clock can cause.
 _CLOCK_REASONS = (Reason.NOT_YET_VALID, Reason.EXPIRED)
@@ -21,6 +21,6 @@ def is_transient(error: BaseException) -> bool:
     """Returns whether startup may succeed later with the same configuration, based on the error's root cause."""
     while error.__cause__ is not None:
         error = error.__cause__
-    if isinstance(error, CertificateRefused):
+    if isinstance(error, CertificateRejected):
         return error.reason in _CLOCK_REASONS
     return isinstance(error, OSError) and not isinstance(error, _PERMANENT_OS_ERRORS)

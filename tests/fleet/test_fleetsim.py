@@ -61,7 +61,7 @@ def test_nodes_connect_report_and_run_commands(
     assert {root.node(node).connectivity.link.relay for node in NODES} == paths
     root.ctl("command ping --wait", *NODES)
     progress = capsys.readouterr().out
-    assert "linked 12/12" in progress
+    assert "connected 12/12" in progress
     assert "24 reports" in progress
 
 

@@ -25,7 +25,7 @@ from controller.fleet.supply.verification import Verification
 from souverix.trust.authority import IssuingCa, new_csr, new_root, verify_csr
 from souverix.trust.certificates import parse_der, parse_pem, to_der, to_pem, verify_chain
 from souverix.trust.documents import sha256_digest
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.evidence.documents import BadDocument
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
@@ -259,7 +259,7 @@ class _Certificates(_Issued):
     def take(self, data: bytes) -> str:
         try:
             return self._verified([parse_der(data), *self._zone.intermediates])
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             return error.reason.value
 
     def is_genuine(self, original: bytes) -> bool:
@@ -290,7 +290,7 @@ class _Chains(_Issued):
     def take(self, data: bytes) -> str:
         try:
             return self._verified(parse_pem(data))
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             return error.reason.value
 
     def is_genuine(self, original: bytes) -> bool:
@@ -343,7 +343,7 @@ class _Requests(InProcess):
     def take(self, data: bytes) -> str:
         try:
             verify_csr(data)
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             return error.reason.value
         return "ACCEPTED"
 

@@ -14,7 +14,7 @@ from typing import Any
 import jwt
 from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, generate_private_key
 
-from souverix.trust.errors import TokenRefused
+from souverix.trust.errors import TokenRejected
 from souverix.trust.tokens import TokenRules, parse_keys, verify_token
 from tests.hostile.here import InProcess, made
 
@@ -110,7 +110,7 @@ class _PeoplesTokens(InProcess):
     def take(self, data: bytes) -> str:
         try:
             verify_token(data.decode("latin-1"), self._keys, _RULES, NOW)
-        except TokenRefused as error:
+        except TokenRejected as error:
             return error.reason.value
         return "ACCEPTED"
 

@@ -88,7 +88,7 @@ def test_a_controller_whose_port_for_metrics_is_still_in_use_is_started_again(
         section = f'[telemetry]\nprometheus_address = "127.0.0.1:{other.getsockname()[1]}"'
         code, said = controller_ended(federation, "[log]", f"{section}\n[log]")
     assert code == EXIT_TEMPFAIL
-    assert "cannot be bound" in said
+    assert "failed to listen on prometheus_address" in said
 
 
 @pytest.mark.parametrize("place", ["file:///not/mounted", "/proc/not/mounted"])

@@ -141,7 +141,7 @@ def test_the_bundle_of_a_controller(federation: LocalFederation, tmp_path: Path)
         mistakes["[ca]"] = f'[ca]\npassphrase_file = "{garden.plant()}"'
     for old, new in mistakes.items():
         files = garden.bundle("controller.main", "--config", garden.file(text.replace(old, new)))
-        assert "wrong: " in files["doctor.txt"]
+        assert "\nerror: " in files["doctor.txt"]
 
 
 def test_the_bundle_of_a_node(federation: LocalFederation, tmp_path: Path) -> None:

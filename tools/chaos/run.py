@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import TypeVar
 
-from souverix.client import Refused
+from souverix.client import ApiError
 from souverix.v1 import controller_pb2
 from tools.chaos import checker, schedule, workload
 from tools.chaos.cluster import PATIENCE_S, REPLICAS, Cluster, replicas_of
@@ -204,7 +204,7 @@ class Run:
 
         def find() -> str:
             for name in candidates:
-                with self._cluster.client(name) as client, suppress(Refused):
+                with self._cluster.client(name) as client, suppress(ApiError):
                     if client.call(controller_pb2.GetStatusRequest()).leader:
                         self._history.record(Elected(name))
                         return name
@@ -247,7 +247,7 @@ class Run:
             self._supervise()
             try:
                 return attempt()
-            except (AssertionError, Refused) as error:
+            except (AssertionError, ApiError) as error:
                 if time.monotonic() > deadline_s:
                     raise TimeoutError(f"stuck for {PATIENCE_S:.0f} s: {error}") from error
             time.sleep(1)

@@ -17,7 +17,7 @@ import grpc
 from google.protobuf import json_format
 from google.rpc import status_pb2
 
-from souverix.client import Client, Context, Refused
+from souverix.client import ApiError, Client, Context
 from souverix.v1.command_pb2 import DELIVERY_SEMANTICS_AT_MOST_ONCE, IssueCommandRequest
 from souverix.v1.policy_pb2 import CreatePolicyRequest
 from tools.chaos.cluster import COMMANDS_PER_NODE, Cluster, command_key
@@ -26,7 +26,7 @@ from tools.chaos.schedule import DOMAINS, NODES, REGION, ROOT, ZONE
 from tools.lab.processes import find_program
 
 Request = CreatePolicyRequest | IssueCommandRequest
-#: Sends a write, and returns the domains at which it is durable. Raises `Refused`.
+#: Sends a write, and returns the domains at which it is durable. Raises `ApiError`.
 Send = Callable[[Request], Sequence[str]]
 
 #: Shorter than the longest faults, so that some writes time out.
@@ -101,9 +101,9 @@ def _grpcurl(context: Context) -> Iterator[Send]:
             return tuple(json.loads(result.stdout).get("receipt", {}).get("durableAt", ()))
         addresses.rotate()
         if result.returncode < GRPCURL_STATUS_OFFSET:
-            raise Refused(grpc.StatusCode.UNAVAILABLE, result.stderr, method, address)
+            raise ApiError(grpc.StatusCode.UNAVAILABLE, result.stderr, method, address)
         status = json_format.Parse(result.stderr, status_pb2.Status(), ignore_unknown_fields=True)
-        raise Refused(
+        raise ApiError(
             _CODES[status.code], status.message, method, address, status.SerializeToString()
         )
 
@@ -134,7 +134,7 @@ class Writer:
 def _complete(send: Send, request: Request) -> Completed:
     try:
         return Completed(request.request_id, Outcome.ACKNOWLEDGED, tuple(send(request)))
-    except Refused as error:
+    except ApiError as error:
         outcome = Outcome.UNKNOWN if error.outcome_unknown else Outcome.FAILED
         return Completed(
             request.request_id, outcome, error=f"{error.code.name} {error.reason}: {error}"

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 from souverix.cli.renewal import follow_rotations
-from souverix.client import Client, Context, Refused
+from souverix.client import ApiError, Client, Context
 from souverix.client.client import Unary
 from souverix.trust.authority import new_root, verify_csr
 from souverix.trust.certificates import parse_der, to_der
@@ -25,7 +25,7 @@ SWITCH, FINISH = rotation_pb2.ROTATION_STEP_SWITCH, rotation_pb2.ROTATION_STEP_F
 
 
 class Operator:
-    """A user of one domain, with the certificate of the moment. All methods block, and raise `Refused`."""
+    """A user of one domain, with the certificate of the moment. All methods block, and raise `ApiError`."""
 
     def __init__(self, federation: LocalFederation, domain: str, name: str = "operator") -> None:
         self.domain = domain
@@ -85,7 +85,7 @@ class Operator:
             (meanwhile or self.follow)()
             try:
                 self.call(rotation_pb2.AdvanceRotationRequest(domain=domain, step=step, **fields))
-            except Refused as error:
+            except ApiError as error:
                 if error.reason != "ROTATION_NOT_READY":
                     raise
                 return False

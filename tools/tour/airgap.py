@@ -105,14 +105,14 @@ class Stick:
 
 
 async def _reported(client: AsyncClient) -> Seen[node_pb2.Node]:
-    """The node, once it has reported its inventory. Raises `Refused` while it is unknown."""
+    """The node, once it has reported its inventory. Raises `ApiError` while it is unknown."""
     node = await node_at(client, ISLAND_NODE)
     seen = "has reported" if node.HasField("inventory") else "has not reported yet"
     return Seen(f"{ISLAND_NODE} {seen}", node if node.HasField("inventory") else None)
 
 
 async def _known(client: AsyncClient, command: command_pb2.Command) -> Seen[command_pb2.Command]:
-    """The command as a controller knows it. Raises `Refused` while it is unknown."""
+    """The command as a controller knows it. Raises `ApiError` while it is unknown."""
     reply = await client.call(command_pb2.GetCommandRequest(name=command.name))
     return Seen(reply.command.name, reply.command)
 

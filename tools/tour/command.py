@@ -152,7 +152,7 @@ async def _show_host(stage: Stage, client: AsyncClient, node: node_pb2.Node) -> 
 
 
 async def _downloaded(client: AsyncClient, value: observation_pb2.BlobRef) -> Seen[bytes]:
-    """The value. Raises `Refused` while it has not arrived."""
+    """The value. Raises `ApiError` while it has not arrived."""
     return Seen(value.digest, await download(client, value.digest))
 
 

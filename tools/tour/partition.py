@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.fleet.configuration_drift import configuration_hash
-from souverix.client import AsyncClient, Refused
+from souverix.client import ApiError, AsyncClient
 from souverix.v1 import command_pb2, controller_pb2, node_pb2, policy_pb2, receipt_pb2, stream_pb2
 from tools.tour.command import run_command
 from tools.tour.questions import (
@@ -107,7 +107,7 @@ async def write_on_both_sides(stage: Stage) -> None:
     expect(receipt.unconfirmed, "the region is not master-of-record: its write must be unconfirmed")
     try:
         await _change(sister, channel=99, version="2-sister")
-    except Refused as error:
+    except ApiError as error:
         stage.display.happened(
             f"a write from the sibling zone {ZONE_A2} was rejected: {error.reason}"
         )
@@ -170,7 +170,7 @@ def channel_of(policy: policy_pb2.Policy) -> str:
 
 
 async def _known(client: AsyncClient) -> Seen[policy_pb2.Policy]:
-    """The policy. Raises `Refused` while it is unknown."""
+    """The policy. Raises `ApiError` while it is unknown."""
     policy = await policy_at(client, POLICY)
     return Seen(policy.name, policy)
 

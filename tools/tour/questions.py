@@ -77,7 +77,7 @@ async def as_of(client: AsyncClient, domain: str) -> Timestamp:
 
 
 async def download(client: AsyncClient, digest: str) -> bytes:
-    """Downloads a blob and checks its digest. Raises `Refused`, `StepFailed`."""
+    """Downloads a blob and checks its digest. Raises `ApiError`, `StepFailed`."""
     content = bytearray()
     async for piece in client.stream(node_pb2.DownloadBlobRequest(digest=digest)):
         content += piece.data
@@ -113,7 +113,7 @@ async def follow(client: AsyncClient, name: str) -> AsyncIterator[int]:
 
 
 async def deliveries_of(client: AsyncClient, name: str) -> list[command_pb2.Delivery]:
-    """What became of a command at each target. Raises `Refused` while it is unknown."""
+    """What became of a command at each target. Raises `ApiError` while it is unknown."""
     reply = await client.call(command_pb2.ListDeliveriesRequest(name=name))
     return list(reply.deliveries)
 

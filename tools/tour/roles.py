@@ -32,6 +32,6 @@ async def give_role(
 
 
 async def appoint(stage: Stage, domain: str) -> None:
-    """The federation's administrator gives a domain's administrator its role. Raises `Refused`."""
+    """The federation's administrator gives a domain's administrator its role. Raises `ApiError`."""
     chief = stage.client(domain, of=GLOBAL)
     await give_role(chief, domain, DOMAIN_ADMIN, [administrator(domain)], "administers the domain")

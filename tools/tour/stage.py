@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from souverix.client import AsyncClient, Context, Refused
+from souverix.client import ApiError, AsyncClient, Context
 from souverix.trust.identity import Kind
 from tools.lab.display import Display
 from tools.lab.federation import LocalFederation
@@ -188,7 +188,7 @@ class Stage:
             while True:
                 try:
                     seen = await look()
-                except Refused as error:
+                except ApiError as error:
                     seen = Seen(f"{what}: {error.code.name}: {error.message}")
                 if seen.value is not None:
                     return seen.value, line.elapsed_s

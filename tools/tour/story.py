@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import grpc
 
-from souverix.client import Refused
+from souverix.client import ApiError
 from tools.lab.display import duration
 from tools.tour.airgap import cross_the_gap
 from tools.tour.command import command_from_global
@@ -91,7 +91,7 @@ async def play(stage: Stage, steps: int = len(STEPS)) -> list[Outcome]:
             summary, ok = await step.play(stage), True
         except StepFailed as error:
             summary, ok = str(error), False
-        except Refused as error:
+        except ApiError as error:
             method = error.method.rpartition(".")[2]
             summary = f"{method} at {error.address}: {error.code.name}: {error.message}"
             ok = False

@@ -49,7 +49,7 @@ class Writer:
         return f"domains/{REGION_A}/policies/{self.policy}"
 
     async def run(self) -> None:
-        """Writes until `stopping` is set. Raises `Refused` if a write is refused."""
+        """Writes until `stopping` is set. Raises `ApiError` if a write is refused."""
         created = await self.client.call(
             policy_pb2.CreatePolicyRequest(
                 domain=REGION_A,

@@ -196,11 +196,7 @@ def _parse_ca(der: bytes, domain: str) -> x509.Certificate:
         identity = certificate_identity(certificate)
     except TrustError as error:
         raise InvalidField("ca_certificate", f"is invalid: {error}") from error
-    if (
-        identity.kind is not Kind.AUTHORITY
-        or identity.domain != domain
-        or not has_tls_key(certificate)
-    ):
+    if identity.kind is not Kind.CA or identity.domain != domain or not has_tls_key(certificate):
         raise InvalidField("ca_certificate", f"is not a CA certificate of {domain}")
     return certificate
 

@@ -38,7 +38,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.join.child import sign_grant
 from souverix.trust.authority import IssuingCa
 from souverix.trust.certificates import check_constraints, fingerprint, to_der
-from souverix.trust.errors import CertificateRefused, NameInvalid, TrustError
+from souverix.trust.errors import CertificateRejected, NameInvalid, TrustError
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, public_key_hash
 from souverix.v1 import audit_pb2, enrollment_pb2, signing_key_pb2
@@ -235,7 +235,7 @@ def _issue_child_ca(
     """Issues the CA certificate for a child domain. Raises `CaUnavailable` if the parent CA cannot issue it."""
     try:
         return parent_ca.issue_authority(key, domain, issuer.now())
-    except (CertificateRefused, NameInvalid) as error:
+    except (CertificateRejected, NameInvalid) as error:
         raise _delegation_error(issuer, domain, error) from error
 
 

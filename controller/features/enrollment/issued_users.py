@@ -19,7 +19,7 @@ from controller.fleet.audit.entries import write_audit
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from souverix.trust.certificates import certificate_identity, fingerprint, parse_pem, to_pem
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import write_file
 from souverix.v1 import audit_pb2
 
@@ -49,7 +49,7 @@ class IssuedUserAudit:
         data_dir, domain = self._controller.data_dir, self._controller.domain
         while True:
             for path in sorted(data_dir.glob(_PATTERN)):
-                with contextlib.suppress(OSError, CertificateRefused, JournalError, LogError):
+                with contextlib.suppress(OSError, CertificateRejected, JournalError, LogError):
                     record = self._record_of(parse_pem(path.read_bytes())[0])
                     await journal.submit(partial(write_audit, record=record, domain=domain))
                     path.unlink()

@@ -64,7 +64,7 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.trust.authority import BACKDATED
 from souverix.trust.certificates import check_time, parse_der, to_der
-from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.identity import Kind
 from souverix.trust.keys import Ed25519Verifier, public_key_hash
 from souverix.trust.renewal import NONCE_BYTES, pinned_key_message
@@ -343,7 +343,7 @@ class JoinService(ServicePart):
         """Raises `EnrollmentRejected` if a retried enrollment's certificate has expired. Retries never renew it."""
         try:
             check_time(leaf, self._issuer.now())
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             raise EnrollmentRejected(
                 "JOIN_TOKEN_USED",
                 f"the token was already used to enroll {applicant.node}, whose certificate must now be "

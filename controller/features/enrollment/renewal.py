@@ -36,7 +36,7 @@ from souverix.trust.authority import (
     verify_csr,
 )
 from souverix.trust.certificates import fingerprint, parse_der, parse_pem, to_der
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.identity import Kind
 from souverix.trust.renewal import is_valid_proof
 from souverix.v1 import enrollment_pb2
@@ -245,7 +245,7 @@ def parse_csr_key(request: bytes) -> EllipticCurvePublicKey:
     """Returns the public key from a CSR. Raises `CertificateRequestRejected` if the CSR is invalid."""
     try:
         return verify_csr(request)
-    except CertificateRefused as error:
+    except CertificateRejected as error:
         raise CertificateRequestRejected(error) from error
 
 

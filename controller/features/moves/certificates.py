@@ -17,7 +17,7 @@ from souverix.trust.certificates import (
     permitted_dns_names,
     to_der,
 )
-from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import TlsKey
@@ -58,7 +58,7 @@ def open_successor_ca(
     ca = IssuingCa.opened(source_ca.key, chain, credentials.roots, now)
     if ca.path[-2:] != (move.parent, move.successor):
         message = f"the offered CA certificate is for a different domain ({' > '.join(ca.path)})"
-        raise CertificateRefused(Reason.OUT_OF_SCOPE, message)
+        raise CertificateRejected(Reason.OUT_OF_SCOPE, message)
     return ca
 
 

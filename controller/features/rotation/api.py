@@ -52,7 +52,7 @@ from souverix.trust.certificates import (
     to_der,
     verify_ca_chain,
 )
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials
 from souverix.trust.succession import find_reachable_roots
 from souverix.v1 import rotation_pb2
@@ -328,7 +328,7 @@ class RotationService(ServicePart):
         roots: tuple[x509.Certificate, ...],
         field: str,
     ) -> None:
-        """Raises `InvalidField` or `CertificateRefused` unless `chain` is a valid CA chain for the domain."""
+        """Raises `InvalidField` or `CertificateRejected` unless `chain` is a valid CA chain for the domain."""
         verified = verify_ca_chain(chain, roots, utc_now())
         path = self._state.authority.path_of(trust.fact.domain)
         if (
@@ -351,5 +351,5 @@ def _check_caller_keeps_access(client: ClientIdentity, ca_record: CertificateAut
 def _raise_as_invalid_field(field: str) -> Iterator[None]:
     try:
         yield
-    except CertificateRefused as error:
+    except CertificateRejected as error:
         raise InvalidField(field, f"is not valid: {error}") from error

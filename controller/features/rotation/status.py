@@ -12,7 +12,7 @@ from federation.rules.authority import AuthorityTable
 from souverix.internal.v1.facts_pb2 import RotationProgress, TrustReport
 from souverix.trust.authority import verify_csr
 from souverix.trust.certificates import certificate_key_hash
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.keys import public_key_hash
 from souverix.v1 import rotation_pb2
 from souverix.v1.rotation_pb2 import Straggler, Stragglers
@@ -60,7 +60,7 @@ def read_pending_csr(facts: Facts, trust: DomainTrust) -> bytes:
     try:
         # Parsing also enforces the size limit.
         key_hash = public_key_hash(verify_csr(progress.request))
-    except CertificateRefused:
+    except CertificateRejected:
         return b""
     is_new = key_hash not in (*map(certificate_key_hash, trust.certificates), *trust.withdrawn)
     return progress.request if is_new else b""

@@ -107,7 +107,7 @@ class SecretKeyReconciler(Reconciler[str]):
     def _wrap_for(self, domain: str) -> ReconcileResult:
         """Wraps the next key that a domain's controller does not have yet.
 
-        Raises `CertificateRefused` if that controller's published key cannot be authenticated.
+        Raises `CertificateRejected` if that controller's published key cannot be authenticated.
         """
         tree, recipient = self.state.authority, current_secret_key(self.state, domain)
         if recipient is None:

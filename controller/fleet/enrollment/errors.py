@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from federation.errors import FederationError, WrongState
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 
 
 class EnrollmentRejected(FederationError):
@@ -19,7 +19,7 @@ class EnrollmentRejected(FederationError):
 class CertificateRequestRejected(EnrollmentRejected):
     """The certificate signing request or the presented certificate is invalid."""
 
-    def __init__(self, cause: CertificateRefused) -> None:
+    def __init__(self, cause: CertificateRejected) -> None:
         super().__init__(cause.reason.value, str(cause))
 
 

@@ -18,7 +18,7 @@ from federation.events.aspects import AGENT_KEY, NODE_SPEC, REVOCATION
 from federation.events.identifiers import Key
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.certificates import certificate_key_hash
-from souverix.trust.errors import CertificateRefused, NameInvalid
+from souverix.trust.errors import CertificateRejected, NameInvalid
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.lineage import MAX_RENEWED_FROM
 from souverix.v1 import node_pb2, reconnect_pb2, revocation_pb2
@@ -134,7 +134,7 @@ def is_issuer_revoked(facts: Facts, issuer: str) -> bool:
         chain = list(
             certificate_refs((ca_certificate, *resolve_issuer_chain(facts, ca_certificate, ())))
         )
-    except CertificateRefused:
+    except CertificateRejected:
         return True
     return any(read_revocation(facts, *key) for certificate in chain for key in certificate.keys)
 

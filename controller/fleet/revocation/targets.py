@@ -27,7 +27,7 @@ from souverix.trust.certificates import (
     parse_der,
     parse_pem,
 )
-from souverix.trust.errors import CertificateRefused, NameInvalid
+from souverix.trust.errors import CertificateRejected, NameInvalid
 from souverix.trust.identity import Kind, check_identity_name
 from souverix.trust.lineage import get_lineage
 from souverix.trust.renewal import MAX_RECOVERY
@@ -43,7 +43,7 @@ _FINGERPRINT = re.compile(r"[0-9a-f]{64}")
 _SERIAL = re.compile(r"[1-9a-f][0-9a-f]{0,39}")
 
 #: Identity kinds that can be revoked by name. A CA must be rotated, or have its certificates revoked individually.
-REVOCABLE_KINDS: Final = tuple(kind for kind in Kind if kind is not Kind.AUTHORITY)
+REVOCABLE_KINDS: Final = tuple(kind for kind in Kind if kind is not Kind.CA)
 
 
 class CertificateRef(NamedTuple):
@@ -69,7 +69,7 @@ def certificate_refs(chain: Iterable[x509.Certificate]) -> Iterator[CertificateR
     for certificate, issuer in pairwise(chain):
         domain = certificate_identity(issuer).domain
         yield CertificateRef(domain, fingerprint(certificate), f"{certificate.serial_number:x}")
-        if certificate_identity(certificate).kind is Kind.AUTHORITY:
+        if certificate_identity(certificate).kind is Kind.CA:
             # Revoking a CA certificate also revokes later certificates for the same CA key.
             for predecessor in get_lineage(certificate).renewed_from:
                 yield CertificateRef(domain, predecessor.hex(), "")
@@ -207,7 +207,7 @@ def parse_revocation_request(
             identity = certificate_identity(certificate)
             certificates.fingerprint = fingerprint(certificate)
             expire_ms = int(certificate.not_valid_after_utc.timestamp() * 1000)
-            principal = "" if identity.kind is Kind.AUTHORITY else identity.principal
+            principal = "" if identity.kind is Kind.CA else identity.principal
             is_renewed = identity.kind in AUTO_RENEWING_KINDS
         case "fingerprint":
             certificates.fingerprint = request.fingerprint.lower()
@@ -278,14 +278,14 @@ def _parse_certificate(
     try:
         certificate = parse_pem(data)[0] if is_pem(data) else parse_der(data)
         identity = certificate_identity(certificate)
-    except CertificateRefused as error:
+    except CertificateRejected as error:
         raise InvalidWrite(f"certificate: {error}", field="certificate") from error
     if identity.is_root:
         raise InvalidWrite(
             "the root CA certificate cannot be revoked; rotate the root CA instead",
             field="certificate",
         )
-    is_ca = identity.kind is Kind.AUTHORITY
+    is_ca = identity.kind is Kind.CA
     issuer = get_parent(identity.domain) if is_ca else identity.domain
     if issuer != domain:
         raise InvalidWrite(

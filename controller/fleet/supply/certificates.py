@@ -14,7 +14,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
 from souverix.trust.certificates import check_time, get_extension, parse_der
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.evidence.keys import SUPPORTED_KEYS, PublicKey, is_supported
 from souverix.v1 import supply_chain_pb2
 
@@ -53,7 +53,7 @@ def verify_chain(documents: Sequence[bytes], root: x509.Certificate, now_ms: int
         chain = _build_path([parse_der(document) for document in documents], root)
         for certificate in chain:
             check_time(certificate, now)
-    except CertificateRefused as error:
+    except CertificateRejected as error:
         raise BadChain(str(error)) from error
     for intermediate_count, ca in enumerate(chain[1:]):
         _check_ca(ca, intermediate_count)
@@ -79,7 +79,7 @@ def describe_chain(documents: Sequence[bytes]) -> list[supply_chain_pb2.Certific
     """Converts DER certificates to the messages shown in a twin, skipping malformed certificates."""
     messages = []
     for document in documents[:MAX_CHAIN]:
-        with contextlib.suppress(CertificateRefused, ValueError):
+        with contextlib.suppress(CertificateRejected, ValueError):
             certificate = parse_der(document)
             entry = supply_chain_pb2.Certificate(
                 issuer=certificate.issuer.rfc4514_string(),

@@ -23,7 +23,7 @@ from federation.events.identifiers import Key
 from souverix.internal.v1 import event_pb2
 from souverix.trust.certificates import parse_pem
 from souverix.trust.documents import sha256_digest
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.evidence.keys import PublicKey
 from souverix.v1 import artifact_pb2
 
@@ -182,6 +182,6 @@ def _read_roots(pem: str) -> tuple[x509.Certificate, ...]:
         roots = parse_pem(pem.encode(), MAX_ANCHORS)
         for root in roots:
             require_supported_key(root.public_key())
-    except (CertificateRefused, ValueError, UnsupportedAlgorithm) as error:
+    except (CertificateRejected, ValueError, UnsupportedAlgorithm) as error:
         raise BadAnchor(str(error)) from error
     return roots

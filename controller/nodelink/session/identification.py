@@ -39,7 +39,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.formatting import enum_name
 from souverix.trust.agent_proofs import key_binding_message, proof_attachments, proof_message
 from souverix.trust.certificates import parse_der, to_pem
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.identity import Identity, Kind
 from souverix.trust.keys import is_signed_by_tls_key
 from souverix.v1 import node_pb2, reconnect_pb2
@@ -406,7 +406,7 @@ def check_key_binding(
     try:
         certificate = parse_der(binding.certificate)
         client = authenticator.of_certificate(to_pem([certificate]))
-    except CertificateRefused as error:
+    except CertificateRejected as error:
         raise KeyBindingRejected(error.reason.value, str(error)) from error
     except ClientRejected as error:
         raise KeyBindingRejected(error.reason, str(error)) from error

@@ -23,7 +23,7 @@ from souverix.cli.commands.supply.payloads import (
 )
 from souverix.cli.exit_codes import ExitCode
 from souverix.cli.session import Session
-from souverix.client.errors import BadInput, ClientError, Refused
+from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.manifest.archive import ReleaseFiles
 from souverix.manifest.declaration import merge_templates, split_configuration
 from souverix.settings.options import option
@@ -153,7 +153,7 @@ def _download_release(session: Session, digest: str, release: str) -> ReleaseFil
     with TemporaryFile() as file:
         try:
             download_payload(session, digest, file)
-        except Refused as error:
+        except ApiError as error:
             raise ClientError(
                 f"failed to download the archive of {release}: {error.message}",
                 "connect to the node's own controller, or pass a local copy with --payload",

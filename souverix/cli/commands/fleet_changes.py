@@ -27,7 +27,7 @@ from souverix.cli.requests import fill
 from souverix.cli.resources import Resource
 from souverix.cli.session import Session
 from souverix.client import StatusCode
-from souverix.client.errors import BadInput, Refused
+from souverix.client.errors import ApiError, BadInput
 from souverix.v1 import aspect_names, policy_pb2
 
 
@@ -133,7 +133,7 @@ def plan_changes(
 
     Raises:
         BadInput: If `prune` is set without an owner.
-        Refused: If the controller rejects a read.
+        ApiError: If the controller rejects a read.
     """
     if prune and not owner:
         raise BadInput(
@@ -199,16 +199,16 @@ def count_affected_nodes(session: Session, changes: Sequence[ResourceChange]) ->
         if len(populated) == 1 and not node_names:
             return counts[populated[0]]
         return len(node_names.union(*(subtree.names(session) for subtree in populated)))
-    except Refused:
+    except ApiError:
         return None
 
 
 def _fetch_current(session: Session, declaration: Declaration) -> Any:
-    """Fetches the live version of a declared resource, or returns None if it does not exist. Raises Refused."""
+    """Fetches the live version of a declared resource, or returns None if it does not exist. Raises ApiError."""
     request = declaration.kind.request("Get", name=declaration.resource.name)
     try:
         return getattr(session.connection.call(request), declaration.kind.field)
-    except Refused as error:
+    except ApiError as error:
         if error.code is StatusCode.NOT_FOUND:
             return None
         raise
@@ -234,7 +234,7 @@ def _find_blocker(
 
 
 def list_resources(session: Session, kind: Resource, **fields: Any) -> Sequence[Any]:
-    """Lists all resources of a kind, with their declarable fields and conflicts. Raises Refused."""
+    """Lists all resources of a kind, with their declarable fields and conflicts. Raises ApiError."""
     if kind in SINGLETONS:
         domains = list_resources(session, KINDS["domain"], **fields)
         names = (options.full_name(kind.names, domain.id) for domain in domains)

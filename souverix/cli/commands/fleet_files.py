@@ -40,7 +40,7 @@ from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.output import as_document, styled
 from souverix.cli.results import scoped_id, warn_about_writes
 from souverix.cli.session import Session, Verb
-from souverix.client.errors import ClientError, Refused
+from souverix.client.errors import ApiError, ClientError
 from souverix.client.rollouts import describe_not_updated
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import combined, option
@@ -272,7 +272,7 @@ def _preview_change(
     earlier = changes[: changes.index(change)]
     try:
         preview = preview_policy_change(session, change, earlier, blockers, thorough=thorough)
-    except Refused as error:  # For example, the domain does not exist yet.
+    except ApiError as error:  # For example, the domain does not exist yet.
         fields["previewError"] = error.message
         return fields, [*lines, f"plan: unknown ({error.message})"]
     fields["preview"] = as_document(preview)

@@ -14,7 +14,7 @@ from souverix.cli.commands.fleet.policies import POLICIES
 from souverix.cli.commands.fleet_changes import ResourceChange, precedence_key
 from souverix.cli.session import Session
 from souverix.client import StatusCode
-from souverix.client.errors import BadInput, Refused
+from souverix.client.errors import ApiError, BadInput
 from souverix.client.rollouts import prune_blockers
 from souverix.v1 import policy_pb2, rollout_pb2
 
@@ -29,7 +29,7 @@ def preview_policy_change(
 ) -> policy_pb2.PreviewPolicyResponse:
     """Previews a policy change, assuming that the `earlier` changes and the `blockers` have finished rolling out.
 
-    Raises BadInput if the policy is invalid, and Refused if the controller cannot compute a plan.
+    Raises BadInput if the policy is invalid, and ApiError if the controller cannot compute a plan.
     """
     preceding = {
         other.name: other.after for other in earlier if other.kind is POLICIES and not other.blocker
@@ -37,7 +37,7 @@ def preview_policy_change(
     for name in sorted(set(blockers) - {other.name for other in earlier}):
         try:
             _, preceding[name] = POLICIES.fetch(session, name)
-        except Refused as error:
+        except ApiError as error:
             if error.code is not StatusCode.NOT_FOUND:
                 raise
             preceding[name] = None
@@ -48,7 +48,7 @@ def preview_policy_change(
         request.preceding.add(name=name, spec=policy and policy.spec)
     try:
         return session.connection.call(request)
-    except Refused as error:
+    except ApiError as error:
         if (
             error.code is not StatusCode.INVALID_ARGUMENT
             or error.metadata.get("field") == "preceding"
@@ -62,7 +62,7 @@ def preview_policy_change(
 def find_prune_blockers(
     session: Session, change: ResourceChange, pending: Collection[ResourceChange]
 ) -> list[str]:
-    """Returns the policies that must complete before `change` may delete a policy. Raises Refused.
+    """Returns the policies that must complete before `change` may delete a policy. Raises ApiError.
 
     `pending` are the changes of the same `apply` that have not taken effect, including those that failed.
     """
@@ -99,7 +99,7 @@ def find_prune_blockers(
 def find_unfinished_rollouts(
     session: Session, declarations: Sequence[Declaration], changes: Sequence[ResourceChange]
 ) -> list[rollout_pb2.Rollout]:
-    """Returns the rollouts of unchanged policies that have not reached all their nodes. Raises Refused."""
+    """Returns the rollouts of unchanged policies that have not reached all their nodes. Raises ApiError."""
     names = {
         declaration.resource.name for declaration in declarations if declaration.kind is POLICIES
     }

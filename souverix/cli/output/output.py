@@ -26,7 +26,7 @@ from rich.text import Span, Text
 from souverix.cli.global_options import LIST_FORMATS, Format
 from souverix.cli.output.json_yaml import write_yaml
 from souverix.cli.output.table import NOTHING, RenderedCell, Table, Wide, key_columns
-from souverix.client.errors import ClientError, Refused
+from souverix.client.errors import ApiError, ClientError
 from souverix.formatting import normalize_numbers
 
 if TYPE_CHECKING:
@@ -222,7 +222,7 @@ class Output:
 
     def error(self, error: ClientError) -> None:
         """Prints an error, its details and the next step to stderr."""
-        if isinstance(error, Refused):
+        if isinstance(error, ApiError):
             self.note(f"error: {error.code.name}: {error.message}", "bold red")
             if error.reason:
                 self.note(f"  reason: {error.reason}", "red")

@@ -16,7 +16,7 @@ import click
 from souverix.cli.global_options import Format
 from souverix.cli.output.output import Output
 from souverix.cli.session import Session
-from souverix.client import AsyncClient, BadInput, ClientError, Refused, WaitedTooLong
+from souverix.client import ApiError, AsyncClient, BadInput, ClientError, WaitedTooLong
 from souverix.console.forms.action import MAX_TARGETS, AcceptedWrite, Form, FormOutcome
 from souverix.console.forms.command_line import CommandLine, abbreviate_name
 from souverix.v1 import job_pb2, node_pb2, policy_pb2
@@ -105,7 +105,7 @@ class _BlockingClient:
             request.request_id = hashlib.sha256(content.encode()).hexdigest()[:32]
         try:
             reply = self._wait(self._client.call(request), is_write=bool(self._write_id))
-        except Refused as error:
+        except ApiError as error:
             if name:
                 self._outcome.failures[name] = error
             raise

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from souverix.client import ClientError, Refused, StatusCode
+from souverix.client import ApiError, ClientError, StatusCode
 from souverix.client.errors import ETAG_MISMATCH
 from souverix.console import display
 from souverix.console.forms.action import Form, FormAction, FormOutcome, split_lines
@@ -42,10 +42,10 @@ def format_error(line: CommandLine, error: ClientError) -> str:
     """Formats an error and its suggested remedy for display in a form."""
     if error.outcome_unknown:
         return "The controller did not confirm the change, so its outcome is unknown. It is safe to retry."
-    if isinstance(error, Refused) and error.reason == ETAG_MISMATCH:
+    if isinstance(error, ApiError) and error.reason == ETAG_MISMATCH:
         return "The resource has changed since you loaded this page. Go back and review the latest version."
     no_response_codes = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
-    if isinstance(error, Refused) and error.code in no_response_codes and not error.reason:
+    if isinstance(error, ApiError) and error.code in no_response_codes and not error.reason:
         return "The controller did not respond. It is safe to retry."
     return format_message(line, "; ".join(filter(None, [error.message, error.next_step])))
 
@@ -55,7 +55,7 @@ def find_error_field(line: CommandLine, form: Form, error: ClientError) -> str:
     candidates = [error.field] if isinstance(error, InvalidFieldValue) else []
     flags = _FLAG.findall(f"{error.message} {error.next_step}")
     candidates += [flag for flag in flags if form.get(flag)] + flags
-    if isinstance(error, Refused):
+    if isinstance(error, ApiError):
         path = re.findall(r"\w+", error.metadata.get("field", ""))
         candidates += [
             name
@@ -72,7 +72,7 @@ def find_error_field(line: CommandLine, form: Form, error: ClientError) -> str:
             candidates.append("config")
         if error.code is StatusCode.ALREADY_EXISTS or "".join(path).endswith("_id"):
             candidates.append("id")
-    if not isinstance(error, Refused) or error.code is StatusCode.INVALID_ARGUMENT:
+    if not isinstance(error, ApiError) or error.code is StatusCode.INVALID_ARGUMENT:
         candidates += [
             name
             for name in line.fields

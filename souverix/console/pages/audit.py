@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from souverix.client import AsyncClient, Refused, StatusCode
+from souverix.client import ApiError, AsyncClient, StatusCode
 from souverix.console.display import enum_label, humanize_message, humanize_name, parse_time
 from souverix.console.forms.action import get_denial_reason
 from souverix.console.lists import Columns, fetch_page
@@ -117,7 +117,7 @@ async def list_entries(
     elif not await get_denial_reason(client, "AuditService/ListAuditEntries", domain):
         try:
             entries = await fetch_page(client, request, query, COLUMNS)
-        except Refused as error:
+        except ApiError as error:
             if error.code is not StatusCode.NOT_FOUND or not request.resource:
                 raise
             errors["resource"] = "Resource not found. Enter the full ID."

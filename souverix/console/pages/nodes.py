@@ -9,7 +9,7 @@ from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from souverix.client import AsyncClient, Refused, StatusCode
+from souverix.client import ApiError, AsyncClient, StatusCode
 from souverix.client.software import format_versions, reported_versions
 from souverix.console.display import enum_label, parse_time
 from souverix.console.forms.action import ActionButton, get_denial_reason
@@ -83,7 +83,7 @@ async def list_nodes(
         if counts := await count_nodes(client, name, group_by, node_filter, past):
             groups = paginate(counts.groups, query, GROUP_COLUMNS, key="groups")
             values |= {"node_counts": counts, "groups": groups}
-    except Refused as error:
+    except ApiError as error:
         if error.code is not StatusCode.INVALID_ARGUMENT:
             raise
         values["error"] = error.message

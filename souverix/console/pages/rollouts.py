@@ -10,7 +10,7 @@ from typing import Any
 
 from google.protobuf.json_format import MessageToDict
 
-from souverix.client import AsyncClient, Refused, StatusCode
+from souverix.client import ApiError, AsyncClient, StatusCode
 from souverix.client.rollouts import (
     count_updated_nodes,
     count_wave_nodes,
@@ -130,7 +130,7 @@ async def _get_policy_or_job(client: AsyncClient, rollout: rollout_pb2.Rollout) 
         return (await client.call(job_pb2.GetJobRequest(name=rollout.name))).job
     try:
         return (await client.call(policy_pb2.GetPolicyRequest(name=rollout.name))).policy
-    except Refused as error:
+    except ApiError as error:
         if error.code is not StatusCode.NOT_FOUND:
             raise
         return None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from souverix.client import AsyncClient, Refused, StatusCode
+from souverix.client import ApiError, AsyncClient, StatusCode
 from souverix.client.vulnerabilities import (
     count_unknown_nodes,
     explain_finding,
@@ -66,7 +66,7 @@ async def find_package(
     try:
         if request.purl:
             values["nodes"] = await _fetch_node_page(client, request, query)
-    except Refused as error:
+    except ApiError as error:
         if error.code is not StatusCode.INVALID_ARGUMENT:
             raise
         values["error"] = error.message

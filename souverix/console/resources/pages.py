@@ -19,7 +19,7 @@ from souverix.cli.output.table import Wide
 from souverix.cli.requests import fill
 from souverix.cli.resources import Resource
 from souverix.cli.results import cell
-from souverix.client import AsyncClient, Refused, StatusCode
+from souverix.client import ApiError, AsyncClient, StatusCode
 from souverix.console import display, frame
 from souverix.console.catalog import ACTIONS
 from souverix.console.forms.action import get_denial_reason, get_denial_reasons
@@ -72,7 +72,7 @@ async def show_resources(
             return await _show_details(client, kind_name, domain, name)
         if pattern == f"domains/*/{_path_segment(kind_name)}":
             return await _show_list(client, kind_name, domain, query)
-    raise Refused(StatusCode.NOT_FOUND, "page not found", "", client.address)
+    raise ApiError(StatusCode.NOT_FOUND, "page not found", "", client.address)
 
 
 def _path_segment(kind_name: str) -> str:

@@ -16,7 +16,7 @@ from souverix.agent.v1 import nodelink_pb2
 from souverix.node.errors import NotAuthentic
 from souverix.trust.certificates import MAX_CHAIN, Chain, ca_domain_path, parse_der, verify_chain
 from souverix.trust.controller_proofs import FrameTags, challenge_message
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind
 from souverix.trust.keys import is_signed_by_tls_key
@@ -95,7 +95,7 @@ class Authenticator:
             now = max([datetime.now(UTC), *(cert.not_valid_before_utc for cert in presented)])
             chain = verify_chain(presented, credentials.roots, now)
             check_not_withdrawn(presented, credentials, self._withdrawn_keys)
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             raise NotAuthentic(f"invalid certificate in the challenge: {error}") from error
         # Compare the full path, because any CA can create a child domain with the same name as ours.
         path = ca_domain_path(credentials.authorities)

@@ -28,7 +28,7 @@ from souverix.trust.certificates import (
     verify_chain,
 )
 from souverix.trust.channels import ClientTls, ListenerTls
-from souverix.trust.errors import CertificateRefused, FilesUnusable, TrustError
+from souverix.trust.errors import CertificateRejected, FilesUnusable, TrustError
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_file
 from souverix.trust.identity import Identity, Kind, node_server_name
 from souverix.trust.keys import sign_with_tls_key
@@ -78,7 +78,7 @@ class AgentCertificate:
         try:
             self._credentials = ReloadedCredentials(files)
             self.identity: Identity = self._credentials.current.identity
-        except (FilesUnusable, CertificateRefused) as error:
+        except (FilesUnusable, CertificateRejected) as error:
             raise SettingsInvalid(f"tls: {error}") from error
         #: Key hashes of withdrawn CAs. If the file is lost, the controller sends them again.
         self.withdrawn_keys: tuple[bytes, ...] = ()
@@ -124,7 +124,7 @@ class AgentCertificate:
 
     def replace(self, credentials: Credentials) -> None:
         """Installs new credentials, replacing the key and chain atomically. Raises FilesUnusable,
-        CertificateRefused.
+        CertificateRejected.
         """
         check_not_withdrawn(credentials.authorities, self.current(), self.withdrawn_keys)
         write_credentials(self.files, self.current(), credentials)
@@ -179,7 +179,7 @@ class AgentCertificate:
             # key.
             if chain.path != credentials.path:
                 return f"{chain.identity} was issued under {' > '.join(chain.path)}, not {' > '.join(credentials.path)}"
-        except CertificateRefused as error:
+        except CertificateRejected as error:
             return str(error)
         identity = chain.identity
         if identity.kind is Kind.RELAY or (identity.kind, identity.name) == (

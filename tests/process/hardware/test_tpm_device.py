@@ -170,7 +170,7 @@ def test_stored_keys_are_read_without_the_tpm_and_damage_shows(new_tpm: NewTpm) 
     assert NodeKeys.from_pem(text).tpm.path == swtpm.path
     lines = text.splitlines(keepends=True)
     lines[-5] = lines[-5].swapcase()
-    with pytest.raises(ValueError, match="damaged"):
+    with pytest.raises(ValueError, match="corrupt"):
         NodeKeys.from_pem(b"".join(lines))
 
 

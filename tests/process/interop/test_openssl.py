@@ -12,7 +12,7 @@ from souverix.trust.authority import (
     verify_csr,
 )
 from souverix.trust.certificates import certificate_identity, to_pem, verify_chain
-from souverix.trust.errors import CertificateRefused, Reason
+from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.keys import to_pem as key_to_pem
@@ -67,7 +67,7 @@ def test_an_authority_without_leave_to_delegate_has_none_below_it(
     assert verify_chain(presented, certificate_tree.root.certificates, at)
     below = authority_below(zone, "cluster-1", at)
     presented = (issued(below, certificate_tree, Kind.NODE, "n1"), *below.intermediates)
-    with pytest.raises(CertificateRefused) as refused:
+    with pytest.raises(CertificateRejected) as refused:
         verify_chain(presented, certificate_tree.root.certificates, at)
     assert refused.value.reason is Reason.OUT_OF_SCOPE
     assert not openssl_verifies(tmp_path, certificate_tree, presented)

@@ -128,5 +128,5 @@ def test_a_rotation_keeps_the_keys_and_needs_no_tpm(site: Site) -> None:
 def test_damaged_keys_are_not_taken_for_a_cleared_tpm(site: Site) -> None:
     first, _, *rest = site.files.key.read_bytes().splitlines(keepends=True)
     site.files.key.write_bytes(b"".join((first, *rest)))
-    with pytest.raises(FilesUnusable, match=r"identity\.pem: .* damaged"):
+    with pytest.raises(FilesUnusable, match=r"identity\.pem: .* corrupt"):
         site.files.read()

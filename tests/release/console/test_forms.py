@@ -20,7 +20,7 @@ from google.protobuf.json_format import MessageToDict
 from souverix.cli import verbs
 from souverix.cli.kinds import KINDS, MODULES, RESOURCES, all_resources
 from souverix.cli.resources import Resource
-from souverix.client import AsyncClient, BadInput, Context, Refused
+from souverix.client import ApiError, AsyncClient, BadInput, Context
 from souverix.console.app import Console, Renderer
 from souverix.console.authentication import KeyAuthenticator
 from souverix.console.pages import logs
@@ -58,7 +58,7 @@ KIOSK = "kiosk-1"
 @pytest.fixture
 def hana(stage: Stage) -> Iterator[httpx.Client]:
     yield stage.http(HARBOUR_ADMIN)
-    with suppress(Refused):
+    with suppress(ApiError):
         stage.client(HARBOUR_ADMIN).call(policy_pb2.DeletePolicyRequest(name=NAME))
 
 
@@ -72,7 +72,7 @@ def do(browser: httpx.Client, address: str, typed: Any) -> httpx.Response:
 
 
 def spec(stage: Stage) -> Any:
-    with suppress(Refused):
+    with suppress(ApiError):
         reply = stage.client(HARBOUR_ADMIN).call(policy_pb2.GetPolicyRequest(name=NAME))
         return MessageToDict(reply.policy.spec)
     return None

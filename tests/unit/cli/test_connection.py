@@ -294,7 +294,7 @@ async def test_a_refused_field_is_told_once_and_by_its_option(
     )
     ran = await ctl(*command, "--server", await serve(controller))
     assert ran.err.count("not on the path") == 1
-    assert "next step: correct --wait-durable" in ran.err
+    assert "next step: correct the value of --wait-durable" in ran.err
 
 
 async def test_the_principal_travels_with_every_call(

@@ -394,7 +394,7 @@ async def test_unconfirmed_and_repeated_writes_are_said_so(
     )
     controller.on(node_pb2.DeleteNodeRequest, node_pb2.DeleteNodeResponse(receipt=receipt))
     ran = await ctl("delete", "node", "n1", "--server", await serve(controller))
-    assert "written autonomously" in ran.err
+    assert "autonomously; the write is unconfirmed" in ran.err
     assert "was already applied" in ran.err
 
 

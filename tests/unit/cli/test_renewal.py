@@ -11,7 +11,7 @@ import pytest
 
 from controller.scheduling.steady_clock import utc_now
 from souverix.cli.renewal import STAMP_FILE, renew, renew_if_due
-from souverix.client import Client, Context, Refused
+from souverix.client import ApiError, Client, Context
 from souverix.trust.authority import issue_time, new_csr
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import (
@@ -86,7 +86,7 @@ async def test_a_young_certificate_is_not_renewed(zone: Enrolling) -> None:
     alice = Person(zone, 0.01)
     await alice.runs()
     assert alice.credentials == alice.first
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(ApiError) as refused:
         await asyncio.to_thread(renew, alice.context)
     assert refused.value.reason == "RENEWAL_TOO_EARLY"
 
@@ -111,7 +111,7 @@ async def test_a_revocation_stops_renewals_and_reaches_the_renewed_certificate(
             fingerprint=fingerprint(alice.first.leaf), reason="stolen"
         )
     )
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(ApiError) as refused:
         await asyncio.to_thread(renew, alice.context)
     assert refused.value.reason == "CERTIFICATE_REVOKED"
 
@@ -127,7 +127,7 @@ async def test_a_renewal_needs_the_key_of_the_certificate(zone: Enrolling) -> No
         with Client(alice.context) as client:
             client.call(call)
 
-    with pytest.raises(Refused) as refused:
+    with pytest.raises(ApiError) as refused:
         await asyncio.to_thread(send)
     assert refused.value.reason == "RENEWAL_PROOF_INVALID"
 

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from souverix.client import AsyncClient, Client, Context, Refused, WaitedTooLong
+from souverix.client import ApiError, AsyncClient, Client, Context, WaitedTooLong
 from souverix.v1 import command_pb2, node_pb2, policy_pb2, replica_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, Silence
@@ -43,7 +43,7 @@ async def test_a_refusal_says_what_the_controller_said(
     fail = Fail(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH", metadata={"etag": "e2"})
     controller.on(node_pb2.GetNodeRequest, fail)
     async with AsyncClient(Context(server=await serve(controller))) as client:
-        with pytest.raises(Refused, match="changed") as refused:
+        with pytest.raises(ApiError, match="changed") as refused:
             await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))
     assert (refused.value.reason, refused.value.metadata) == ("ETAG_MISMATCH", {"etag": "e2"})
     assert "fetch the resource again" in refused.value.next_step
@@ -75,7 +75,7 @@ async def test_the_outcome_of_a_write_is_unknown_if_any_attempt_may_have_succeed
 ) -> None:
     controller.on(type(sent), *failures)
     async with AsyncClient(Context(server=await serve(controller))) as client:
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(ApiError) as refused:
             await client.call(sent)
     assert refused.value.outcome_unknown == is_unknown
     assert ("may or may not have been applied" in refused.value.next_step) == is_unknown
@@ -173,7 +173,7 @@ async def test_a_violation_that_repeats_the_beginning_of_the_message_is_left_out
     )
     controller.on(node_pb2.ListNodesRequest, invalid)
     async with AsyncClient(Context(server=await serve(controller))) as client:
-        with pytest.raises(Refused) as refused:
+        with pytest.raises(ApiError) as refused:
             await client.call(node_pb2.ListNodesRequest())
     assert refused.value.violations == ["domain: too long"]
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from starlette.requests import Request
 
-from souverix.client import AsyncClient, Context, Refused, StatusCode
+from souverix.client import ApiError, AsyncClient, Context, StatusCode
 from souverix.console import live
 from souverix.console.app import MAX_CONCURRENT_LOADS, Console, Renderer, sanitize_local_url
 from souverix.v1 import conflict_pb2
@@ -50,7 +50,7 @@ async def test_what_was_known_is_not_shown_after_a_refusal(monkeypatch: pytest.M
     async def call(*_: object) -> Any:
         answer = next(answers)
         if isinstance(answer, StatusCode):
-            raise Refused(answer, "no", "", "")
+            raise ApiError(answer, "no", "", "")
         return answer
 
     monkeypatch.setattr(AsyncClient, "call", call)
@@ -64,7 +64,7 @@ async def test_an_open_page_is_told_to_stop_asking_after_a_refusal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def call(*_: object) -> None:
-        raise Refused(StatusCode.PERMISSION_DENIED, "no", "", "")
+        raise ApiError(StatusCode.PERMISSION_DENIED, "no", "", "")
 
     monkeypatch.setattr(AsyncClient, "call", call)
     console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())

@@ -26,7 +26,7 @@ def test_shares_are_as_the_scenario_says(name: str) -> None:
     scenario = SCENARIOS[name]
     profiles = [generate_faults(scenario, 1, node) for node in NODES]
     shares = (
-        (scenario.cut_share, sum(bool(t.cut_every_s) for t in profiles)),
+        (scenario.outage_share, sum(bool(t.outage_period_s) for t in profiles)),
         (scenario.slow_share, sum(bool(t.late_s) for t in profiles)),
         (
             scenario.unruly_share,
@@ -45,21 +45,21 @@ def test_every_kind_of_misbehaviour_occurs() -> None:
 
 
 def test_outages_come_again_and_are_foretold() -> None:
-    faults = FaultProfile(cut_every_s=100, cut_for_s=20, cut_at_s=30)
-    assert faults.cut_until_s(29.9) is None
-    assert faults.next_cut_s(10) == 30
-    assert faults.cut_until_s(30) == 50
-    assert faults.cut_until_s(49.9) == pytest.approx(50)
-    assert faults.cut_until_s(50) is None
-    assert faults.next_cut_s(50) == 130
-    assert faults.cut_until_s(135) == 150
-    assert replace(faults, cut_every_s=0).next_cut_s(5) is None
+    faults = FaultProfile(outage_period_s=100, outage_duration_s=20, outage_offset_s=30)
+    assert faults.outage_end_s(29.9) is None
+    assert faults.next_outage_s(10) == 30
+    assert faults.outage_end_s(30) == 50
+    assert faults.outage_end_s(49.9) == pytest.approx(50)
+    assert faults.outage_end_s(50) is None
+    assert faults.next_outage_s(50) == 130
+    assert faults.outage_end_s(135) == 150
+    assert replace(faults, outage_period_s=0).next_outage_s(5) is None
 
 
 def test_no_outage_takes_more_than_half_of_the_time() -> None:
     for node in NODES:
         faults = generate_faults(SCENARIOS["outages"], 4, node)
-        assert not faults.cut_every_s or faults.cut_for_s <= faults.cut_every_s / 2
+        assert not faults.outage_period_s or faults.outage_duration_s <= faults.outage_period_s / 2
 
 
 @pytest.mark.parametrize("name", list(SCENARIOS))

@@ -43,7 +43,7 @@ def test_hostile_input_does_no_harm(name: str, count: int, tmp_path: Path) -> No
 def test_a_signature_that_is_not_checked_is_noticed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.features.supply.verdict.signed_by", lambda *_: True)
+    monkeypatch.setattr("controller.features.supply.verdict.is_envelope_signed_by", lambda *_: True)
     with KINDS["envelope"].target(tmp_path) as target, pytest.raises(Harmed, match="for genuine"):
         attack("envelope", target, SEED, 100)
 

@@ -43,7 +43,7 @@ def test_somebody_must_vouch_for_the_root(
     assert load_pinned_roots(tmp_path, written, None).of([root]) == (root,)
     write_roots(tmp_path, [root])
     assert load_pinned_roots(tmp_path, "", None).roots == (root,)
-    with pytest.raises(FilesUnusable, match="cannot be read"):
+    with pytest.raises(FilesUnusable, match="failed to read"):
         load_pinned_roots(tmp_path, "", tmp_path / "none.pem")
 
 
@@ -65,7 +65,7 @@ async def test_what_is_no_token_is_said_before_anything_is_dialled(tmp_path: Pat
     pinned = load_pinned_roots(tmp_path, "0" * 64, None)
     with pytest.raises(SettingsInvalid, match=r"DOMAIN\.ID\.SECRET"):
         await enroll_into(tmp_path, ["127.0.0.1:1"], "abc", "n1", pinned, 0)
-    with pytest.raises(FilesUnusable, match="cannot be read"):
+    with pytest.raises(FilesUnusable, match="failed to read"):
         await recover_in_directory(tmp_path, ["127.0.0.1:1"], 0)
 
 

@@ -35,7 +35,7 @@ def test_unusable_pins_and_components_without_a_signer_are_named(tmp_path: Path)
 
     assert warnings() == ""
     file.write_text("name =")
-    assert "so all releases will be rejected: it is not TOML" in warnings()
+    assert "so all releases will be rejected: invalid TOML" in warnings()
     file.write_text(pins(Signer("build").pinned("app")))
     assert warnings() == (
         f"{file} has no signer for component modem, so its releases are installed without signature "

@@ -72,7 +72,7 @@ def test_a_default_is_accepted_though_it_breaks_the_rules() -> None:
         ({"nam": "a"}, "unknown setting nam; valid settings: name, plan, doors"),
         ({}, "name is required"),
         ({"shelf": {}}, "shelf.height_m is required"),
-        ({"name": 1}, "name is 1, but must be text"),
+        ({"name": 1}, "name is 1, but must be a string"),
         ({"plan": 1}, "plan is 1, but must be a path"),
         ({"doors": True}, "doors is True, but must be an integer"),
         ({"doors": 1.5}, "doors is 1.5, but must be an integer"),
@@ -90,8 +90,8 @@ def test_a_default_is_accepted_though_it_breaks_the_rules() -> None:
             "shelves[1].height_m is 0.0, but must be greater than 0 and at most 3",
         ),
         ({"labels": {"size": "a"}}, "a key in labels is 'size', but must be one of use, floor"),
-        ({"labels": {"use": 1}}, "labels.use is 1, but must be text"),
-        ({"notes": {"release": 2.10}}, "notes.release is 2.1, but must be text"),
+        ({"labels": {"use": 1}}, "labels.use is 1, but must be a string"),
+        ({"notes": {"release": 2.10}}, "notes.release is 2.1, but must be a string"),
     ],
 )
 def test_a_mistake_is_refused_with_its_place(table: dict[str, object], says: str) -> None:

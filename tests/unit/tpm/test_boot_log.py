@@ -64,7 +64,7 @@ FAULTS = {
     r"CHANGED: .* PCR 7 \(secure boot\):": log_of(swapped(ON, OFF)),
     "CHANGED: event 3 in PCR 7": log_of(swapped(ON, ON._replace(data=OFF.data))),
     "CHANGED: .* PCR 7": log_of(swapped(ON, ON._replace(type=EV_NO_ACTION))),
-    "CHANGED: .* PCR 5 .* are missing": log_of(EVENTS[:-1]),
+    "CHANGED: .* PCR 5 .* or removed": log_of(EVENTS[:-1]),
     "SHORTENED: the log ends after event 9,": log_of(EVENTS[:9]),
     f"SHORTENED: the log is truncated in event {len(EVENTS)},": LOG[:-1],
     "SHORTENED: the log is truncated in event 0": LOG[:20],

@@ -19,7 +19,7 @@ from souverix.trust.authority import (
     verify_csr,
 )
 from souverix.trust.certificates import get_dns_names
-from souverix.trust.errors import CertificateRefused, NameInvalid, Reason
+from souverix.trust.errors import CertificateRejected, NameInvalid, Reason
 from souverix.trust.identity import Kind
 from souverix.trust.keys import SigningKey, new_tls_key
 from tests.certificates import TRUST_DOMAIN, CertificateTree
@@ -106,10 +106,10 @@ def test_lives_are_bounded_by_the_authoritys_and_backdated(
     late = zone.certificate.not_valid_after_utc - timedelta(hours=1)
     last = zone.issue(new_tls_key().public_key(), Kind.NODE, "n1", late)
     assert last.not_valid_after_utc == zone.certificate.not_valid_after_utc
-    with pytest.raises(CertificateRefused) as refused:
+    with pytest.raises(CertificateRejected) as refused:
         zone.issue(new_tls_key().public_key(), Kind.NODE, "n1", late + timedelta(days=1))
     assert refused.value.reason is Reason.EXPIRED
-    with pytest.raises(CertificateRefused, match="400 days"):
+    with pytest.raises(CertificateRejected, match="400 days"):
         zone.issue(
             new_tls_key().public_key(),
             Kind.USER,
@@ -131,10 +131,10 @@ def test_an_authority_opens_with_its_own_key_only(certificate_tree: CertificateT
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
     opened = IssuingCa.opened(zone.key, zone.intermediates, roots, at)
     assert opened.certificates == zone.certificates
-    with pytest.raises(CertificateRefused) as refused:
+    with pytest.raises(CertificateRejected) as refused:
         IssuingCa.opened(new_tls_key(), zone.intermediates, roots, at)
     assert refused.value.reason is Reason.KEY_UNSUPPORTED
-    with pytest.raises(CertificateRefused):
+    with pytest.raises(CertificateRejected):
         IssuingCa.opened(zone.key, zone.intermediates, roots, at + timedelta(days=365 * 10))
     assert "key" not in repr(opened)
 
@@ -156,12 +156,12 @@ def test_requests_for_other_keys_and_of_others_are_refused() -> None:
     good = bytearray(new_csr(new_tls_key()))
     good[-1] ^= 1
     for request in (*unfit, bytes(good)):
-        with pytest.raises(CertificateRefused) as refused:
+        with pytest.raises(CertificateRejected) as refused:
             verify_csr(request)
         assert refused.value.reason in (Reason.KEY_UNSUPPORTED, Reason.MALFORMED)
     unknown_curve = bytes(good).replace(_P256, b"\x2a\x86\x48\xd3\x3d\x03\x01\x07")
     for garbage in (unknown_curve, b"", b"\x30\x80", b"-----BEGIN", b"x" * (MAX_REQUEST_BYTES + 1)):
-        with pytest.raises(CertificateRefused):
+        with pytest.raises(CertificateRejected):
             verify_csr(garbage)
 
 
@@ -169,6 +169,6 @@ def test_no_leaf_is_made_for_a_key_that_tls_cannot_use(certificate_tree: Certifi
     zone = certificate_tree.authorities["edge-zone-a1"]
     key = SigningKey.generate().public_key()
     assert isinstance(key, ed25519.Ed25519PublicKey)
-    with pytest.raises(CertificateRefused) as refused:
+    with pytest.raises(CertificateRejected) as refused:
         zone.issue(key, Kind.NODE, "n1", certificate_tree.made_at)
     assert refused.value.reason is Reason.KEY_UNSUPPORTED

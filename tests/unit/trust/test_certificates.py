@@ -23,7 +23,7 @@ from souverix.trust.certificates import (
     verify_ca_chain,
     verify_chain,
 )
-from souverix.trust.errors import CertificateRefused, Reason, TrustError
+from souverix.trust.errors import CertificateRejected, Reason, TrustError
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from tests.certificates import CertificateTree, authority_below
@@ -44,7 +44,7 @@ def presented(
 def reason_of(
     chain: tuple[x509.Certificate, ...], tree: CertificateTree, at: datetime | None = None
 ) -> Reason:
-    with pytest.raises(CertificateRefused) as refused:
+    with pytest.raises(CertificateRejected) as refused:
         verify_chain(chain, tree.root.certificates, at or tree.made_at)
     return refused.value.reason
 
@@ -165,7 +165,7 @@ def test_an_authority_that_calls_itself_another_domains_is_not_the_known_one(
     at, roots = certificate_tree.made_at, certificate_tree.root.certificates
     chain = verify_chain((leaf, *false_region.intermediates), roots, at)
     assert chain.path == ("global", "region-a", "edge-zone-a1", "region-b")
-    with pytest.raises(CertificateRefused) as refused:
+    with pytest.raises(CertificateRejected) as refused:
         check_issued(leaf, [certificate_tree.authorities["region-b"].certificate], at)
     assert refused.value.reason is Reason.UNKNOWN_ISSUER
 
@@ -205,7 +205,7 @@ def test_an_authoritys_certificate_admits_nobody(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     assert reason_of(zone.intermediates, certificate_tree) is Reason.NOT_A_LEAF
-    with pytest.raises(CertificateRefused) as refused:
+    with pytest.raises(CertificateRejected) as refused:
         check_issued(zone.certificate, [zone.certificates[1]], certificate_tree.made_at)
     assert refused.value.reason is Reason.NOT_A_LEAF
 
@@ -236,10 +236,10 @@ def test_a_leaf_is_judged_by_the_known_authorities_alone(
     renewed = authority_below(certificate_tree.authorities["region-a"], "edge-zone-a1", at)
     assert check_issued(leaf, [renewed.certificate, zone.certificate], at) == zone.certificate
     for known in ([], [renewed.certificate], [certificate_tree.root.certificate]):
-        with pytest.raises(CertificateRefused) as refused:
+        with pytest.raises(CertificateRejected) as refused:
             check_issued(leaf, known, at)
         assert refused.value.reason is Reason.UNKNOWN_ISSUER
-    with pytest.raises(CertificateRefused) as refused:
+    with pytest.raises(CertificateRejected) as refused:
         check_issued(leaf, [zone.certificate], at + timedelta(days=2))
     assert refused.value.reason is Reason.EXPIRED
 
@@ -250,7 +250,7 @@ def test_authorities_are_verified_without_a_leaf(
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
     assert verify_ca_chain(zone.intermediates, roots, at) == zone.certificates
     assert verify_ca_chain(roots, roots, at) == roots
-    with pytest.raises(CertificateRefused):
+    with pytest.raises(CertificateRejected):
         verify_ca_chain(zone.intermediates[:1], roots, at)
 
 
@@ -265,7 +265,7 @@ def test_pem_and_der_read_back_and_bounds_hold(zone: IssuingCa) -> None:
         (to_pem(certificates[:1] * (MAX_CHAIN + 1)), Reason.TOO_LARGE),
         (b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----", Reason.MALFORMED),
     ):
-        with pytest.raises(CertificateRefused) as refused:
+        with pytest.raises(CertificateRejected) as refused:
             parse_pem(data)
         assert refused.value.reason is reason
 
@@ -276,7 +276,7 @@ def test_a_version_that_there_is_not_is_refused(
     leaf, *_ = presented(zone, certificate_tree.made_at)
     version_3, version_67 = b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x42"
     assert version_3 in to_der(leaf)
-    with pytest.raises(CertificateRefused) as refused:
+    with pytest.raises(CertificateRejected) as refused:
         parse_der(to_der(leaf).replace(version_3, version_67, 1))
     assert refused.value.reason is Reason.MALFORMED
 

@@ -43,7 +43,7 @@ def test_what_is_no_identity_is_refused(text: str) -> None:
 
 
 def test_only_the_root_is_the_root() -> None:
-    assert Identity("fleet.example", "global", Kind.AUTHORITY, "root").is_root
+    assert Identity("fleet.example", "global", Kind.CA, "root").is_root
     assert not domain_ca_identity("fleet.example", "global").is_root
     assert not Identity("fleet.example", "global", Kind.USER, "root").is_root
 

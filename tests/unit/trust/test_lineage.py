@@ -19,7 +19,7 @@ from souverix.trust.authority import (
     verify_csr,
 )
 from souverix.trust.certificates import check_time, fingerprint, parse_der, to_der, verify_chain
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.lineage import MAX_RENEWED_FROM, get_lineage, lineage_name
@@ -168,5 +168,5 @@ def test_other_qualifiers_are_ignored() -> None:
 
 @pytest.mark.parametrize("case", MALFORMED)
 def test_a_malformed_lineage_is_rejected(case: str) -> None:
-    with pytest.raises(CertificateRefused):
+    with pytest.raises(CertificateRejected):
         get_lineage(with_qualifiers(*MALFORMED[case]))

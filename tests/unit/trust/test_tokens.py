@@ -17,7 +17,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from souverix.trust.errors import FilesUnusable, TokenReason, TokenRefused
+from souverix.trust.errors import FilesUnusable, TokenReason, TokenRejected
 from souverix.trust.principals import is_member, is_principal
 from souverix.trust.tokens import (
     MAX_GROUPS,
@@ -65,7 +65,7 @@ def keys_of(provider: Provider) -> TokenKeys:
 
 
 def refusal(provider: Provider, token: str, now: datetime = NOW, **changed: Any) -> TokenReason:
-    with pytest.raises(TokenRefused) as refused:
+    with pytest.raises(TokenRejected) as refused:
         verify_token(token, keys_of(provider), rules(**changed), now)
     return refused.value.reason
 
@@ -380,7 +380,7 @@ def test_keys_for_other_ends_are_passed_over_and_said(provider: Provider) -> Non
     assert len(keys.skipped) == len(others)
     assert keys.of({"alg": "ES256", "kid": "k1"})
     for number in range(2, 9):
-        with pytest.raises(TokenRefused):
+        with pytest.raises(TokenRejected):
             keys.of({"alg": "ES256", "kid": f"k{number}"})
     assert "1024 bits" in problem({"keys": [weak]})
 
@@ -400,7 +400,7 @@ def test_keys_of_several_kinds_may_share_an_id() -> None:
     keys = parse_keys(json.dumps({"keys": [p.public("k1") for p in providers]}).encode())
     for provider in providers:
         assert verify_token(provider.token(at=NOW), keys, rules(), NOW)
-    with pytest.raises(TokenRefused, match="RS256, ES256"):
+    with pytest.raises(TokenRejected, match="RS256, ES256"):
         keys.of({"alg": "PS256", "kid": "k1"})
 
 
@@ -411,7 +411,7 @@ def test_a_key_that_cannot_be_used_costs_nobody_the_rest(provider: Provider) -> 
     keys = parse_keys(json.dumps({"keys": listed}).encode())
     assert verify_token(provider.token(at=NOW), keys, rules(), NOW)
     assert "multiple ES256 keys have the kid 'k2'" in keys.skipped[-1]
-    with pytest.raises(TokenRefused):
+    with pytest.raises(TokenRejected):
         keys.of({"alg": "ES256", "kid": "k2"})
 
 
@@ -424,7 +424,7 @@ def test_a_replaced_file_is_read_again_and_a_torn_one_is_not_used(
     next_one = Provider()
     next_one.write(path)
     assert held.reload()
-    with pytest.raises(TokenRefused, match="signature"):
+    with pytest.raises(TokenRejected, match="signature"):
         verify_token(provider.token(at=NOW), held.current, rules(), NOW)
     path.write_bytes(b"torn")
     with pytest.raises(FilesUnusable, match=r"jwks\.json: invalid JSON"):

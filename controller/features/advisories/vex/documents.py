@@ -20,7 +20,7 @@ from controller.features.supply.signatures import VerifiedSigner, find_signers
 from controller.fleet.supply.certificates import MAX_CHAIN
 from controller.fleet.supply.trust import SupplyTrust
 from souverix.trust.certificates import parse_der
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.evidence.documents import BadDocument, read_json
 from souverix.trust.evidence.envelopes import (
     Envelope,
@@ -159,7 +159,7 @@ def _trusted_signers(
 
 def _not_before_times_ms(certificates: Sequence[bytes]) -> Iterator[int]:
     for certificate in certificates[:MAX_CHAIN]:
-        with contextlib.suppress(CertificateRefused):
+        with contextlib.suppress(CertificateRejected):
             yield int(parse_der(certificate).not_valid_before_utc.timestamp() * 1000)
 
 

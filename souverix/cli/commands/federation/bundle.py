@@ -21,7 +21,7 @@ from souverix.cli.output.times import format_time, parse_duration
 from souverix.cli.requests import fill
 from souverix.cli.results import enum_cell, present
 from souverix.cli.session import Session, Verbs
-from souverix.client.errors import BadInput, ClientError, Refused
+from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.formats.bundle.errors import InvalidBundle
 from souverix.formatting import counted, enum_field_name
 from souverix.internal.v1 import bundle_pb2
@@ -140,7 +140,7 @@ def fetch_export(
     """Requests an export, saves its volumes, and returns the export summary and the file paths.
 
     The volumes are saved in `directory` under the names suggested by the controller. For a single-volume export, `name`
-    overrides the suggested name. Raises Refused, BadInput or ClientError.
+    overrides the suggested name. Raises ApiError, BadInput or ClientError.
     """
     paths: list[Path] = []
     with session.output.progress() as progress:
@@ -277,13 +277,13 @@ def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
     """
     manifests = _skip_other_recipients(session, {path: _read_manifest(path) for path in files})
     pending_paths = list(manifests)
-    outdated_errors: list[Refused] = []
+    outdated_errors: list[ApiError] = []
     while pending_paths:
         gaps = []
         for path in pending_paths:
             try:
                 result = _import_file(session, path, check_only=check_only)
-            except Refused as error:
+            except ApiError as error:
                 if error.reason not in OUTDATED_REASONS:
                     raise
                 if _is_superseded(path, manifests):

@@ -137,7 +137,7 @@ def move(session: Session, **option_values: Any) -> None:
 def _wait_for_move(
     session: Session, domain: str, wait_for_nodes: bool, timeout_s: float
 ) -> move_pb2.GetMoveResponse:
-    """Prints progress until the move completes. Raises `WaitedTooLong`, `BadInput` or `Refused`."""
+    """Prints progress until the move completes. Raises `WaitedTooLong`, `BadInput` or `ApiError`."""
     deadline_s, last_status = time.monotonic() + timeout_s, ""
     while True:
         reply: move_pb2.GetMoveResponse = session.connection.call(

@@ -41,7 +41,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
-from souverix.client.errors import Refused, WaitedTooLong
+from souverix.client.errors import ApiError, WaitedTooLong
 from souverix.formatting import (
     counted,
     enum_field_name,
@@ -315,7 +315,7 @@ def _fetch_peers_and_replicas(
     call = session.connection.call
     try:
         return call(controller_pb2.ListPeersRequest()), call(replica_pb2.ListReplicasRequest())
-    except Refused as error:
+    except ApiError as error:
         if error.code is not StatusCode.PERMISSION_DENIED:
             raise
         session.output.note(

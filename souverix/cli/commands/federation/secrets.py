@@ -8,7 +8,7 @@ from souverix.cli import listing, options, verbs
 from souverix.cli.output.table import Wide
 from souverix.cli.results import Columns, cell
 from souverix.cli.session import Session
-from souverix.client.errors import Refused
+from souverix.client.errors import ApiError
 from souverix.v1 import secret_pb2
 
 COLUMNS: Columns = {
@@ -43,7 +43,7 @@ def warn_about_exposed_secrets(session: Session, departing_id: str) -> None:
     request = secret_pb2.ListSecretsRequest(readable_by=departing_id)
     try:
         secrets = listing.fetch_list(session, request, 0).secrets
-    except Refused as error:  # A failed lookup must not prevent locking out a controller.
+    except ApiError as error:  # A failed lookup must not prevent locking out a controller.
         session.output.warn(
             f"failed to list the secrets that {departing_id} can read: {error.message}"
         )

@@ -18,7 +18,7 @@ from souverix.cli.commands.federation.bundle import create_file_atomically
 from souverix.cli.commands.fleet.nodes import NODES
 from souverix.cli.errors import IntegrityError
 from souverix.cli.session import Session
-from souverix.client.errors import BadInput, ClientError, Refused
+from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.settings.options import option
 from souverix.v1 import node_pb2
 
@@ -153,7 +153,7 @@ def download_and_verify(
                     file.write(chunk.data)
                     received_bytes += len(chunk.data)
                     progress.update(task, total=size_bytes, completed=received_bytes)
-            except Refused as error:
+            except ApiError as error:
                 if not error.is_retryable_elsewhere or (
                     received_bytes == start_offset and stalled_attempts + 1 >= MAX_STALLED_ATTEMPTS
                 ):

@@ -34,7 +34,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.client import StatusCode
-from souverix.client.errors import Refused
+from souverix.client.errors import ApiError
 from souverix.client.software import component_field
 from souverix.formatting import counted, format_duration, normalize_numbers
 from souverix.settings.options import option
@@ -130,7 +130,7 @@ def get_drift(
     if domains is None:
         try:
             _show_node(session, target.removeprefix("nodes/"), watch, selection)
-        except Refused as error:
+        except ApiError as error:
             if error.code in DOMAIN_NOT_FOUND_CODES and not is_node:
                 error.next_step = (
                     f"no domain or node named {target} is visible to you; see `souverixctl get "
@@ -157,7 +157,7 @@ def _try_fetch_domains(
     try:
         domain = target.removeprefix("domains/")
         return fetch_domains(session, domain, limit, subtree=subtree, **selection)
-    except Refused as error:
+    except ApiError as error:
         if error.code not in DOMAIN_NOT_FOUND_CODES or not target or target.startswith("domains/"):
             raise
         return None

@@ -38,7 +38,7 @@ from souverix.cli.results import (
 )
 from souverix.cli.session import Session
 from souverix.client import StatusCode
-from souverix.client.errors import BadInput, Refused
+from souverix.client.errors import ApiError, BadInput
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import Decorator, option
 from souverix.v1 import graph_pb2
@@ -101,7 +101,7 @@ def query_vertex(vertex: str, call: Callable[[str], Any]) -> Any:
         return call(vertex)
     try:
         return call(f"domains/{vertex}")
-    except Refused as error:
+    except ApiError as error:
         if error.code is not StatusCode.NOT_FOUND:
             raise
         return call(f"nodes/{vertex}")
@@ -292,7 +292,7 @@ def _qualify_vertex_name(name: str) -> str:
 
 
 def watch_graph(session: Session, request: graph_pb2.WatchGraphRequest) -> None:
-    """Prints the graph for `request`, then prints each change until interrupted. Raises Refused."""
+    """Prints the graph for `request`, then prints each change until interrupted. Raises ApiError."""
     view = _GraphView()
     replies = session.connection.watch(request, opened=view.opened)
     for reply in replies:

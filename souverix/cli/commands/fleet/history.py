@@ -154,7 +154,7 @@ def event_columns(events: Iterable[history_pb2.NodeEvent]) -> Columns:
 def _show_history(
     session: Session, name: str, limit: int, *aspects: str, severity: str | None = None
 ) -> None:
-    """Prints a node's history, oldest first, with one table per aspect. Raises Refused."""
+    """Prints a node's history, oldest first, with one table per aspect. Raises ApiError."""
     request = node_pb2.ListNodeEventsRequest(name=name, aspects=aspects)
     fill(request, {"min_severity": severity})
     reply = session.connection.fetch_all(request, limit)
@@ -299,7 +299,7 @@ def get_events(session: Session, name: str, **option_values: Any) -> None:
 def show_recent_changes(
     session: Session, node: node_pb2.Node, count: int, end: Timestamp | None
 ) -> None:
-    """Prints up to `count` of a node's latest update, drift and phase events before `end`. Raises `Refused`."""
+    """Prints up to `count` of a node's latest update, drift and phase events before `end`. Raises `ApiError`."""
     request = node_pb2.ListEventsRequest(
         node=node.id,
         domain=node.domain,

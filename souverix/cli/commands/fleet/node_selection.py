@@ -10,7 +10,7 @@ from souverix.cli import options
 from souverix.cli.confirmation import confirm, yes_option
 from souverix.cli.requests import fill
 from souverix.cli.session import Session
-from souverix.client.errors import BadInput, ClientError, Refused
+from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.formatting import counted
 from souverix.settings.options import combined
 from souverix.v1 import node_pb2
@@ -63,7 +63,7 @@ def change_selected_nodes(
         for node in progress.track(nodes, description="nodes"):
             try:
                 change(node.name, {**option_values, "request_id": None})
-            except Refused as error:
+            except ApiError as error:
                 failures = unknown_outcomes if error.outcome_unknown else rejections
                 failures[node.id] = str(error)
     is_dry_run = option_values["validate_only"]

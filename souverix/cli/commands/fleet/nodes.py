@@ -41,7 +41,7 @@ from souverix.cli.results import (
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client import Client, StatusCode
-from souverix.client.errors import POLICIES_NOT_CURRENT, Refused
+from souverix.client.errors import POLICIES_NOT_CURRENT, ApiError
 from souverix.client.software import declared_versions, format_versions, reported_versions
 from souverix.formatting import enum_field_name, is_linked, is_node_unreachable
 from souverix.settings.options import option
@@ -237,13 +237,13 @@ def _show_node_counts(session: Session, option_values: Mapping[str, Any]) -> Non
 def _fetch_without_stale_policies(
     session: Session, request: Any, fetch: Callable[[], Reply]
 ) -> Reply:
-    """Returns the result of `fetch`, which must send `request`. Raises Refused.
+    """Returns the result of `fetch`, which must send `request`. Raises ApiError.
 
     If --current is set and the policies cannot be confirmed as current, retries without the policy-dependent fields.
     """
     try:
         return fetch()
-    except Refused as error:
+    except ApiError as error:
         if error.reason != POLICIES_NOT_CURRENT:
             raise
         request.read_mask.CopyFrom(POLICY_INDEPENDENT_FIELDS)
@@ -282,10 +282,10 @@ def _label_nodes(session: Session, arguments: Sequence[str], **option_values: An
 
 
 def _check_filters(client: Client, name: str, filters: Sequence[str]) -> str:
-    """Implements `waiting.Check` for nodes, with conditions evaluated as server-side filters. Raises `Refused`."""
+    """Implements `waiting.Check` for nodes, with conditions evaluated as server-side filters. Raises `ApiError`."""
     try:
         node = client.call(node_pb2.GetNodeRequest(name=name, read_mask=PLACEMENT_MASK)).node
-    except Refused as error:
+    except ApiError as error:
         # The error includes a domain only if the node was deleted. Otherwise the node may exist in a domain that this
         # controller cannot see.
         if error.code is StatusCode.NOT_FOUND and "domain" not in error.metadata:

@@ -23,7 +23,7 @@ def preview_write(
 ) -> None:
     """Previews a policy write. Prints the full plan if `is_dry_run`, and only blockers and warnings otherwise.
 
-    `before` is None when creating the policy, and `after` is None when deleting it. Raises Refused.
+    `before` is None when creating the policy, and `after` is None when deleting it. Raises ApiError.
     """
     policy = after or before
     if policy is None:
@@ -46,7 +46,7 @@ def preview_job(
     session: Session, _before: job_pb2.Job | None, job: job_pb2.Job, is_dry_run: bool
 ) -> None:
     """Previews `job`. Prints the full plan if `is_dry_run`, and only blockers and warnings otherwise. Raises
-    Refused.
+    ApiError.
     """
     preview = session.connection.call(job_pb2.PreviewJobRequest(name=job.name, spec=job.spec))
     lines = [*_format_rollout_plan(preview.plan, "runs on"), *_format_problems(preview)]

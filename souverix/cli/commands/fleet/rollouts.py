@@ -25,7 +25,7 @@ from souverix.cli.results import Columns, present_details, present_rows, present
 from souverix.cli.session import Session, Verbs
 from souverix.cli.waiting import add_wait
 from souverix.client import StatusCode
-from souverix.client.errors import BadInput, Refused
+from souverix.client.errors import ApiError, BadInput
 from souverix.client.rollouts import (
     describe_not_updated,
     disconnected_domain_warnings,
@@ -116,9 +116,9 @@ def status(session: Session, name: str, targets_job: bool, watch: bool, limit: i
     name, output = _rollout_name(name, targets_job), session.output
     try:
         _, rollout = ROLLOUTS.fetch(session, name)
-    except Refused as error:
+    except ApiError as error:
         if error.code is StatusCode.NOT_FOUND and not targets_job:
-            with suppress(Refused):
+            with suppress(ApiError):
                 ROLLOUTS.fetch(session, _rollout_name(name, targets_job=True))
                 error.next_step = f"{options.short_name(name)} is a job: add --job"
         raise
@@ -207,7 +207,7 @@ def _add_action(
 
 
 def _warn_about_partitions(session: Session, name: str) -> None:
-    with suppress(Refused):  # The write has succeeded, so the command must not fail.
+    with suppress(ApiError):  # The write has succeeded, so the command must not fail.
         report = session.connection.call(rollout_pb2.ExplainRolloutRequest(name=name, page_size=1))
         for note in disconnected_domain_warnings(report.domains):
             session.output.warn(note)
@@ -272,7 +272,7 @@ def undo(session: Session, name: str, **option_values: Any) -> None:
     restored = _find_revision(name, revisions, request.revision)
     session.output.note(f"revision to restore: {restored.id}")
     before = policy_pb2.Policy(name=name, spec=revisions[0].spec)
-    with suppress(Refused):  # The policy may have been deleted.
+    with suppress(ApiError):  # The policy may have been deleted.
         _, before = POLICIES.fetch(session, name)
     after = (
         None if restored.deleted else _build_undo_policy(before, restored.spec, request.skip_waves)

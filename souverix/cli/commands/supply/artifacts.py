@@ -446,7 +446,7 @@ def write_summary(session: Session, name: str, path: str) -> None:
 
 
 def upload_sbom(session: Session, document: bytes, domain: str) -> observation_pb2.BlobRef:
-    """Uploads an SBOM to the controller, which validates it. Raises Refused."""
+    """Uploads an SBOM to the controller, which validates it. Raises ApiError."""
     reply = session.connection.call(
         partial(_iter_upload_requests, artifact_pb2.UploadSbomRequest, document, domain)
     )
@@ -459,7 +459,7 @@ def prepare_envelope(
     domain: str,
     others: Iterable[artifact_pb2.SignedEnvelope] = (),
 ) -> artifact_pb2.SignedEnvelope:
-    """Wraps `document` in a `SignedEnvelope`. Raises Refused.
+    """Wraps `document` in a `SignedEnvelope`. Raises ApiError.
 
     The document is stored inline if it fits within the size limit together with the artifact's other envelopes,
     `others`. Otherwise it is uploaded to `domain` as a blob.

@@ -21,7 +21,7 @@ from souverix.cli.images.source import ImageReader, Source
 from souverix.cli.requests import send
 from souverix.cli.session import Session
 from souverix.client import StatusCode
-from souverix.client.errors import BadInput, Refused
+from souverix.client.errors import ApiError, BadInput
 from souverix.formats import oci
 from souverix.formatting import counted
 from souverix.payloads.platforms import oci_architecture
@@ -188,7 +188,7 @@ class _ImageImporter:
         )
         try:
             artifact = self._session.connection.call(request).artifact
-        except Refused as error:
+        except ApiError as error:
             if error.code is not StatusCode.NOT_FOUND:
                 raise
             return None
@@ -251,7 +251,7 @@ class _ImageImporter:
                 continue
             try:
                 target.sbom.CopyFrom(upload_sbom(self._session, sbom.document, self._domain))
-            except Refused as error:
+            except ApiError as error:
                 if error.metadata.get("field") != "data":
                     raise
                 self._session.output.warn(

@@ -24,7 +24,7 @@ from souverix.cli.commands.fleet.blobs import (
 from souverix.cli.results import field_columns, present, show_table
 from souverix.cli.session import Session
 from souverix.client import StatusCode
-from souverix.client.errors import BadInput, Refused
+from souverix.client.errors import ApiError, BadInput
 from souverix.dial.limits import chunk_bytes
 from souverix.manifest.archive import ReleaseFiles, read_archive
 from souverix.payloads.pacing import ReceiveWindow
@@ -89,7 +89,7 @@ def read_release_files(file: IO[bytes], name: str) -> ReleaseFiles:
 
 
 def download_payload(session: Session, digest: str, file: IO[bytes]) -> None:
-    """Downloads a payload, and verifies it. Raises IntegrityError and Refused."""
+    """Downloads a payload, and verifies it. Raises IntegrityError and ApiError."""
     request = payload_pb2.DownloadPayloadRequest(digest=digest)
     download_and_verify(
         session, request, file, MAX_PAYLOAD_BYTES, partial(_stream_payload, session)
@@ -97,7 +97,7 @@ def download_payload(session: Session, digest: str, file: IO[bytes]) -> None:
 
 
 def upload_file(session: Session, path: str, domain: str) -> payload_pb2.Payload:
-    """Uploads a payload for a domain, skipping data that the controller already has. Raises OSError or Refused."""
+    """Uploads a payload for a domain, skipping data that the controller already has. Raises OSError or ApiError."""
     digest = compute_file_digest(path)
     with Path(path).open("rb") as file, session.output.progress() as progress:
         return _upload_with_retries(session, digest, domain, file, progress)
@@ -106,7 +106,7 @@ def upload_file(session: Session, path: str, domain: str) -> payload_pb2.Payload
 def try_reuse_payload(session: Session, digest: str, size_bytes: int, domain: str) -> bool:
     """Registers a payload that the controller already stores as uploaded for `domain`, without sending any data.
 
-    Returns False if the controller does not have all `size_bytes` bytes of `digest`. Raises Refused.
+    Returns False if the controller does not have all `size_bytes` bytes of `digest`. Raises ApiError.
     """
     if _fetch_stored_bytes(session, digest) != size_bytes:
         return False
@@ -115,7 +115,7 @@ def try_reuse_payload(session: Session, digest: str, size_bytes: int, domain: st
     )
     try:
         session.connection.call(lambda: iter([request]))
-    except Refused as error:
+    except ApiError as error:
         if error.reason not in _RESUMABLE_REASONS:
             raise
         return False
@@ -123,12 +123,12 @@ def try_reuse_payload(session: Session, digest: str, size_bytes: int, domain: st
 
 
 def _fetch_stored_bytes(session: Session, digest: str) -> int:
-    """Returns how many bytes of a payload the controller has stored. Raises `Refused`."""
+    """Returns how many bytes of a payload the controller has stored. Raises `ApiError`."""
     try:
         return session.connection.call(
             payload_pb2.GetPayloadRequest(digest=digest)
         ).payload.stored_bytes
-    except Refused as error:
+    except ApiError as error:
         if error.code is not StatusCode.PERMISSION_DENIED:
             raise
         # Let the upload itself fail, because its error reports the role that uploading requires.
@@ -138,7 +138,7 @@ def _fetch_stored_bytes(session: Session, digest: str) -> int:
 def _upload_with_retries(
     session: Session, digest: str, domain: str, file: BinaryIO, progress: Progress
 ) -> payload_pb2.Payload:
-    """Uploads the remaining part of a file, resuming after interruptions. Raises Refused."""
+    """Uploads the remaining part of a file, resuming after interruptions. Raises ApiError."""
     size_bytes = Path(file.name).stat().st_size
     task = progress.add_task(digest[:19], total=size_bytes)
     upload = _PacedUpload(session, digest, file)
@@ -158,7 +158,7 @@ def _upload_with_retries(
 
         try:
             reply = session.connection.call(iter_requests)
-        except Refused as error:
+        except ApiError as error:
             stalls += 1
             is_retryable = error.is_retryable_elsewhere or error.reason in _RESUMABLE_REASONS
             is_in_retry_window = (
@@ -195,7 +195,7 @@ class _PacedUpload:
                 try:
                     # This request queues behind the chunks, so it returns once they have been transmitted.
                     _fetch_stored_bytes(self._session, self._digest)
-                except Refused:
+                except ApiError:
                     return
                 if not (is_first_round and self._round_bytes):
                     rate = (offset - round_offset) / max(time.monotonic() - round_start_s, 0.001)
@@ -208,7 +208,7 @@ class _PacedUpload:
 
 
 def _stream_payload(session: Session, request: payload_pb2.DownloadPayloadRequest) -> Iterator[Any]:
-    """Yields the chunks of a payload. Raises `Refused`.
+    """Yields the chunks of a payload. Raises `ApiError`.
 
     After a slow link has dropped, the download is paced. Otherwise the controller sends full-size TLS records, and
     every disconnect wastes a partial record, which is up to four seconds at 32 kbit/s.

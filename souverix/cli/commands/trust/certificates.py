@@ -127,7 +127,7 @@ def revoke(
     if certificates:
         identity = certificate_identity(certificates[0])
         request.certificate = to_der(certificates[0])
-        request.domain = "" if identity.kind is Kind.AUTHORITY else identity.domain
+        request.domain = "" if identity.kind is Kind.CA else identity.domain
     reply = send(session, request, option_values)
     revocation = reply.revocation
     outcome = f"revoked in {revocation.domain}: {format_revoked(revocation.spec.certificates)}"

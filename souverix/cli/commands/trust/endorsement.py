@@ -18,7 +18,7 @@ from souverix.cli.requests import send
 from souverix.cli.resources import Resource
 from souverix.cli.results import present, scoped_id, warn_about_writes
 from souverix.cli.session import Session
-from souverix.client.errors import BadInput, ClientError, Refused
+from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.formatting import counted
 from souverix.settings.options import option
 from souverix.tpm.endorsement import UNUSABLE, read_certificate
@@ -168,7 +168,7 @@ def _split_into_batches(lines: list[EndorsementKeyRow]) -> Iterator[list[Endorse
 def _send_batches(
     session: Session, batches: list[list[EndorsementKeyRow]], option_values: Mapping[str, Any]
 ) -> list[endorsement_pb2.ImportEndorsementKeysResponse]:
-    """Sends one request per batch. On failure, prints the line where it stopped and raises `Refused`."""
+    """Sends one request per batch. On failure, prints the line where it stopped and raises `ApiError`."""
     replies, is_dry_run = [], option_values["validate_only"]
     with session.output.progress() as progress:
         for batch in progress.track(batches, description="checking" if is_dry_run else "writing"):
@@ -181,7 +181,7 @@ def _send_batches(
             ).hexdigest()[:32]
             try:
                 replies.append(send(session, request, {**option_values, "request_id": request_id}))
-            except Refused:
+            except ApiError:
                 advice = (
                     "nothing was imported"
                     if is_dry_run

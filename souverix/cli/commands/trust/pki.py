@@ -414,7 +414,7 @@ def inspect(session: Session, path: Path, roots: Path | None) -> None:
             f"root {certificate_identity(root)}  {_format_fingerprint(fingerprint(root))}"
         )
     try:
-        if certificate_identity(certificates[0]).kind is Kind.AUTHORITY:
+        if certificate_identity(certificates[0]).kind is Kind.CA:
             verify_ca_chain(certificates, trusted_roots, _now())
         else:
             verify_chain(certificates, trusted_roots, _now())

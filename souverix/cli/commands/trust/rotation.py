@@ -29,7 +29,7 @@ from souverix.cli.renewal import follow_rotations
 from souverix.cli.requests import fill, send
 from souverix.cli.results import field_columns, present, present_write, show_table
 from souverix.cli.session import Session, Verbs
-from souverix.client import Context, Refused, WaitedTooLong
+from souverix.client import ApiError, Context, WaitedTooLong
 from souverix.client.contexts import ContextsFile
 from souverix.client.errors import BadInput
 from souverix.formatting import counted, enum_field_name
@@ -288,7 +288,7 @@ def _advance_rotation(
                 continue
         try:
             reply = session.connection.call(request)
-        except Refused as error:
+        except ApiError as error:
             if error.reason != "ROTATION_NOT_READY":
                 raise
             if last_rejection is None:

@@ -34,7 +34,7 @@ class Tunnel:
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
-        """Opens the tunnel and waits for the node's first response. Closes the tunnel on exit. Raises `Refused`."""
+        """Opens the tunnel and waits for the node's first response. Closes the tunnel on exit. Raises `ApiError`."""
         self._loop = asyncio.get_running_loop()
         self._next_reply = self._read_next_reply()
         try:
@@ -60,7 +60,7 @@ class Tunnel:
                 self._next_reply = self._read_next_reply()
 
     async def receive(self) -> TunnelFrame:
-        """Returns the next frame. Raises `Refused` and `TunnelError`."""
+        """Returns the next frame. Raises `ApiError` and `TunnelError`."""
         reply = await asyncio.shield(self._next_reply)
         if reply is None:
             if self._has_eof and self._has_sent_eof:

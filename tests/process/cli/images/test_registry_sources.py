@@ -124,7 +124,7 @@ def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None
 @pytest.mark.parametrize(
     ("part", "answer", "told"),
     [
-        ("tag", Answer(200, ENDLESS), "more than 4194304 bytes"),
+        ("tag", Answer(200, ENDLESS), "exceeds 4194304 bytes"),
         ("tag", Answer(200, b"<html>"), "not valid JSON"),
         ("tag", Answer(200, gzip.compress(b"{}"), {"Content-Encoding": "gzip"}), "not valid JSON"),
         (
@@ -144,7 +144,7 @@ def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None
         ),
         ("tag", Answer(401, b"", {"WWW-Authenticate": "Basic"}), "no credentials found"),
         ("manifest", Answer(200, b"{}"), "corrupt or was replaced"),
-        ("config", Answer(200, ENDLESS), "more than 4194304 bytes"),
+        ("config", Answer(200, ENDLESS), "exceeds 4194304 bytes"),
         ("layer", Answer(200, ENDLESS), "exceeds its declared size"),
         ("layer", Answer(200, b"short"), "corrupt or was replaced"),
         ("layer", Answer(200, b"cut", {"Content-Length": "9"}), "failed to read"),

@@ -54,7 +54,7 @@ def test_example_of_each_authority_level_is_read() -> None:
             "replicas = 2",
             "unknown setting controller.replicas; valid settings: id, domain",
         ),
-        ('replica = "r2"', "replica = 2", "controller.replica is 2, but must be text"),
+        ('replica = "r2"', "replica = 2", "controller.replica is 2, but must be a string"),
         ("[sync]", "[snyc]", "unknown setting snyc; valid settings:"),
         ("lease_ttl_s = 3", "lease_ttl_s = true", "log.lease_ttl_s is True, but must be a number"),
         (
@@ -70,7 +70,7 @@ def test_example_of_each_authority_level_is_read() -> None:
         (
             'addresses = ["127.0.0.1:7400", ',
             "addresses = [1, ",
-            "parent.addresses[0] is 1, but must be text",
+            "parent.addresses[0] is 1, but must be a string",
         ),
         (
             'addresses = ["127.0.0.1:7400", "localhost:7401"]',

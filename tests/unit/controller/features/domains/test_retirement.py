@@ -23,7 +23,7 @@ from federation.errors import AlreadyExists, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import LINK_STATE, POLICY, ROLLOUT_RUN
 from federation.events.identifiers import Key
 from souverix.client import AsyncClient, Context
-from souverix.client.errors import Refused
+from souverix.client.errors import ApiError
 from souverix.console.app import Console, Renderer
 from souverix.v1 import (
     attention_pb2,
@@ -225,7 +225,7 @@ async def test_retired_ids_are_refused_where_they_are_known_with_the_next_step(t
     ):
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await getattr(top.stub, method)(request, metadata=PRINCIPAL)
-        assert step in Refused.of(refused.value, method, top.address).next_step, request
+        assert step in ApiError.of(refused.value, method, top.address).next_step, request
 
 
 async def test_rollouts_do_not_wait_for_a_retired_zone(tree: Tree) -> None:

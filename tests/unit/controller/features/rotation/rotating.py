@@ -16,7 +16,7 @@ from controller.fleet.trust import read_domain_trust
 from controller.nodelink.agent_keys import draft_pin, draft_trust_chain
 from controller.rpc.host import Host
 from federation.writes.proposal import Proposal
-from souverix.client import Refused
+from souverix.client import ApiError
 from souverix.node.link.joining import recover
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, TrustFiles
@@ -139,9 +139,9 @@ async def tree_in(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
             await tree.stop(domain)
 
 
-async def refusal(call: Callable[..., object], *arguments: Any, **fields: Any) -> Refused:
+async def refusal(call: Callable[..., object], *arguments: Any, **fields: Any) -> ApiError:
     """Makes a blocking call that must be refused."""
-    with pytest.raises(Refused) as caught:
+    with pytest.raises(ApiError) as caught:
         await asyncio.to_thread(call, *arguments, **fields)
     return caught.value
 

@@ -16,7 +16,7 @@ from controller.install.replica import check_origin
 from controller.pki.authority_files import find_ca_mismatches
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import join_pb2
-from souverix.client import Refused
+from souverix.client import ApiError
 from souverix.formats.backup.layout import TRUST_BUNDLE
 from souverix.join.child import parse_grant, request_child_grant
 from souverix.join.errors import JoinRefused
@@ -65,7 +65,7 @@ async def until_refused(person: Operator, at: str) -> None:
     def is_refused() -> bool:
         try:
             person.call(WHO_AM_I, at)
-        except Refused as error:
+        except ApiError as error:
             return error.reason == WITHDRAWN
         return False
 

@@ -24,7 +24,7 @@ from souverix.node.logs import EventLog
 from souverix.trust.authority import new_csr
 from souverix.trust.certificates import certificate_key_hash, fingerprint
 from souverix.trust.channels import ClientTls
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.files import Credentials, TrustFiles
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
@@ -154,7 +154,7 @@ async def test_those_who_were_left_behind_are_listed_and_hold_up_no_later_rotati
     certificate.refuse(bundle.withdrawn_keys)
     restarted = AgentCertificate(files, EventLog("away"))
     assert is_bundle_installed(restarted.held(), bundle)
-    with pytest.raises(CertificateRefused, match="has been withdrawn"):
+    with pytest.raises(CertificateRejected, match="has been withdrawn"):
         restarted.replace(old)
 
 

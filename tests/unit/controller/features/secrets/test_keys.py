@@ -28,7 +28,7 @@ from federation.events.identifiers import Key
 from federation.rules.bounds import incarnation_block
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
-from souverix.trust.errors import CertificateRefused
+from souverix.trust.errors import CertificateRejected
 from souverix.trust.secret_messages import check_domain_key, desired_state_digest
 from souverix.trust.secret_values import compute_secret_id, decrypt_secrets, encrypt_secret
 from souverix.v1 import secret_pb2, signing_key_pb2
@@ -154,7 +154,7 @@ async def test_nothing_is_wrapped_for_a_key_that_is_not_authentic(
     # With TLS, the zone's own word is not enough.
     with (
         monkeypatch.context() as patch,
-        pytest.raises(CertificateRefused, match="no accompanying certificate"),
+        pytest.raises(CertificateRejected, match="no accompanying"),
     ):  # noqa: PT012
         patch.setattr(
             region.replica, "credentials", SimpleNamespace(current=SimpleNamespace(roots=()))

@@ -103,13 +103,13 @@ async def test_a_plan_says_what_is_fixed_brought_kept_and_unknown(root: Controll
     await runs(root, "n2", "1", digest="")
     assert sorted(map(vulnerability_lines, (await plan(root, "3")).vulnerability_changes)) == [
         [
-            "brings CVE-2026-1002 (critical), CVE-2026-1003 (unknown)",
+            "introduces CVE-2026-1002 (critical), CVE-2026-1003 (unknown)",
             "unknown: version 1: the nodes' measurements match no registered release",
         ],
         [
             "fixes CVE-2026-1001 (high)",
-            "brings CVE-2026-1002 (critical)",
-            "keeps CVE-2026-1003 (unknown)",
+            "introduces CVE-2026-1002 (critical)",
+            "does not fix CVE-2026-1003 (unknown)",
         ],
     ]
 
@@ -194,7 +194,7 @@ async def test_a_feed_changes_nothing_in_force_and_blocks_no_undo(root: Controll
     await root.clock.advance(seconds=10)
     assert (await root.stub.GetRollout(rollout_pb2.GetRolloutRequest(name=NAME))).rollout.complete
 
-    assert await changes(root, "1") == {"1: web from 2 to 1": ["keeps CVE-2026-1001 (high)"]}
+    assert await changes(root, "1") == {"1: web from 2 to 1": ["does not fix CVE-2026-1001 (high)"]}
     await root.stub.ControlRollout(
         rollout_pb2.ControlRolloutRequest(name=NAME, action=rollout_pb2.ROLLOUT_ACTION_UNDO)
     )
