@@ -115,7 +115,7 @@ def test_edit_never_overwrites_a_concurrent_change(fleet: Fleet) -> None:
 
     spec = spec_of(root, "policy global/base")
     assert (spec["components"]["app"]["targetVersion"], spec["priority"]) == ("1.0.0", 7)
-    [draft] = re.findall(r"kept in (\S+)", rejected.err)
+    [draft] = re.findall(r"saved to (\S+)", rejected.err)
     assert "2.0.0" in Path(draft).read_text()
 
 

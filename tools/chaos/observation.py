@@ -19,7 +19,7 @@ SHARED_LANES = (stream_pb2.LANE_CONTROL, stream_pb2.LANE_STATE)
 
 
 def snapshot(cluster: Cluster, replica: str) -> Snapshot:
-    """Reads the state of a replica. Raises `Refused` if it does not answer."""
+    """Reads the state of a replica. Raises `ApiError` if it does not answer."""
     with cluster.client(replica) as client:
         streams = client.call(controller_pb2.ListStreamsRequest()).streams
         policies = client.fetch_all(policy_pb2.ListPoliciesRequest()).policies

@@ -140,7 +140,7 @@ def test_roles_are_enforced_by_tls_unless_it_is_said_otherwise(
         ('directory = "ca"', "requires a [tls] section"),
         (
             'directory = "ca"\nrecovery_days = 0.0',
-            "ca.recovery_days is 0.0, but must be above 0",
+            "ca.recovery_days is 0.0, but must be greater than 0",
         ),
         (
             'directory = "ca"\nmachine_lifetime_h = 9601.0',

@@ -152,10 +152,10 @@ async def test_nothing_is_wrapped_for_a_key_that_is_not_authentic(
     reconciler = region.host.get(SecretKeyReconciler)
 
     # With TLS, the zone's own word is not enough.
-    with (
+    with (  # noqa: PT012
         monkeypatch.context() as patch,
-        pytest.raises(CertificateRejected, match="no accompanying"),
-    ):  # noqa: PT012
+        pytest.raises(CertificateRejected, match="no accompanying certificate"),
+    ):
         patch.setattr(
             region.replica, "credentials", SimpleNamespace(current=SimpleNamespace(roots=()))
         )
