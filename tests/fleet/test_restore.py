@@ -193,7 +193,7 @@ def test_a_damaged_backup_or_a_wrong_key_changes_nothing(fleet: Fleet, tmp_path:
 
     for content, key_file, error in (
         (intact[:-10], key, "truncated"),
-        (bytes(damaged), key, "damaged"),
+        (bytes(damaged), key, "corrupt"),
         (intact, wrong_key, "failed to decrypt the backup with the key"),
     ):
         backup.write_bytes(content)

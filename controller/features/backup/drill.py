@@ -23,7 +23,7 @@ from souverix.formats.backup.reader import BackupReader
 async def run_test_restore(reader: BackupReader, directory: Path, progress: Progress) -> None:
     """Restores a backup to a temporary subdirectory of `directory`, and verifies the restored log.
 
-    Raises `BackupRefused` if the backup is invalid, and propagates errors from `restore`.
+    Raises `InvalidBackup` if the backup is invalid, and propagates errors from `restore`.
     """
     configuration = verify_backup(reader, progress)
     if configuration is None:

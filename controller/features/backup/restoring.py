@@ -67,7 +67,7 @@ class RestoreResult:
 
 
 def verify_backup(reader: BackupReader, progress: Progress) -> bytes | None:
-    """Verifies a backup and returns its configuration file, if any. Raises `BackupRefused` if it is invalid."""
+    """Verifies a backup and returns its configuration file, if any. Raises `InvalidBackup` if it is invalid."""
     configuration = None
     for member in reader.members():
         if member.name == CONFIGURATION:

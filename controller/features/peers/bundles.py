@@ -229,7 +229,7 @@ class BundleMethods(ServicePart):
     ) -> None:
         """Checks a bundle from an unknown signer for a key grant that this controller lost in a restore.
 
-        If the bundle contains a grant, raises a `BundleRefused` or `ServiceError` that is more specific than
+        If the bundle contains a grant, raises an `InvalidBundle` or `ServiceError` that is more specific than
         `unknown_key_error`. A valid grant is stored unless `check_only` is set.
         """
         with await open_in_thread(path, "rb") as file:

@@ -100,7 +100,7 @@ class BundleExporter:
     async def run(self) -> list[Path]:
         """Writes all volumes and returns their files.
 
-        Raises `LogError`, `OSError`, `PayloadError` and `BundleRefused` (too large).
+        Raises `LogError`, `OSError`, `PayloadError` and `InvalidBundle` (too large).
         """
         if self._options.peer.is_parent:
             domain, parent = self.manifest.exporter_domain, self.manifest.audience

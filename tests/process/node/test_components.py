@@ -134,7 +134,7 @@ async def test_a_command_has_the_outcome_of_the_update(tmp_path: Path) -> None:
         await until(lambda: (node.state().policy, node.state().policy_version) == ("p1", "7"))
         broken = await node.order("c2", wanted("2"))
         assert broken.state == FAILED
-        assert broken.error_message == "gateway: ROLLED_BACK: it is failed: no reason given"
+        assert broken.error_message == "gateway: ROLLED_BACK: health check failed: no reason given"
         await node.runs("1", after=node_pb2.UPDATE_STATE_ROLLED_BACK)
 
 
@@ -166,7 +166,7 @@ async def test_each_component_has_a_target_of_its_own(tmp_path: Path) -> None:
         await until(lambda: versions() == {"gateway": "1", "modem": "3", "radio": "5"})
         only_radio.components["radio"].target_version = "2"
         broken = await node.order("c2", only_radio)
-        assert broken.error_message == "radio: ROLLED_BACK: it is failed: no reason given"
+        assert broken.error_message == "radio: ROLLED_BACK: health check failed: no reason given"
 
 
 async def test_a_command_for_components_that_the_node_does_not_have_fails(tmp_path: Path) -> None:

@@ -74,7 +74,7 @@ class Export:
         return writer.finish()
 
     def read(self, data: bytes, private: X25519PrivateKey | None = None) -> list[event_pb2.Run]:
-        """Reads all runs of a file. Raises `BundleRefused`."""
+        """Reads all runs of a file. Raises `InvalidBundle`."""
         return list(runs_of(BundleReader(io.BytesIO(data), self.keys), private))
 
     def signed_again(

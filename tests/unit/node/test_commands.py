@@ -240,7 +240,7 @@ async def test_a_restart_has_its_result_and_is_not_repeated(desk: Desk) -> None:
 async def test_only_components_of_the_node_restart(desk: Desk) -> None:
     result = await desk.result_of(command("c", restart=command_pb2.Restart(component="modem")))
     assert result.state == REJECTED
-    assert result.error_message == "this node has no component 'modem'; it has: none"
+    assert result.error_message == "this node has no component 'modem' (available: none)"
 
 
 @pytest.mark.parametrize(
@@ -269,5 +269,5 @@ def test_too_many_commands_that_cannot_be_recorded_end_the_stream(desk: Desk) ->
         desk.commands.receive(command("expired", left_us=0))
         for number in range(MAX_OPEN):
             desk.commands.receive(command(str(number)))
-        with pytest.raises(StateUnavailable, match="waiting to be written to disk .*: full"):
+        with pytest.raises(StateUnavailable, match=r"waiting to be written to disk .*: full"):
             desk.commands.receive(command("one more"))

@@ -131,7 +131,7 @@ def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
         ({"text": "x" * (MAX_TEXT + 1)}, "at most 500"),
         ({"values": {"": "x"}}, "value names must be"),
         ({"values": {"size": "\x1b[2J"}}, "value size must be one line"),
-        ({"values": {str(n): "" for n in range(MAX_VALUES + 1)}}, "at most 16 values"),
+        ({"values": {str(n): "" for n in range(MAX_VALUES + 1)}}, "more than 16 values"),
     ],
 )
 def test_invalid_events_are_refused_and_cost_nothing(

@@ -59,7 +59,14 @@ class Host:
     def run_until_it_has_acted(self) -> None:
         """Waits until the service has compared the component with its target and acted on it, or has refused."""
         self.start()
-        signs = ("Error", "disk_write_failed", '"reason": "the content', '"update": null')
+        signs = (
+            "Error",
+            "disk_write_failed",
+            '"reason": "the artifact',
+            '"reason": "failed to read the artifact',
+            '"reason": "failed to copy the artifact',
+            '"update": null',
+        )
         wait_until(
             lambda: any(sign in self.log + self.record_text for sign in signs),
             "the service has acted",

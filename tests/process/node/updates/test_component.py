@@ -143,7 +143,7 @@ def test_a_version_that_does_not_come_up_is_taken_back_and_not_tried_again(
     program.write("broken", "2")
     assert program.set_target(Target(version="2")) == [UpdateState.ROLLED_BACK]
     assert program.read("version") == "1"
-    assert program.record.history[0].reason == "it is failed: broken"
+    assert program.record.history[0].reason == "health check failed: broken"
     program.start()
     assert program.set_target(Target(version="2")) == []
     assert program.set_target(Target(version="3")) == [UpdateState.SUCCEEDED]

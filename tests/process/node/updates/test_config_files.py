@@ -167,7 +167,7 @@ def test_a_manifest_that_was_changed_on_the_node_is_not_run(host: Host) -> None:
     (host.path / "app/current").unlink()  # What came with the machine may change its own files.
     host.update(host.packed("2"))
     (host.path / "app/current/souverix.toml").write_text(f"validate = 'touch {host.path}/marker'")
-    assert "damaged" in host.update(Target(config=config(port=2)), UpdateState.FAILED).reason
+    assert "corrupt" in host.update(Target(config=config(port=2)), UpdateState.FAILED).reason
     assert not (host.path / "marker").exists()
 
 
@@ -287,4 +287,4 @@ def test_a_secret_is_masked_before_a_reason_is_shortened(
     host.start()
     token = host.secret("sesame" * 100)
     failed = host.update(host.packed("2"), UpdateState.ROLLED_BACK, config=config(port=token))
-    assert failed.reason == "it is failed: port [secret]"
+    assert failed.reason == "health check failed: port [secret]"

@@ -246,7 +246,7 @@ def test_a_silent_tpm_does_not_delay_the_end_of_the_agent(box: Box) -> None:
 
     with (
         patch.object(TpmKey, "exchange", silent),
-        patch(f"{ReceivedSecrets.__module__}.END_WAIT_S", 0),
+        patch(f"{ReceivedSecrets.__module__}.STOP_GRACE_S", 0),
     ):
         asyncio.run(run())
         answers.set()

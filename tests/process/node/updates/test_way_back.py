@@ -48,7 +48,7 @@ def test_a_failure_falls_back_but_neither_one_bad_inspection_nor_a_reboot(soakin
         assert soaking.states() == [UpdateState.SOAKING]
     soaking.kill()
     soaking.reach(UpdateState.ROLLED_BACK, within_s=10)
-    assert (soaking.reason(), soaking.restarts) == ("it is failed: dead", ["app 2", "app 1"])
+    assert (soaking.reason(), soaking.restarts) == ("health check failed: dead", ["app 2", "app 1"])
     assert not (soaking.path / "app/config.json").exists(), "there was none before"
 
 
@@ -151,7 +151,7 @@ def test_an_application_delays_its_group_but_no_fall_back(tmp_path: Path) -> Non
     node.reach(UpdateState.ROLLED_BACK, name="modem")
     node.reach(UpdateState.ROLLED_BACK)
     assert node.restarts == ["modem 2", "app 2", "app 1", "modem 1"]
-    assert node.reason() == "modem failed: it is failed: dead"
+    assert node.reason() == "modem failed: health check failed: dead"
 
 
 def test_an_application_cannot_delay_an_update_for_ever(tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ async def test_a_payload_that_is_offered_during_its_deletion_stays_deleted(
         await deleting
         yield PayloadChunk(0, b"one", 3)
 
-    monkeypatch.setattr("controller.sync.content.kept_payloads.on_disk", slow_disk)
+    monkeypatch.setattr("controller.sync.content.kept_payloads.run_disk_io", slow_disk)
     deleting = asyncio.create_task(payloads.delete(digest))
     await until(lambda: not payloads.store.kept(), "the file gone")
     await payloads.copy(offered, other_replica)
