@@ -351,7 +351,7 @@ def test_what_is_no_set_of_keys_is_refused(provider: Provider) -> None:
     assert "no usable keys" in problem({"keys": []})
     many = [provider.public("k1") | {"kid": f"k{n}"} for n in range(MAX_KEYS + 1)]
     assert "too many keys" in problem({"keys": many})
-    assert "multiple RS256 keys" in problem(
+    assert "multiple ES256 keys" in problem(
         {"keys": [provider.public("k1"), provider.public("k1")]}
     )
 
