@@ -38,7 +38,7 @@ from controller.replica.data_format import check_data_format
 from controller.scheduling.steady_clock import utc_now
 from federation.events.identifiers import controller_id_for_domain
 from souverix.diagnosis.service import Service, explain_unwritable
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import PinnedRoots, call_controller
 from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
 from souverix.join.token import Token
@@ -534,5 +534,5 @@ def report_errors() -> Iterator[None]:
     """Converts expected operational errors to `click.ClickException`."""
     try:
         yield
-    except (JoinRefused, JoinUnavailable, TrustError, ConfigError, LogError, OSError) as error:
+    except (JoinRejected, JoinUnavailable, TrustError, ConfigError, LogError, OSError) as error:
         raise click.ClickException(str(error)) from error

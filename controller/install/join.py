@@ -32,7 +32,7 @@ from souverix.join.child import (
     parse_grant,
     request_child_grant,
 )
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import (
     PinnedRoots,
     VerifiedController,
@@ -173,10 +173,10 @@ def _has_joined(installation: Installation, token: Token) -> bool:
     )
 
 
-def _already_joined_error(installation: Installation, token: Token) -> JoinRefused:
+def _already_joined_error(installation: Installation, token: Token) -> JoinRejected:
     """Returns the error for a new token on a joined host. Using the token would discard unsynced writes."""
     admit = admit_command(controller_id_for_domain(installation.domain))
-    return JoinRefused(
+    return JoinRejected(
         f"this host is already the controller of {installation.domain}, so the token was not used.\n"
         f"If {token.domain} no longer knows this controller after a restore, keep it running, and run this at "
         f"{token.domain}: {admit}\n"
@@ -226,17 +226,17 @@ def _ensure_pending_keys(installation: Installation) -> tuple[Ed25519Signer, Tls
 def verify_grant(
     grant: join_pb2.ChildGrant, token: Token, key: TlsKey
 ) -> tuple[IssuingCa, tuple[x509.Certificate, ...]]:
-    """Verifies the parent's grant against the token, and returns the new CA and the roots. Raises `JoinRefused`."""
+    """Verifies the parent's grant against the token, and returns the new CA and the roots. Raises `JoinRejected`."""
     try:
         roots = PinnedRoots.by(token).of([parse_der(der) for der in grant.roots], grant.successions)
         chain = [parse_der(der) for der in grant.certificates[:-1]]
         ca = IssuingCa.opened(key, chain, roots, utc_now())
     except TrustError as error:
-        raise JoinRefused(
+        raise JoinRejected(
             f"the parent's answer does not match this host's join request, or a clock is wrong: {error}"
         ) from error
     if ca.path != (*token.details.path, token.details.name):
-        raise JoinRefused(
+        raise JoinRejected(
             f"the parent's answer is for domain {' > '.join(ca.path)}, which does not match the token"
         )
     return ca, roots
@@ -273,7 +273,7 @@ def _write_config(
 
 
 async def wait_until_in_sync(token: Token, wait_s: float) -> None:
-    """Waits until the parent reports that the new child is in sync. Raises `JoinRefused` or `JoinUnavailable`."""
+    """Waits until the parent reports that the new child is in sync. Raises `JoinRejected` or `JoinUnavailable`."""
     deadline_s = time.monotonic() + wait_s
 
     async def wait(verified: VerifiedController, stub: Any) -> bool:

@@ -49,7 +49,7 @@ from souverix.formats.backup.layout import (
 )
 from souverix.formats.backup.reader import BackupReader
 from souverix.join.child import format_request_file
-from souverix.join.errors import JoinRefused
+from souverix.join.errors import JoinRejected
 from souverix.join.listener import PinnedRoots
 from souverix.join.replica import download_replica_backup
 from souverix.join.token import Token
@@ -92,7 +92,7 @@ def join_as_replica(
         answer: The answer to an offline join request. If None, the leader is contacted over the network.
 
     Raises:
-        JoinRefused: If the join is rejected or the answer is invalid. `report_errors` lists the other possible errors.
+        JoinRejected: If the join is rejected or the answer is invalid. `report_errors` lists the other possible errors.
     """
     if not _has_joined(installation, token):
         installation.check_host()
@@ -125,11 +125,11 @@ def join_as_replica(
                 offline_recipient = None if answer is None else request.recipient_public_key
                 _install(reader, token, installation, log, offline_recipient)
             except (InvalidBackup, DecodeError, LogError, BlobStoreError, PayloadError) as error:
-                raise JoinRefused(
+                raise JoinRejected(
                     f"failed to install the data from the leader's answer: {error}"
                 ) from error
     elif not installation.was_joined_with(token):
-        raise JoinRefused(
+        raise JoinRejected(
             f"this host is already replica {token.details.name} of {token.domain}, so the token was "
             f"not used. To join again, stop the controller, move {installation.settings_file} and "
             f"{installation.data_dir} elsewhere, and rerun this command"
@@ -189,7 +189,7 @@ def _install(
     """Installs keys, data and configuration from the leader's backup.
 
     `offline_recipient` is this host's public encryption key if the backup arrived as a file, and None otherwise. Raises
-    `JoinRefused` unless the backup comes from the controller that issued the token.
+    `JoinRejected` unless the backup comes from the controller that issued the token.
     """
     # Reading all members also verifies the whole backup.
     files = {
@@ -198,7 +198,7 @@ def _install(
         if member.name.startswith(FILES)
     }
     if not files.keys() >= {"configuration", "keys.shared", "keys.roots"}:
-        raise JoinRefused(
+        raise JoinRejected(
             "the answer is not for a replica join: it is missing the configuration or keys"
         )
     with as_service_user():
@@ -222,29 +222,29 @@ def _install(
 
 
 def check_origin(ca: IssuingCa, files: dict[str, bytes], token: Token) -> None:
-    """Raises `JoinRefused` unless the CA chains to the token's root CA or to a successor of that root."""
+    """Raises `JoinRejected` unless the CA chains to the token's root CA or to a successor of that root."""
     bundle = TrustBundle.FromString(files.get(TRUST_BUNDLE, b""))
     PinnedRoots.by(token).of(ca.certificates[-1:], bundle.successions)
 
 
 def check_key_possession(ca: IssuingCa, files: dict[str, bytes], recipient: bytes) -> None:
-    """Raises `JoinRefused` unless the answer's sender has proved possession of the CA key.
+    """Raises `JoinRejected` unless the answer's sender has proved possession of the CA key.
 
     The proof is required when the answer contains only the key's URI, which anyone could supply.
     """
     if isinstance(ca.key, NamedKey) and not is_signed_by_tls_key(
         ca.certificate.public_key(), ORIGIN_LABEL + recipient, files.get(ORIGIN_PROOF, b"")
     ):
-        raise JoinRefused(
+        raise JoinRejected(
             "the answer is not signed by the CA that it contains; request a new answer"
         )
 
 
 def _write_data(reader: BackupReader, files: dict[str, bytes], config: ControllerConfig) -> None:
-    """Restores the replica's data. Raises `JoinRefused` if a configured directory or etcd cluster is unusable."""
+    """Restores the replica's data. Raises `JoinRejected` if a configured directory or etcd cluster is unusable."""
     for directory in (config.archive_directory, config.blob_directory):
         if problem := explain_unwritable(directory):
-            raise JoinRefused(
+            raise JoinRejected(
                 f"cannot use data directory {directory}: {problem}; create it with that user as the "
                 "owner and rerun this command"
             )
@@ -258,13 +258,13 @@ def _write_data(reader: BackupReader, files: dict[str, bytes], config: Controlle
 
 
 def _write_keys(files: dict[str, bytes], token: Token, installation: Installation) -> IssuingCa:
-    """Installs the key store and returns its CA. Raises `JoinRefused` unless the CA belongs to the token's domain."""
+    """Installs the key store and returns its CA. Raises `JoinRejected` unless the CA belongs to the token's domain."""
     shutil.rmtree(installation.data_dir / KEY_DIRECTORY, ignore_errors=True)
     store = KeyStore(installation.data_dir)
     store.install(files["keys.shared"])
     ca = store.authority(utc_now())
     if ca is None or ca.path != tuple(token.details.path):
-        raise JoinRefused(f"the answer does not contain the CA of domain {token.domain}")
+        raise JoinRejected(f"the answer does not contain the CA of domain {token.domain}")
     store.write_roots(parse_pem(files["keys.roots"]))
     return ca
 
@@ -273,7 +273,7 @@ def _adapt_config(text: str, token: Token, installation: Installation, log: dict
     """Adapts the leader's configuration file for the new replica."""
     leader_config = tomllib.loads(text)
     if bool(leader_config.get("log", {}).get("member_address")) != token.details.runs_etcd:
-        raise JoinRefused(
+        raise JoinRejected(
             "the controller's log backend has changed since the token was created. Run `souverixctl delete replica "
             f"{token.details.name}`, and create a new token"
         )
@@ -303,7 +303,7 @@ def _adapt_config(text: str, token: Token, installation: Installation, log: dict
 def write_referenced_files(
     files: dict[str, bytes], config: ControllerConfig, config_dir: Path
 ) -> None:
-    """Writes the files that the configuration refers to, unless they already exist. Raises `JoinRefused`.
+    """Writes the files that the configuration refers to, unless they already exist. Raises `JoinRejected`.
 
     The leader controls both paths and contents, so the destinations are restricted to keep it from gaining root access
     to this host.
@@ -318,17 +318,17 @@ def write_referenced_files(
                 write_file(path, files[setting], private=file.is_secret)
                 continue
         if not write_to_config_dir(file, files[setting], config_dir, service_user_id()):
-            raise JoinRefused(
+            raise JoinRejected(
                 f"{setting} refers to {path}, which this command cannot write safely; copy the file "
                 "from another replica and rerun this command"
             )
 
 
 async def _check_etcd(config: ControllerConfig, nonce: bytes) -> None:
-    """Raises `JoinRefused` if the endpoints reach a different etcd from this host, which would create a second log."""
+    """Raises `JoinRejected` if the endpoints reach a different etcd from this host, which would create a second log."""
     async with open_store(config) as store:
         if not (await store.exists() and (await store.head()).nonce == nonce):
-            raise JoinRefused(
+            raise JoinRejected(
                 f"etcd at {', '.join(config.log.endpoints)} does not contain the controller's event "
                 "log. On the existing replicas, set log.endpoints to addresses that reach the same "
                 "cluster from every host, and rerun this command"

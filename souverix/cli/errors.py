@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from souverix.cli.exit_codes import ExitCode
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput, ClientError, WaitedTooLong
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.trust.errors import (
     FilesUnusable,
     KeyUnavailable,
@@ -85,7 +85,7 @@ def to_client_error(error: Exception) -> ClientError | None:
             return BadInput(str(error), "check the URI, the PIN, and that the HSM is connected")
         case FilesUnusable():
             return BadInput(str(error), "see --help for the required files")
-        case JoinRefused():
+        case JoinRejected():
             return _Denied(str(error))
         case JoinUnavailable():
             return _Unavailable(str(error))

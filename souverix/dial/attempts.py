@@ -262,7 +262,7 @@ def _run_in_thread(work: Callable[[], T]) -> Future[T]:
     def run() -> None:
         try:
             future.set_result(work())
-        except Exception as error:  # noqa: BLE001 the future's reader gets it
+        except Exception as error:  # noqa: BLE001 propagated through the future
             future.set_exception(error)
 
     threading.Thread(target=run, name="dial", daemon=True).start()

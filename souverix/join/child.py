@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf.message import DecodeError
 
 from souverix.agent.v1 import join_pb2
-from souverix.join.errors import JoinRefused
+from souverix.join.errors import JoinRejected
 from souverix.join.listener import VerifiedController, call_join_method, call_token_issuer
 from souverix.join.token import MAX_FILE_CHARACTERS, Token, find_token
 from souverix.trust.certificates import parse_der
@@ -40,7 +40,7 @@ def sign_grant(grant: join_pb2.ChildGrant, key: TlsKey) -> join_pb2.JoinControll
 
 
 def parse_grant(response: bytes) -> join_pb2.ChildGrant:
-    """Parses a join response and returns its grant. Raises `JoinRefused`.
+    """Parses a join response and returns its grant. Raises `JoinRejected`.
 
     Checks that the grant is signed by its second certificate, the parent's CA. The caller must verify the certificate
     chain.
@@ -54,13 +54,13 @@ def parse_grant(response: bytes) -> join_pb2.ChildGrant:
             return grant
     except (DecodeError, IndexError, TrustError, InvalidSignature):
         pass
-    raise JoinRefused("the join response is corrupt or was not signed by the parent's CA")
+    raise JoinRejected("the join response is corrupt or was not signed by the parent's CA")
 
 
 async def request_child_grant(
     token: Token, request: join_pb2.JoinControllerRequest, wait_s: float
 ) -> bytes:
-    """Sends a join request to the parent and returns the serialized response. Raises `JoinRefused`,
+    """Sends a join request to the parent and returns the serialized response. Raises `JoinRejected`,
     `JoinUnavailable`.
     """
 
@@ -77,7 +77,7 @@ def format_request_file(token: Token, request: JoinRequest) -> str:
 
 
 def read_request(file: IO[str]) -> tuple[Token, JoinRequest]:
-    """Parses a join request file created with `format_request_file`. Raises `JoinRefused`."""
+    """Parses a join request file created with `format_request_file`. Raises `JoinRejected`."""
     token_line, _, request_line = file.read(2 * MAX_FILE_CHARACTERS).partition("\n")
     try:
         if (token := find_token(token_line)) is not None:
@@ -90,6 +90,6 @@ def read_request(file: IO[str]) -> tuple[Token, JoinRequest]:
                 return token, request
     except (ValueError, DecodeError):
         pass
-    raise JoinRefused(
+    raise JoinRejected(
         "invalid join request file; create one with `souverix-controller join --request-out`"
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class JoinRefused(Exception):
+class JoinRejected(Exception):
     """The controller rejected the join or is not trusted. Retrying will not help; the message describes the fix."""
 
 

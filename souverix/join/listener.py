@@ -26,7 +26,7 @@ from souverix.dial.attempts import CONNECTION_CLOSED
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.dial.routes import MAX_TARGETS, Route
 from souverix.dial.status import get_error_info
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.token import Token
 from souverix.trust.certificates import (
     fingerprint,
@@ -93,7 +93,7 @@ class PinnedRoots:
     ) -> tuple[x509.Certificate, ...]:
         """Returns the offered root CAs that are pinned or are successors of a pinned root.
 
-        Raises JoinRefused, CertificateRejected.
+        Raises JoinRejected, CertificateRejected.
         """
         if self.roots and not successions:
             return self.roots
@@ -108,7 +108,7 @@ class PinnedRoots:
         trusted_roots = tuple(root for root in offered if root in successor_roots) or self.roots
         if not trusted_roots:
             presented = ", ".join(fingerprint(root) for root in offered) or "none"
-            raise JoinRefused(
+            raise JoinRejected(
                 f"the server has no root CA with fingerprint {self.fingerprint} (found: {presented}). "
                 "It belongs to another federation, or the connection is being intercepted. No "
                 "credentials were sent; contact the token's issuer"
@@ -155,11 +155,11 @@ async def call_controller(
         now: Returns the time at which certificates must be valid.
 
     Raises:
-        JoinRefused: If the controller rejects the request or no server is trusted.
+        JoinRejected: If the controller rejects the request or no server is trusted.
         JoinUnavailable: If no controller is available.
     """
     async with Dialer(OPTIONS) as dialer:
-        failure: JoinRefused | JoinUnavailable | None = None
+        failure: JoinRejected | JoinUnavailable | None = None
         while True:
             try:
                 route, presented = await dialer.certificate(addresses)
@@ -170,10 +170,10 @@ async def call_controller(
                 verified = await _verify_controller(route, presented, domain, pinned, now())
                 async with _open_stub(route, verified.tls) as stub:
                     return await call(verified, stub)
-            except (JoinRefused, JoinUnavailable) as error:
+            except (JoinRejected, JoinUnavailable) as error:
                 # Only a rejection by the verified controller is final. An untrusted server at one address must not
                 # prevent trying the other addresses.
-                is_final = verified is not None and isinstance(error, JoinRefused)
+                is_final = verified is not None and isinstance(error, JoinRejected)
                 if is_final or not dialer.refused(route):
                     raise
                 failure = error
@@ -192,7 +192,7 @@ async def call_token_issuer(
 async def _verify_controller(
     route: Route, certificate: bytes, domain: str | None, pinned: PinnedRoots, now: datetime
 ) -> VerifiedController:
-    """Verifies that a server is the domain's controller, without sending secrets. Raises JoinRefused,
+    """Verifies that a server is the domain's controller, without sending secrets. Raises JoinRejected,
     JoinUnavailable.
     """
     try:
@@ -206,7 +206,7 @@ async def _verify_controller(
         roots = pinned.of([parse_der(root) for root in reply.roots], reply.successions)
         chain = verify_chain([parse_der(c) for c in reply.certificates], roots, now)
     except TrustError as error:
-        raise JoinRefused(f"failed to verify the certificate of {route}: {error}") from error
+        raise JoinRejected(f"failed to verify the certificate of {route}: {error}") from error
     peer, path = chain.identity, pinned.path
     if pinned.since is not None and chain.path != path:
         path = apply_move_notices(path, reply.moves, (*pinned.roots, *roots), pinned.since)
@@ -214,13 +214,13 @@ async def _verify_controller(
     if domain is None:
         domain = peer.domain
     if chain.leaf != presented or (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
-        raise JoinRefused(
+        raise JoinRejected(
             f"{route} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; no "
             "credentials were sent"
         )
     # Compare the full path, because any CA can create a child domain with the same name as the token's domain.
     if path and chain.path != path:
-        raise JoinRefused(
+        raise JoinRejected(
             f"{route} is the controller of {' > '.join(chain.path)}, not of {' > '.join(path)}; no "
             "credentials were sent"
         )
@@ -241,7 +241,7 @@ def check_issued(
     path: tuple[str, ...],
     name: str | None,
 ) -> IssuedChain:
-    """Verifies that an issued certificate matches the request, and returns it. Raises JoinRefused.
+    """Verifies that an issued certificate matches the request, and returns it. Raises JoinRejected.
 
     Args:
         issued: The controller's response.
@@ -255,7 +255,7 @@ def check_issued(
         certificates = tuple(parse_der(c) for c in issued.certificates)
         chain = verify_chain(certificates, roots, datetime.now(UTC))
     except TrustError as error:
-        raise JoinRefused(f"the issued certificate is invalid: {error}") from error
+        raise JoinRejected(f"the issued certificate is invalid: {error}") from error
     identity = chain.identity
     if (
         identity.kind not in kinds
@@ -263,7 +263,7 @@ def check_issued(
         or name not in (None, identity.name)
         or chain.leaf.public_key() != key.public_key()
     ):
-        raise JoinRefused(f"the issued certificate is for {identity}, not the requested identity")
+        raise JoinRejected(f"the issued certificate is for {identity}, not the requested identity")
     return IssuedChain(certificates, roots)
 
 
@@ -285,7 +285,7 @@ async def _open_stub(route: Route, tls: ClientTls) -> Any:
 
 
 async def call_join_method(route: Route, method: Any, request: Message) -> Any:
-    """Calls a JoinService method and returns the response. Raises JoinRefused, JoinUnavailable."""
+    """Calls a JoinService method and returns the response. Raises JoinRejected, JoinUnavailable."""
     try:
         return await method(request, timeout=CALL_TIMEOUT_S)
     except grpc.aio.AioRpcError as error:
@@ -295,10 +295,12 @@ async def call_join_method(route: Route, method: Any, request: Message) -> Any:
 
 def to_join_error(
     route: Route, error: grpc.aio.AioRpcError, advice: str = ""
-) -> JoinRefused | JoinUnavailable:
+) -> JoinRejected | JoinUnavailable:
     """Converts an RPC error to a join error. `advice` is appended if the error is not retryable."""
     text = f"{route}: {format_rpc_error(error)}"
-    return JoinUnavailable(text) if error.code() in _RETRYABLE_CODES else JoinRefused(text + advice)
+    return (
+        JoinUnavailable(text) if error.code() in _RETRYABLE_CODES else JoinRejected(text + advice)
+    )
 
 
 def format_rpc_error(error: grpc.aio.AioRpcError) -> str:
@@ -314,7 +316,7 @@ def format_rpc_error(error: grpc.aio.AioRpcError) -> str:
 async def retry_until_available(deadline_s: float, call: Callable[[], Awaitable[T]]) -> T:
     """Retries `call` until a controller responds or the monotonic `deadline_s` passes.
 
-    Prints each distinct failure cause to standard error once. Raises JoinRefused, JoinUnavailable.
+    Prints each distinct failure cause to standard error once. Raises JoinRejected, JoinUnavailable.
     """
     printed_causes: deque[str] = deque(maxlen=MAX_TARGETS)
 

@@ -29,7 +29,7 @@ async def download_replica_backup(
         output: The file to write. It is truncated before each attempt.
         wait_s: How long to retry while no leader is available, in seconds.
 
-    Raises `JoinRefused`, `JoinUnavailable`, `OSError`.
+    Raises `JoinRejected`, `JoinUnavailable`, `OSError`.
     """
 
     async def download(verified: VerifiedController, stub: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
-from souverix.join.errors import JoinRefused
+from souverix.join.errors import JoinRejected
 
 #: The configuration directory used by the packaged systemd units.
 SETTINGS_DIRECTORY = Path("/etc/souverix")
@@ -22,7 +22,7 @@ def is_service(settings: Path) -> bool:
 def start_service(unit: str, settings: Path, *, restart: bool = False) -> bool:
     """Enables and starts a systemd unit.
 
-    Returns False if systemd is not running or the unit would not read the `settings` file. Raises `JoinRefused` if
+    Returns False if systemd is not running or the unit would not read the `settings` file. Raises `JoinRejected` if
     systemctl fails.
     """
     if not is_service(settings):
@@ -35,7 +35,7 @@ def start_service(unit: str, settings: Path, *, restart: bool = False) -> bool:
             check=False,
         )
         if result.returncode:
-            raise JoinRefused(
+            raise JoinRejected(
                 f"wrote {settings}, but `systemctl {verb} {unit}` failed: {result.stderr.strip()}"
             )
     return True

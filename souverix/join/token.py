@@ -15,7 +15,7 @@ import click
 from google.protobuf.message import DecodeError
 
 from souverix.agent.v1 import join_pb2
-from souverix.join.errors import JoinRefused
+from souverix.join.errors import JoinRejected
 from souverix.settings.addresses import parse_host
 from souverix.settings.options import combined, option
 from souverix.v1 import enrollment_pb2
@@ -67,21 +67,21 @@ class Token:
         return f"{self.secret}.{encoded.decode().rstrip('=')}"
 
     def require(self, *kinds: enrollment_pb2.EnrollmentKind) -> None:
-        """Raises `JoinRefused` unless the token is of one of these kinds."""
+        """Raises `JoinRejected` unless the token is of one of these kinds."""
         if self.details.kind not in kinds:
             command = COMMANDS.get(self.details.kind)
             advice = (
                 f"use it with `{command}`" if command else "it requires a newer version of Souverix"
             )
-            raise JoinRefused(f"wrong token type for this command; {advice}")
+            raise JoinRejected(f"wrong token type for this command; {advice}")
 
 
 def find_token(text: str) -> Token | None:
-    """Returns the first full token in `text`, or None. Raises `JoinRefused` if the token is corrupt."""
+    """Returns the first full token in `text`, or None. Raises `JoinRejected` if the token is corrupt."""
     parts = next(filter(None, map(_TOKEN.fullmatch, text.split())), None)
     if parts is None:
         return None
-    corrupt_error = JoinRefused(
+    corrupt_error = JoinRejected(
         "the token is truncated or corrupt; check that it was copied completely"
     )
     try:
@@ -100,12 +100,12 @@ def find_token(text: str) -> Token | None:
 
 
 def read_token_options(text: str, file: IO[str] | None) -> Token:
-    """Reads the token passed through `token_options`. Raises `JoinRefused`, `click.UsageError`."""
+    """Reads the token passed through `token_options`. Raises `JoinRejected`, `click.UsageError`."""
     if bool(text) == (file is not None):
         raise click.UsageError("specify exactly one of TOKEN and --token-file")
     token = find_token(file.read(MAX_FILE_CHARACTERS) if file is not None else text)
     if token is None:
-        raise JoinRefused(
+        raise JoinRejected(
             "invalid token: expected DOMAIN.ID.SECRET.DETAILS, as printed by `souverixctl create "
             "token`; check that it was copied completely"
         )

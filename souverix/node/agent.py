@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import Clock, duration, timestamp
-from souverix.node.errors import CommandRefused, DiskUnwritable, SequenceReset
+from souverix.node.errors import CommandRejected, DiskUnwritable, SequenceReset
 from souverix.node.host.inventory import Host
 from souverix.node.link import effects
 from souverix.node.link.authentication import Authenticator
@@ -86,9 +86,9 @@ class Agent:
         credentials: Callable[[], Credentials] | None = None,
         fetch_payload: Fetch | None = None,
         encryption_key: Callable[[], bytes | None] = lambda: None,
-        refused: Callable[[], None] = lambda: None,
+        on_rejected: Callable[[], None] = lambda: None,
         restart: Callable[[], None] | None = None,
-        linked: Callable[[str], None] = lambda address: None,
+        on_linked: Callable[[str], None] = lambda address: None,
         plan: DialPlan | None = None,
         learn: Callable[[replica_pb2.ReplicaAddresses], None] | None = None,
         certificate: AgentCertificate | None = None,
@@ -121,7 +121,7 @@ class Agent:
         self._credentials = credentials
         self._encryption_key = encryption_key
         self._restart_process = restart
-        self._on_linked = linked
+        self._on_linked = on_linked
         self._learn = learn
         self._certificate, self._tunnels = certificate, tunnels
         self._settings = settings
@@ -147,7 +147,7 @@ class Agent:
             self._open_frame,
             clock,
             partial(dialler or new_dialler(None), plan),
-            refused,
+            on_rejected,
         )
         configuration = ConfigurationStore(config_directory, database, node)
         state_dir = config_directory.parent
@@ -262,7 +262,7 @@ class Agent:
 
     def _restart(self) -> None:
         if self._restart_process is None:
-            raise CommandRefused("the agent is embedded in another process and cannot restart")
+            raise CommandRejected("the agent is embedded in another process and cannot restart")
         # Stop the link first, so that the restart command's result is sent by the restarted agent.
         self._link.stop(self._clock.monotonic_s())
         self._restart_process()
@@ -293,7 +293,7 @@ class Agent:
                 self._identity.store_fence(effect.fence)
                 self._link.fence_stored(effect.fence)
                 self._log.info("fence_stored", fence=format_fence(effect.fence))
-            case effects.LinkClosed(trigger=LinkTrigger.VISIT_OVER):
+            case effects.LinkClosed(trigger=LinkTrigger.SCHEDULED_DISCONNECT):
                 self._log.info(
                     "scheduled_connection_closed", controller=effect.address, detail=effect.detail
                 )

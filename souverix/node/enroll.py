@@ -173,7 +173,7 @@ def ensure_tpm_certificate(
     Does nothing if the node already has working keys in that TPM, unless `replace` or `token` is given. An enrolled
     node keeps its identity, unless both `replace` and `pinned` are given.
 
-    Raises OperatorActionRequired, JoinRefused, JoinUnavailable, StateUnavailable, TrustError.
+    Raises OperatorActionRequired, JoinRejected, JoinUnavailable, StateUnavailable, TrustError.
     """
     # Imported lazily to reduce the running agent's memory usage.
     from souverix.node.link.tpm_enrolling import enroll_by_tpm

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import click
 
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.trust.errors import TrustError
 from souverix.trust.transient_errors import is_transient
 
@@ -43,7 +43,7 @@ class DiskUnwritable(StateUnavailable):
     """The state directory's disk is full, read-only or failing. Nothing was changed."""
 
 
-class CommandRefused(AgentError):
+class CommandRejected(AgentError):
     """The node rejected a command without changing anything. The command's issuer must act."""
 
 
@@ -55,7 +55,7 @@ class StepFailed(AgentError):
     """A decommissioning step failed and must be completed manually."""
 
 
-class EventRefused(AgentError):
+class EventRejected(AgentError):
     """An event from a local process was dropped because it is invalid or exceeds a limit. Other events are
     unaffected.
     """
@@ -69,7 +69,7 @@ class NotAuthentic(AgentError):
     """A frame is not from the node's controller, or is out of sequence. The agent connects to the next address."""
 
 
-class ReplayRefused(AgentError):
+class ReplayRejected(AgentError):
     """The controller requested a replay of reports that this node does not have. The agent reconnects."""
 
 
@@ -87,7 +87,7 @@ def run_or_exit(action: Callable[[], None], program: str = "souverix-node") -> N
         TrustError,
         AddressUnavailable,
         StateUnavailable,
-        JoinRefused,
+        JoinRejected,
         JoinUnavailable,
         EventNotAccepted,
     ) as failures:
@@ -98,6 +98,6 @@ def run_or_exit(action: Callable[[], None], program: str = "souverix-node") -> N
     if cause is not None:
         click.echo(f"{program}: {cause}", err=True)
         is_permanent = isinstance(
-            cause, (OperatorActionRequired, JoinRefused, TrustError)
+            cause, (OperatorActionRequired, JoinRejected, TrustError)
         ) and not is_transient(cause)
         sys.exit(2 if is_permanent else 1)

@@ -14,7 +14,7 @@ from typing import Any, TextIO
 import click
 
 from souverix.agent.v1.join_pb2 import JoinTokenDetails
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import PinnedRoots
 from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
 from souverix.join.token import Token, read_token_options, token_options
@@ -140,9 +140,8 @@ def join(
             )
     new_settings = _find_missing_settings(config, join_token, state_dir, options)
     if uses_tpm and not (options["node"] or (join_token and join_token.details.name)):
-        new_settings.pop(
-            "node", None
-        )  # Use the ID in the certificate, because hosts cloned from one image share a host name.
+        # Use the ID in the certificate, because hosts cloned from one image share a host name.
+        new_settings.pop("node", None)
     required = () if join_token else ("controllers", "enrollment")
     settings = load_settings(config if config.exists() else None, new_settings, *required)
     files = settings.tls
@@ -290,7 +289,7 @@ def _is_ca_replaced(credentials: Credentials, enrollment: Sequence[str]) -> bool
         return must_renew(
             credentials, asyncio.run(find_own_controller(enrollment, credentials)).bundle
         )
-    except (JoinRefused, JoinUnavailable):
+    except (JoinRejected, JoinUnavailable):
         return False  # The agent reports connection problems when it starts.
 
 
@@ -312,7 +311,7 @@ def _add_settings(config: Path, missing: dict[str, Any]) -> None:
 def _wait_until_linked(state_dir: Path) -> None:
     """Waits for the agent to connect to its controller. Raises JoinUnavailable on timeout."""
     deadline_s = time.monotonic() + LINK_TIMEOUT_S
-    while not (link := link_status(state_dir)).is_in_order:
+    while not (link := link_status(state_dir)).is_healthy:
         if time.monotonic() > deadline_s:
             raise JoinUnavailable(
                 f"this host has joined and {UNIT} was started, but it has not connected: "

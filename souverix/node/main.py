@@ -271,12 +271,10 @@ def status(state_dir: Path, as_json: bool, only_check: bool, wait_s: float) -> N
     """Show the agent's status: node, link, keys, fence, backlog, command ledger and configuration."""
     if only_check:
         deadline_s = time.monotonic() + wait_s
-        while (
-            not (health := _check_health(state_dir)).is_in_order and time.monotonic() < deadline_s
-        ):
+        while not (health := _check_health(state_dir)).is_healthy and time.monotonic() < deadline_s:
             time.sleep(CHECK_PAUSE_S)
         click.echo(health.message)
-        sys.exit(not health.is_in_order)
+        sys.exit(not health.is_healthy)
     nodes = read_status(state_dir)
     if as_json:
         click.echo(json.dumps(nodes, indent=2))
@@ -297,7 +295,7 @@ def _check_health(state_dir: Path) -> LinkStatus:
             not problem, problem or "the agent is running and has connected to its controller"
         )
     link = link_status(state_dir)
-    if not link.is_in_order:
+    if not link.is_healthy:
         return link
     return LinkStatus(not problem, problem or f"healthy: {link.message}")
 

@@ -84,7 +84,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 stop.restart,
                 plan,
                 lambda advertised: address_book.learn(advertised, plan.route),
-                refused=rejected.set,
+                on_rejected=rejected.set,
             )
             async with (
                 serve_status(
@@ -172,7 +172,7 @@ def create_host_agent(
     plan: DialPlan,
     learn: Callable[[replica_pb2.ReplicaAddresses], None],
     describe: Callable[[node_pb2.ActualState], None] = lambda state: None,
-    refused: Callable[[], None] = lambda: None,
+    on_rejected: Callable[[], None] = lambda: None,
 ) -> Agent:
     """Creates the agent for this host.
 
@@ -201,7 +201,7 @@ def create_host_agent(
         certificate.current if certificate else None,
         DeltaFetcher(uplink.fetch, uplink.find_delta).fetch,
         partial(_load_encryption_key, NodeSecrets(state.path)),
-        refused,
+        on_rejected,
         restart,
         uplink.prefer,
         plan,

@@ -130,7 +130,7 @@ def _read_node_status(database: Database, row: Row) -> NodeStatus:
         "source": row["source"],
         "domain": row["domain"],
         "fence": fence,
-        "frames_refused": row["frames_refused"],
+        "frames_rejected": row["frames_refused"],
         "backlog": {
             "waiting": database.number("SELECT COUNT(*) FROM report WHERE node = ?", node),
             "acknowledged": row["acknowledged"],

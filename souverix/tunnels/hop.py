@@ -81,20 +81,22 @@ class Hop:
     to_node_bytes: int = 0
     from_node_bytes: int = 0
 
-    async def run(self, above: TunnelStream, below: ServedStream) -> None:
+    async def run(self, upstream: TunnelStream, downstream: ServedStream) -> None:
         """Accepts the downstream RPC and forwards frames until the node closes the tunnel. Raises `TunnelError`."""
-        await below.send(TunnelFrame())
-        await first_done(self._up(above, below), self._down(above, below), below.watch())
+        await downstream.send(TunnelFrame())
+        await first_done(
+            self._up(upstream, downstream), self._down(upstream, downstream), downstream.watch()
+        )
 
-    async def _up(self, above: TunnelStream, below: TunnelStream) -> None:
-        while not (frame := await below.receive()).HasField("end"):
+    async def _up(self, upstream: TunnelStream, downstream: TunnelStream) -> None:
+        while not (frame := await downstream.receive()).HasField("end"):
             self.from_node_bytes += len(frame.data)
-            await above.send(frame)
+            await upstream.send(frame)
         if frame.end.status_code:
             raise TunnelError.of(frame.end)
 
-    async def _down(self, above: TunnelStream, below: TunnelStream) -> None:
+    async def _down(self, upstream: TunnelStream, downstream: TunnelStream) -> None:
         while True:
-            frame = await above.receive()
+            frame = await upstream.receive()
             self.to_node_bytes += len(frame.data)
-            await below.send(frame)
+            await downstream.send(frame)

@@ -184,7 +184,7 @@ def simulated_hosts(patch: pytest.MonkeyPatch) -> Iterator[Clock]:
         for module in ("souverix.node.process", "souverix.node.relay.process"):
             patch.setattr(f"{module}.CHANCE", lambda: 0.5)
             # `souverix-node status` talks to the agent over a real socket.
-            patch.setattr(f"{module}.telling_status", lambda *_: contextlib.nullcontext())
+            patch.setattr(f"{module}.serve_status", lambda *_: contextlib.nullcontext())
 
         logger, handler = logging.getLogger(), _HostLogs()
         stack.callback(logger.setLevel, logger.level)

@@ -185,7 +185,7 @@ def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Pa
         "does not match the key that the controller has pinned",
         "delete agent-key",
     )
-    named(site.node(node="edge-2"), "service", "no agent is running", "start it")
+    named(site.node(node="edge-2"), "service", "no agent is running", "start the agent")
     for words in (("create", "node", "gone", "--domain", ZONE), ("delete", "node", "gone")):
         assert site.ctl(*words).returncode == 0
     named(site.node(node="gone"), "role", "gone was deleted", "")

@@ -90,7 +90,7 @@ class Machine:
         self.wait_until_linked()
 
     def wait_until_linked(self) -> None:
-        wait_until(lambda: link_status(self.disk).is_in_order, f"{self.name} linked")
+        wait_until(lambda: link_status(self.disk).is_healthy, f"{self.name} linked")
 
     def log(self) -> str:
         return self.agent.log_path.read_text()
@@ -253,7 +253,7 @@ def test_a_node_enrolls_renews_and_recovers_through_a_relay_and_keeps_its_keys(
     tunnel = federation.relay_address("tunnel")
     listener = federation.enrollment_address(ZONE)
     federation.start_relay(ZONE, "relay", "--enrollment", listener, "--enrollment-listen", tunnel)
-    wait_until(lambda: link_status(federation.directory / "relay-relay").is_in_order, "the relay")
+    wait_until(lambda: link_status(federation.directory / "relay-relay").is_healthy, "the relay")
     machine.join_listed(new_tpm(), federation.relay_address("relay"), tunnel)
     for age in (0.95 * DAY, 3 * DAY):
         old = machine.backdate(age, DAY)
@@ -271,7 +271,7 @@ def test_a_copied_disk_never_links_and_is_reported(
     machine.agent.stop()
     copy = machine.copy(new_tpm())
     copy.start()
-    copy.wait_for("tpm_waits_for_approval")
+    copy.wait_for("tpm_approval_pending")
     wait_until(lambda: "the disk was cloned" in link_status(copy.disk).message, "the status")
     machine.link()
     wait_until(lambda: "NODE_CLONED" in ctl("get", "attention", "-o", "json").out, "the item")
@@ -317,7 +317,7 @@ def test_the_open_link_of_a_copy_ends_when_the_node_is_bound(
     list_tpm(machine.federation, ZONE, machine.name, tpm := new_tpm())
     machine.join("--tpm-device", tpm.path)  # No agent runs, whose link would replace the copy's.
     copy.wait_for("the certificate is for a different key")
-    wait_until(lambda: not link_status(copy.disk).is_in_order, "the end of its link")
+    wait_until(lambda: not link_status(copy.disk).is_healthy, "the end of its link")
 
 
 def test_the_agent_enrolls_again_after_a_clearing_and_after_an_approved_replacement(

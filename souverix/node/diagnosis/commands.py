@@ -13,9 +13,13 @@ from souverix.diagnosis.options import bundle_options, doctor_options, show_and_
 from souverix.diagnosis.redaction import WITHHELD, Redaction
 from souverix.diagnosis.service import SETTINGS_DIRECTORY
 from souverix.diagnosis.support_bundle import read_redacted_settings, write_bundle
-from souverix.node.diagnosis.check import Installation, find_config_warnings, load_installation
+from souverix.node.diagnosis.check import (
+    Installation,
+    find_config_warnings,
+    find_pin_warnings,
+    load_installation,
+)
 from souverix.node.diagnosis.doctor import diagnose
-from souverix.node.diagnosis.pins import find_pin_warnings
 from souverix.node.errors import AgentError, SettingsInvalid
 from souverix.node.settings import Settings, split_addresses
 from souverix.node.status import read_status

@@ -14,9 +14,9 @@ from souverix.node.diagnosis.check import (
     Installation,
     LoadedInstallation,
     find_config_warnings,
+    find_pin_warnings,
     load_installation,
 )
-from souverix.node.diagnosis.pins import find_pin_warnings
 from souverix.node.errors import OperatorActionRequired, StateUnavailable
 from souverix.node.key_status import diagnose_key
 from souverix.node.link.addresses import AddressBook

@@ -19,7 +19,7 @@ from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
 from souverix.dial.dialer import Connection as Connected
 from souverix.dial.dialer import Dialer, Unreachable
 from souverix.node.clock import Clock, wait_for_any
-from souverix.node.errors import NotAuthentic, ReplayRefused, SequenceReset, StateUnavailable
+from souverix.node.errors import NotAuthentic, ReplayRejected, SequenceReset, StateUnavailable
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
@@ -147,7 +147,7 @@ class LinkConnection:
 
     Attributes:
         link: The link state machine.
-        apply: Executes a link effect. May raise StateUnavailable, SequenceReset or ReplayRefused.
+        apply: Executes a link effect. May raise StateUnavailable, SequenceReset or ReplayRejected.
         build_frame: Returns the frame for a send permission, or None if there is nothing to send. May raise
             StateUnavailable.
         sign_frame: Signs an outgoing frame if the link requires it.
@@ -291,7 +291,7 @@ class LinkConnection:
                 is_urgent = skips_queue or isinstance(send, SendHeartbeat | SendGoodbye)
                 return frame if is_urgent else flow.send(frame, now_s)
         except StateUnavailable as error:
-            self._leave(LinkTrigger.OWN_FAILURE, str(error))
+            self._leave(LinkTrigger.LOCAL_ERROR, str(error))
         return None
 
     def _apply_all(self, effects: list[Effect]) -> None:
@@ -299,9 +299,9 @@ class LinkConnection:
             for effect in effects:
                 self.apply(effect)
         except StateUnavailable as error:
-            self._leave(LinkTrigger.OWN_FAILURE, str(error))
-        except (SequenceReset, ReplayRefused) as error:
-            self._leave(LinkTrigger.PROTOCOL_BROKEN, str(error))
+            self._leave(LinkTrigger.LOCAL_ERROR, str(error))
+        except (SequenceReset, ReplayRejected) as error:
+            self._leave(LinkTrigger.PROTOCOL_ERROR, str(error))
 
     def _leave(self, trigger: LinkTrigger, detail: str) -> None:
         for effect in self.link.leave(trigger, detail, self._now_s()):

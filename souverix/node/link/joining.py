@@ -92,7 +92,7 @@ async def enroll(
     key: TlsKey,
     is_relay: bool = False,
 ) -> IssuedChain | PendingApproval:
-    """Requests a certificate with a token. Safe to retry. Raises JoinRefused, JoinUnavailable.
+    """Requests a certificate with a token. Safe to retry. Raises JoinRejected, JoinUnavailable.
 
     Args:
         addresses: Enrollment listeners, as HOST:PORT.
@@ -122,7 +122,7 @@ async def enroll(
 async def find_own_controller(
     addresses: Sequence[str], credentials: files.Credentials
 ) -> VerifiedController:
-    """Finds and verifies this machine's controller, following domain moves. Raises JoinRefused, JoinUnavailable."""
+    """Finds and verifies this machine's controller, following domain moves. Raises JoinRejected, JoinUnavailable."""
 
     async def return_controller(verified: VerifiedController, stub: Any) -> VerifiedController:
         return verified
@@ -155,7 +155,7 @@ async def recover(
     """Obtains a new certificate for `key` after the old certificate expired or its domain moved.
 
     `sign_as_agent` is required if the old certificate's CA was withdrawn. `root_fingerprint` selects a root CA to trust
-    instead of the old roots. Raises JoinRefused, JoinUnavailable.
+    instead of the old roots. Raises JoinRejected, JoinUnavailable.
     """
 
     async def send_request(verified: VerifiedController, stub: Any) -> IssuedChain:
@@ -194,14 +194,13 @@ def _has_ca_changed(old: files.Credentials, verified: VerifiedController) -> boo
 async def fetch_wipe_order(addresses: Sequence[str], old: files.Credentials) -> tuple[str, str]:
     """Returns the ID of this node's wipe order and the domain that issued it.
 
-    Raises JoinRefused (including when there is no order) or JoinUnavailable.
+    Raises JoinRejected (including when there is no order) or JoinUnavailable.
     """
 
     async def send_request(verified: VerifiedController, stub: Any) -> tuple[str, str]:
         request = join_pb2.GetWipeOrderRequest(certificate=to_der(old.leaf))
-        return (
-            await call_join_method(verified.route, stub.GetWipeOrder, request)
-        ).order, verified.path[-1]
+        response = await call_join_method(verified.route, stub.GetWipeOrder, request)
+        return response.order, verified.path[-1]
 
     return await call_own_controller(addresses, old, send_request)
 
@@ -212,7 +211,7 @@ async def confirm_wipe(
     roots: tuple[x509.Certificate, ...],
     confirmation: join_pb2.ConfirmWipeRequest,
 ) -> None:
-    """Reports to the controller that this node has been wiped. Raises JoinRefused, JoinUnavailable.
+    """Reports to the controller that this node has been wiped. Raises JoinRejected, JoinUnavailable.
 
     Args:
         addresses: Enrollment listeners, as HOST:PORT.
@@ -262,7 +261,7 @@ async def enroll_into(
 ) -> None:
     """Enrolls the machine and writes `identity.pem` and `roots.pem` to `directory`.
 
-    Waits up to `timeout_s` seconds for approval. Raises SettingsInvalid, JoinRefused, JoinUnavailable, TrustError.
+    Waits up to `timeout_s` seconds for approval. Raises SettingsInvalid, JoinRejected, JoinUnavailable, TrustError.
     """
     if token.count(".") != 2:
         raise SettingsInvalid(
@@ -315,7 +314,7 @@ async def recover_in_directory(
         state_dir: The agent state directory. Its agent key is required if the CA was replaced.
         root_fingerprint: A root CA to trust instead of the installed roots.
 
-    Raises JoinRefused, JoinUnavailable or TrustError. Raises SettingsInvalid or StateDirUnusable if the agent key is
+    Raises JoinRejected, JoinUnavailable or TrustError. Raises SettingsInvalid or StateDirUnusable if the agent key is
     required but unavailable.
     """
 

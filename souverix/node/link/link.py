@@ -214,10 +214,10 @@ class Link:
         kind = frame.WhichOneof("kind")
         if kind == "goodbye":
             detail, retry_after_s = parse_goodbye(frame.goodbye)
-            return self.leave(LinkTrigger.SENT_AWAY, detail, now_s, retry_after_s)
+            return self.leave(LinkTrigger.GOODBYE_RECEIVED, detail, now_s, retry_after_s)
         if kind not in ALLOWED_FRAMES[self.state]:
             detail = f"unexpected frame of kind {kind or 'unknown'} in state {self.state.value}"
-            return self.leave(LinkTrigger.PROTOCOL_BROKEN, detail, now_s)
+            return self.leave(LinkTrigger.PROTOCOL_ERROR, detail, now_s)
         if self.state in ESTABLISHED and self._is_unconfirmed(now_s):
             detail = "the controller did not confirm the link in time, although the peer is answering heartbeats"
             return self.leave(LinkTrigger.NOT_AUTHENTIC, detail, now_s)
@@ -225,7 +225,7 @@ class Link:
         if kind not in UNFENCED:
             if not frame.HasField("fence"):
                 return self.leave(
-                    LinkTrigger.PROTOCOL_BROKEN, "received a frame without a fence", now_s
+                    LinkTrigger.PROTOCOL_ERROR, "received a frame without a fence", now_s
                 )
             if self._fence is not None and is_stale_fence(frame.fence, self._fence):
                 detail = (
@@ -242,7 +242,7 @@ class Link:
         if self.state in ESTABLISHED:
             self._silent_at_s = now_s + self.flow.silence_limit_s(self._silence_limit_s)
         if problem:
-            return effects + self.leave(LinkTrigger.PROTOCOL_BROKEN, problem, now_s)
+            return effects + self.leave(LinkTrigger.PROTOCOL_ERROR, problem, now_s)
         if not is_complete:
             return effects
         if kind == "command" and frame.HasField("link_age"):
@@ -384,7 +384,9 @@ class Link:
 
     def end_visit(self, pause_s: float, now_s: float) -> list[Effect]:
         """Closes a scheduled connection. The same address is dialled again after `pause_s` seconds."""
-        effects = self.leave(LinkTrigger.VISIT_OVER, f"next connection in {pause_s:.0f} s", now_s)
+        effects = self.leave(
+            LinkTrigger.SCHEDULED_DISCONNECT, f"next connection in {pause_s:.0f} s", now_s
+        )
         self._plan.pause_until(now_s + pause_s)
         return effects
 
@@ -396,7 +398,7 @@ class Link:
 
     def stop(self, now_s: float) -> None:
         """Stops the link. An established link sends a goodbye first."""
-        if self._transition(LinkTrigger.STOP_ASKED):
+        if self._transition(LinkTrigger.STOP_REQUESTED):
             self._silent_at_s = now_s + self.closing_timeout_s
 
     def result_ready(self, command_id: str) -> None:

@@ -34,11 +34,11 @@ class LinkTrigger(Enum):
     SILENCE = "silence"
     STALE_FENCE = "stale fence"
     NOT_AUTHENTIC = "authentication failed"
-    SENT_AWAY = "goodbye received"
-    PROTOCOL_BROKEN = "protocol error"
-    OWN_FAILURE = "local error"
-    VISIT_OVER = "scheduled disconnect"
-    STOP_ASKED = "stop requested"
+    GOODBYE_RECEIVED = "goodbye received"
+    PROTOCOL_ERROR = "protocol error"
+    LOCAL_ERROR = "local error"
+    SCHEDULED_DISCONNECT = "scheduled disconnect"
+    STOP_REQUESTED = "stop requested"
     GOODBYE_SENT = "goodbye sent"
 
 
@@ -53,7 +53,7 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
     (_DISCONNECTED, LinkTrigger.DIAL_DUE): Transition(
         _HANDSHAKE, "the backoff has expired, so the agent connects and sends a hello"
     ),
-    (_DISCONNECTED, LinkTrigger.STOP_ASKED): Transition(
+    (_DISCONNECTED, LinkTrigger.STOP_REQUESTED): Transition(
         _STOPPED, "no stream is open, so no goodbye is needed"
     ),
     (_HANDSHAKE, LinkTrigger.WELCOMED): Transition(
@@ -71,16 +71,16 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
     (_HANDSHAKE, LinkTrigger.NOT_AUTHENTIC): Transition(
         _DISCONNECTED, "the sender failed to authenticate as the node's controller"
     ),
-    (_HANDSHAKE, LinkTrigger.SENT_AWAY): Transition(
+    (_HANDSHAKE, LinkTrigger.GOODBYE_RECEIVED): Transition(
         _DISCONNECTED, "the controller sent a goodbye instead of a welcome"
     ),
-    (_HANDSHAKE, LinkTrigger.PROTOCOL_BROKEN): Transition(
+    (_HANDSHAKE, LinkTrigger.PROTOCOL_ERROR): Transition(
         _DISCONNECTED, "the controller violated the handshake protocol"
     ),
-    (_HANDSHAKE, LinkTrigger.OWN_FAILURE): Transition(
+    (_HANDSHAKE, LinkTrigger.LOCAL_ERROR): Transition(
         _DISCONNECTED, "a write to the state directory failed; the agent retries later"
     ),
-    (_HANDSHAKE, LinkTrigger.STOP_ASKED): Transition(
+    (_HANDSHAKE, LinkTrigger.STOP_REQUESTED): Transition(
         _STOPPED, "the link is not established, so no goodbye is needed"
     ),
     (_HANDSHAKE, LinkTrigger.WELCOMED_LOCKED): Transition(
@@ -89,7 +89,7 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
     (_HANDSHAKE, LinkTrigger.CUSTODY_OFFERED): Transition(
         _CUSTODY, "a relay offered to store a copy of the oldest reports"
     ),
-    (_CUSTODY, LinkTrigger.STOP_ASKED): Transition(
+    (_CUSTODY, LinkTrigger.STOP_REQUESTED): Transition(
         _STOPPED, "no controller is connected, so no goodbye is needed"
     ),
     **{
@@ -102,11 +102,11 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
             ),
             (LinkTrigger.NOT_AUTHENTIC, "the relay sent a frame that only the controller may send"),
             (
-                LinkTrigger.SENT_AWAY,
+                LinkTrigger.GOODBYE_RECEIVED,
                 "the relay reconnected to its controller or cannot store more reports",
             ),
-            (LinkTrigger.PROTOCOL_BROKEN, "only a goodbye may follow the offer"),
-            (LinkTrigger.OWN_FAILURE, "reading the reports failed; the agent retries later"),
+            (LinkTrigger.PROTOCOL_ERROR, "only a goodbye may follow the offer"),
+            (LinkTrigger.LOCAL_ERROR, "reading the reports failed; the agent retries later"),
         )
     },
     (_RETURNING, LinkTrigger.LOCK_RELEASED): Transition(
@@ -123,25 +123,25 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
             (LinkTrigger.SILENCE, "the idle timeout expired; the leader may have changed"),
             (LinkTrigger.STALE_FENCE, "the sender is no longer the leader"),
             (LinkTrigger.NOT_AUTHENTIC, "an intermediary forged, modified or withheld frames"),
-            (LinkTrigger.SENT_AWAY, "the controller sent a goodbye"),
+            (LinkTrigger.GOODBYE_RECEIVED, "the controller sent a goodbye"),
             (
-                LinkTrigger.PROTOCOL_BROKEN,
+                LinkTrigger.PROTOCOL_ERROR,
                 "the controller violated the protocol or disagrees on the report sequence",
             ),
             (
-                LinkTrigger.OWN_FAILURE,
+                LinkTrigger.LOCAL_ERROR,
                 "a write to the state directory failed; the agent retries later",
             ),
         )
     },
     **{
-        (state, LinkTrigger.STOP_ASKED): Transition(
+        (state, LinkTrigger.STOP_REQUESTED): Transition(
             _CLOSING, "the agent sends a goodbye before stopping"
         )
         for state in (_RETURNING, _LINKED, _ISOLATED)
     },
     **{
-        (state, LinkTrigger.VISIT_OVER): Transition(
+        (state, LinkTrigger.SCHEDULED_DISCONNECT): Transition(
             _DISCONNECTED, "no work remains until the next scheduled connection"
         )
         for state in (_LINKED, _ISOLATED)
@@ -151,7 +151,7 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
         _STOPPED, "the stream closed before the goodbye was sent"
     ),
     (_CLOSING, LinkTrigger.SILENCE): Transition(_STOPPED, "sending the goodbye timed out"),
-    (_CLOSING, LinkTrigger.OWN_FAILURE): Transition(
+    (_CLOSING, LinkTrigger.LOCAL_ERROR): Transition(
         _STOPPED, "a local error does not prevent shutdown"
     ),
 }

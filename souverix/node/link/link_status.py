@@ -16,7 +16,7 @@ SCHEDULE_GRACE_S = 10.0
 class LinkStatus(NamedTuple):
     """Whether the link is healthy, with a human-readable description."""
 
-    is_in_order: bool
+    is_healthy: bool
     message: str
 
 
@@ -32,7 +32,7 @@ class LinkWatch:
     def closed(self, effect: LinkClosed, now_s: float) -> None:
         """Records a closed link or a failed connection attempt."""
         self._last = effect
-        if effect.trigger is LinkTrigger.VISIT_OVER:
+        if effect.trigger is LinkTrigger.SCHEDULED_DISCONNECT:
             self._due_s = self._link.deadline_s()
         elif effect.was_established:
             self._due_s = now_s
@@ -47,7 +47,7 @@ class LinkWatch:
         if link.state in ESTABLISHED:
             return LinkStatus(True, f"connected to {link.address}")
         cause = f"{link.address} has not responded yet"
-        if last_close is not None and last_close.trigger is not LinkTrigger.VISIT_OVER:
+        if last_close is not None and last_close.trigger is not LinkTrigger.SCHEDULED_DISCONNECT:
             cause = last_close.detail
         elif last_close is not None and now_s < self._due_s + SCHEDULE_GRACE_S:
             time_until_due = format_whole_duration(max(self._due_s - now_s, 0))

@@ -22,7 +22,7 @@ from cryptography import x509
 
 from souverix.agent.v1 import renewal_pb2, renewal_pb2_grpc
 from souverix.dial.dialer import Connection, Dialer
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import (
     CALL_TIMEOUT_S,
     OPTIONS,
@@ -81,7 +81,7 @@ class Renewer:
     addresses: Sequence[str]
     enrollment: Sequence[str]
     chance: Callable[[], float]
-    refused: Callable[[], None] = lambda: None
+    on_rejected: Callable[[], None] = lambda: None
     sign_as_agent: Sign | None = None
 
     def __post_init__(self) -> None:
@@ -113,7 +113,7 @@ class Renewer:
                     )
                 except JoinUnavailable:
                     continue  # The failed connection attempts already log this.
-                except JoinRefused as error:
+                except JoinRejected as error:
                     self._log.error("trust_update_failed", cause=error)
                 else:
                     if verified.path == self.certificate.current().path:
@@ -182,10 +182,10 @@ class Renewer:
                 return False
         try:
             issued = await call(addresses, old, key)
-        except (JoinRefused, JoinUnavailable) as error:
+        except (JoinRejected, JoinUnavailable) as error:
             self._log.warning("renewal_failed", controller=",".join(addresses), cause=error)
-            if isinstance(error, JoinRefused):
-                self.refused()
+            if isinstance(error, JoinRejected):
+                self.on_rejected()
             return False
         if self.certificate.current().leaf != old.leaf:
             # The certificate was replaced concurrently. Keep it, because it may be for new TPM keys.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from souverix.agent.v1 import nodelink_pb2
-from souverix.node.errors import ReplayRefused
+from souverix.node.errors import ReplayRejected
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import AgentIdentity
 from souverix.trust.agent_proofs import (
@@ -39,14 +39,14 @@ class Replay:
     ) -> None:
         """Starts a replay. `token` is the session token, or None if the reports are sent to a relay for storage.
 
-        Raises StateUnavailable, or ReplayRefused if the controller requests reports that were deleted or never existed.
+        Raises StateUnavailable, or ReplayRejected if the controller requests reports that were deleted or never existed.
         """
         self._backlog = backlog
         self._identity = identity
         self._token = token
         self._turn = turn
         if turn.first_sequence != backlog.acknowledged + 1:
-            raise ReplayRefused(
+            raise ReplayRejected(
                 f"the controller requested a replay from report {turn.first_sequence}, but the "
                 f"backlog starts at {backlog.acknowledged + 1}"
             )

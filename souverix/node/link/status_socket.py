@@ -37,9 +37,9 @@ async def serve_status(
 
     def respond(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if _peer_uid(writer.get_extra_info("socket")) in (0, os.geteuid()):
-            is_in_order, message = status()
+            is_healthy, message = status()
             fields = {
-                "is_in_order": is_in_order,
+                "is_healthy": is_healthy,
                 "message": message[:MAX_MESSAGE_LENGTH],
                 "key_file": key_file and str(key_file.absolute()),
             }
@@ -57,7 +57,7 @@ async def serve_status(
 def query_link_status(state_dir: Path) -> LinkStatus | None:
     """Returns the link status of the agent that uses `state_dir`, or None if it does not respond."""
     response = _query(state_dir)
-    return LinkStatus(response["is_in_order"], response["message"]) if response else None
+    return LinkStatus(response["is_healthy"], response["message"]) if response else None
 
 
 def query_key_file(state_dir: Path) -> Path | None:

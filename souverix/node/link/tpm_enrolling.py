@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import click
 
 from souverix.agent.v1 import join_pb2
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import (
     IssuedChain,
     PinnedRoots,
@@ -76,7 +76,7 @@ class TpmEnrollment:
         return self.paths.key.with_name(TPM_KEYS_FILE)
 
     async def ask(self) -> files.Credentials | PendingApproval:
-        """Makes one enrollment attempt. Raises JoinRefused, JoinUnavailable (including for TPM errors), TrustError."""
+        """Makes one enrollment attempt. Raises JoinRejected, JoinUnavailable (including for TPM errors), TrustError."""
         keys = await self._in_tpm(self._pending_keys)
 
         async def prove(verified: VerifiedController, stub: Any) -> IssuedChain | PendingApproval:
@@ -166,7 +166,7 @@ class TpmEnrollment:
             response.issued, verified.roots, keys.tls, (Kind.NODE,), verified.path, None
         )
         if node not in ("", issued_name := certificate_identity(issued.certificates[0]).name):
-            raise JoinRefused(
+            raise JoinRejected(
                 f"this TPM is registered for node {issued_name}, not {node}; omit the node ID or use {issued_name}"
             )
         return issued
@@ -217,7 +217,7 @@ async def enroll_by_tpm(
 ) -> None:
     """Enrolls the machine from the command line, waiting up to `timeout_s` for the TPM, the controller and approval.
 
-    Raises SettingsInvalid, StateDirUnusable, JoinRefused, JoinUnavailable, TrustError.
+    Raises SettingsInvalid, StateDirUnusable, JoinRejected, JoinUnavailable, TrustError.
     """
     old = None if isinstance(trust, PinnedRoots) else trust
     if settings.listen or (old and old.identity.kind is not Kind.NODE):
@@ -243,7 +243,7 @@ async def enroll_by_tpm(
         await retry_until_available(deadline_s, lock)
         try:
             new = await _wait_for_approval(enrollment, deadline_s)
-        except JoinRefused:
+        except JoinRejected:
             enrollment.pending_file.unlink(missing_ok=True)  # Stop the agent from retrying.
             raise
         if old:

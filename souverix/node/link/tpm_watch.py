@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.pending_key import TPM_KEYS_FILE
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import PendingApproval, Sign
@@ -38,7 +38,7 @@ class TpmWatch:
     enrollment: Sequence[str]
     sign_as_agent: Sign
     run_id: str
-    refused: Callable[[], None]
+    on_rejected: Callable[[], None]
     restart: Callable[[], None]
 
     def __post_init__(self) -> None:
@@ -54,14 +54,14 @@ class TpmWatch:
                 if await self._has_lost_keys() or self._pending_file.exists():
                     is_done = False
                     is_done = await self._enroll()
-            except (JoinRefused, JoinUnavailable, TrustError, OSError) as error:
+            except (JoinRejected, JoinUnavailable, TrustError, OSError) as error:
                 self._log.error("tpm_enrollment_failed", cause=error)
-                if isinstance(error, JoinRefused):
-                    self.refused()
+                if isinstance(error, JoinRejected):
+                    self.on_rejected()
             await asyncio.sleep(POLL_S if is_done else pause_s)
             pause_s = POLL_S if is_done else min(2 * pause_s, MAX_PAUSE_S)
         self._log.info(
-            "agent_restarts", cause="reclaiming memory leaked by closed TPM-backed connections"
+            "agent_restarting", cause="reclaiming memory leaked by closed TPM-backed connections"
         )
         self.restart()
 
@@ -105,7 +105,7 @@ class TpmWatch:
                 run=self.run_id,
             ).ask()
             if isinstance(outcome, PendingApproval):
-                self._log.warning("tpm_waits_for_approval", detail=outcome.message)
+                self._log.warning("tpm_approval_pending", detail=outcome.message)
                 return False
             self.certificate.replace(outcome)
             self._pending_file.unlink(missing_ok=True)

@@ -43,7 +43,7 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
         """Cancels all downloads. A download resumes when an agent next requests the payload."""
         await self._payloads.stop()
 
-    async def DownloadPayload(  # noqa: N802 the method's name in the contract
+    async def DownloadPayload(  # noqa: N802 gRPC method name
         self, request: payload_pb2.DownloadPayloadRequest, context: Any
     ) -> AsyncGenerator[payload_pb2.DownloadPayloadResponse, None]:
         """Streams a payload, even while it is still being downloaded from the controller."""
@@ -53,7 +53,7 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
             async for chunk in chunks:
                 yield payload_pb2.DownloadPayloadResponse(**chunk._asdict())
 
-    async def DownloadPayloadPaced(  # noqa: N802 the method's name in the contract
+    async def DownloadPayloadPaced(  # noqa: N802 gRPC method name
         self, grants: AsyncIterator[payload_pb2.DownloadPayloadPacedRequest], context: Any
     ) -> AsyncGenerator[payload_pb2.DownloadPayloadPacedResponse, None]:
         """Streams a payload at the pace that the agent's flow control grants allow."""
@@ -65,7 +65,7 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
                 async for chunk in chunks:
                     yield payload_pb2.DownloadPayloadPacedResponse(**chunk._asdict())
 
-    async def FindDelta(  # noqa: N802 the method's name in the contract
+    async def FindDelta(  # noqa: N802 gRPC method name
         self, request: payload_pb2.FindDeltaRequest, context: Any
     ) -> payload_pb2.FindDeltaResponse:
         """Finds a delta in the cache or at the controller. Relays do not generate deltas."""

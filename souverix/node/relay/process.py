@@ -28,10 +28,9 @@ from souverix.node.logs import EventLog
 from souverix.node.process import CHANCE, StopEvent, create_host_agent, run_with_state_dir
 from souverix.node.relay.enrollment import EnrollmentTunnel
 from souverix.node.relay.payloads import RelayPayloads
-from souverix.node.relay.server import RelayRenewal, RelayServer
+from souverix.node.relay.server import RelayRenewal, RelayServer, who_am_i_handler
 from souverix.node.relay.store import SCHEMA, RelayStore
 from souverix.node.relay.tunnels import RelayTunnels
-from souverix.node.relay.who_am_i import who_am_i_handler
 from souverix.node.settings import Settings
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir, open_database, open_when_writable
@@ -139,7 +138,7 @@ async def _run_services(
     tunnels = RelayTunnels(node, uplink, certificate)
     tunnel_pb2_grpc.add_TunnelServiceServicer_to_server(tunnels, server)
     await server.start()
-    log.info("relay_started", version=AGENT_VERSION, kept=store.buffered_reports)
+    log.info("relay_started", version=AGENT_VERSION, buffered=store.buffered_reports)
     try:
         async with (
             _enrollment_proxy(settings, address_book, certificate),
@@ -160,7 +159,7 @@ async def _run_services(
         await payloads.stop()
         await server.stop(STOP_GRACE_S)
         relay.write()
-        log.info("relay_stopped", kept=store.buffered_reports)
+        log.info("relay_stopped", buffered=store.buffered_reports)
 
 
 def _enrollment_proxy(

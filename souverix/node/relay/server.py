@@ -14,6 +14,7 @@ import asyncio
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Any
 
 import grpc
@@ -39,6 +40,8 @@ from souverix.node.relay.store import RelayStore, StoredBatch, StoredWelcome
 from souverix.node.relay.upstream import Upstream
 from souverix.tasks import first_done, spawn
 from souverix.trust.agent_proofs import MAX_CUSTODY_REPORTS
+from souverix.trust.certificates import certificate_identity, parse_pem
+from souverix.v1 import access_pb2
 
 UNAVAILABLE_RETRY_S = 1.0
 """Retry delay for an agent that cannot be served right now. The upstream stream usually recovers within seconds."""
@@ -114,7 +117,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             await asyncio.sleep(FLUSH_INTERVAL_S)
             self.write()
 
-    async def Connect(  # noqa: N802 the method's name in the contract
+    async def Connect(  # noqa: N802 gRPC method name
         self, request_iterator: AsyncIterator[Request], context: Any
     ) -> AsyncGenerator[Response, None]:
         """Serves one agent's stream."""
@@ -124,7 +127,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 node = first_frame.hello.node
                 problem = self._certificate and self._certificate.check_agent(context, node)
                 if problem:
-                    self._log.warning("agent_refused", of=node, cause=problem)
+                    self._log.warning("agent_rejected", agent=node, cause=problem)
                     reason = nodelink_pb2.LINK_END_IDENTITY
                     yield _goodbye(problem, REJECTED_RETRY_S, reason)
                     return
@@ -199,7 +202,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 self._next_pause_s(),
             )
             return
-        self._log.info("store_and_forward_started", of=hello.node, backlog=hello.backlog_reports)
+        self._log.info("store_and_forward_started", agent=hello.node, backlog=hello.backlog_reports)
         yield Response(custody_offer={})
         key_hash = caller_key_hash(context) if self._certificate else b""
         await first_done(self._receive_batches(hello, requests, key_hash), reconnected.wait())
@@ -317,7 +320,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                         self._queued.remove((node, source))
                         await self._forward_stored_batch(node, source)
             except StateUnavailable as error:
-                self._log.error("stored_batch_unreadable", of=node, cause=error)
+                self._log.error("stored_batch_unreadable", agent=node, cause=error)
             finally:
                 if node in blocked:
                     blocked.pop(node).set()
@@ -334,10 +337,10 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             return
         self._store.acknowledge(node, source, ack.sequence)
         if ack.problem:
-            self._log.warning("stored_batch_rejected", of=node, cause=ack.problem)
+            self._log.warning("stored_batch_rejected", agent=node, cause=ack.problem)
         else:
             self._log.info(
-                "stored_batch_forwarded", of=node, reports=len(batch.reports), up_to=ack.sequence
+                "stored_batch_forwarded", agent=node, reports=len(batch.reports), up_to=ack.sequence
             )
 
 
@@ -352,7 +355,7 @@ class RelayRenewal(renewal_pb2_grpc.RenewalServiceServicer):
         self._upstream = upstream
         self._in_flight = 0
 
-    async def RenewCertificate(  # noqa: N802 the method's name in the contract
+    async def RenewCertificate(  # noqa: N802 gRPC method name
         self, request: renewal_pb2.RenewCertificateRequest, context: Any
     ) -> renewal_pb2.RenewCertificateResponse:
         """Forwards an agent's renewal request and returns the controller's response."""
@@ -398,3 +401,28 @@ def _goodbye(
     retry_after = duration(retry_after_s) if retry_after_s else None
     goodbye = nodelink_pb2.LinkGoodbye(reason=reason, message=message, retry_after=retry_after)
     return Response(goodbye=goodbye)
+
+
+def who_am_i_handler(
+    upstream: Upstream, certificate: AgentCertificate | None
+) -> grpc.GenericRpcHandler:
+    """Returns the handler for WhoAmI, the only AccessService method that a relay implements."""
+
+    async def who_am_i(_: bytes, context: Any) -> access_pb2.WhoAmIResponse:
+        response = access_pb2.WhoAmIResponse(clock=datetime.now(UTC))
+        if certificate is not None:
+            if problem := certificate.check_agent(context):
+                await context.abort(grpc.StatusCode.UNAUTHENTICATED, problem)
+            leaf = parse_pem(context.auth_context()["x509_pem_cert"][0])[0]
+            response.principal = certificate_identity(leaf).principal
+        if upstream.session is None:
+            response.link.rejection = (
+                f"relay {upstream.relay} is not connected to its controller; run `souverix-node "
+                "doctor` on the relay's host"
+            )
+        return response
+
+    handler: Any = grpc.unary_unary_rpc_method_handler(
+        who_am_i, response_serializer=access_pb2.WhoAmIResponse.SerializeToString
+    )
+    return grpc.method_handlers_generic_handler("souverix.v1.AccessService", {"WhoAmI": handler})

@@ -25,7 +25,7 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
         self._relay, self._uplink, self._certificate = relay, uplink, certificate
         self._open = Counter[str]()
 
-    async def AttachTunnel(  # noqa: N802 the method's name in the contract
+    async def AttachTunnel(  # noqa: N802 gRPC method name
         self, requests: AsyncIterator[tunnel_pb2.AttachTunnelRequest], context: Any
     ) -> AsyncGenerator[tunnel_pb2.AttachTunnelResponse, None]:
         """Serves one tunnel. The controller validates the tunnel ID."""
@@ -35,14 +35,15 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
         except TunnelError as error:
             await context.abort(error.code, str(error))
         node = first.node
-        below = ServedStream(requests, f"relay {self._relay} lost its connection to {node}")
+        downstream = ServedStream(requests, f"relay {self._relay} lost its connection to {node}")
         task = spawn(
-            self._uplink.attach(node, first.id, partial(Hop().run, below=below)), on_failure=None
+            self._uplink.attach(node, first.id, partial(Hop().run, downstream=downstream)),
+            on_failure=None,
         )
         self._open[node] += 1
-        task.add_done_callback(lambda _: self._ended(node, below))
+        task.add_done_callback(lambda _: self._ended(node, downstream))
         # The task outlives this RPC, so that it can notify the controller if the agent disconnects.
-        async for response in below.responses(tunnel_pb2.AttachTunnelResponse):
+        async for response in downstream.responses(tunnel_pb2.AttachTunnelResponse):
             yield response
 
     def _check(self, node: str, context: Any) -> None:
@@ -51,6 +52,6 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
         if self._open.total() >= MAX_TUNNELS or self._open[node] >= MAX_ATTACHED:
             raise TunnelError("the relay has too many open tunnels", StatusCode.RESOURCE_EXHAUSTED)
 
-    def _ended(self, node: str, below: ServedStream) -> None:
-        below.close()
+    def _ended(self, node: str, downstream: ServedStream) -> None:
+        downstream.close()
         self._open -= Counter([node])

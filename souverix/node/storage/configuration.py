@@ -15,7 +15,7 @@ from pathlib import Path
 
 import rfc8785
 
-from souverix.node.errors import CommandRefused, StateUnavailable
+from souverix.node.errors import CommandRejected, StateUnavailable
 from souverix.node.host.erasing import erase, replace_with_symlink
 from souverix.node.storage.declared_values import DeclaredValues
 from souverix.node.storage.node_secrets import NodeSecrets
@@ -72,12 +72,12 @@ class ConfigurationStore:
     def apply(self, name: str, document: dict[str, Json], now_us: int) -> Configuration:
         """Durably stores the document of the component `name`, which must be a valid component name.
 
-        Raises CommandRefused for an invalid document or too many, and StateUnavailable if the write fails or a secret
+        Raises CommandRejected for an invalid document or too many, and StateUnavailable if the write fails or a secret
         cannot be decrypted. The previous document then remains.
         """
         names = sorted({*self.names, name})
         if len(names) > MAX_DOCUMENTS:
-            raise CommandRefused(
+            raise CommandRejected(
                 f"too many stored configurations (limit {MAX_DOCUMENTS}); remove one with --updater "
                 "NAME=removed"
             )
@@ -218,15 +218,15 @@ class ConfigurationStore:
 
 
 def check_document(document: dict[str, Json]) -> bytes:
-    """Returns the document in canonical JSON. Raises CommandRefused if it is invalid or too large."""
+    """Returns the document in canonical JSON. Raises CommandRejected if it is invalid or too large."""
     try:
         canonical = rfc8785.dumps(document)
     except ValueError as error:
-        raise CommandRefused(
+        raise CommandRejected(
             f"the document cannot be encoded as canonical JSON: {error}"
         ) from error
     if len(canonical) > MAX_DOCUMENT_BYTES:
-        raise CommandRefused(
+        raise CommandRejected(
             f"the document is too large ({len(canonical)} bytes, limit {MAX_DOCUMENT_BYTES}); split "
             "it into smaller documents"
         )

@@ -33,29 +33,29 @@ class EntryState(StrEnum):
     """The state of a command on this node."""
 
     PENDING = "PENDING"
-    BEGUN = "BEGUN"
+    RUNNING = "RUNNING"
     FINISHED = "FINISHED"
 
 
 class LedgerTrigger(Enum):
     """The events that change a command's state."""
 
-    BEGIN = auto()
+    START = auto()
     FINISH = auto()
-    PUT_BACK = auto()
+    REQUEUE = auto()
 
 
 TRANSITIONS: Final[Transitions[EntryState, LedgerTrigger]] = {
-    (EntryState.PENDING, LedgerTrigger.BEGIN): Transition(
-        EntryState.BEGUN, "the command is next in the queue and is about to run"
+    (EntryState.PENDING, LedgerTrigger.START): Transition(
+        EntryState.RUNNING, "the command is next in the queue and is about to run"
     ),
     (EntryState.PENDING, LedgerTrigger.FINISH): Transition(
         EntryState.FINISHED, "the command was rejected, expired or was cancelled before it ran"
     ),
-    (EntryState.BEGUN, LedgerTrigger.FINISH): Transition(
+    (EntryState.RUNNING, LedgerTrigger.FINISH): Transition(
         EntryState.FINISHED, "the command completed, or was interrupted and must not run again"
     ),
-    (EntryState.BEGUN, LedgerTrigger.PUT_BACK): Transition(
+    (EntryState.RUNNING, LedgerTrigger.REQUEUE): Transition(
         EntryState.PENDING, "the command was interrupted and is safe to run again"
     ),
 }
@@ -115,7 +115,7 @@ class Ledger:
 
     def begun(self) -> list[LedgerEntry]:
         """Returns the commands recorded as running. After a restart, these are the interrupted commands."""
-        return self._entries(EntryState.BEGUN, MAX_OPEN)
+        return self._entries(EntryState.RUNNING, MAX_OPEN)
 
     def _entries(self, state: EntryState, limit: int) -> list[LedgerEntry]:
         rows = self._database.rows(
@@ -137,11 +137,11 @@ class Ledger:
 
     def begin(self, command_id: str) -> bool:
         """Durably marks a command as running. Returns False if it is no longer pending."""
-        return self._transition(command_id, EntryState.PENDING, LedgerTrigger.BEGIN)
+        return self._transition(command_id, EntryState.PENDING, LedgerTrigger.START)
 
     def requeue(self, command_id: str) -> bool:
         """Returns an interrupted command to the pending state."""
-        return self._transition(command_id, EntryState.BEGUN, LedgerTrigger.PUT_BACK)
+        return self._transition(command_id, EntryState.RUNNING, LedgerTrigger.REQUEUE)
 
     def finish(self, before: EntryState, result: nodelink_pb2.CommandResult) -> bool:
         """Durably records a command's result. Returns False if the command is not in the state `before`."""

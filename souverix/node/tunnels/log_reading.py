@@ -15,7 +15,7 @@ MAX_LINE_BYTES = 256 * 1024
 omitted.
 """
 
-LINE_OMITTED = b"(a line that is too long is left out)\n"
+LINE_OMITTED = b"(line omitted: too long)\n"
 
 
 @asynccontextmanager

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from souverix.agent.v1 import action_pb2
 from souverix.node.clock import timestamp
-from souverix.node.errors import CommandRefused
+from souverix.node.errors import CommandRejected
 from souverix.node.work.applier import Applier, Output
 from souverix.node.work.collected_logs import CollectedLogs
 from souverix.node.work.decommissioning import DecommissionHooks
@@ -31,13 +31,13 @@ class Workers:
     programs: DecommissionHooks
     scripts: Scripts
     logs: CollectedLogs
-    #: Restarts the agent after the current command's result is recorded. Raises CommandRefused.
+    #: Restarts the agent after the current command's result is recorded. Raises CommandRejected.
     restart: Callable[[], None]
 
 
 @dataclass(frozen=True, slots=True)
 class ActionHandler:
-    """Implements one action type. `check` raises CommandRefused for invalid input, and `run` raises AgentError."""
+    """Implements one action type. `check` raises CommandRejected for invalid input, and `run` raises AgentError."""
 
     run: Callable[[Workers, action_pb2.ResolvedAction, int], Coroutine[None, None, Output]]
     check: Callable[[action_pb2.ResolvedAction], None] = lambda action: None
@@ -46,10 +46,10 @@ class ActionHandler:
 
 
 def get_handler(action: action_pb2.ResolvedAction) -> ActionHandler:
-    """Returns the handler for an action. Raises CommandRefused if this agent does not support it."""
+    """Returns the handler for an action. Raises CommandRejected if this agent does not support it."""
     handler = HANDLERS.get(action.WhichOneof("action") or "")
     if handler is None:
-        raise CommandRefused(
+        raise CommandRejected(
             f"this agent does not support the action (supported: {', '.join(sorted(HANDLERS))})"
         )
     return handler
@@ -57,7 +57,7 @@ def get_handler(action: action_pb2.ResolvedAction) -> ActionHandler:
 
 def _check_ping(action: action_pb2.ResolvedAction) -> None:
     if len(action.ping.payload.encode()) > MAX_PING_BYTES:
-        raise CommandRefused(f"the ping payload must not exceed {MAX_PING_BYTES} bytes")
+        raise CommandRejected(f"the ping payload must not exceed {MAX_PING_BYTES} bytes")
 
 
 async def _ping(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:
@@ -101,7 +101,7 @@ async def _apply_config(
 def _check_complete_step(action: action_pb2.ResolvedAction) -> None:
     # Commands are not signed, so a relay between the node and its controller could forge one.
     if action.complete_step.step == lifecycle_pb2.DECOMMISSION_STEP_WIPED:
-        raise CommandRefused("a node cannot be wiped by a command")
+        raise CommandRejected("a node cannot be wiped by a command")
 
 
 async def _complete_step(
@@ -139,7 +139,9 @@ async def _run_script(
 
 
 def _check_apply_desired_state(action: action_pb2.ResolvedAction) -> None:
-    raise CommandRefused("this node has no desired state: no configuration or policy applies to it")
+    raise CommandRejected(
+        "this node has no desired state: no configuration or policy applies to it"
+    )
 
 
 HANDLERS = {

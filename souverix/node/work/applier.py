@@ -17,7 +17,7 @@ from pathlib import Path
 
 from souverix.agent.v1 import action_pb2
 from souverix.node.clock import timestamp, wait_for_any
-from souverix.node.errors import AgentError, CommandRefused, UpdateFailed
+from souverix.node.errors import AgentError, CommandRejected, UpdateFailed
 from souverix.node.logs import EventLog
 from souverix.node.storage.configuration import ActivePolicy
 from souverix.node.storage.declared_values import Declaration
@@ -106,7 +106,7 @@ class Applier:
     async def apply(self, request: action_pb2.ResolvedConfig, command: str) -> Output:
         """Applies a command's configuration once. `command` is an ID that is stable across restarts.
 
-        Raises CommandRefused, StateUnavailable or UpdateFailed.
+        Raises CommandRejected, StateUnavailable or UpdateFailed.
         """
         async with self._lock:
             rejection = self._admit_applications(request)
@@ -137,11 +137,11 @@ class Applier:
     async def restart(self, name: str, command: str) -> None:
         """Restarts a component once through its updater. `command` is an ID that is stable across restarts.
 
-        Raises CommandRefused, StateUnavailable or UpdateFailed.
+        Raises CommandRejected, StateUnavailable or UpdateFailed.
         """
         if name not in self._components.names:
             available_names = ", ".join(self._components.names) or "none"
-            raise CommandRefused(
+            raise CommandRejected(
                 f"this node has no component {name[:63]!r} (available: {available_names})"
             )
         async with self._lock:
@@ -256,7 +256,7 @@ class Applier:
         return rejection
 
     def _targets(self, request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:
-        """Returns the targets of this node's components, including any rollout parameters. Raises CommandRefused."""
+        """Returns the targets of this node's components, including any rollout parameters. Raises CommandRejected."""
         requested_targets, terms = build_targets(request, command), request.terms
         accepted_targets = {
             name: self._components.followed(name, requested_targets[name])

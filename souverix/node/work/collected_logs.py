@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from souverix.diagnosis.logs import read_log_tail
-from souverix.node.errors import CommandRefused, DiskUnwritable
+from souverix.node.errors import CommandRejected, DiskUnwritable
 from souverix.node.host.packages import Blob, split_into_chunks
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.trust.durable_files import write_durably
@@ -32,10 +32,10 @@ class CollectedLogs:
     def collect(self) -> Blob:
         """Replaces the archive, using blocking I/O. The entry for an unreadable log contains the error instead.
 
-        Raises CommandRefused if no logs are configured, or DiskUnwritable.
+        Raises CommandRejected if no logs are configured, or DiskUnwritable.
         """
         if not self._sources:
-            raise CommandRefused(
+            raise CommandRejected(
                 "no logs are configured on this node; set `logs` in the agent's configuration file"
             )
         import tarfile  # Imported lazily to save 0.4 MiB in most agents.

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import US_PER_S, timestamp, wait_for_any
 from souverix.node.errors import (
-    CommandRefused,
+    CommandRejected,
     DiskUnwritable,
     StateUnavailable,
     StepFailed,
@@ -95,7 +95,7 @@ class Commands:
                 continue
             failed = command_pb2.DELIVERY_STATE_FAILED
             result = build_result(entry.command_id, failed, self._clock.wall_us(), INTERRUPTED)
-            self.ledger.finish(EntryState.BEGUN, result)
+            self.ledger.finish(EntryState.RUNNING, result)
             self._log.warning("command_interrupted", command=entry.command_id)
 
     def receive(self, frame: nodelink_pb2.CommandFrame, delay_s: float = 0.0) -> None:
@@ -170,7 +170,7 @@ class Commands:
         try:
             handler = get_handler(entry.action)
             handler.check(entry.action)
-        except CommandRefused as error:
+        except CommandRejected as error:
             self._end(entry.command_id, command_pb2.DELIVERY_STATE_REJECTED, str(error))
             return
         if not self.ledger.begin(entry.command_id):
@@ -198,7 +198,7 @@ class Commands:
                 if output is None:
                     return
                 result.output.CopyFrom(document_to_struct(output))
-            except CommandRefused as rejection:
+            except CommandRejected as rejection:
                 result.state = command_pb2.DELIVERY_STATE_REJECTED
                 result.error_message = str(rejection)
             except (StateUnavailable, StepFailed, UpdateFailed) as failure:
@@ -227,7 +227,7 @@ class Commands:
         """Records a command's result before the next command starts, retrying on disk errors."""
         while True:
             try:
-                self._finish(EntryState.BEGUN, result)
+                self._finish(EntryState.RUNNING, result)
                 return
             except StateUnavailable as error:
                 self._log.error("result_write_failed", command=result.command_id, cause=error)

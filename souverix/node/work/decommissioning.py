@@ -11,7 +11,7 @@ import hashlib
 from pathlib import Path
 from typing import Final
 
-from souverix.node.errors import CommandRefused, StepFailed
+from souverix.node.errors import CommandRejected, StepFailed
 from souverix.node.logs import EventLog
 from souverix.node.settings import DecommissioningSettings
 from souverix.node.updates.updater import EXIT_TEMPFAIL
@@ -46,12 +46,12 @@ class DecommissionHooks:
     async def complete(self, step: lifecycle_pb2.DecommissionStep) -> dict[str, Json]:
         """Runs a step's hook and returns the evidence. Retries indefinitely while the hook exits with code 75.
 
-        Raises CommandRefused if the step has no hook, StepFailed or StateUnavailable.
+        Raises CommandRejected if the step has no hook, StepFailed or StateUnavailable.
         """
         verb, program = self._programs.get(step, ("", ""))
         if not program:
             name = lifecycle_pb2.DecommissionStep.Name(step) if verb else str(step)
-            raise CommandRefused(
+            raise CommandRejected(
                 f"this node has no hook for {name}; perform the step manually and confirm it"
             )
         while (

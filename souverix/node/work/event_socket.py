@@ -15,7 +15,7 @@ import socket
 
 from google.protobuf.json_format import ParseDict, ParseError
 
-from souverix.node.errors import EventNotAccepted, EventRefused, StateUnavailable
+from souverix.node.errors import EventNotAccepted, EventRejected, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.work.local_events import ERROR, INFO, WARNING, LocalEvents
 from souverix.tasks import spawn
@@ -87,7 +87,7 @@ async def _serve_connection(
             try:
                 events.submit(_parse_event(line))
                 response = "ok"
-            except (EventRefused, StateUnavailable) as error:
+            except (EventRejected, StateUnavailable) as error:
                 response = f"error: {' '.join(str(error).split())}"
                 await asyncio.sleep(REJECTION_DELAY_S)
             writer.write(f"{response}\n".encode())
@@ -99,22 +99,22 @@ async def _serve_connection(
 
 
 def _parse_event(line: bytes) -> observation_pb2.LocalEvent:
-    """Parses an event from a JSON line. Raises EventRefused."""
+    """Parses an event from a JSON line. Raises EventRejected."""
     try:
         fields = json.loads(line)
     except (ValueError, RecursionError) as error:
-        raise EventRefused("the line is not valid JSON") from error
+        raise EventRejected("the line is not valid JSON") from error
     if not isinstance(fields, dict):
-        raise EventRefused("an event must be a JSON object")
+        raise EventRejected("an event must be a JSON object")
     severity = SEVERITIES.get(str(fields.pop("severity", "info")))
     if severity is None:
-        raise EventRefused(f"severity must be one of {', '.join(SEVERITIES)}")
+        raise EventRejected(f"severity must be one of {', '.join(SEVERITIES)}")
     try:
         event = ParseDict(fields, observation_pb2.LocalEvent(severity=severity))
     except (ParseError, ValueError) as error:
-        raise EventRefused(str(error)) from error
+        raise EventRejected(str(error)) from error
     if event.HasField("event_time"):
-        raise EventRefused("event_time must not be set; the agent assigns it")
+        raise EventRejected("event_time must not be set; the agent assigns it")
     return event
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import Clock, timestamp
-from souverix.node.errors import EventRefused, StateUnavailable
+from souverix.node.errors import EventRejected, StateUnavailable
 from souverix.node.logs import EventLog
 from souverix.node.storage.backlog import Backlog
 from souverix.trust.event_limits import MAX_NAME, MAX_TEXT, MAX_VALUE, MAX_VALUES
@@ -75,7 +75,7 @@ class LocalEvents:
         self._outage: _Outage | None = None
 
     def submit(self, event: observation_pb2.LocalEvent) -> None:
-        """Durably stores an event from a local program. Raises EventRefused or StateUnavailable."""
+        """Durably stores an event from a local program. Raises EventRejected or StateUnavailable."""
         _validate_event(event)
         self._store(event, event.program)
 
@@ -104,7 +104,7 @@ class LocalEvents:
         try:
             # Rate-limit each type separately, so that a noisy type cannot starve the others.
             self._store(event, f"{AGENT} {event_type}")
-        except (EventRefused, StateUnavailable) as error:
+        except (EventRejected, StateUnavailable) as error:
             self._log.warning("event_write_failed", type=event_type, text=text, cause=error)
 
     def report_refused(self) -> None:
@@ -139,7 +139,7 @@ class LocalEvents:
         if problem:
             is_counted = event.program in self._refused or len(self._refused) < MAX_PROGRAMS
             self._refused[event.program if is_counted else OTHERS] += 1
-            raise EventRefused(problem)
+            raise EventRejected(problem)
         now = timestamp(self._clock.wall_us())
         event.event_time.CopyFrom(now)
         self._backlog.append(nodelink_pb2.Report(time=now, local_event=event), {})
@@ -173,24 +173,24 @@ class LocalEvents:
 
 
 def _validate_event(event: observation_pb2.LocalEvent) -> None:
-    """Validates an event from a local program. Raises EventRefused."""
+    """Validates an event from a local program. Raises EventRejected."""
     for field, name in (("program", event.program), ("type", event.type)):
         if not _NAME.fullmatch(name):
-            raise EventRefused(f"{field} must be 1 to 64 letters, digits, '.', '_' or '-'")
+            raise EventRejected(f"{field} must be 1 to 64 letters, digits, '.', '_' or '-'")
     if event.program == AGENT:
-        raise EventRefused(f"program name {AGENT} is reserved for the agent")
+        raise EventRejected(f"program name {AGENT} is reserved for the agent")
     if len(event.values) > MAX_VALUES:
-        raise EventRefused(f"an event must not have more than {MAX_VALUES} values")
+        raise EventRejected(f"an event must not have more than {MAX_VALUES} values")
     _check_line("text", event.text, MAX_TEXT)
     for name, value in event.values.items():
         if not _NAME.fullmatch(name):
-            raise EventRefused("value names must be 1 to 64 letters, digits, '.', '_' or '-'")
+            raise EventRejected("value names must be 1 to 64 letters, digits, '.', '_' or '-'")
         _check_line(f"value {name}", value, MAX_VALUE)
 
 
 def _check_line(field: str, line: str, limit: int) -> None:
     if line != _sanitize_line(line, limit):
-        raise EventRefused(f"{field} must be one line of at most {limit} printable characters")
+        raise EventRejected(f"{field} must be one line of at most {limit} printable characters")
 
 
 def _sanitize_line(text: str, limit: int) -> str:

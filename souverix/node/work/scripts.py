@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from souverix.node.errors import CommandRefused, StepFailed
+from souverix.node.errors import CommandRejected, StepFailed
 from souverix.node.work.hooks import HookRunner
 from souverix.trust.documents import Json
 
@@ -29,11 +29,11 @@ class Scripts:
     async def run(self, name: str) -> dict[str, Json]:
         """Runs a script to completion and returns the tail of its output.
 
-        Raises CommandRefused if the script is not allowed, StepFailed or StateUnavailable.
+        Raises CommandRejected if the script is not allowed, StepFailed or StateUnavailable.
         """
         if name not in self._allowed:
             allowed_names = ", ".join(sorted(self._allowed)) or "none"
-            raise CommandRefused(
+            raise CommandRejected(
                 f"script {name[:63]!r} is not allowed on this node (allowed: {allowed_names})"
             )
         result = await self._caller.call(Path(self._allowed[name]), name, TIMEOUT_S)

@@ -7,7 +7,7 @@ import base64
 from google.protobuf.struct_pb2 import Struct
 
 from souverix.agent.v1 import action_pb2
-from souverix.node.errors import CommandRefused
+from souverix.node.errors import CommandRejected
 from souverix.node.storage.configuration import check_document
 from souverix.node.updates.declaration import is_component_name
 from souverix.node.updates.records import PayloadRef, Release, Target
@@ -20,15 +20,15 @@ MAX_NAME_BYTES = 128
 
 
 def check_apply_config(request: action_pb2.ResolvedConfig) -> None:
-    """Raises CommandRefused if no node could apply the request."""
+    """Raises CommandRejected if no node could apply the request."""
     if all(target.is_empty for target in build_targets(request).values()) and not request.policy:
-        raise CommandRefused(
+        raise CommandRejected(
             "apply_config needs a document, a version or an updater for a component"
         )
 
 
 def build_targets(request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:
-    """Returns each component's target. `command` identifies the requesting command, if any. Raises CommandRefused."""
+    """Returns each component's target. `command` identifies the requesting command, if any. Raises CommandRejected."""
     _check_names(request)
     return {
         name: Target(
@@ -54,26 +54,26 @@ def _check_names(request: action_pb2.ResolvedConfig) -> None:
     versions = (component.target_version for component in request.components.values())
     for text in (request.policy, request.policy_version, *versions):
         if len(text.encode()) > MAX_NAME_BYTES or not text.isprintable():
-            raise CommandRefused(
+            raise CommandRejected(
                 f"policy names and versions must be printable and at most {MAX_NAME_BYTES} bytes long"
             )
     for name, component in request.components.items():
         if not is_component_name(name):
-            raise CommandRefused(f"{name[:80]!r} is not a valid component name")
+            raise CommandRejected(f"{name[:80]!r} is not a valid component name")
         content = component.release.content
         digests = filter(
             None, (component.payload_digest, component.release.digest, content.image_id)
         )
         for digest in (*digests, *(payload.digest for payload in content.payloads)):
             if not is_digest(digest):
-                raise CommandRefused(f"{digest[:80]!r} is not a valid payload digest")
+                raise CommandRejected(f"{digest[:80]!r} is not a valid payload digest")
 
 
 def _to_canonical_json(document: Struct) -> str:
     try:
         return check_document(struct_to_document(document)).decode()
     except ValueError as error:
-        raise CommandRefused(f"invalid configuration document: {error}") from error
+        raise CommandRejected(f"invalid configuration document: {error}") from error
 
 
 def _convert_release(component: action_pb2.ResolvedComponent) -> Release | None:

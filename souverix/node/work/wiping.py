@@ -20,7 +20,7 @@ from typing import Final
 
 from souverix.agent.v1 import join_pb2
 from souverix.formats.data_directory import FORMAT_FILE
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.node.clock import wait_for_any
 from souverix.node.errors import AgentError, StateDirUnusable
 from souverix.node.host.erasing import erase
@@ -100,7 +100,7 @@ async def watch_for_order(
                 Path(settings.state_dir),
                 await _build_order(order, domain, settings, enrollment, certificate),
             )
-        except (JoinRefused, JoinUnavailable):
+        except (JoinRejected, JoinUnavailable):
             pass
         except OSError as error:
             EventLog(settings.node).error("disk_write_failed", cause=error)
@@ -205,7 +205,7 @@ async def _retry_until_done(step: Callable[[], Awaitable[None]], log: EventLog) 
     while True:
         try:
             return await step()
-        except (OSError, AgentError, JoinRefused, JoinUnavailable, TrustError) as error:
+        except (OSError, AgentError, JoinRejected, JoinUnavailable, TrustError) as error:
             log.error("wipe_failed", cause=error)
         await asyncio.sleep(RETRY_S)
 

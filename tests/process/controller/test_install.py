@@ -24,7 +24,7 @@ from controller.install import host, restore
 from controller.install.init import init_command
 from controller.install.replica import write_referenced_files
 from controller.install.users import issue_user_command
-from souverix.join.errors import JoinRefused
+from souverix.join.errors import JoinRejected
 from tools.lab.waiting import until
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can take another's rights")
@@ -103,7 +103,7 @@ def test_a_leader_has_root_write_only_beside_the_settings(root: Path) -> None:
 
     (root / "etc/link").symlink_to(root)
     for name in ("job", "cron/job", "etc/../job", "etc/link/job", "etc/proxy.env", "etc/node.toml"):
-        with pytest.raises(JoinRefused, match="copy the file from another replica"):
+        with pytest.raises(JoinRejected, match="copy the file from another replica"):
             write(name)
         assert not (root / name).exists()
     for file in map(write, ("etc/keys/bundle.pem", "lib/global/bundle.pem")):

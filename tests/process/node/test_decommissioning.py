@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.errors import CommandRefused, StepFailed
+from souverix.node.errors import CommandRejected, StepFailed
 from souverix.node.settings import DecommissioningSettings
 from souverix.node.work import decommissioning
 from souverix.node.work.decommissioning import DecommissionHooks
@@ -61,9 +61,9 @@ async def test_a_failed_step_says_why(tmp_path: Path, script: str, cause: str) -
 
 async def test_without_a_program_a_person_must_act(tmp_path: Path) -> None:
     nothing = DecommissionHooks(DecommissioningSettings(), tmp_path, "edge-7")
-    with pytest.raises(CommandRefused, match="no hook for DECOMMISSION_STEP_DATA_EXPORTED"):
+    with pytest.raises(CommandRejected, match="no hook for DECOMMISSION_STEP_DATA_EXPORTED"):
         await nothing.complete(EXPORTED)
-    with pytest.raises(CommandRefused):
+    with pytest.raises(CommandRejected):
         await nothing.complete(lifecycle_pb2.DECOMMISSION_STEP_AUDIT_CLOSED)
 
 

@@ -18,7 +18,7 @@ from tools.lab.swtpm import Swtpm
 
 def test_a_key_in_a_file_and_a_move_that_waits(tmp_path: Path) -> None:
     file = tmp_path / "identity.pem"
-    assert diagnose_key(file).message.startswith("unknown: ")
+    assert diagnose_key(file).message.startswith("cannot read the key: ")
     file.write_bytes(to_pem(new_tls_key()))
     assert diagnose_key(file).message == f"stored in file {file}"
     (tmp_path / TPM_KEYS_FILE).touch()

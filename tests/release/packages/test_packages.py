@@ -172,7 +172,7 @@ def start_fleet(machine: Machine) -> None:
     machine.run("systemctl", "enable", "--now", *SERVICES)
 
 
-def is_in_order(machine: Machine) -> bool:
+def is_healthy(machine: Machine) -> bool:
     return machine.call(*CHECK).returncode == 0
 
 
@@ -206,7 +206,7 @@ def change_version(machine: Machine, packages: list[Path]) -> None:
     machine.run(
         "souverix-controller", "health", "--config", "/etc/souverix/zone.toml", "--wait", "60"
     )
-    wait_until(lambda: is_in_order(machine), "the agent has reached its controller again")
+    wait_until(lambda: is_healthy(machine), "the agent has reached its controller again")
     assert source_id(machine) == identity
     assert "edge-7" in ctl(machine, "get", "nodes")
     assert written in ctl(machine, "get", "domain", "zone", "-o", "json")
@@ -222,7 +222,7 @@ def test_packages_are_installed_upgraded_taken_back_and_purged(
     units = machine.run("sh", "-c", "ls /lib/systemd/system/souverix-*.service").split()
     machine.run("systemd-analyze", "verify", *units)
     start_fleet(machine)
-    wait_until(lambda: is_in_order(machine), "the agent has reached its controller")
+    wait_until(lambda: is_healthy(machine), "the agent has reached its controller")
 
     change_version(machine, [shared / f"{name}.deb" for name in NAMES])
     assert int(machine.run("du", "-sk", "/opt/souverix/node").split()[0]) <= MAX_AGENT_KB
@@ -269,7 +269,7 @@ def test_packages_run_in_a_debian_that_has_only_what_they_depend_on(
             machine.run(f"/opt/souverix/{environment}/bin/python", "-c", CHECK_PYTHON, DEBIAN_CA)
         machine.run("souverix-console", "--help")
         start_fleet(machine)
-        wait_until(lambda: is_in_order(machine), "the agent has reached its controller")
+        wait_until(lambda: is_healthy(machine), "the agent has reached its controller")
         assert "edge-7" in ctl(machine, "get", "nodes")
     shutil.rmtree(root)
 
@@ -300,7 +300,7 @@ def test_the_agent_runs_from_its_rpm_and_on_arm64(other_agents: Machine, shared:
 
     machine.run("/usr/lib/souverix/bin/python", "-c", CHECK_PYTHON, RED_HAT_CA)
     start_fleet(machine)
-    wait_until(lambda: is_in_order(machine), "the agent has reached its controller")
+    wait_until(lambda: is_healthy(machine), "the agent has reached its controller")
     machine.run("systemd-analyze", "verify", "souverix-updates.service")
 
     programs = "/srv/arm64/opt/souverix/node/bin"

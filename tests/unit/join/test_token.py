@@ -10,7 +10,7 @@ import pytest
 from controller.scheduling.steady_clock import utc_now
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import format_request_file, parse_grant, read_request, sign_grant
-from souverix.join.errors import JoinRefused
+from souverix.join.errors import JoinRejected
 from souverix.join.token import Token, find_token, read_token_options
 from souverix.trust.authority import new_root
 from souverix.trust.certificates import to_der
@@ -40,7 +40,7 @@ def test_a_token_is_found_in_its_file_and_not_shown_by_accident() -> None:
 
 def test_no_cut_token_is_taken() -> None:
     for length in range(len(TOKEN.text)):
-        with contextlib.suppress(JoinRefused):
+        with contextlib.suppress(JoinRejected):
             assert find_token(TOKEN.text[:length]) is None
 
 
@@ -48,19 +48,19 @@ def test_a_name_in_a_token_is_no_path() -> None:
     details = join_pb2.JoinTokenDetails()
     details.CopyFrom(TOKEN.details)
     details.name = "../etc"
-    with pytest.raises(JoinRefused, match="damaged"):
+    with pytest.raises(JoinRejected, match="truncated or corrupt"):
         find_token(Token(TOKEN.secret, details).text)
 
 
 def test_a_token_for_another_command_names_that_one() -> None:
-    with pytest.raises(JoinRefused, match="souverix-node join"):
+    with pytest.raises(JoinRejected, match="souverix-node join"):
         TOKEN.require(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
 
 
 def test_a_request_is_read_again_and_a_token_alone_is_none() -> None:
     request = join_pb2.JoinControllerRequest(token=TOKEN.secret, signing_key=bytes(32))
     assert read_request(io.StringIO(format_request_file(TOKEN, request))) == (TOKEN, request)
-    with pytest.raises(JoinRefused, match="invalid join request file"):
+    with pytest.raises(JoinRejected, match="invalid join request file"):
         read_request(io.StringIO(TOKEN.text))
 
 
@@ -71,5 +71,5 @@ def test_nothing_in_an_answer_can_be_changed_on_its_way() -> None:
     assert parse_grant(answer) == grant
     forged = sign_grant(grant, new_tls_key()).SerializeToString()
     for changed in (answer.replace(b"ours", b"mine"), answer[:-1], forged, b""):
-        with pytest.raises(JoinRefused, match="not signed by the parent"):
+        with pytest.raises(JoinRejected, match="not signed by the parent"):
             parse_grant(changed)

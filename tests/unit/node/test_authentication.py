@@ -126,7 +126,7 @@ def another_controller(tree: CertificateTree) -> Credentials:
         (relay, "is of relay:"),
         (relay_with_the_controllers_chain, "not signed by"),
         (sibling, "not from the controller of global > region-a > edge-zone-a1"),
-        (namesake_below_a_sibling, "edge-zone-a2 > edge-zone-a1, not of"),
+        (namesake_below_a_sibling, "edge-zone-a2 > edge-zone-a1, not from"),
         (expired, "the certificate expired at"),
         (another_controller, "another controller's fence"),
     ],

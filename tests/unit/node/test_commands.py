@@ -11,7 +11,7 @@ import pytest
 
 from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.diagnosis.logs import MAX_LOG_BYTES
-from souverix.node.errors import CommandRefused, DiskUnwritable, StateUnavailable
+from souverix.node.errors import CommandRejected, DiskUnwritable, StateUnavailable
 from souverix.node.storage.configuration import MAX_DOCUMENT_BYTES
 from souverix.node.storage.ledger import MAX_OPEN
 from souverix.node.work import commands as commands_module
@@ -224,7 +224,7 @@ async def test_the_end_of_the_logs_becomes_a_blob_of_the_inventory(desk: Desk) -
 
 
 async def test_a_node_without_named_logs_rejects_their_collection(tmp_path: Path) -> None:
-    with pytest.raises(CommandRefused, match="no logs are configured"):
+    with pytest.raises(CommandRejected, match="no logs are configured"):
         CollectedLogs([], tmp_path).collect()
 
 

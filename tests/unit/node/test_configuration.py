@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.errors import CommandRefused, StateUnavailable
+from souverix.node.errors import CommandRejected, StateUnavailable
 from souverix.node.storage.configuration import MAX_DOCUMENTS, ConfigurationStore
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.node_secrets import NodeSecrets
@@ -39,7 +39,7 @@ def test_the_number_of_documents_is_limited(store: ConfigurationStore) -> None:
         store.apply(f"c{number}", {}, NOW_US)
 
     store.apply("c0", {"a": 1.0}, NOW_US)
-    with pytest.raises(CommandRefused, match="remove one"):
+    with pytest.raises(CommandRejected, match="remove one"):
         store.apply("another", {}, NOW_US)
 
 

@@ -44,5 +44,5 @@ def test_a_nearly_full_file_system_is_degraded_health_with_a_reason() -> None:
     assert evaluate_health(inventory()) == (node_pb2.RUNTIME_HEALTH_OK, "")
     assert evaluate_health(inventory(4 * GIB)) == (
         node_pb2.RUNTIME_HEALTH_DEGRADED,
-        "nearly full: /data",
+        "file system nearly full: /data",
     )

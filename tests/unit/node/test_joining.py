@@ -10,7 +10,7 @@ import grpc.aio
 import pytest
 
 from souverix.agent.v1 import join_pb2, join_pb2_grpc
-from souverix.join.errors import JoinRefused, JoinUnavailable
+from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import check_issued
 from souverix.join.pending_key import KEY_FILE
 from souverix.node.errors import SettingsInvalid
@@ -81,7 +81,7 @@ def test_a_renewed_certificate_of_a_namesake_of_the_domain_is_refused(
     old = certificate_tree.leaf(ZONE, Kind.NODE, "n1").read()
     fed = of_a_namesake(certificate_tree, Kind.NODE, "n1").read()
     issued = join_pb2.IssuedCertificate(certificates=map(to_der, fed.certificates))
-    with pytest.raises(JoinRefused, match="not the requested identity"):
+    with pytest.raises(JoinRejected, match="not the requested identity"):
         check_issued(issued, old.roots, fed.key, [Kind.NODE], old.path, "n1")
 
 
@@ -118,7 +118,7 @@ async def test_only_the_own_controller_can_order_a_wipe(
         if server == "controller":
             assert await asking == ("wipe", ZONE)
         else:
-            with pytest.raises(JoinRefused, match="no credentials were sent"):
+            with pytest.raises(JoinRejected, match="no credentials were sent"):
                 await asking
     finally:
         await listener.stop(None)

@@ -25,7 +25,7 @@ def record(ledger: Ledger, *command_ids: str) -> None:
 
 def finish(ledger: Ledger, command_id: str) -> None:
     assert ledger.begin(command_id)
-    assert ledger.finish(EntryState.BEGUN, build_result(command_id, SUCCEEDED, NOW_US))
+    assert ledger.finish(EntryState.RUNNING, build_result(command_id, SUCCEEDED, NOW_US))
 
 
 def test_commands_wait_in_the_order_they_came(ledger: Ledger) -> None:
@@ -51,7 +51,7 @@ def test_a_result_is_recorded_once_only(ledger: Ledger) -> None:
     record(ledger, "c")
     finish(ledger, "c")
     other = build_result("c", command_pb2.DELIVERY_STATE_FAILED, NOW_US, "too late")
-    assert not ledger.finish(EntryState.BEGUN, other)
+    assert not ledger.finish(EntryState.RUNNING, other)
     assert not ledger.finish(EntryState.PENDING, other)
     assert ledger.result("c") == build_result("c", SUCCEEDED, NOW_US)
 

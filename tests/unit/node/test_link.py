@@ -193,22 +193,22 @@ def test_a_relay_that_offers_custody_gets_one_batch_and_cannot_hold_the_node() -
     ]
     for again in (frame(custody_offer={}), frame(heartbeat_ack={})):
         link = offered()
-        assert left(link, link.receive(again, 1.0)) is LinkTrigger.PROTOCOL_BROKEN
+        assert left(link, link.receive(again, 1.0)) is LinkTrigger.PROTOCOL_ERROR
 
 
 def test_a_frame_without_a_fence_ends_the_stream() -> None:
     link = linked()
     response = nodelink_pb2.ConnectResponse(command=command("c"))
-    assert left(link, link.receive(response, 0.0)) is LinkTrigger.PROTOCOL_BROKEN
+    assert left(link, link.receive(response, 0.0)) is LinkTrigger.PROTOCOL_ERROR
 
 
 def test_only_a_welcome_may_come_first_and_only_once() -> None:
     early = dialled()
     assert (
-        left(early, early.receive(frame(command=command("c")), 0.0)) is LinkTrigger.PROTOCOL_BROKEN
+        left(early, early.receive(frame(command=command("c")), 0.0)) is LinkTrigger.PROTOCOL_ERROR
     )
     twice = linked()
-    assert left(twice, twice.receive(welcome(), 0.0)) is LinkTrigger.PROTOCOL_BROKEN
+    assert left(twice, twice.receive(welcome(), 0.0)) is LinkTrigger.PROTOCOL_ERROR
 
 
 def test_a_frame_of_a_kind_from_the_future_is_passed_over() -> None:
@@ -220,7 +220,9 @@ def test_a_frame_of_a_kind_from_the_future_is_passed_over() -> None:
 def test_a_goodbye_without_a_reason_is_told_by_its_message() -> None:
     link = linked()
     effects = link.receive(frame(goodbye={"message": "the relay stops"}), 0.0)
-    assert effects == [LinkClosed(link.address, LinkTrigger.SENT_AWAY, "the relay stops", True)]
+    assert effects == [
+        LinkClosed(link.address, LinkTrigger.GOODBYE_RECEIVED, "the relay stops", True)
+    ]
 
 
 def test_a_goodbye_is_heard_under_any_fence_and_its_patience_honoured() -> None:
@@ -230,7 +232,9 @@ def test_a_goodbye_is_heard_under_any_fence_and_its_patience_honoured() -> None:
     )
     effects = link.receive(frame(1, goodbye=goodbye), 0.0)
     assert effects == [
-        LinkClosed("a", LinkTrigger.SENT_AWAY, "LINK_END_NOT_LEADER ask b", was_established=False)
+        LinkClosed(
+            "a", LinkTrigger.GOODBYE_RECEIVED, "LINK_END_NOT_LEADER ask b", was_established=False
+        )
     ]
     assert link.tick(7.6) == []
     assert link.tick(7.8) == [Dial("a")]
@@ -321,14 +325,14 @@ def test_reports_follow_each_other_within_the_window() -> None:
 def test_acknowledging_what_was_never_sent_ends_the_stream() -> None:
     link = linked(reports=10)
     effects = link.receive(frame(report_ack={"sequence": 11}), 0.0)
-    assert left(link, effects) is LinkTrigger.PROTOCOL_BROKEN
+    assert left(link, effects) is LinkTrigger.PROTOCOL_ERROR
 
 
 def test_wanting_too_many_chunks_ends_the_stream() -> None:
     link = linked()
     digests = [str(number) for number in range(MAX_REQUESTED_CHUNKS + 1)]
     effects = link.receive(frame(want_values={"digests": digests}), 0.0)
-    assert left(link, effects) is LinkTrigger.PROTOCOL_BROKEN
+    assert left(link, effects) is LinkTrigger.PROTOCOL_ERROR
 
 
 def test_stopping_says_goodbye_and_ends() -> None:
@@ -397,7 +401,7 @@ def test_a_challenge_of_another_size_ends_the_stream() -> None:
     link = linked()
     effects = link.receive(challenged(b"short"), 0.0)
     assert isinstance(effects[-1], LinkClosed)
-    assert effects[-1].trigger is LinkTrigger.PROTOCOL_BROKEN
+    assert effects[-1].trigger is LinkTrigger.PROTOCOL_ERROR
 
 
 def test_a_new_timing_is_answered_at_once_and_then_kept() -> None:

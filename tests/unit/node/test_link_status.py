@@ -23,9 +23,11 @@ def test_a_pause_between_visits_is_in_order_until_the_next_visit_is_overdue() ->
     link = Link(plan, None, 5.0)
     watch = LinkWatch(link, 0.0)
     plan.pause_until(700.0)
-    watch.closed(LinkClosed("a:1", LinkTrigger.VISIT_OVER, "", was_established=True), 100.0)
+    watch.closed(
+        LinkClosed("a:1", LinkTrigger.SCHEDULED_DISCONNECT, "", was_established=True), 100.0
+    )
     assert watch.status(100.0) == (True, "idle; next scheduled connection in 10m")
     link.tick(700.0)
-    assert watch.status(701.0).is_in_order
+    assert watch.status(701.0).is_healthy
     overdue = watch.status(700.0 + SCHEDULE_GRACE_S)
     assert overdue == (False, "disconnected for 10s: a:1 has not responded yet")

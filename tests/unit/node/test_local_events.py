@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from souverix.agent.v1 import nodelink_pb2
-from souverix.node.errors import EventRefused
+from souverix.node.errors import EventRejected
 from souverix.node.storage.backlog import Backlog
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import StateDir
@@ -73,7 +73,7 @@ def test_events_are_sent_in_order_with_the_other_reports(desk: Desk) -> None:
 def test_a_program_that_tells_too_much_is_refused_and_that_is_told(desk: Desk) -> None:
     desk.tell("again", "noisy", count=60)
     for _ in range(7):
-        with pytest.raises(EventRefused, match="a burst of 60, then one every 60"):
+        with pytest.raises(EventRejected, match="a burst of 60, then one every 60"):
             desk.tell("too much", "noisy")
     desk.tell("heard", "quiet")
     desk.events.report_refused()
@@ -87,7 +87,7 @@ def test_a_program_that_tells_too_much_is_refused_and_that_is_told(desk: Desk) -
 
 def test_programs_that_change_their_names_are_counted_together(desk: Desk) -> None:
     for number in range(MAX_PROGRAMS * 3):
-        with contextlib.suppress(EventRefused):
+        with contextlib.suppress(EventRejected):
             desk.tell("", program=f"p{number}")
     desk.events.report_refused()
     told = desk.told()[-1]
@@ -101,7 +101,7 @@ def test_the_room_for_events_is_shared_and_state_reports_have_their_own(tmp_path
     for _ in range(512):
         desk.clock.monotonic_s += 60
         desk.tell("again", "noisy")
-    with pytest.raises(EventRefused, match="512 events from noisy are waiting to be sent"):
+    with pytest.raises(EventRejected, match="512 events from noisy are waiting to be sent"):
         desk.tell("too much", "noisy")
     desk.tell("heard", "quiet")
     desk.backlog.append(state_report("1.1"), {})
@@ -137,7 +137,7 @@ def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
 def test_invalid_events_are_refused_and_cost_nothing(
     desk: Desk, fields: dict[str, object], problem: str
 ) -> None:
-    with pytest.raises(EventRefused, match=problem):
+    with pytest.raises(EventRejected, match=problem):
         desk.events.submit(event(**fields))
     desk.events.report_refused()
     assert desk.backlog.waiting == 0

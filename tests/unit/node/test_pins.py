@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-from souverix.node.diagnosis.pins import find_pin_warnings
+from souverix.node.diagnosis.check import find_pin_warnings
 from souverix.node.settings import parse_settings
 from souverix.node.updates.pin_files import OFFERED_FILE
 from souverix.node.work.pins import OfferedSuccessions

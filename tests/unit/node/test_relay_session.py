@@ -164,7 +164,7 @@ def test_frames_are_cut_into_batches() -> None:
 def test_as_many_nodes_are_carried_as_the_controller_allows() -> None:
     session = new_session(max_nodes=1)
     session.open(Told(), hello())
-    with pytest.raises(RelaySessionFull, match="carries 1 nodes"):
+    with pytest.raises(RelaySessionFull, match="limit of 1 nodes"):
         session.open(Told(), hello())
 
 

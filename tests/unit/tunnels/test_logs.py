@@ -49,7 +49,7 @@ def test_components_and_applications_have_logs(tmp_path: Path, name: str, argume
 
 def test_the_owner_can_close_the_default_logs() -> None:
     settings = parse_settings(components=COMPONENTS, logs=["cron"], tunnels={"default_logs": False})
-    with pytest.raises(TunnelError, match="it has: none"):
+    with pytest.raises(TunnelError, match="available logs: none"):
         build_log_command(settings, TunnelRequest(logs={"component": "web"}, role_checked=True))
 
 

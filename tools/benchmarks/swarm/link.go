@@ -253,7 +253,7 @@ func (l *link) sendSigned(frame *agent.ConnectRequest) {
 		l.burst, l.burstBytes = time.Now(), 0
 	}
 	l.burstBytes += uint64(proto.Size(frame))
-	if float64(l.burstBytes) >= constant("RECEIPT_SHARE")*constant("EFFICIENT_BYTES") {
+	if float64(l.burstBytes) >= constant("RECEIPT_FRACTION")*constant("EFFICIENT_FRAGMENT_BYTES") {
 		l.position, l.burstBytes = l.position+l.burstBytes, 0
 		frame.Position = l.position
 	}

@@ -35,7 +35,7 @@ type timing interface {
 // timersOf returns the interval of heartbeats, and the silence after which a node leaves its link.
 func timersOf(told timing) (heartbeat, silence time.Duration) {
 	limitS := min(max(told.GetSilenceLimit().AsDuration().Seconds(), constant("MIN_SILENCE_LIMIT_S")), constant("MAX_SILENCE_LIMIT_S"))
-	heartbeatS := min(told.GetHeartbeatInterval().AsDuration().Seconds(), limitS*constant("MAX_HEARTBEAT_SHARE"))
+	heartbeatS := min(told.GetHeartbeatInterval().AsDuration().Seconds(), limitS*constant("MAX_HEARTBEAT_FRACTION"))
 	return seconds(max(heartbeatS, constant("MIN_HEARTBEAT_S"))), seconds(limitS)
 }
 

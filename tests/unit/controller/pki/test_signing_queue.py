@@ -9,7 +9,7 @@ import pytest
 from controller.install.replica import check_key_possession
 from controller.pki.signing_queue import SigningQueue
 from souverix.formats.backup.layout import ORIGIN_LABEL, ORIGIN_PROOF
-from souverix.join.errors import JoinRefused
+from souverix.join.errors import JoinRejected
 from souverix.pkcs11.keys import read_ca_key
 from souverix.trust.authority import IssuingCa, new_root
 from souverix.trust.keys import new_tls_key, sign_with_tls_key
@@ -27,5 +27,5 @@ def test_a_uri_does_not_prove_where_an_answer_is_from() -> None:
     proof = {ORIGIN_PROOF: sign_with_tls_key(real.key, ORIGIN_LABEL + b"r2")}
     check_key_possession(named, proof, b"r2")
     for files in ({}, proof):
-        with pytest.raises(JoinRefused):
+        with pytest.raises(JoinRejected):
             check_key_possession(named, files, b"r3")

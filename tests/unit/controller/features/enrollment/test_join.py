@@ -17,7 +17,7 @@ from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import ENROLLMENT
 from federation.events.identifiers import Key
 from souverix.agent.v1 import join_pb2
-from souverix.join.errors import JoinRefused
+from souverix.join.errors import JoinRejected
 from souverix.join.listener import IssuedChain, PinnedRoots, VerifiedController, call_controller
 from souverix.node.link.joining import PendingApproval, enroll, recover
 from souverix.trust.authority import new_csr
@@ -209,12 +209,12 @@ async def test_a_token_is_shown_to_nobody_but_its_domains_controller(zone: Enrol
     async def verified(controller: VerifiedController, _: object) -> VerifiedController:
         return controller
 
-    with pytest.raises(JoinRefused, match="has no root CA with fingerprint"):
+    with pytest.raises(JoinRejected, match="has no root CA with fingerprint"):
         await call_controller([zone.address], DOMAIN, PinnedRoots(fingerprint="0" * 64), verified)
-    with pytest.raises(JoinRefused, match="not the controller of elsewhere"):
+    with pytest.raises(JoinRejected, match="not the controller of elsewhere"):
         await call_controller([zone.address], "elsewhere", zone.pinned, verified)
     later = utc_now() + timedelta(days=30)
-    with pytest.raises(JoinRefused, match="the certificate expired at"):
+    with pytest.raises(JoinRejected, match="the certificate expired at"):
         await call_controller([zone.address], DOMAIN, zone.pinned, verified, lambda: later)
     files = zone.federation.certificates.leaf(DOMAIN, Kind.NODE, "n1")
     roots = PinnedRoots(roots=TrustFiles.in_directory(files).read().roots)
@@ -297,7 +297,7 @@ async def test_a_machine_that_was_replaced_gets_nothing_for_its_old_key(zone: En
     old = expired(zone, "edge-7", days=1)
     key = new_tls_key()
     assert (await zone.enroll(await zone.token(node="edge-7"), "edge-7", key)).HasField("issued")
-    with pytest.raises(JoinRefused, match="RENEWAL_SUPERSEDED"):
+    with pytest.raises(JoinRejected, match="RENEWAL_SUPERSEDED"):
         await recover([zone.address], old, new_tls_key())
 
 
@@ -310,7 +310,7 @@ async def test_what_was_revoked_is_not_recovered_and_a_token_brings_its_node_bac
             identity=revocation_pb2.RevokedIdentity(principal="node:edge-7"), reason="stolen"
         )
     )
-    with pytest.raises(JoinRefused, match="CERTIFICATE_REVOKED"):
+    with pytest.raises(JoinRejected, match="CERTIFICATE_REVOKED"):
         await recover([zone.address], old, new_tls_key())
     # What was issued in the very second of the revocation is revoked, too.
     await Clock.running().advance(seconds=1.1)
@@ -324,7 +324,7 @@ async def test_a_certificate_stays_revoked_when_it_has_ended(zone: Enrolling) ->
     await zone.stub.RevokeCertificate(
         revocation_pb2.RevokeCertificateRequest(certificate=to_der(old.leaf), reason="stolen")
     )
-    with pytest.raises(JoinRefused, match="CERTIFICATE_REVOKED"):
+    with pytest.raises(JoinRejected, match="CERTIFICATE_REVOKED"):
         await recover([zone.address], old, new_tls_key())
     other = expired(zone, "edge-8", days=1)
     assert (await recover([zone.address], other, new_tls_key())).certificates

@@ -24,7 +24,7 @@ from controller.sync.downstream import DownstreamBatcher
 from federation.errors import InvalidWrite
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import parse_grant, request_child_grant
-from souverix.join.errors import JoinRefused
+from souverix.join.errors import JoinRejected
 from souverix.join.token import Token, find_token
 from souverix.trust.authority import new_csr
 from souverix.trust.certificates import certificate_identity, fingerprint, parse_der
@@ -125,7 +125,7 @@ async def test_a_used_token_admits_no_other_keys(parent: Enrolling) -> None:
     token, child = await token_for(parent, CONTROLLER, name="zone-1"), Child()
     await child.join(token)
     for other in (Child(), Child(key=child.key), Child(signer=child.signer)):
-        with pytest.raises(JoinRefused, match="JOIN_TOKEN_USED"):
+        with pytest.raises(JoinRejected, match="JOIN_TOKEN_USED"):
             await other.join(token)
 
 
@@ -137,7 +137,7 @@ async def test_the_id_of_a_retired_child_is_refused_to_everybody(parent: Enrolli
     await parent.stub.RetireDomain(retire)
     assert not children(parent)
     for token in (used, spare):
-        with pytest.raises(JoinRefused, match="is retired"):
+        with pytest.raises(JoinRejected, match="is retired"):
             await child.join(token)
     _, _, text = await refusal(parent.stub.CreateJoinToken(request_for(CONTROLLER, name="zone-1")))
     assert "is retired" in text
@@ -164,7 +164,7 @@ async def test_an_expired_token_creates_nothing(parent: Enrolling) -> None:
     soon = utc_now() + timedelta(minutes=1)
     token = await token_for(parent, CONTROLLER, name="zone-1", expire_time=soon)
     await Clock.running().advance(seconds=61)
-    with pytest.raises(JoinRefused, match="JOIN_TOKEN_EXPIRED"):
+    with pytest.raises(JoinRejected, match="JOIN_TOKEN_EXPIRED"):
         await Child().join(token)
     assert "zone-1" not in parent.replica.state.authority.records
 
@@ -175,7 +175,7 @@ async def test_a_token_goes_only_to_the_controller_that_it_names(parent: Enrolli
         details = join_pb2.JoinTokenDetails(**wrong)
         details.MergeFrom(token.details)
         details.root_sha256 = wrong.get("root_sha256", details.root_sha256)  # type: ignore[assignment]
-        with pytest.raises(JoinRefused, match=r"(?i)nothing was sent"):
+        with pytest.raises(JoinRejected, match=r"(?i)nothing was sent"):
             await Child().join(replace(token, details=details))
     await Child().join(token)
 
@@ -183,7 +183,7 @@ async def test_a_token_goes_only_to_the_controller_that_it_names(parent: Enrolli
 async def test_a_token_of_another_kind_is_refused_and_stays_open(parent: Enrolling) -> None:
     for_child = await token_for(parent, CONTROLLER, name="zone-1")
     for_node = await token_for(parent, NODE)
-    with pytest.raises(JoinRefused, match="JOIN_TOKEN_WRONG_KIND"):
+    with pytest.raises(JoinRejected, match="JOIN_TOKEN_WRONG_KIND"):
         await Child().join(for_node)
     as_user = join_pb2.JoinUserRequest(token=for_node.secret, request=new_csr(new_tls_key()))
     for call in (

@@ -19,7 +19,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.client import ApiError
 from souverix.formats.backup.layout import TRUST_BUNDLE
 from souverix.join.child import parse_grant, request_child_grant
-from souverix.join.errors import JoinRefused
+from souverix.join.errors import JoinRejected
 from souverix.join.listener import PinnedRoots
 from souverix.join.token import read_token_options
 from souverix.node.link.joining import enroll, recover
@@ -172,7 +172,7 @@ async def test_a_cut_off_zone_is_unknown_and_an_agent_that_cannot_follow_is_name
     bundle = region.authenticator.trust_bundle()
     assert bundle is not None
     check_origin(region.issuer.authority(), {TRUST_BUNDLE: bundle.SerializeToString()}, for_child)
-    with pytest.raises(JoinRefused):
+    with pytest.raises(JoinRejected):
         check_origin(region.issuer.authority(), {}, for_child)
 
 
@@ -195,7 +195,7 @@ async def test_a_node_that_missed_two_rotations_returns_by_its_pinned_key_only(t
         await to_thread(tree.operator.advance, ZONE, SWITCH)
         await to_thread(tree.operator.advance, ZONE, FINISH, skip_offline=True)
     for key in (None, SigningKey.generate()):
-        with pytest.raises(JoinRefused, match="RECOVERY_NEEDS_PINNED_KEY"):
+        with pytest.raises(JoinRejected, match="RECOVERY_NEEDS_PINNED_KEY"):
             await recovered(tree, own, key)
     returned = await recovered(tree, own, agent_key)
     assert returned.authorities == tree.credentials(ZONE).authorities
@@ -261,16 +261,16 @@ async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree, clock:
     await until_refused(thief, ZONE)
     await to_thread(operator.advance, ZONE, FINISH)
 
-    with pytest.raises(JoinRefused, match="pinned after the CA was compromised"):
+    with pytest.raises(JoinRejected, match="pinned after the CA was compromised"):
         await recovered(tree, planted, planted_key)
     key, stolen = new_tls_key(), tree.federation.certificates.issuer(ZONE)
     relay = stolen.issue(key.public_key(), Kind.RELAY, "honest", datetime.now(UTC))
-    with pytest.raises(JoinRefused, match="not pinned for relay:honest"):
+    with pytest.raises(JoinRejected, match="not pinned for relay:honest"):
         await recovered(
             tree, Credentials(key, (relay, *stolen.intermediates), honest.roots), honest_key
         )
     addresses, pinned = [tree.federation.enrollment_address(ZONE)], PinnedRoots(roots=honest.roots)
-    with pytest.raises(JoinRefused, match="JOIN_TOKEN_REVOKED"):
+    with pytest.raises(JoinRejected, match="JOIN_TOKEN_REVOKED"):
         await enroll(addresses, pinned, ".".join(made.secret.split(".")[:3]), "n9", new_tls_key())
     await recovered(tree, honest, honest_key)
 
@@ -292,7 +292,7 @@ async def test_a_thief_does_not_return_by_an_authority_that_was_replaced_before(
     await to_thread(operator.start, ZONE, compromise_time=since)
     await to_thread(operator.advance, ZONE, SWITCH)
     await tree.until_stragglers(ZONE, {"node:honest": OFFLINE, "node:planted": MANUAL})
-    with pytest.raises(JoinRefused, match="pinned after the CA was compromised"):
+    with pytest.raises(JoinRejected, match="pinned after the CA was compromised"):
         await recovered(tree, planted, planted_key)
     await recovered(tree, honest, honest_key)
 
@@ -314,7 +314,7 @@ async def test_a_stolen_root_is_replaced_without_a_succession(tree: Tree, clock:
     add_roots(operator.directory, [operator.root.certificate])
     await to_thread(operator.advance, ROOT, SWITCH)
     await to_thread(operator.advance, ROOT, FINISH)
-    with pytest.raises(JoinRefused, match="failed to verify the certificate"):
+    with pytest.raises(JoinRejected, match="failed to verify the certificate"):
         await recovered(tree, own, agent_key)
     trust = read_domain_trust(tree.hosts[ROOT].replica.state, ROOT)
     assert trust is not None
