@@ -46,9 +46,9 @@ def test_an_image_for_another_platform_is_refused() -> None:
     blobs = Blobs()
     single = blobs.manifest("arm64", b"layer", types=DOCKER_TYPES)
     assert blobs.image(single["digest"], "arm64").index is None
-    with pytest.raises(oci.InvalidImage, match="is for arm64, not for amd64"):
+    with pytest.raises(oci.InvalidImage, match=r"not support amd64 \(available: arm64\)"):
         blobs.image(single["digest"], "amd64")
-    with pytest.raises(oci.InvalidImage, match="is for amd64, arm64, not for riscv64"):
+    with pytest.raises(oci.InvalidImage, match=r"not support riscv64 \(available: amd64, arm64\)"):
         blobs.image(two_platforms(blobs), "riscv64")
     mislabelled = blobs.index({**single, "platform": {"os": "linux", "architecture": "amd64"}})
     with pytest.raises(oci.InvalidImage, match="as amd64, but the image is built for arm64"):
