@@ -50,6 +50,22 @@ def is_declined(state: State, link: str, domain: str) -> bool:
     )
 
 
+def is_orphaned(state: State, domain: str) -> bool:
+    """Returns whether a name collision permanently hides a domain from its own master-of-record.
+
+    For example, the root creates `testing` under a region, loses it in a restore, and then accepts another region's
+    `testing`. The first region still has the domain, but the root never receives or writes its records again.
+    """
+    tree = state.authority
+    master_domain = tree.domain_served_by(tree.records[domain].master_of_record)
+    return any(
+        tree.is_within(domain, link)
+        and is_declined(state, link, domain)
+        and master_domain in (tree.path_of(link) or ())[:-1]
+        for link in lost_in(state, f"domains/{domain}")
+    )
+
+
 def means_other_domain(state: State, writer: str, domain: str) -> bool:
     """Tells whether a controller means another domain by this id than this one does: a declined link is between."""
     is_within = state.authority.is_within

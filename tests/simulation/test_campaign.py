@@ -7,7 +7,7 @@ import pytest
 from tests.simulation.campaign import SCENARIOS, run_range
 from tests.simulation.disasters.play import play_disaster
 from tests.simulation.planted import PLANTED
-from tests.simulation.run import simulate
+from tests.simulation.run import simulate, simulate_rollouts
 
 #: The fuzzing stage of a release runs a thousand.
 FLEETS = 10
@@ -54,6 +54,10 @@ def test_a_rare_disaster_that_failed_once_holds_every_invariant(
 
 def test_a_voided_transfer_in_a_retired_domain_affects_no_other_domain() -> None:
     play_disaster(900004)
+
+
+def test_rollouts_do_not_wait_for_a_domain_that_a_name_collision_has_orphaned() -> None:
+    simulate_rollouts(2041)
 
 
 def test_every_invariant_has_a_planted_bug() -> None:

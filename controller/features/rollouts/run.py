@@ -35,6 +35,7 @@ from controller.fleet.rollout.runs import Run
 from controller.fleet.rollout.strategy import aborts_on_failure, budget_of
 from federation.events.identifiers import Origin
 from federation.state.names import lost_in
+from federation.state.names import is_orphaned
 from federation.state.state import State
 from souverix.internal.v1.facts_pb2 import RolloutRun
 
@@ -119,7 +120,7 @@ def surroundings_of(state: State, rollout: Rollout, unreachable: Collection[str]
     silent = [
         name
         for name, each in children.items()
-        if rollout.is_staged and not rollout.is_counted_in(each)
+        if rollout.is_staged and not rollout.is_counted_in(each) and not is_orphaned(state, name)
     ]
     # A child that has not approved the revision will not report on it.
     views = (
