@@ -259,7 +259,7 @@ class AttestationScheduler:
         link, now_s = self._links.get(challenge.attester.node), time.monotonic()
         if link is None:
             return False
-        since_s = max(challenge.made_s, link.flow.moved_s)
+        since_s = max(challenge.made_s, link.flow.last_progress_s)
         return now_s - since_s < link.flow.path.silence_limit_s(CHALLENGE_TTL_S)
 
     def _take_answers(self) -> list[Submission]:

@@ -81,7 +81,7 @@ class Flow(Generic[Out, In]):
         "_unmarked_bytes",
         "_unmarked_since_s",
         "_window",
-        "moved_s",
+        "last_progress_s",
         "path",
         "reassembler",
     )
@@ -95,7 +95,7 @@ class Flow(Generic[Out, In]):
         self.path = path
         self.reassembler = reassembler
         #: The arrival time of the last fragment or new receipt.
-        self.moved_s = float("-inf")
+        self.last_progress_s = float("-inf")
         self._frame_type = frame_type
         self._window: SendWindow | None = None
         self._held: dict[bytes, int] = {}
@@ -181,7 +181,7 @@ class Flow(Generic[Out, In]):
             if self._window is not None and (before_bytes := self._window.in_flight_bytes):
                 self._window.acknowledged(frame.receipt, now_s)
                 if self._window.in_flight_bytes < before_bytes:
-                    self.moved_s = now_s
+                    self.last_progress_s = now_s
             return None
         if kind == "fragment":
             self._add(frame.fragment, now_s, is_last=False)
@@ -199,7 +199,7 @@ class Flow(Generic[Out, In]):
             )
         # A single-fragment message is not progress, because a relay could attach one to any unsigned frame.
         if fragment.offset or not is_last:
-            self.moved_s = now_s
+            self.last_progress_s = now_s
         return self.reassembler.add(fragment) or b""
 
     def _next_fragment(self, fragmenter: Fragmenter, window: SendWindow, now_s: float) -> Out:

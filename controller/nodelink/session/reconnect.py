@@ -176,7 +176,7 @@ class Reconnect:
         flow = self.link.flow
         while not result.done():
             limit_s = flow.silence_limit_s(STALLED_AFTER_S)
-            remaining_s = max(self._heard_s, flow.moved_s) + limit_s - time.monotonic()
+            remaining_s = max(self._heard_s, flow.last_progress_s) + limit_s - time.monotonic()
             if remaining_s <= 0:
                 message = f"backlog replay stalled: no data received for {limit_s:.0f} s"
                 reason = nodelink_pb2.LINK_END_UNSPECIFIED

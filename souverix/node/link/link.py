@@ -316,7 +316,7 @@ class Link:
         """Records a round-trip sample. A heartbeat that queued behind large frames does not raise the reported RTT."""
         elapsed_s = max(0.0, now_s - sent_s)
         self.flow.note_round_trip(elapsed_s, now_s)
-        if self.flow.moved_s <= sent_s or elapsed_s < (self.rtt_s or 0.0):
+        if self.flow.last_progress_s <= sent_s or elapsed_s < (self.rtt_s or 0.0):
             self.rtt_s = elapsed_s
 
     def _on_custody_offer(self, now_s: float) -> None:

@@ -39,7 +39,7 @@ class Replay:
     ) -> None:
         """Starts a replay. `token` is the session token, or None if the reports are sent to a relay for storage.
 
-        Raises StateUnavailable, or ReplayRejected if the controller requests reports that were deleted or never existed.
+        Raises StateUnavailable, or ReplayRejected if the requested reports were deleted or never existed.
         """
         self._backlog = backlog
         self._identity = identity

@@ -188,9 +188,9 @@ class RelaySession:
         return now_s - self.heard_s > self._flow.silence_limit_s(self.silence_limit_s)
 
     @property
-    def moved_s(self) -> float:
+    def last_progress_s(self) -> float:
         """The arrival time of the last fragment or receipt."""
-        return self._flow.moved_s
+        return self._flow.last_progress_s
 
     # Frames from nodes.
 

@@ -95,7 +95,7 @@ class Upstream:
             remaining_s = DEPOSIT_TIMEOUT_S
             while remaining_s > 0 and not ack.done():
                 await asyncio.wait({ack}, timeout=remaining_s)
-                remaining_s = session.moved_s + DEPOSIT_TIMEOUT_S - self._now_s()
+                remaining_s = session.last_progress_s + DEPOSIT_TIMEOUT_S - self._now_s()
             return ack.result() if ack.done() else None
         finally:
             self._pending_acks.pop(key, None)

@@ -32,7 +32,9 @@ def test_without_tls_nothing_else_is(address: str) -> None:
 
 
 def test_a_missing_setting_is_told_with_the_option_that_sets_it() -> None:
-    with pytest.raises(SettingsInvalid, match=r"controllers .* add --controller, or controllers"):
+    with pytest.raises(
+        SettingsInvalid, match=r"controllers .* pass --controller or set `controllers`"
+    ):
         loaded()
 
 
@@ -107,5 +109,5 @@ def test_a_component_with_an_updater_cannot_be_declared_as_unmanaged(tmp_path: P
     file = tmp_path / "node.toml"
     file.write_text('component_type = "sip"\ncomponents.sip.updater = "files"\n')
 
-    with pytest.raises(SettingsInvalid, match="sip has one"):
+    with pytest.raises(SettingsInvalid, match="sip has an updater"):
         load_settings(file, {})

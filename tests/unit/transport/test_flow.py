@@ -160,11 +160,11 @@ def test_frames_that_a_relay_can_make_do_not_count_as_progress() -> None:
     assert flow.next_frame(0.0) is not None
     flow.receive(ConnectRequest(receipt=position), 1.0)
     flow.receive(ConnectRequest(receipt=position), 2.0)
-    assert flow.moved_s == 1.0
+    assert flow.last_progress_s == 1.0
     content = ConnectRequest(heartbeat={"ping_ms": 1}).heartbeat.SerializeToString()
     whole = Fragmenter(content).take(len(content))._asdict()
     flow.receive(ConnectRequest(heartbeat={}, last_fragment=whole), 3.0)
-    assert flow.moved_s == 1.0
+    assert flow.last_progress_s == 1.0
 
 
 def test_a_boot_log_that_was_cut_off_is_continued_with_the_next_challenge() -> None:

@@ -118,7 +118,7 @@ async def test_a_node_works_through_a_relay_that_only_carries(
 
     async with (
         thief(served, carrying(served, note)) as relay,
-        node(served, tmp_path, relay, linked=linked.append),
+        node(served, tmp_path, relay, on_linked=linked.append),
     ):
         await answers_its_controller(served)
         await until(lambda: len(nonces) > 3)  # Each answer makes the agent take a new one.
@@ -136,7 +136,7 @@ async def test_a_relay_that_plays_the_controller_changes_nothing(
     linked = list[str]()
     async with (
         thief(served, play) as relay,
-        node(served, tmp_path, relay, linked=linked.append) as database,
+        node(served, tmp_path, relay, on_linked=linked.append) as database,
     ):
         await until(lambda: linked)
         assert linked == [served.address]
@@ -188,7 +188,7 @@ async def test_a_relay_cannot_hold_a_node_by_answering_its_heartbeats(
             yield Response(heartbeat_ack={"ping_ms": beat.ping_ms, "nonce": beat.nonce})
 
     linked = list[str]()
-    async with thief(served, hold) as relay, node(served, tmp_path, relay, linked=linked.append):
+    async with thief(served, hold) as relay, node(served, tmp_path, relay, on_linked=linked.append):
         await until(lambda: served.address in linked)
     assert linked[0] == relay
 
@@ -211,7 +211,7 @@ async def test_a_relay_cannot_get_a_node_quarantined_by_damaging_its_backlog(
     linked = list[str]()
     async with (
         thief(served, carrying(served, damaged)) as relay,
-        node(served, tmp_path, relay, linked=linked.append),
+        node(served, tmp_path, relay, on_linked=linked.append),
     ):
         await until(lambda: served.address in linked or fact(served, RECONNECT_INCIDENT))
         assert fact(served, RECONNECT_INCIDENT) is None
@@ -228,7 +228,7 @@ async def test_a_relay_cannot_change_the_hello(served: Controller, tmp_path: Pat
     linked = list[str]()
     async with (
         thief(served, carrying(served, changed)) as relay,
-        node(served, tmp_path, relay, linked=linked.append),
+        node(served, tmp_path, relay, on_linked=linked.append),
     ):
         await answers_its_controller(served)
     assert linked == [served.address]
@@ -316,7 +316,7 @@ async def test_seals_outlast_a_renewal_of_the_controllers_certificate_and_a_move
     await served.declare("hall")
     async with (
         thief(served, note) as relay,
-        node(served, tmp_path, relay, linked=linked.append, direct=False),
+        node(served, tmp_path, relay, on_linked=linked.append, direct=False),
     ):
         await answers_its_controller(served)
         certificate_tree.leaf(ROOT, Kind.CONTROLLER, CONTROLLER, into=held.files.certificate.parent)
