@@ -134,7 +134,7 @@ def test_the_nodes_check_refuses_what_its_start_refuses(federation: LocalFederat
     twice = 'listen = "0.0.0.0:7443"\nenrollment_listen = "127.0.0.1:7443"\nenrollment = ["a:2"]'
     for tls, more, cause in (
         (federation.directory / "missing", "", "identity.pem: No such file"),
-        (leaf(ZONE, Kind.NODE, "edge-2"), "", "node/edge-2, but this is"),
+        (leaf(ZONE, Kind.NODE, "edge-2"), "", "node/edge-2, expected"),
         (node, 'listen = "127.0.0.1:7443"', "expected relay edge-1"),
         (relay, twice, "has the same port"),
         (relay, 'listen = "203.0.113.7:7443"', "is not a local address"),

@@ -175,7 +175,7 @@ async def test_a_token_goes_only_to_the_controller_that_it_names(parent: Enrolli
         details = join_pb2.JoinTokenDetails(**wrong)
         details.MergeFrom(token.details)
         details.root_sha256 = wrong.get("root_sha256", details.root_sha256)  # type: ignore[assignment]
-        with pytest.raises(JoinRejected, match=r"(?i)nothing was sent"):
+        with pytest.raises(JoinRejected, match=r"(?i)no credentials were sent"):
             await Child().join(replace(token, details=details))
     await Child().join(token)
 
