@@ -181,7 +181,7 @@ def _probe_health(config: ControllerConfig, liveness: bool) -> tuple[int, str]:
     tls = (
         None
         if credentials is None
-        else ClientTls.of(credentials.current, credentials.current.controller_name())
+        else ClientTls.from_credentials(credentials.current, credentials.current.controller_name())
     )
     try:
         if config.listen.health_address:

@@ -34,9 +34,7 @@ ON_LOOPBACK = ServerNames(dns=(), ip=("127.0.0.1", "::1"))
 def authority_below(above: IssuingCa, domain: str, at: datetime) -> IssuingCa:
     """Creates the authority of a domain below another one."""
     key = new_tls_key()
-    return IssuingCa(
-        key, (above.issue_authority(key.public_key(), domain, at), *above.certificates)
-    )
+    return IssuingCa(key, (above.issue_ca(key.public_key(), domain, at), *above.certificates))
 
 
 class CertificateTree:

@@ -117,7 +117,7 @@ class MemoryController:
         """Commits what `decide` drafts. If `decide` raises, nothing is committed."""
         proposal = Proposal(self.state, self.identity, self.clock, self.signer, self.now_ms)
         value = decide(proposal)
-        if not proposal.empty:
+        if not proposal.is_empty:
             built = proposal.build(len(self.commits).to_bytes(16, "big"), "r1", 1)
             self.last_applied = self.state.apply(built.commit.offset, built.commit, built.prepared)
             self.commits.append(built.commit)
@@ -139,7 +139,7 @@ class MemoryController:
         """Continues with a later incarnation. First appends again what only this log had."""
         incarnation = max(incarnation + 1, self.state.own_incarnation())
         self.identity = Identity(self.name, self.identity.domain, incarnation)
-        while due := self.state.reappending.next(2):
+        while due := self.state.reappend_queue.next_offsets(2):
             commits = [self.commits[offset] for offset in due]
             self.submit(lambda proposal, commits=commits: reappend(proposal, commits))  # type: ignore[misc]
 
@@ -185,7 +185,7 @@ class MemoryController:
                 state.apply(commit.offset, again)
             if state.validity.is_final:
                 return state
-            known_invalidations = state.validity.to_preload()
+            known_invalidations = state.validity.invalidations_to_preload()
         raise AssertionError(f"the state does not stand after {MAX_REPLAYS} folds")
 
     def rotate_root(self, new: Ed25519Signer, old: Ed25519Signer | None = None) -> None:
@@ -207,7 +207,9 @@ class MemoryController:
     def rotate_key(self) -> None:
         """Changes the signing key."""
         fresh = Ed25519Signer.generate()
-        self.submit(lambda p: p.succeed(fresh.public_key, principal=f"controller:{self.name}"))
+        self.submit(
+            lambda p: p.rotate_signing_key(fresh.public_key, principal=f"controller:{self.name}")
+        )
         self.signer = fresh
 
     def expel(
@@ -241,7 +243,7 @@ class MemoryController:
 
     def go_on(self) -> None:
         """Continues with the next incarnation and the present key."""
-        incarnation = self.state.validity.bounds.sealed_incarnation(self.name) + 1
+        incarnation = self.state.validity.restrictions.revoked_incarnation(self.name) + 1
         self.identity = Identity(self.name, self.identity.domain, incarnation)
 
     def declare(

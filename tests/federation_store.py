@@ -36,7 +36,7 @@ class MemoryStore:
             fresh.table.put_cold(domain, subject)
         self.follow(fresh)
         assert self._recorder is not None
-        self._recorder.is_stored(numbers)
+        self._recorder.mark_stored(numbers)
         self._dirty.clear()
         return fresh
 
@@ -50,20 +50,20 @@ class MemoryStore:
         """Stores changes. `cools` decides for each subject whether it is moved out of memory."""
         assert self._state is not None
         assert self._recorder is not None
-        changed = self._recorder.changed()
+        changed = self._recorder.collect_changes()
         self.parts.update(changed.put)
         self.parts.update((name, encode()) for name, encode in changed.encode.items())
         for name in changed.dropped:
             del self.parts[name]
         for subject in self._dirty:
-            aspects = self._state.table.hot(*subject)
+            aspects = self._state.table.get_if_hot(*subject)
             # The subject is not in memory and was not written. Only computed values changed.
             if aspects is not None:
                 self.rows[subject] = pack_aspects(aspects)
         self._dirty.clear()
         for subject in self.rows:
             if cools():
-                self._state.table.cool(*subject)
+                self._state.table.evict(*subject)
 
     def load(self, domain: str, subject: str) -> Aspects:
         """See `ColdSubjects.load`."""
@@ -111,17 +111,20 @@ def contents(state: FederationState) -> dict[str, object]:
         "knows": state.validity.discovered,
         "ranges": state.timestamp_caps.ranges,
         "unadmitted": state.timestamp_caps.uncapped,
-        "due": {i: (d.key, d.dots, d.siblings, d.gone) for i, d in state.conflicts.due.items()},
+        "due": {
+            i: (d.key, d.dots, d.siblings, d.unavailable)
+            for i, d in state.conflicts.unrecorded.items()
+        },
         "recorded": state.conflicts.recorded,
         "open": state.conflicts.open_keys,
-        "confirmed": (state.confirmations.reached, state.confirmations.waiting),
+        "confirmed": (state.confirmations.confirmed_sequences, state.confirmations.unconfirmed),
         "dropped": state.dropped.missing,
         "lost changes": state.lost_changes,
         "requests": [
-            (digest, state.requests.unpacked(packed))
-            for digest, packed in state.requests.packed(len(state.requests))
+            (digest, state.requests.unpack(packed))
+            for digest, packed in state.requests.newest_entries(len(state.requests))
         ],
-        "requests seen": state.requests.seen,
+        "requests seen": state.requests.total_count,
         "audits": list(state.audits),
         "audits seen": state.audits_seen,
         "control": list(state.control_offsets),

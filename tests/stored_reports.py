@@ -33,7 +33,7 @@ def last_logged_report(data_dir: Path, node: str) -> int:
     chain = ChainVerifier(0)
     lanes: dict[int, list[int]] = {}
     for row in rows:
-        for run in event_pb2.Commit.FromString(chain.take(*row)[1]).runs:
+        for run in event_pb2.Commit.FromString(chain.verify_next(*row)[1]).runs:
             for event in map(event_pb2.Event.FromString, run.events):
                 if event.report_sequence and event.subject == f"nodes/{node}":
                     lanes.setdefault(run.stream.lane, []).append(event.report_sequence)

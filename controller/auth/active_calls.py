@@ -32,7 +32,7 @@ class _ActiveCall(Generic[P]):
         self.rejection: ClientRejected | None = None
         self._scope = scope
 
-    def end(self, rejection: ClientRejected) -> None:
+    def abort(self, rejection: ClientRejected) -> None:
         """Aborts the RPC immediately with the status of `rejection`."""
         if self.rejection is None and not self._scope.expired():
             self.rejection = rejection
@@ -89,4 +89,4 @@ class ActiveCalls(Generic[P]):
         try:
             self._check(call.identity)
         except ClientRejected as rejection:
-            call.end(rejection)
+            call.abort(rejection)

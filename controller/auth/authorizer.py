@@ -70,15 +70,15 @@ class Authorizer:
         self.version = 0
         self._grants: Grants | None = None
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Drops the cached grants if a commit changed role bindings or the domain tree."""
-        if applied.of(*GRANTING_ASPECTS) or any(
-            key.subject.startswith("bindings/") for key in applied.of(EXISTENCE)
+        if applied.keys_for(*GRANTING_ASPECTS) or any(
+            key.subject.startswith("bindings/") for key in applied.keys_for(EXISTENCE)
         ):
             self._grants = None
             self.version += 1
 
-    def admit(self, method: str, request: Any, caller: Caller) -> None:
+    def authorize(self, method: str, request: Any, caller: Caller) -> None:
         """Raises `AccessDenied` unless the caller may make the request.
 
         A list request is modified in place to cover only the domains that the caller may read. Callers without a
@@ -104,7 +104,7 @@ class Authorizer:
                 message = f"{method.lstrip('/')} can only be called by a {kinds}, not by {caller.principal}"
                 raise _access_denied(method, caller.principal, message)
             return
-        principal = self.principal_of(caller)
+        principal = self.resolve_principal(caller)
         forwarding_domain = forwarded_from(self._state, caller.via)
         domains = affected_domains(
             rule.scope, request, self._state, self._own_domain, forwarding_domain
@@ -113,10 +113,10 @@ class Authorizer:
             self._limit_to_visible(method, request, principal, rule.role)
             return
         stated = explicit_domains(rule.scope, request, self._own_domain)
-        if denial := self.denial(method, rule.role, principal, domains, stated):
+        if denial := self.find_denial(method, rule.role, principal, domains, stated):
             raise denial
 
-    def sees(self, caller: Caller) -> DomainVisibility:
+    def visibility_for(self, caller: Caller) -> DomainVisibility:
         """Returns a predicate for whether the caller may read a domain's data.
 
         The predicate always uses the current permissions, so a long-running RPC can retain it.
@@ -129,7 +129,7 @@ class Authorizer:
 
     def allows(self, role: Role, caller: Caller, domain: str) -> bool:
         """Returns whether the caller has `role` in `domain`. Always True if RBAC is disabled."""
-        return not self.enforced or self._covers(self.principal_of(caller), role, domain)
+        return not self.enforced or self._has_role(self.resolve_principal(caller), role, domain)
 
     def check_domain(self, method: str, caller: Caller, domain: str) -> None:
         """Authorizes a request again once the domain of its resource is known. Raises `AccessDenied`.
@@ -140,7 +140,9 @@ class Authorizer:
         rule = METHODS.get(method)
         if not self.enforced or rule is None or rule.scope is ScopeRule.NAME_AND_DOMAIN:
             return
-        if denial := self.denial(method, rule.role, self.principal_of(caller), {domain}, ()):
+        if denial := self.find_denial(
+            method, rule.role, self.resolve_principal(caller), {domain}, ()
+        ):
             raise denial
 
     def require(self, role: Role, action: str, caller: Caller, domain: str) -> None:
@@ -150,21 +152,21 @@ class Authorizer:
         """
         if not self.enforced:
             return
-        denial = self.denial(action, role, self.principal_of(caller), {domain}, {domain})
+        denial = self.find_denial(action, role, self.resolve_principal(caller), {domain}, {domain})
         if denial is not None:
             raise denial
 
-    def topmost(self, role: Role, caller: Caller, domain: str) -> str:
+    def highest_domain_with_role(self, role: Role, caller: Caller, domain: str) -> str:
         """Returns the highest ancestor of `domain` in which the caller has `role`, or `domain` if there is none."""
         path = self._state.authority.path_of(domain) or (domain,)
         if not self.enforced:
             return path[0]
-        grants, principal = self.grants(), self.principal_of(caller)
+        grants, principal = self.grants(), self.resolve_principal(caller)
         return next(
-            (ancestor for ancestor in path if grants.covers(principal, role, ancestor)), domain
+            (ancestor for ancestor in path if grants.has_role(principal, role, ancestor)), domain
         )
 
-    def denial(
+    def find_denial(
         self,
         action: str,
         role: Role,
@@ -188,24 +190,26 @@ class Authorizer:
         if role is Role.ANYBODY:
             return None
         denied_domains = [
-            domain for domain in sorted(domains) if not self._covers(principal, role, domain)
+            domain for domain in sorted(domains) if not self._has_role(principal, role, domain)
         ]
-        if not denied_domains and (domains or self.grants().reach(principal, role)):
+        if not denied_domains and (domains or self.grants().subtrees_with_role(principal, role)):
             return None
         revealable_domains = (
             domain[:MAX_ID_LENGTH]
             for domain in denied_domains
             if domain != UNKNOWN_DOMAIN
-            and (domain in stated or self._covers(principal, Role.VIEWER, domain))
+            and (domain in stated or self._has_role(principal, Role.VIEWER, domain))
         )
         domain = next(revealable_domains, "")
-        message = f"{action.lstrip('/')} {self._advice(role, principal, domain, is_anywhere=not denied_domains)}"
+        message = f"{action.lstrip('/')} {self._explain_missing_role(role, principal, domain, is_anywhere=not denied_domains)}"
         denial = _access_denied(action, principal.principal, message, role, domain)
         if denied_domains and not domain:
             denial.hidden_domain = denied_domains[0]
         return denial
 
-    def _advice(self, role: Role, principal: Principal, domain: str, *, is_anywhere: bool) -> str:
+    def _explain_missing_role(
+        self, role: Role, principal: Principal, domain: str, *, is_anywhere: bool
+    ) -> str:
         """Describes the missing role and how to obtain it. `domain` is empty if no domain is to be revealed."""
         where = (
             f"in domain {domain}"
@@ -220,10 +224,10 @@ class Authorizer:
         )
         own_path = self._state.authority.path_of(self._own_domain) or (self._own_domain,)
         is_known_to_exist = domain in own_path or (
-            domain and self._covers(principal, Role.VIEWER, domain)
+            domain and self._has_role(principal, Role.VIEWER, domain)
         )
         # A caller that has a role in another domain has probably mistyped the name.
-        if not (is_anywhere or is_known_to_exist) and self.grants().of(principal):
+        if not (is_anywhere or is_known_to_exist) and self.grants().for_principal(principal):
             return (
                 f"{requirement}; the resource is not known to this controller or you are not allowed to view "
                 "it: check the name, or ask a domain-admin to grant you the role"
@@ -233,11 +237,11 @@ class Authorizer:
             f"{domain or 'DOMAIN'} --role {role.label} --member {shlex.quote(principal.principal)}"
         )
 
-    def _covers(self, principal: Principal, role: Role, domain: str) -> bool:
+    def _has_role(self, principal: Principal, role: Role, domain: str) -> bool:
         is_known = self._state.authority.record_of(domain) is not None
-        return self.grants().covers(principal, role, domain if is_known else self._own_domain)
+        return self.grants().has_role(principal, role, domain if is_known else self._own_domain)
 
-    def principal_of(self, caller: Caller) -> Principal:
+    def resolve_principal(self, caller: Caller) -> Principal:
         """Returns the caller's principal, confined to the subtrees of the issuing and forwarding domains."""
         bounds = [caller.issued_by] if caller.issued_by else []
         if caller.via:
@@ -258,9 +262,9 @@ class Authorizer:
         self, method: str, request: Any, principal: Principal, role: Role
     ) -> None:
         """Restricts a list request for all domains to the domains that the caller may read."""
-        if denial := self.denial(method, role, principal, (), ()):
+        if denial := self.find_denial(method, role, principal, (), ()):
             raise denial
-        visible_roots = self.grants().reach(principal, role)
+        visible_roots = self.grants().subtrees_with_role(principal, role)
         root = find_root_domain(self._state, self._own_domain)
         if root in visible_roots:
             return
@@ -274,7 +278,10 @@ class Authorizer:
 
     def _format_roles(self, principal: Principal) -> str:
         grants = sorted(
-            {f"{grant.role.label} in {grant.domain}" for grant in self.grants().of(principal)}
+            {
+                f"{grant.role.label} in {grant.domain}"
+                for grant in self.grants().for_principal(principal)
+            }
         )
         return _abbreviate(grants) or "no role"
 

@@ -39,11 +39,11 @@ class Principal(NamedTuple):
 def read_bindings(facts: Facts) -> Iterator[tuple[str, Grant]]:
     """Yields a (member, grant) pair for every member of every active role binding."""
     state = committed_state(facts)
-    for domain, subject in list(state.subjects_everywhere("bindings")):
+    for domain, subject in list(state.subjects_in_all_domains("bindings")):
         winner = facts.winner(Key(domain, subject, aspects.ROLE_BINDING))
         if winner is None or not exists(facts, domain, subject):
             continue
-        spec = winner.body()
+        spec = winner.iter_body()
         if int(spec.role) not in BINDABLE_ROLES:
             continue
         for member in spec.members:
@@ -62,7 +62,7 @@ class Grants:
         for member, grant in members:
             self._by_member.setdefault(member, []).append(grant)
 
-    def of(self, principal: Principal) -> list[Grant]:
+    def for_principal(self, principal: Principal) -> list[Grant]:
         """Returns a caller's grants, each narrowed to the caller's bounds. Omits grants outside the bounds."""
         grants = []
         member_grants = (
@@ -80,9 +80,11 @@ class Grants:
                 grants.append(Grant(grant.role, domain or self._root, grant.binding))
         return grants
 
-    def reach(self, principal: Principal, role: Role) -> list[str]:
+    def subtrees_with_role(self, principal: Principal, role: Role) -> list[str]:
         """Returns the sorted roots of the subtrees in which the principal has `role` or a role that includes it."""
-        domains = {grant.domain for grant in self.of(principal) if grant.role.includes(role)}
+        domains = {
+            grant.domain for grant in self.for_principal(principal) if grant.role.includes(role)
+        }
         return sorted(
             domain
             for domain in domains
@@ -91,11 +93,11 @@ class Grants:
             )
         )
 
-    def covers(self, principal: Principal, role: Role, domain: str) -> bool:
+    def has_role(self, principal: Principal, role: Role, domain: str) -> bool:
         """Returns whether the principal has `role`, or a role that includes it, in `domain`."""
         return any(
             grant.role.includes(role) and self._authority.is_within(domain, grant.domain)
-            for grant in self.of(principal)
+            for grant in self.for_principal(principal)
         )
 
     def _intersect(self, first: str | None, second: str) -> str | None:

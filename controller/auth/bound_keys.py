@@ -40,7 +40,7 @@ def check_bound_key(state: FederationState, client: ClientIdentity) -> None:
                 "for a different key; if this is the correct machine, re-enroll it with its TPM"
             )
     # Releasing the binding must not revive certificates on a disk that was cloned before the node was bound.
-    elif key == binding.released_tls_key or client.began_s < binding.time.seconds:
+    elif key == binding.released_tls_key or client.lineage_start_s < binding.time.seconds:
         raise KeyNotBound(
             f"the TPM binding of node {node} was released, which invalidated all its earlier "
             "certificates; re-enroll the machine"

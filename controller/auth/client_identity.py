@@ -140,15 +140,15 @@ class CertificateAuthenticator:
         self._verified: dict[bytes, ClientIdentity] = {}
         #: The CA chain of every issuer that has been accepted since the CAs last changed.
         self._ca_chains: dict[_IssuerKey, tuple[CertificateRef, ...]] = {}
-        self._calls = ActiveCalls(now, self._check_again)
+        self._calls = ActiveCalls(now, self._recheck_client)
         #: Additional checks that run on every authentication and recheck. A check fails by raising `ClientRejected`.
         self.checks: list[Callable[[ClientIdentity], None]] = []
         #: Called when one of `checks` rejects a client that has a valid certificate.
-        self.on_refusal: list[Callable[[ClientIdentity, ClientRejected], None]] = []
+        self.on_rejection: list[Callable[[ClientIdentity, ClientRejected], None]] = []
         #: Called after CAs or revocations change, possibly before all active RPCs have been rechecked.
         self.on_recheck: list[Callable[[], None]] = []
 
-    def of_call(self, context: Any) -> ClientIdentity:
+    def authenticate(self, context: Any) -> ClientIdentity:
         """Authenticates an RPC by its client certificate. Raises `ClientRejected`."""
         if has_token(context):
             raise ClientRejected(
@@ -164,34 +164,34 @@ class CertificateAuthenticator:
                 "CERTIFICATE_MISSING",
                 "this listener requires a client certificate",
             )
-        client = self._of_leaf(peer_certificates[0])
+        client = self._verify_cached(peer_certificates[0])
         if client.identity.kind is Kind.CONTROLLER:
             client = replace(client, key_proofs=extract_proofs(context.invocation_metadata() or ()))
         return self._run_checks(client)
 
-    def of_certificate(self, leaf: bytes) -> ClientIdentity:
+    def authenticate_pem(self, leaf: bytes) -> ClientIdentity:
         """Verifies a PEM certificate and returns its identity, without requiring proof of possession of the key.
 
         Raises `ClientRejected`.
         """
         if leaf in self._verified:
-            return self._admit(leaf)
+            return self._authenticate_leaf(leaf)
         try:
             # Normalise the PEM, so that surrounding text cannot create additional cache entries.
             leaf = to_pem(parse_pem(leaf, limit=1))
         except CertificateRejected as error:
             raise _to_client_error(error) from error
-        return self._admit(leaf)
+        return self._authenticate_leaf(leaf)
 
-    def _admit(self, leaf: bytes) -> ClientIdentity:
-        return self._run_checks(self._of_leaf(leaf))
+    def _authenticate_leaf(self, leaf: bytes) -> ClientIdentity:
+        return self._run_checks(self._verify_cached(leaf))
 
     def _run_checks(self, client: ClientIdentity) -> ClientIdentity:
         try:
             self._check(client)
         except ClientRejected as rejection:
             rejection.client = client
-            for listener in self.on_refusal:
+            for listener in self.on_rejection:
                 listener(client, rejection)
             raise
         return client
@@ -200,21 +200,21 @@ class CertificateAuthenticator:
         """Returns whether a client's certificate has expired since it was checked."""
         return self._now() > client.not_after
 
-    def refusal_reason(self, client: ClientIdentity) -> str:
+    def rejection_reason(self, client: ClientIdentity) -> str:
         """Returns why a previously accepted client would now be rejected, or "" if it is still valid."""
         try:
-            self._check_again(client)
+            self._recheck_client(client)
         except ClientRejected as rejection:
             return str(rejection)
         return ""
 
-    def _of_leaf(self, leaf: bytes) -> ClientIdentity:
+    def _verify_cached(self, leaf: bytes) -> ClientIdentity:
         client = self._verified.get(leaf)
         if client is None or not client.not_before <= self._now() <= client.not_after:
             client = self._verify(leaf)
         return client
 
-    def _check_again(self, client: ClientIdentity) -> None:
+    def _recheck_client(self, client: ClientIdentity) -> None:
         """Rechecks a previously accepted client.
 
         Signatures cannot become invalid, so full verification is repeated for only one client per issuer.
@@ -223,7 +223,7 @@ class CertificateAuthenticator:
         if ca_chain is not None and client.leaf not in self._verified:
             chain = (client.issued_chain[0], *ca_chain)
             self._cache(replace(client, issued_chain=chain, key_proofs=()))
-        self._check(replace(self._of_leaf(client.leaf), key_proofs=client.key_proofs))
+        self._check(replace(self._verify_cached(client.leaf), key_proofs=client.key_proofs))
 
     def _check(self, client: ClientIdentity) -> None:
         self._check_not_retired(client.domain)
@@ -250,7 +250,7 @@ class CertificateAuthenticator:
                 grpc.StatusCode.UNAUTHENTICATED, Reason.DOMAIN_RETIRED.value, message
             )
 
-    def of_presented(
+    def authenticate_der(
         self,
         der: bytes,
         recovery: timedelta = timedelta(0),
@@ -275,15 +275,15 @@ class CertificateAuthenticator:
             now = self._now()
             at = min(max(now, certificate.not_valid_before_utc), certificate.not_valid_after_utc)
             at = at if abs(at - now) <= recovery else now
-            issuer = withdrawn or self.former_domains.issuer_of(certificate)
-            client = self._client_of(certificate, to_pem([certificate]), at, issuer)
+            issuer = withdrawn or self.former_domains.find_issuer(certificate)
+            client = self._build_identity(certificate, to_pem([certificate]), at, issuer)
         except CertificateRejected as error:
             raise _to_client_error(error) from error
-        return self._run_checks(self.former_domains.adopted(client))
+        return self._run_checks(self.former_domains.map_to_current_domain(client))
 
     def _verify(self, leaf: bytes) -> ClientIdentity:
         try:
-            client = self._client_of(parse_pem(leaf)[0], leaf, self._now())
+            client = self._build_identity(parse_pem(leaf)[0], leaf, self._now())
         except CertificateRejected as error:
             # A new site that reuses a retired domain's ID has a different CA. Report the actual cause.
             if error.reason is Reason.UNKNOWN_ISSUER:
@@ -304,19 +304,17 @@ class CertificateAuthenticator:
             self._verified.clear()
         self._verified[client.leaf] = client
 
-    def authorities_of(self, domain: str) -> list[x509.Certificate]:
+    def trusted_cas(self, domain: str) -> list[x509.Certificate]:
         """Returns the CAs that may issue certificates to members of a domain."""
         local_cas = [
-            c
-            for c in self.credentials.current.authorities
-            if certificate_identity(c).domain == domain
+            c for c in self.credentials.current.ca_chain if certificate_identity(c).domain == domain
         ]
         trust = read_domain_trust(self._state, domain)
         if trust is None:
             return local_cas
         # While a rebuilt controller refills its log, the log still lists the CA of the replaced host.
         is_refilling = domain == self._own_domain and self._awaits_own_grant()
-        if is_refilling and local_cas and trust.never_had(certificate_key_hash(local_cas[0])):
+        if is_refilling and local_cas and trust.is_foreign_key(certificate_key_hash(local_cas[0])):
             return local_cas
         roots = trust.roots or [ca for ca in local_cas if certificate_identity(ca).is_root]
         return [ca for ca in (*trust.certificates, *roots) if not trust.is_withdrawn(ca)]
@@ -328,7 +326,7 @@ class CertificateAuthenticator:
             domain = certificate_identity(certificate).domain
             trust, former = (
                 read_domain_trust(self._state, domain),
-                self.former_domains.withdrawn(domain),
+                self.former_domains.withdrawn_cas(domain),
             )
             for withdrawn_ca in former + (
                 list(trust.withdrawn.values()) if trust is not None else []
@@ -341,11 +339,11 @@ class CertificateAuthenticator:
         """Returns the trust bundle for this domain's clients, or None if no CA has ever been rotated."""
         return build_trust_bundle(self._state, self.credentials.current)
 
-    def published_authorities(self, domain: str) -> list[x509.Certificate]:
+    def published_cas(self, domain: str) -> list[x509.Certificate]:
         """Returns the CAs that an authorised controller has published for a domain in the event log."""
         return published_cas(self._state, domain)
 
-    def _client_of(
+    def _build_identity(
         self,
         certificate: x509.Certificate,
         leaf: bytes,
@@ -354,8 +352,8 @@ class CertificateAuthenticator:
     ) -> ClientIdentity:
         """Verifies a certificate as of time `at` and returns its identity. Raises `CertificateRejected`."""
         identity = certificate_identity(certificate)
-        issuer = self._issuer_of(certificate, at, withdrawn)
-        chain = (certificate, *self._authorities_above(issuer))
+        issuer = self._find_issuer(certificate, at, withdrawn)
+        chain = (certificate, *self._walk_ca_chain(issuer))
         return ClientIdentity(
             identity,
             fingerprint(certificate),
@@ -368,24 +366,24 @@ class CertificateAuthenticator:
             certificate_key_hash(issuer),
         )
 
-    def _issuer_of(
+    def _find_issuer(
         self, certificate: x509.Certificate, at: datetime, withdrawn: x509.Certificate | None
     ) -> x509.Certificate:
         """Returns the trusted CA that issued a certificate. Raises `CertificateRejected`."""
         identity = certificate_identity(certificate)
-        trusted_cas = self.authorities_of(identity.domain) if withdrawn is None else [withdrawn]
+        trusted_cas = self.trusted_cas(identity.domain) if withdrawn is None else [withdrawn]
         record = self._state.authority.records.get(identity.domain)
         if identity.kind is Kind.CONTROLLER and record and record.parent == self._own_domain:
             # A child whose CA was compromised needs its sync link to receive the new CA. `_check` requires proof of its
             # signing key in that case.
-            trusted_cas += self.published_authorities(identity.domain)
+            trusted_cas += self.published_cas(identity.domain)
         try:
             return check_issued(certificate, trusted_cas, at)
         except CertificateRejected as error:
             withdrawn_ca = self.withdrawn_issuer(to_der(certificate))
             if error.reason is not Reason.UNKNOWN_ISSUER or withdrawn_ca is None:
                 raise
-            ca_status = "withdrawn" if withdrawn_ca.stolen_ms is None else "compromised"
+            ca_status = "withdrawn" if withdrawn_ca.compromised_ms is None else "compromised"
             raise CertificateRejected(
                 Reason.WITHDRAWN,
                 f"the certificate of {identity.principal} was issued by a {ca_status} CA of domain "
@@ -393,19 +391,17 @@ class CertificateAuthenticator:
                 "administrator for a new user certificate",
             ) from error
 
-    def chain_of(self, client: ClientIdentity) -> list[x509.Certificate]:
+    def build_chain(self, client: ClientIdentity) -> list[x509.Certificate]:
         """Returns the client's certificate chain, up to the root or the last CA known to this controller."""
         leaf = parse_pem(client.leaf)[0]
-        issuer = find_issuer(leaf, self.authorities_of(client.domain))
-        return [leaf, *self._authorities_above(issuer)]
+        issuer = find_issuer(leaf, self.trusted_cas(client.domain))
+        return [leaf, *self._walk_ca_chain(issuer)]
 
-    def _authorities_above(self, issuer: x509.Certificate | None) -> Iterator[x509.Certificate]:
+    def _walk_ca_chain(self, issuer: x509.Certificate | None) -> Iterator[x509.Certificate]:
         if issuer is not None:
             yield issuer
             # This controller's own CA chain is available even before the domain tree has been synced.
-            yield from resolve_issuer_chain(
-                self._state, issuer, self.credentials.current.authorities
-            )
+            yield from resolve_issuer_chain(self._state, issuer, self.credentials.current.ca_chain)
 
     # Long-running RPCs.
 
@@ -431,13 +427,13 @@ class CertificateAuthenticator:
         self._ca_chains.clear()
         self._recheck_calls()
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Rechecks the active RPCs whose credentials a commit may have invalidated."""
-        if applied.of(CERTIFICATE_AUTHORITY):
+        if applied.keys_for(CERTIFICATE_AUTHORITY):
             self.recheck()
-        elif applied.of(REVOCATION, RETIREMENT):
+        elif applied.keys_for(REVOCATION, RETIREMENT):
             self._recheck_calls()
-        elif nodes := {key.subject.partition("/")[2] for key in applied.of(TPM_BINDING)}:
+        elif nodes := {key.subject.partition("/")[2] for key in applied.keys_for(TPM_BINDING)}:
             self._calls.recheck(only=lambda client: client.identity.name in nodes)
 
     def _recheck_calls(self) -> None:
@@ -452,7 +448,7 @@ def build_trust_bundle(facts: Facts, credentials: Credentials) -> TrustBundle | 
     if not has_rotated(facts, domain):
         return None
     bundle, trust = TrustBundle(), read_domain_trust(facts, domain)
-    own_keys = [certificate_key_hash(ca) for ca in credentials.authorities]
+    own_keys = [certificate_key_hash(ca) for ca in credentials.ca_chain]
     # During a rotation, the controller issues from the new CA before its own certificate has been reissued. Its own
     # chain is outdated until then and must not be distributed.
     if not (trust and trust.is_rotating) or own_keys[0] in map(

@@ -31,11 +31,13 @@ class FormerDomains:
         #: The notices that redirect machines to their new domain, oldest first.
         self.notices = [MoveNotice.FromString(bytes.fromhex(move.notice)) for move in tls_moves]
         self._trust = {
-            move.source: DomainTrust.of(CertificateAuthority.FromString(bytes.fromhex(move.trust)))
+            move.source: DomainTrust.parse(
+                CertificateAuthority.FromString(bytes.fromhex(move.trust))
+            )
             for move in tls_moves
         }
 
-    def issuer_of(self, certificate: x509.Certificate) -> x509.Certificate | None:
+    def find_issuer(self, certificate: x509.Certificate) -> x509.Certificate | None:
         """Returns the former domain's CA that issued a machine certificate, provided that its key is still active.
 
         Raises `CertificateRejected`.
@@ -61,7 +63,7 @@ class FormerDomains:
             [c for c in former_trust.certificates if certificate_key_hash(c) in active_keys],
         )
 
-    def withdrawn(self, domain: str) -> list[WithdrawnCa]:
+    def withdrawn_cas(self, domain: str) -> list[WithdrawnCa]:
         """Returns a former domain's CAs whose keys were withdrawn, either before or after the move."""
         former_trust = self._trust.get(domain)
         if former_trust is None:
@@ -83,12 +85,12 @@ class FormerDomains:
         )
         return {key: ca for trust in trusts for key, ca in trust.withdrawn.items()}
 
-    def identities_of(self, identity: Identity) -> set[str]:
+    def all_identities(self, identity: Identity) -> set[str]:
         """Returns a machine's identities in the current and former domains."""
         former = self._trust if identity.domain == self._own_domain else ()
         return {str(replace(identity, domain=domain)) for domain in (identity.domain, *former)}
 
-    def adopted(self, client: ClientIdentity) -> ClientIdentity:
+    def map_to_current_domain(self, client: ClientIdentity) -> ClientIdentity:
         """Maps a client from a former domain into the current domain, which has a copy of the former revocations."""
         if client.domain not in self._trust:
             return client

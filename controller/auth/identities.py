@@ -41,12 +41,12 @@ class ClientIdentity:
     @property
     def issue_time(self) -> datetime:
         """When the certificate was issued. This is later than `not_before`, which is backdated."""
-        return (self.lineage.life_began if self.lineage else self.not_before) + BACKDATED
+        return (self.lineage.lifetime_start if self.lineage else self.not_before) + BACKDATED
 
     @property
-    def began_s(self) -> int:
+    def lineage_start_s(self) -> int:
         """When the first certificate in the renewal lineage was issued, in seconds since the epoch."""
-        first = self.lineage.began if self.lineage is not None else self.not_before
+        first = self.lineage.lineage_start if self.lineage is not None else self.not_before
         return int((first + BACKDATED).timestamp())
 
     @property

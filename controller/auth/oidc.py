@@ -58,7 +58,7 @@ class OidcAuthenticator:
         #: Keyed by token digest, so that the cache contains no usable tokens. A token is retained only during its RPC.
         self._verified: dict[bytes, TokenUser] = {}
         self._calls: ActiveCalls[TokenIdentity] = ActiveCalls(
-            now, lambda identity: self.of_token(identity.token)
+            now, lambda identity: self.authenticate_token(identity.token)
         )
         self._logged_problem = ""
         #: When a token with an unknown key was last seen. Reset to None when the keys change.
@@ -71,13 +71,13 @@ class OidcAuthenticator:
         yield ProviderKeysSignal(
             is_fetched,
             keys.problem if isinstance(keys, FetchedKeys) else self._logged_problem,
-            refuses=not keys.current
+            rejects_tokens=not keys.current
             or (unknown_key_at is not None and self._now() - unknown_key_at < UNKNOWN_KEY_NOTICE),
         )
 
-    def of_call(self, context: Any) -> TokenIdentity:
+    def authenticate(self, context: Any) -> TokenIdentity:
         """Authenticates an RPC by its bearer token. Raises `ClientRejected`."""
-        return self.of_token(extract_bearer_token(context))
+        return self.authenticate_token(extract_bearer_token(context))
 
     def track(self, identity: TokenIdentity) -> AbstractAsyncContextManager[None]:
         """Returns a context manager that raises `ClientRejected` when the token expires or becomes invalid."""
@@ -117,7 +117,7 @@ class OidcAuthenticator:
             self._calls.recheck()
             self._unknown_key_at = None
 
-    def of_token(self, token: str) -> TokenIdentity:
+    def authenticate_token(self, token: str) -> TokenIdentity:
         """Validates a token and returns its identity. Raises `ClientRejected`."""
         digest = hashlib.sha256(token.encode()).digest()
         user = self._verified.get(digest)
@@ -136,7 +136,7 @@ class OidcAuthenticator:
         except TokenRejected as error:
             if error.reason is TokenReason.UNKNOWN_KEY:
                 self._unknown_key_at = self._now()
-                if isinstance(self._keys, FetchedKeys) and self._keys.fetch_soon():
+                if isinstance(self._keys, FetchedKeys) and self._keys.request_fetch():
                     raise ClientRejected(
                         grpc.StatusCode.UNAVAILABLE,
                         "TOKEN_KEY_PENDING",

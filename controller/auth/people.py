@@ -38,19 +38,19 @@ class UserAuthenticator:
         self._domain = domain
         self._now = now
 
-    def of_call(self, context: Any) -> VerifiedIdentity:
+    def authenticate(self, context: Any) -> VerifiedIdentity:
         """Authenticates an RPC by its bearer token. Raises `ClientRejected`."""
         token = extract_bearer_token(context)
         certificate = extract_token_certificate(token)
         if certificate is not None:
-            return self._of_signed(token, certificate)
+            return self._authenticate_self_signed(token, certificate)
         if self._oidc is None:
             raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED,
                 TokenReason.ISSUER.value,
                 "this controller does not accept OIDC tokens: [access.oidc] is not configured",
             )
-        return self._oidc.of_token(token)
+        return self._oidc.authenticate_token(token)
 
     def track(self, identity: Any) -> AbstractAsyncContextManager[None]:
         """Returns a context manager that raises `ClientRejected` when the token expires or becomes invalid."""
@@ -58,14 +58,14 @@ class UserAuthenticator:
             return self._oidc.track(identity)
         return self._certificates.track(identity)
 
-    def _of_signed(self, token: str, certificate: bytes) -> ClientIdentity:
+    def _authenticate_self_signed(self, token: str, certificate: bytes) -> ClientIdentity:
         try:
             not_after = verify_certificate_token(token, certificate, self._domain, self._now())
         except (TokenRejected, CertificateRejected) as error:
             raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED, error.reason.value, str(error)
             ) from error
-        client = self._certificates.of_presented(certificate)
+        client = self._certificates.authenticate_der(certificate)
         if client.identity.kind is not Kind.USER:
             raise ClientRejected(
                 grpc.StatusCode.UNAUTHENTICATED,

@@ -58,7 +58,7 @@ class FetchedKeys:
         self.problem = ""
         self._is_stored = bool(self.current)
         self._reported = self.current
-        self._wanted = asyncio.Event()
+        self._fetch_requested = asyncio.Event()
         self._is_pausing = False
 
     def reload(self) -> bool:
@@ -66,22 +66,22 @@ class FetchedKeys:
         before, self._reported = self._reported, self.current
         return before is not self.current
 
-    def fetch_soon(self) -> bool:
+    def request_fetch(self) -> bool:
         """Requests a fetch. Returns whether the fetch can run immediately and is likely to succeed."""
-        self._wanted.set()
+        self._fetch_requested.set()
         return not (self._is_pausing or self.problem)
 
     async def run(self) -> None:
         """Fetches the keys periodically until cancelled."""
         while True:
             await self._update()
-            self._wanted.clear()
+            self._fetch_requested.clear()
             due_s = time.monotonic() + (RETRY_S if self.problem else FETCH_INTERVAL_S)
             self._is_pausing = True
             await asyncio.sleep(MIN_PAUSE_S)
             self._is_pausing = False
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._wanted.wait(), due_s - time.monotonic())
+                await asyncio.wait_for(self._fetch_requested.wait(), due_s - time.monotonic())
 
     async def _update(self) -> None:
         import httpx  # Imported lazily: slow to load, and most controllers do not use OIDC.

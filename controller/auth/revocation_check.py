@@ -30,7 +30,7 @@ class RevocationCheck:
             client.issued_chain,
             identity.domain,
             identity.principal,
-            client.began_s,
+            client.lineage_start_s,
             client.renewed_from,
             include_expired=has_expired,
         )
@@ -54,4 +54,6 @@ def format_revocation(entry: RevocationEntry, *, renewed: bool) -> str:
         description = (
             f"was revoked (with all certificates first issued before {cutoff:%Y-%m-%dT%H:%M:%SZ})"
         )
-    return f"{description} at {revoke_time:%Y-%m-%dT%H:%M:%SZ} by {entry.by}: {entry.reason}"
+    return (
+        f"{description} at {revoke_time:%Y-%m-%dT%H:%M:%SZ} by {entry.revoked_by}: {entry.reason}"
+    )

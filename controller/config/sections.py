@@ -85,7 +85,7 @@ class ListenSection:
     #: DNS name or IP address that this replica advertises. Defaults to the host part of each listen address.
     host: Host = ""
 
-    def advertised(self, address: str) -> str:
+    def advertised_address(self, address: str) -> str:
         """Returns a listener's advertised address, or "" if the listener is disabled or its host is unknown."""
         return advertised_address(address, self.host)
 

@@ -56,7 +56,7 @@ class StartupCheckResult:
         """Returns the TLS settings for connecting to this controller, or to its ancestor `levels_up` levels higher."""
         credentials = self.credentials
         return (
-            ClientTls.of(credentials, credentials.controller_name(levels_up))
+            ClientTls.from_credentials(credentials, credentials.controller_name(levels_up))
             if credentials
             else None
         )
@@ -77,7 +77,7 @@ async def check_startup(config: ControllerConfig) -> StartupCheckResult:
                 replica = host.replica
                 findings = [*_compare_with_log(config, replica), *_find_runtime_problems(config)]
                 credentials = replica.credentials.current if replica.credentials else None
-                key = host.issuer.authority().key if host.issuer else None
+                key = host.issuer.current_ca().key if host.issuer else None
                 pkcs11_key = key if isinstance(key, Pkcs11Key) else None
                 return StartupCheckResult(
                     credentials, effective_sync_strategy(replica), findings, pkcs11_key

@@ -208,7 +208,7 @@ def _test_parent(
         _link_finding(link),
     ]
     failure = first_failure(findings)
-    is_unreachable = failure is not None and (failure.is_of_network or failure is findings[-1])
+    is_unreachable = failure is not None and (failure.is_network_check or failure is findings[-1])
     if is_unreachable and startup.strategy.mode in _INTERMITTENT_MODES:
         message = "this domain's sync mode does not require a permanent link"
         return [

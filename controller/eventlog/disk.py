@@ -27,7 +27,7 @@ class DiskSpace(NamedTuple):
     total_bytes: int
     read_only: bool
 
-    def refusal(self, min_free_bytes: int = MIN_FREE_DISK_BYTES) -> str:
+    def unwritable_reason(self, min_free_bytes: int = MIN_FREE_DISK_BYTES) -> str:
         """Return an error message if the disk is read-only or has less than `min_free_bytes` free, or else ""."""
         if self.read_only:
             return "the file system is read-only: check the disk for errors, then remount it read-write"
@@ -50,7 +50,7 @@ def get_disk_space(path: Path) -> DiskSpace:
 def disk_unwritable_reason(path: Path, min_free_bytes: int = MIN_FREE_DISK_BYTES) -> str:
     """Return why the disk at `path` is not writable, or "" if it is writable or cannot be checked."""
     try:
-        return get_disk_space(path).refusal(min_free_bytes)
+        return get_disk_space(path).unwritable_reason(min_free_bytes)
     except OSError:
         return ""
 

@@ -111,7 +111,9 @@ class EmbeddedEtcd:
         try:
             tls, member = self._directory / "tls", self._member
             self._tls = (
-                member.membership.issue(member.address, tls) if member else create_certificates(tls)
+                member.membership.issue_certificate(member.address, tls)
+                if member
+                else create_certificates(tls)
             )
         except OSError as error:
             raise LogRequestRejected(
@@ -123,7 +125,7 @@ class EmbeddedEtcd:
         for attempt in range(1, START_ATTEMPTS + 1):
             self._client_port, self._peer_port = _find_free_ports()
             try:
-                await self._until_healthy(await self._launch(executable))
+                await self._wait_until_healthy(await self._launch(executable))
                 break
             except LogUnavailable:
                 await self.close()
@@ -193,7 +195,7 @@ class EmbeddedEtcd:
                 "-I",
                 die_with_parent.__file__,
                 str(os.getpid()),
-                *self._command(executable),
+                *self._build_command(executable),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
@@ -201,7 +203,7 @@ class EmbeddedEtcd:
             )
         return self._process
 
-    def _command(self, executable: str) -> list[str]:
+    def _build_command(self, executable: str) -> list[str]:
         client_url = f"https://127.0.0.1:{self._client_port}"
         peer_url = f"https://127.0.0.1:{self._peer_port}"
         tls = self._directory / "tls"
@@ -235,7 +237,7 @@ class EmbeddedEtcd:
             "--log-level=warn",
         ]
 
-    async def _until_healthy(self, process: asyncio.subprocess.Process) -> None:
+    async def _wait_until_healthy(self, process: asyncio.subprocess.Process) -> None:
         health_task = asyncio.create_task(self._poll_health())
         exit_task = asyncio.create_task(process.wait())
         timeout_s = MEMBER_START_TIMEOUT_S if self._member else START_TIMEOUT_S
@@ -292,4 +294,4 @@ def create_certificates(directory: Path) -> TlsFiles:
     Only users who can read `directory` can connect to etcd. The certificates do not expire, because a controller can
     run for years. Raises `OSError`.
     """
-    return Membership.of_new_cluster().issue("127.0.0.1:0", directory)
+    return Membership.for_new_cluster().issue_certificate("127.0.0.1:0", directory)

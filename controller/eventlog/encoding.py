@@ -57,7 +57,7 @@ class ChainVerifier:
         self.next_offset = next_offset
         self._hash: bytes | None = None
 
-    def take(self, offset: int, stored: bytes) -> CommitAt:
+    def verify_next(self, offset: int, stored: bytes) -> CommitAt:
         """Verify and decode the next commit. Raises LogCorrupt if it is out of sequence or breaks the hash chain."""
         if offset != self.next_offset:
             raise LogCorrupt(

@@ -57,8 +57,8 @@ class EtcdImporter:
         # Remove any leftovers from an earlier attempt.
         await self._write(
             claim,
-            delete_range(layout.commits, layout.commit(start.next_offset)),
-            delete_range(layout.commit(head.next_offset), prefix_end(layout.commits)),
+            delete_range(layout.commits, layout.commit_key(start.next_offset)),
+            delete_range(layout.commit_key(head.next_offset), prefix_end(layout.commits)),
             delete_range(layout.records, prefix_end(layout.records)),
             put(layout.token_base, b"%d" % token),
         )
@@ -113,15 +113,15 @@ class EtcdImporter:
         """Writes a batch of commits, reads it back for verification, and returns the resulting head."""
         layout, chain_hash, writes = self._layout, before.hash, []
         for offset, commit in batch:
-            writes.append(put(layout.commit(offset), encode_commit(chain_hash, commit)))
+            writes.append(put(layout.commit_key(offset), encode_commit(chain_hash, commit)))
             chain_hash = hash_after(chain_hash, commit)
         await self._write(claim, *writes)
         first, end = before.next_offset, before.next_offset + len(batch)
         with as_log_errors():
-            stored = (await self._etcd.range(layout.commit(first), layout.commit(end))).kvs
+            stored = (await self._etcd.range(layout.commit_key(first), layout.commit_key(end))).kvs
         chain, head = ChainVerifier(first), before
         for kv in stored:
-            head = head.after(chain.take(layout.offset_of(kv.key), kv.value)[1])
+            head = head.after(chain.verify_next(layout.parse_offset(kv.key), kv.value)[1])
         if head != Head(end, chain_hash, before.nonce):
             raise LogCorrupt(
                 f"failed to verify the commits copied to etcd, starting at offset {first}"

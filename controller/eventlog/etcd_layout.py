@@ -35,15 +35,15 @@ class KeyLayout:
         #: Prefix for the commits.
         self.commits = f"{prefix}/log/".encode()
 
-    def commit(self, offset: int) -> bytes:
+    def commit_key(self, offset: int) -> bytes:
         """Return the key of the commit at an offset."""
         return b"%s%016x" % (self.commits, offset)
 
-    def incarnation(self, cluster_id: int) -> bytes:
+    def incarnation_key(self, cluster_id: int) -> bytes:
         """Return the key of the highest incarnation that a replica has chosen after a restore into this cluster."""
         return f"{self.prefix}/incarnation/{cluster_id:016x}".encode()
 
-    def offset_of(self, key: bytes) -> int:
+    def parse_offset(self, key: bytes) -> int:
         """Parse the offset from a commit key. Raises LogCorrupt."""
         digits = key[len(self.commits) :]
         try:

@@ -177,21 +177,21 @@ class EtcdLog:
                 f"commit is too large ({len(commit)} bytes, limit {MAX_COMMIT_BYTES})"
             )
         new_head = expected.after(commit)
-        key = self._layout.commit(expected.next_offset)
+        key = self._layout.commit_key(expected.next_offset)
         stored = encode_commit(expected.hash, commit)
         compare = [
-            self._holds(leadership),
+            self._leadership_condition(leadership),
             value_is(self._layout.head, encode_head(expected)),
         ]
         success = [put(key, stored), put(self._layout.head, encode_head(new_head))]
         failure = [get(key), get(self._layout.leadership), get(self._layout.head)]
-        reply = await self._propose_until_answered(compare, success, failure)
+        reply = await self._propose_until_resolved(compare, success, failure)
         if not reply.succeeded:
-            self._check_refusal(reply, leadership, expected, stored)
-        self._reader.appended(expected.next_offset, len(commit))
+            self._raise_unless_stored(reply, leadership, expected, stored)
+        self._reader.record_append(expected.next_offset, len(commit))
         return new_head
 
-    async def _propose_until_answered(
+    async def _propose_until_resolved(
         self,
         compare: list[pb.Compare],
         success: list[pb.RequestOp],
@@ -267,10 +267,10 @@ class EtcdLog:
         if offset > head.next_offset:
             raise IndexError(f"offset {offset} is beyond the end of the log ({head.next_offset})")
         with as_log_errors():
-            reply = await self._etcd.range(self._layout.commit(offset))
+            reply = await self._etcd.range(self._layout.commit_key(offset))
             if reply.kvs:
                 return extract_previous_hash(reply.kvs[0].value)
-            await self._reader.refuse_trimmed(offset)
+            await self._reader.require_not_trimmed(offset)
         raise LogCorrupt(f"commit {offset} is missing")
 
     async def start(self) -> Head:
@@ -286,12 +286,14 @@ class EtcdLog:
         key, encoded_head = self._layout.start, encode_head(start)
         is_first_trim = expected.next_offset == 0
         compare = [
-            self._holds(leadership),
+            self._leadership_condition(leadership),
             created_at(key, 0) if is_first_trim else value_is(key, encode_head(expected)),
         ]
-        delete_commits = delete_range(self._layout.commits, self._layout.commit(start.next_offset))
+        delete_commits = delete_range(
+            self._layout.commits, self._layout.commit_key(start.next_offset)
+        )
         failure = [get(key), get(self._layout.leadership)]
-        reply = await self._propose_until_answered(
+        reply = await self._propose_until_resolved(
             compare, [put(key, encoded_head), delete_commits], failure
         )
         if reply.succeeded:
@@ -351,13 +353,13 @@ class EtcdLog:
             is_quota_unknown=quota_bytes == 0,
         )
 
-    async def note_archived(self, replica: str, offset: int) -> None:
+    async def publish_archived_offset(self, replica: str, offset: int) -> None:
         """Implements StoredLog.note_archived."""
         self._check_disk_space()
         with as_log_errors():
             await self._etcd.put(self._layout.archived + replica.encode(), b"%d" % offset)
 
-    async def archived(self) -> dict[str, int]:
+    async def archived_offsets(self) -> dict[str, int]:
         """Implements StoredLog.archived."""
         prefix = self._layout.archived
         with as_log_errors():
@@ -370,7 +372,7 @@ class EtcdLog:
         leader = self._layout.leadership
         with as_log_errors():
             reply = await self._etcd.txn(
-                [self._holds(leadership)],
+                [self._leadership_condition(leadership)],
                 [put(self._layout.records + name.encode(), record)],
                 [get(leader)],
             )
@@ -417,11 +419,11 @@ class EtcdLog:
         revision = reply.kvs[0].create_revision if reply.kvs else reply.header.revision
         return self._token_base + revision
 
-    def _holds(self, leadership: Leadership) -> pb.Compare:
+    def _leadership_condition(self, leadership: Leadership) -> pb.Compare:
         # Avoid revision 0, which would match when there is no leader.
         return created_at(self._layout.leadership, (leadership.token - self._token_base) or -1)
 
-    def _check_refusal(
+    def _raise_unless_stored(
         self, reply: pb.TxnResponse, leadership: Leadership, expected: Head, stored: bytes
     ) -> None:
         """Raise the reason why an append transaction failed, unless an earlier attempt already stored the commit."""

@@ -59,7 +59,7 @@ class CommitSizes:
         self._first = 0
         self._sizes = array("I")
 
-    def note(self, offset: int, size: int) -> None:
+    def record(self, offset: int, size: int) -> None:
         """Record the size of a commit. The cache is reset if the offset is not contiguous with the cached range."""
         end = self._first + len(self._sizes)
         if offset == end:
@@ -68,11 +68,11 @@ class CommitSizes:
             self._first = offset
             self._sizes = array("I", (size,))
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Discard all cached sizes, which become stale when the log is replaced."""
         self._sizes = array("I")
 
-    def fitting(self, first_offset: int, max_bytes: int) -> int:
+    def count_fitting(self, first_offset: int, max_bytes: int) -> int:
         """Return how many commits starting at `first_offset` fit in `max_bytes` (at least 1), or 0 if unknown."""
         index = first_offset - self._first
         if not 0 <= index < len(self._sizes):
@@ -99,18 +99,18 @@ class CommitReader:
         self._prefetch: asyncio.Task[pb.RangeResponse] | None = None
         self._read_until = 0
 
-    def appended(self, offset: int, size: int) -> None:
+    def record_append(self, offset: int, size: int) -> None:
         """Record the size of a newly appended commit, so that later reads can size their pages accurately."""
-        self._sizes.note(offset, size)
+        self._sizes.record(offset, size)
 
-    async def page(self, first_offset: int, max_bytes: int = PAGE_BYTES) -> pb.RangeResponse:
+    async def read_page(self, first_offset: int, max_bytes: int = PAGE_BYTES) -> pb.RangeResponse:
         """Read about `max_bytes` of stored commits starting at `first_offset`. Raises EtcdError, Trimmed."""
-        page = await self._page(first_offset, max_bytes)
-        if not page.kvs or self._layout.offset_of(page.kvs[0].key) != first_offset:
-            await self.refuse_trimmed(first_offset)
+        page = await self._fetch_page(first_offset, max_bytes)
+        if not page.kvs or self._layout.parse_offset(page.kvs[0].key) != first_offset:
+            await self.require_not_trimmed(first_offset)
         return page
 
-    async def refuse_trimmed(self, offset: int) -> None:
+    async def require_not_trimmed(self, offset: int) -> None:
         """Raise Trimmed if the commit at `offset` has been trimmed from etcd. Also raises EtcdError."""
         reply = await self._etcd.range(self._layout.start)
         if reply.kvs:
@@ -118,20 +118,20 @@ class CommitReader:
             if offset < start:
                 raise Trimmed(start)
 
-    async def _page(self, first_offset: int, max_bytes: int) -> pb.RangeResponse:
-        key = self._layout.commit(first_offset)
+    async def _fetch_page(self, first_offset: int, max_bytes: int) -> pb.RangeResponse:
+        key = self._layout.commit_key(first_offset)
         while True:
-            known_count = self._sizes.fitting(first_offset, max_bytes)
+            known_count = self._sizes.count_fitting(first_offset, max_bytes)
             limit = known_count or self._page_commits
             try:
                 # Bound the range, because etcd counts all keys in a range even if it returns only a few.
-                end = self._layout.commit(first_offset + limit)
+                end = self._layout.commit_key(first_offset + limit)
                 page = await self._etcd.range(key, end, limit=limit)
                 if not page.kvs:
                     page = await self._etcd.range(key, self._end, limit=1)
             except ReplyTooLarge:
                 self._page_commits = max(1, min(limit // 2, PAGE_BYTES // MAX_COMMIT_BYTES))
-                self._sizes.forget()
+                self._sizes.clear()
                 continue
             if known_count:
                 return page
@@ -148,22 +148,25 @@ class CommitReader:
 
         A sequential read prefetches the next page.
         """
-        kvs = await self._prefetched(first_offset) or (await self.page(first_offset, max_bytes)).kvs
+        kvs = (
+            await self._consume_prefetch(first_offset)
+            or (await self.read_page(first_offset, max_bytes)).kvs
+        )
         chain = ChainVerifier(first_offset)
         commits: list[CommitAt] = []
         remaining_bytes = max_bytes
         for kv in kvs:
-            commit = chain.take(self._layout.offset_of(kv.key), kv.value)
+            commit = chain.verify_next(self._layout.parse_offset(kv.key), kv.value)
             remaining_bytes -= len(commit[1])
             if commits and remaining_bytes < 0:
                 break
             commits.append(commit)
-            self._sizes.note(commit[0], len(commit[1]))
+            self._sizes.record(commit[0], len(commit[1]))
         is_sequential = 0 <= first_offset - self._read_until <= MAX_SEQUENTIAL_GAP_COMMITS
         self._read_until = chain.next_offset
         if is_sequential and commits:
             await self.close()
-            self._prefetch = asyncio.create_task(self.page(chain.next_offset, max_bytes))
+            self._prefetch = asyncio.create_task(self.read_page(chain.next_offset, max_bytes))
         return commits
 
     async def close(self) -> None:
@@ -173,7 +176,7 @@ class CommitReader:
             prefetch.cancel()
             await asyncio.gather(prefetch, return_exceptions=True)
 
-    async def _prefetched(self, first_offset: int) -> Sequence[pb.KeyValue]:
+    async def _consume_prefetch(self, first_offset: int) -> Sequence[pb.KeyValue]:
         """Return the prefetched commits starting at `first_offset`, or nothing if the prefetch missed or failed."""
         prefetch, self._prefetch = self._prefetch, None
         if prefetch is None:
@@ -184,7 +187,7 @@ class CommitReader:
             return ()
         if not kvs:
             return ()
-        skipped = first_offset - self._layout.offset_of(kvs[0].key)
+        skipped = first_offset - self._layout.parse_offset(kvs[0].key)
         return kvs[skipped:] if 0 <= skipped < len(kvs) else ()
 
     async def follow(self, first_offset: int) -> AsyncGenerator[list[CommitAt], None]:
@@ -194,11 +197,11 @@ class CommitReader:
         while True:
             try:
                 revision = 0
-                async with aclosing(self._to_the_end(chain.next_offset)) as pages:
+                async with aclosing(self._read_to_end(chain.next_offset)) as pages:
                     async for page in pages:
                         revision = page.header.revision
                         if page.kvs:
-                            yield [self._verified(chain, kv) for kv in page.kvs]
+                            yield [self._verify_commit(chain, kv) for kv in page.kvs]
                 watch_stream = self._etcd.watch(
                     self._layout.commits, self._end, start_revision=revision + 1
                 )
@@ -207,10 +210,10 @@ class CommitReader:
                         backoff.reset()
                         new_kvs = [event.kv for event in changes if event.type == pb.Event.PUT]
                         if new_kvs:
-                            if new_kvs[0].key != self._layout.commit(chain.next_offset):
+                            if new_kvs[0].key != self._layout.commit_key(chain.next_offset):
                                 break  # Only a read can tell whether the gap is in the watch or in the log.
-                            yield [self._verified(chain, kv) for kv in new_kvs]
-                        elif not changes and (await self.page(chain.next_offset)).kvs:
+                            yield [self._verify_commit(chain, kv) for kv in new_kvs]
+                        elif not changes and (await self.read_page(chain.next_offset)).kvs:
                             break  # The watch is stalled.
             except (Compacted, EtcdUnavailable) as error:
                 _log.info("watch of %s interrupted: %s; retrying", self._layout.prefix, error)
@@ -218,21 +221,21 @@ class CommitReader:
             except EtcdRequestRejected as error:
                 raise LogRequestRejected(str(error)) from error
 
-    async def _to_the_end(self, first_offset: int) -> AsyncGenerator[pb.RangeResponse, None]:
+    async def _read_to_end(self, first_offset: int) -> AsyncGenerator[pb.RangeResponse, None]:
         """Yield prefetched pages from `first_offset` to the end of the log. The last page is empty."""
-        fetch_task = asyncio.create_task(self.page(first_offset))
+        fetch_task = asyncio.create_task(self.read_page(first_offset))
         try:
             while True:
                 page = await fetch_task
                 if not page.kvs:
                     yield page
                     return
-                next_offset = self._layout.offset_of(page.kvs[-1].key) + 1
-                fetch_task = asyncio.create_task(self.page(next_offset))
+                next_offset = self._layout.parse_offset(page.kvs[-1].key) + 1
+                fetch_task = asyncio.create_task(self.read_page(next_offset))
                 yield page
         finally:
             fetch_task.cancel()
             await asyncio.gather(fetch_task, return_exceptions=True)
 
-    def _verified(self, chain: ChainVerifier, kv: pb.KeyValue) -> CommitAt:
-        return chain.take(self._layout.offset_of(kv.key), kv.value)
+    def _verify_commit(self, chain: ChainVerifier, kv: pb.KeyValue) -> CommitAt:
+        return chain.verify_next(self._layout.parse_offset(kv.key), kv.value)

@@ -53,7 +53,7 @@ class EtcdReplicas:
                     async with asyncio.timeout(REVOKE_TIMEOUT_S):
                         await lease.revoke()
 
-    async def alive(self, limit: int) -> set[str]:
+    async def list_alive(self, limit: int) -> set[str]:
         """Returns the IDs of the first `limit` replicas that are up."""
         prefix = self._layout.alive
         with as_log_errors():
@@ -73,7 +73,7 @@ class EtcdReplicas:
 
     async def announce_incarnation(self, incarnation: int) -> None:
         """Asks every leader to write under this incarnation or a later one. Never lowers the announced value."""
-        key, value = self._layout.incarnation(self._etcd.cluster_id), b"%016x" % incarnation
+        key, value = self._layout.incarnation_key(self._etcd.cluster_id), b"%016x" % incarnation
         is_higher = pb.Compare(
             key=key, target=pb.Compare.VALUE, result=pb.Compare.GREATER, value=value
         )
@@ -83,7 +83,7 @@ class EtcdReplicas:
     async def announced_incarnation(self) -> int:
         """Returns the highest incarnation announced in this cluster, or 0."""
         with as_log_errors():
-            reply = await self._etcd.range(self._layout.incarnation(self._etcd.cluster_id))
+            reply = await self._etcd.range(self._layout.incarnation_key(self._etcd.cluster_id))
         return int(reply.kvs[0].value, 16) if reply.kvs else 0
 
     async def members(self) -> dict[str, pb.Member]:

@@ -47,7 +47,7 @@ class Membership:
     founding_token: str = ""
 
     @classmethod
-    def of_new_cluster(cls) -> Membership:
+    def for_new_cluster(cls) -> Membership:
         """Generates a CA and a bootstrap token for the first member of a new cluster."""
         key = new_tls_key()
         constraints = x509.BasicConstraints(ca=True, path_length=0)
@@ -73,7 +73,7 @@ class Membership:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_durably(directory / MEMBERSHIP_FILE, self.to_json(), private=True)
 
-    def issue(self, address: str, directory: Path) -> TlsFiles:
+    def issue_certificate(self, address: str, directory: Path) -> TlsFiles:
         """Issues a server and client certificate for the member at `address` into `directory`. Raises `OSError`."""
         pem, key, (host, _) = self.authority.encode(), new_tls_key(), split_host_port(address)
         ip = parse_ip(host)

@@ -48,7 +48,7 @@ class StoreUsage(NamedTuple):
 
     file_bytes: int
     free_bytes: int
-    refusal: str = ""
+    unwritable_reason: str = ""
     """Why the store rejects writes and how to fix it, or empty if the store is writable."""
     quota_bytes: int | None = None
     """The file size at which the store rejects writes; None if there is no quota, or it is unknown."""
@@ -207,11 +207,11 @@ class StoredLog(Log, Protocol):
         Raises LogUnavailable, and LogRequestRejected if this user is not permitted to read the usage.
         """
 
-    async def note_archived(self, replica: str, offset: int) -> None:
+    async def publish_archived_offset(self, replica: str, offset: int) -> None:
         """Publish how far `replica` has archived the log. Raises LogUnavailable, LogRequestRejected."""
 
     async def records(self) -> dict[str, bytes]:
         """Return all metadata records, by name. Raises LogUnavailable."""
 
-    async def archived(self) -> dict[str, int]:
+    async def archived_offsets(self) -> dict[str, int]:
         """Return the archived offset that each replica has published. Raises LogUnavailable."""

@@ -113,7 +113,7 @@ class SqliteLog:
         self._fresh_identity = fresh_identity
         self._identity: str | None = None
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="sqlite-log")
-        self._opened: sqlite3.Connection | None = None
+        self._open_connection: sqlite3.Connection | None = None
         #: Whether the file was opened read-only because the disk is not writable.
         self._is_read_only = False
         #: The fencing token and candidate of the last election, which may not have been persisted yet.
@@ -153,7 +153,7 @@ class SqliteLog:
 
     async def head(self) -> Head:
         """Implements Log.head."""
-        return await self._run(self._head)
+        return await self._run(self._read_head)
 
     async def append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
         """Implements Log.append. Raises `CommitTooLarge` above `MAX_COMMIT_BYTES`."""
@@ -176,7 +176,7 @@ class SqliteLog:
 
     async def start(self) -> Head:
         """Implements StoredLog.start."""
-        return await self._run(self._start)
+        return await self._run(self._read_start)
 
     async def trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
         """Implements StoredLog.trim."""
@@ -195,11 +195,11 @@ class SqliteLog:
         """Implements StoredLog.space."""
         return await self._run(lambda: sqlite_file.measure_usage(self._connection))
 
-    async def note_archived(self, replica: str, offset: int) -> None:
+    async def publish_archived_offset(self, replica: str, offset: int) -> None:
         """Implements StoredLog.note_archived."""
-        await self._run(lambda: self._note_archived(replica, offset))
+        await self._run(lambda: self._publish_archived_offset(replica, offset))
 
-    async def archived(self) -> dict[str, int]:
+    async def archived_offsets(self) -> dict[str, int]:
         """Implements StoredLog.archived."""
         query = "SELECT replica, log_offset FROM archived"
         return dict(await self._run(lambda: self._connection.execute(query).fetchall()))
@@ -252,7 +252,7 @@ class SqliteLog:
     async def _campaign(self, candidate: str) -> SqliteLeadershipLease:
         cleanup = ExitStack()
         try:
-            while (lock := await self._run(lambda: self._try_lock_into(cleanup))) is None:  # noqa: ASYNC110
+            while (lock := await self._run(lambda: self._try_exclusive_lock(cleanup))) is None:  # noqa: ASYNC110
                 await asyncio.sleep(POLL_INTERVAL_S)
             token = await self._run(lambda: self._elect(candidate))
         except BaseException:
@@ -276,7 +276,7 @@ class SqliteLog:
         def run_translating_errors() -> T:
             try:
                 if self._is_read_only:
-                    self._check_disk_space()
+                    self._reopen_if_writable()
                 return work()
             except sqlite3.Error as error:
                 if self._is_read_only:
@@ -293,26 +293,26 @@ class SqliteLog:
 
     @property
     def _connection(self) -> sqlite3.Connection:
-        if self._opened is None:
+        if self._open_connection is None:
             raise LogUnavailable(f"{self._path} is not open")
-        return self._opened
+        return self._open_connection
 
     def _open(self, initial_head: Head) -> Head:
-        if self._opened is not None:
-            return self._head()
+        if self._open_connection is not None:
+            return self._read_head()
         self._path.parent.mkdir(parents=True, exist_ok=True)
         try:
             self._connect(initial_head)
         except sqlite3.OperationalError as error:
             if not is_unwritable_error(error, self._path.parent) or not self._path.exists():
                 raise
-            self._connect_to_read(error)
-        return self._head()
+            self._connect_read_only(error)
+        return self._read_head()
 
     def _disconnect(self) -> None:
-        if self._opened is not None:
-            self._opened.close()
-            self._opened = None
+        if self._open_connection is not None:
+            self._open_connection.close()
+            self._open_connection = None
 
     def _connect(self, initial_head: Head) -> None:
         head = encode_head(initial_head)
@@ -324,26 +324,26 @@ class SqliteLog:
                 head,
                 head if initial_head.next_offset else None,
             )
-        self._opened, self._is_read_only = connection, False
+        self._open_connection, self._is_read_only = connection, False
 
-    def _connect_to_read(self, write_error: sqlite3.Error) -> None:
+    def _connect_read_only(self, write_error: sqlite3.Error) -> None:
         """Open the log read-only on an unwritable disk. Re-raises `write_error` if the log cannot be read."""
         try:
             with close_on_error(open_read_only(self._path)) as connection:
                 self._identity = connection.execute("SELECT identity FROM log").fetchone()[0]
         except sqlite3.OperationalError:
             raise write_error from None
-        self._opened, self._is_read_only = connection, True
+        self._open_connection, self._is_read_only = connection, True
 
-    def _check_disk_space(self) -> None:
+    def _reopen_if_writable(self) -> None:
         """Reopen the file read-write once the disk is writable, because other processes can then modify it."""
-        old_connection = self._opened
+        old_connection = self._open_connection
         if old_connection is not None and not disk_unwritable_reason(self._path.parent):
             with suppress(sqlite3.OperationalError):
-                self._connect(self._head())
+                self._connect(self._read_head())
                 old_connection.close()
 
-    def _head(self) -> Head:
+    def _read_head(self) -> Head:
         return decode_head(self._connection.execute("SELECT head FROM log").fetchone()[0])
 
     def _append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
@@ -368,8 +368,8 @@ class SqliteLog:
     ) -> None:
         connection = self._connection
         with transaction(connection):
-            head = self._head()
-            if head != expected and self._stored(expected.next_offset) == stored:
+            head = self._read_head()
+            if head != expected and self._read_stored_commit(expected.next_offset) == stored:
                 return
             self._check_leadership(leadership)
             if head.nonce != expected.nonce:
@@ -396,7 +396,7 @@ class SqliteLog:
                 f"leadership lost (fencing token {leadership.token}); the current token is {token}"
             )
 
-    def _stored(self, offset: int) -> bytes | None:
+    def _read_stored_commit(self, offset: int) -> bytes | None:
         row = self._connection.execute(
             "SELECT stored FROM commits WHERE log_offset = ?", (offset,)
         ).fetchone()
@@ -414,26 +414,26 @@ class SqliteLog:
                 if commits and len(stored) > remaining_bytes:
                     break
                 if not commits and offset != chain.next_offset:
-                    self._refuse_trimmed(chain.next_offset)
-                commits.append(chain.take(offset, stored))
+                    self._require_not_trimmed(chain.next_offset)
+                commits.append(chain.verify_next(offset, stored))
                 remaining_bytes -= len(stored)
         if not commits:
-            self._refuse_trimmed(chain.next_offset)
+            self._require_not_trimmed(chain.next_offset)
         return commits
 
-    def _refuse_trimmed(self, offset: int) -> None:
-        start = self._start().next_offset
+    def _require_not_trimmed(self, offset: int) -> None:
+        start = self._read_start().next_offset
         if offset < start:
             raise Trimmed(start)
 
-    def _start(self) -> Head:
+    def _read_start(self) -> Head:
         head, start = self._connection.execute("SELECT head, start FROM log").fetchone()
         return decode_head(start) if start else Head(0, EMPTY_HASH, decode_head(head).nonce)
 
     def _trim(self, leadership: Leadership, expected: Head, start: Head) -> None:
         connection = self._connection
         with transaction(connection):
-            actual = self._start()
+            actual = self._read_start()
             if actual == start:
                 return
             self._check_leadership(leadership)
@@ -444,7 +444,7 @@ class SqliteLog:
             connection.execute("UPDATE log SET start = ?", (encode_head(start),))
             connection.execute("DELETE FROM commits WHERE log_offset < ?", (start.next_offset,))
 
-    def _note_archived(self, replica: str, offset: int) -> None:
+    def _publish_archived_offset(self, replica: str, offset: int) -> None:
         with transaction(self._connection):
             self._connection.execute(
                 "INSERT OR REPLACE INTO archived VALUES (?, ?)", (replica, offset)
@@ -456,18 +456,18 @@ class SqliteLog:
             self._connection.execute("INSERT OR REPLACE INTO records VALUES (?, ?)", (name, record))
 
     def _hash_before(self, offset: int) -> bytes:
-        stored = self._stored(offset)
+        stored = self._read_stored_commit(offset)
         if stored is not None:
             return extract_previous_hash(stored)
-        head = self._head()
+        head = self._read_head()
         if offset == head.next_offset:
             return head.hash
         if offset > head.next_offset:
             raise IndexError(f"offset {offset} is beyond the end of the log ({head.next_offset})")
-        self._refuse_trimmed(offset)
+        self._require_not_trimmed(offset)
         raise LogCorrupt(f"commit {offset} is missing")
 
-    def _try_lock_into(self, cleanup: ExitStack) -> int | None:
+    def _try_exclusive_lock(self, cleanup: ExitStack) -> int | None:
         if (lock := self._try_lock(fcntl.LOCK_EX)) is not None:
             cleanup.callback(os.close, lock)
         return lock

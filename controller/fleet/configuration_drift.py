@@ -96,7 +96,7 @@ class ComparisonRules:
     severities: Mapping[str, drift_pb2.DriftSeverity] = field(default_factory=dict)
     unordered: frozenset[str] = frozenset()
 
-    def severity_of(self, path: Path, default: drift_pb2.DriftSeverity) -> drift_pb2.DriftSeverity:
+    def get_severity(self, path: Path, default: drift_pb2.DriftSeverity) -> drift_pb2.DriftSeverity:
         """Returns the severity configured for a field or its closest enclosing object, falling back to `default`."""
         if self.severities:
             for length in range(len(path), 0, -1):
@@ -169,7 +169,7 @@ def compare_fields(
             default_severity = EXTRA_SEVERITY if desired_value is None else MISMATCH_SEVERITY
             differences.append(
                 FieldDifference(
-                    path, desired_value, actual_value, rules.severity_of(path, default_severity)
+                    path, desired_value, actual_value, rules.get_severity(path, default_severity)
                 )
             )
     return sorted(differences, key=lambda difference: difference.path)

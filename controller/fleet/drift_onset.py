@@ -19,7 +19,7 @@ class DriftOnset(NamedTuple):
     #: The latest time at which one of the policies took effect or a measured date crossed its limit, if any.
     policies_ms: int | None
     #: Whether any of the declarations takes effect per node, as an override or a staged policy does.
-    is_own: bool
+    is_per_node: bool
 
 
 def find_drift_onset(drift: NodeDrift) -> DriftOnset:

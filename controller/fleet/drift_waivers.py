@@ -46,7 +46,7 @@ class Waivers:
             if waiver.expire_time.ToMilliseconds() > now_ms
         ]
 
-    def accepting(self, field: str, actual: Leaf) -> drift_pb2.DriftWaiver | None:
+    def find_matching(self, field: str, actual: Leaf) -> drift_pb2.DriftWaiver | None:
         """Returns the waiver that accepts a field's actual value, or None if there is none."""
         for waiver in self._active:
             if waiver.any_value:
@@ -58,7 +58,7 @@ class Waivers:
                 return waiver
         return None
 
-    def next_end_ms(self) -> int:
+    def next_expiry_ms(self) -> int:
         """Returns the earliest expiry in milliseconds since the epoch, or `sys.maxsize` if there are no waivers."""
         if not self._active:
             return sys.maxsize

@@ -84,7 +84,7 @@ class DeclaredEdges:
 def load_declared_edges(facts: Facts) -> DeclaredEdges:
     """Builds the index of all declared edges."""
     edges = DeclaredEdges()
-    for domain, subject in committed_state(facts).subjects_everywhere(RELATIONSHIPS):
+    for domain, subject in committed_state(facts).subjects_in_all_domains(RELATIONSHIPS):
         edges.put(resource_name(domain, subject), declared_edge(facts, domain, subject))
     return edges
 

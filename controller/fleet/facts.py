@@ -172,7 +172,7 @@ def siblings_by_key(
     if isinstance(facts, StateScan):
         in_memory = facts.aspects(domain, subject)
     elif isinstance(facts, FederationState):
-        in_memory = facts.table.hot(domain, subject)
+        in_memory = facts.table.get_if_hot(domain, subject)
     if in_memory is not None:
         return [(key, in_memory.get(key.aspect, ())) for key in keys]
     siblings = facts.siblings
@@ -244,7 +244,7 @@ def field_or_effective_ms(facts: Facts, key: Key, write: Write, field: str) -> i
 
     If the field is unset, returns the effective time of `write`, which is stored under `key`.
     """
-    field_ms = optional_ms(write.body(), field)
+    field_ms = optional_ms(write.iter_body(), field)
     return effective_ms(facts, key, write) if field_ms is None else field_ms
 
 
@@ -253,7 +253,7 @@ def arrived_ms(facts: Facts, key: Key, write: Write) -> int | None:
     stream_state = committed_state(facts).streams.get(
         own_stream(key.domain, write.origin, key.aspect)
     )
-    return stream_state.index.time_ms_of(write.sequence) if stream_state is not None else None
+    return stream_state.index.commit_time_ms(write.sequence) if stream_state is not None else None
 
 
 def updated_ms(facts: Facts, domain: str, subject: str, winners: Winners) -> int:

@@ -61,7 +61,7 @@ class PendingAudit:
         """
         for item in applied.audits:
             if item.stream.origin.controller == self._state.controller:
-                self._subtract(item.write.body())
+                self._subtract(item.write.iter_body())
         for key, write in applied.superseded:
             record = self._state.authority.records.get(key.domain)
             if record is not None and record.master_of_record == self._state.controller:
@@ -92,7 +92,7 @@ class PendingAudit:
             for group, tally in islice(self.unaudited.items(), limit)
         ]
 
-    def stored(self) -> bytes:
+    def serialize(self) -> bytes:
         """Serialises the counts for a snapshot."""
         events = [
             snapshot_pb2.UnauditedEvent(**group._asdict(), count=tally.count, example=tally.example)

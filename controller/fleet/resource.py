@@ -55,7 +55,7 @@ class ResourceKind(Generic[M]):
         """Returns the name of a resource."""
         return f"domains/{domain}/{subject}"
 
-    def named(self, name: str) -> tuple[str, str]:
+    def parse_name(self, name: str) -> tuple[str, str]:
         """Parses a resource name into (domain, subject). Raises `InvalidWrite` if the name is malformed."""
         parts = name.split("/")
         if (
@@ -63,10 +63,10 @@ class ResourceKind(Generic[M]):
             or parts[::2] != ["domains", self.collection]
             or not all(map(is_valid_id, parts[1::2]))
         ):
-            raise self.misnamed(name, f"domains/{{domain}}/{self.collection}/{{id}}")
+            raise self.invalid_name_error(name, f"domains/{{domain}}/{self.collection}/{{id}}")
         return parts[1], self.subject(parts[3])
 
-    def misnamed(self, name: str, form: str) -> InvalidWrite:
+    def invalid_name_error(self, name: str, form: str) -> InvalidWrite:
         """Builds the error for a name that does not match the pattern `form`."""
         return InvalidWrite(f'name {name[:160]!r} is not of the form "{form}"', field="name")
 
@@ -107,7 +107,7 @@ class ResourceKind(Generic[M]):
         winner = facts.winner(key)
         fields = self.message.DESCRIPTOR.fields_by_name
         if winner is not None:
-            body = winner.body()
+            body = winner.iter_body()
             field_values |= {
                 "update_principal": winner.principal,
                 "last_controller": winner.origin.controller,
@@ -122,14 +122,14 @@ class ResourceKind(Generic[M]):
             **{name: value for name, value in field_values.items() if name in fields}
         )
 
-    def required(self, facts: Facts, domain: str, subject: str) -> M:
+    def require(self, facts: Facts, domain: str, subject: str) -> M:
         """Returns the resource, or raises `NotFound` if it does not exist."""
         resource = self.read(facts, domain, subject)
         if resource is None:
-            raise self.missing(domain, subject)
+            raise self.not_found_error(domain, subject)
         return resource
 
-    def missing(self, domain: str, subject: str) -> NotFound:
+    def not_found_error(self, domain: str, subject: str) -> NotFound:
         """Builds the error for a resource that does not exist."""
         name = self.name(domain, subject)
         return NotFound(
@@ -138,7 +138,7 @@ class ResourceKind(Generic[M]):
             domain=domain,
         )
 
-    def names_in(self, state: FederationState, domains: Iterable[str]) -> list[str]:
+    def list_names(self, state: FederationState, domains: Iterable[str]) -> list[str]:
         """Returns the sorted names of all resources of this kind in `domains`, including deleted resources."""
         return sorted(
             self.name(domain, subject)
@@ -160,12 +160,12 @@ class SingletonKind(ResourceKind[M]):
         """Returns the name of the resource."""
         return f"domains/{domain}/{self.collection}"
 
-    def named(self, name: str) -> tuple[str, str]:
+    def parse_name(self, name: str) -> tuple[str, str]:
         """Parses the resource name into (domain, subject). Raises `InvalidWrite` if the name is malformed."""
         domain = name.removeprefix("domains/").partition("/")[0]
         subject = f"domains/{domain}"
         if name != self.name(domain, subject) or not is_valid_id(domain):
-            raise self.misnamed(name, f"domains/{{domain}}/{self.collection}")
+            raise self.invalid_name_error(name, f"domains/{{domain}}/{self.collection}")
         return domain, subject
 
     def exists(self, facts: Facts, domain: str, subject: str) -> bool:

@@ -56,16 +56,16 @@ class WithdrawnCa(NamedTuple):
     #: When the rotation finished. None if the CA was compromised and the rotation is still in progress.
     withdraw_ms: int | None
     #: The earliest time at which an attacker may have had the key, or None if it was not compromised.
-    stolen_ms: int | None
+    compromised_ms: int | None
 
-    def first_theft_ms(self, others: Iterable[WithdrawnCa]) -> int | None:
+    def earliest_compromise_ms(self, others: Iterable[WithdrawnCa]) -> int | None:
         """Returns the earliest compromise time of this key or any key withdrawn after it, or None.
 
         Later keys matter because a compromise may only be discovered after the next rotation, and the older key file
         may have been on the same host.
         """
         times = (
-            ca.stolen_ms
+            ca.compromised_ms
             for ca in (self, *others)
             if (ca.withdraw_ms or math.inf) >= (self.withdraw_ms or math.inf)
         )
@@ -85,7 +85,7 @@ class DomainTrust:
     withdrawn: dict[bytes, WithdrawnCa]
 
     @classmethod
-    def of(cls, fact: facts_pb2.CertificateAuthority) -> DomainTrust:
+    def parse(cls, fact: facts_pb2.CertificateAuthority) -> DomainTrust:
         """Parses a CA record, skipping certificates that are malformed or belong to another domain."""
         withdrawn = {
             certificate_key_hash(certificate): WithdrawnCa(
@@ -121,17 +121,17 @@ class DomainTrust:
         """Returns whether the key of a CA or root certificate has been withdrawn."""
         return bool(self.withdrawn) and certificate_key_hash(certificate) in self.withdrawn
 
-    def never_had(self, key_hash: bytes) -> bool:
+    def is_foreign_key(self, key_hash: bytes) -> bool:
         """Returns whether a CA key definitely never belonged to this domain. Always false once the withdrawn list is
         full.
         """
         known = {*map(certificate_key_hash, self.certificates), *self.withdrawn}
         return len(self.withdrawn) < MAX_WITHDRAWN and key_hash not in known
 
-    def misses_theft(self, key_hash: bytes) -> bool:
+    def is_uncompromised_key(self, key_hash: bytes) -> bool:
         """Returns whether a key is one of the domain's active or withdrawn CA keys and is not marked as compromised."""
         if (withdrawn := self.withdrawn.get(key_hash)) is not None:
-            return withdrawn.first_theft_ms(self.withdrawn.values()) is None
+            return withdrawn.earliest_compromise_ms(self.withdrawn.values()) is None
         return key_hash in map(certificate_key_hash, self.certificates)
 
 
@@ -185,10 +185,10 @@ def resolve_issuer_chain(
 def was_compromised_at(facts: Facts, domain: str, at_ms: int) -> bool:
     """Returns whether a compromised CA of the domain or an ancestor was still usable at `at_ms`."""
     return any(
-        ca.stolen_ms <= at_ms and (ca.withdraw_ms is None or at_ms <= ca.withdraw_ms)
+        ca.compromised_ms <= at_ms and (ca.withdraw_ms is None or at_ms <= ca.withdraw_ms)
         for trust in trust_on_path(facts, domain)
         for ca in trust.withdrawn.values()
-        if ca.stolen_ms is not None
+        if ca.compromised_ms is not None
     )
 
 
@@ -215,7 +215,7 @@ def audit_record(
 
 @functools.lru_cache(maxsize=CACHE_SIZE)
 def _decode_trust(raw: bytes) -> DomainTrust:
-    return DomainTrust.of(event_pb2.Event.FromString(raw).certificate_authority)
+    return DomainTrust.parse(event_pb2.Event.FromString(raw).certificate_authority)
 
 
 def _parse_certificates(certificates: Iterable[bytes], domain: str) -> Iterator[x509.Certificate]:

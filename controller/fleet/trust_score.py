@@ -201,32 +201,32 @@ class ConcernEvaluator:
 
     def __init__(self, facts: Facts, now_ms: int) -> None:
         self._facts, self._now_ms = facts, now_ms
-        self._verdict_on = functools.cache(
+        self._verify_component = functools.cache(
             functools.partial(verify_component, AdmissionPolicy(facts, now_ms))
         )
         self._is_revoked = functools.cache(functools.partial(is_issuer_revoked, facts))
 
-    def of_software(self, domain: str, installed: tuple[InstalledComponent, ...]) -> int:
+    def software_concerns(self, domain: str, installed: tuple[InstalledComponent, ...]) -> int:
         """Returns the concerns about a node's installed components."""
         return sum(
             {
-                _SOFTWARE_CONCERNS.get(self._verdict_on(domain, component)[0], 0)
+                _SOFTWARE_CONCERNS.get(self._verify_component(domain, component)[0], 0)
                 for component in installed
             }
         )
 
-    def of_issuer(self, issuer: str) -> int:
+    def issuer_concerns(self, issuer: str) -> int:
         """Returns the concerns about the CAs in a node's certificate chain."""
         return TrustConcern.AUTHORITY_REVOKED.bit * self._is_revoked(issuer)
 
-    def of_key_files(self, domain: str) -> int:
+    def key_file_concerns(self, domain: str) -> int:
         """Returns the concerns about a node that stores its keys in files.
 
         Rollouts can select nodes by score, so file keys only lower the score in domains that use TPMs.
         """
         return TrustConcern.KEYS_IN_FILES.bit * expects_tpms(self._facts, domain)
 
-    def of_age(
+    def add_age_concerns(
         self, concerns: Any, old_ms: Any, attested_until_ms: Any, known_until_ms: Any
     ) -> Any:
         """Returns `concerns` with the time-dependent concerns added.
@@ -282,14 +282,16 @@ def fill_trust(node: node_pb2.Node, facts: Facts, freshness: Freshness) -> None:
         facts, node.domain, node.name, bodies
     )
     evaluator = ConcernEvaluator(facts, freshness.now_ms)
-    concerns |= evaluator.of_issuer(issuer)
+    concerns |= evaluator.issuer_concerns(issuer)
     if node.trust.key_storage == supply_chain_pb2.KEY_STORAGE_FILES:
-        concerns |= evaluator.of_key_files(node.domain)
-    concerns |= evaluator.of_software(node.domain, list_installed_components(node.actual_state))
+        concerns |= evaluator.key_file_concerns(node.domain)
+    concerns |= evaluator.software_concerns(
+        node.domain, list_installed_components(node.actual_state)
+    )
     key = Key(node.domain, node.name, ACTUAL_STATE)
     report_ms = effective_ms(facts, key, report) if (report := facts.winner(key)) else 0
     known_until_ms = reported_until_ms(node, report_ms, freshness)
     expire_ms = node.trust.runtime_attestation.expire_time.ToMilliseconds()
     node.trust.MergeFrom(
-        build_trust_message(evaluator.of_age(concerns, old_ms, expire_ms, known_until_ms))
+        build_trust_message(evaluator.add_age_concerns(concerns, old_ms, expire_ms, known_until_ms))
     )

@@ -189,7 +189,7 @@ class Installation:
         return cls(domain, log=log, **options)
 
     @property
-    def settings_file(self) -> Path:
+    def config_file(self) -> Path:
         """The configuration file that the controller's systemd unit reads."""
         return self.config_dir / f"{self.domain}.toml"
 
@@ -199,23 +199,23 @@ class Installation:
         return self.data_root / self.domain
 
     @property
-    def unfinished(self) -> Path:
+    def staging_dir(self) -> Path:
         """The directory for temporary installation files. Its presence marks `data_dir` as not yet in use."""
         return self.data_dir / "unfinished"
 
-    def earlier_settings(self) -> ControllerConfig | None:
+    def load_existing_config(self) -> ControllerConfig | None:
         """Loads the existing configuration file, if there is one.
 
         Raises:
             click.ClickException: If its data directory no longer exists, as happens when the package is purged.
         """
-        if not self.settings_file.exists():
+        if not self.config_file.exists():
             return None
-        config = load_config(self.settings_file)
+        config = load_config(self.config_file)
         check_data_format(config.controller.data_dir)
         if not Path(config.controller.data_dir).exists():
             raise click.ClickException(
-                f"{self.settings_file} is left over from a previous installation: its data directory "
+                f"{self.config_file} is left over from a previous installation: its data directory "
                 f"{config.controller.data_dir} does not exist. Move the file elsewhere and rerun this "
                 "command; nothing was changed"
             )
@@ -229,13 +229,13 @@ class Installation:
         self.check_host()
         with as_service_user():
             self.check_log_files()
-            return self.log.checked_settings(self.domain)
+            return self.log.resolve_settings(self.domain)
 
     def check_log_files(self) -> None:
         """Raises `LogRequestRejected` if the controller will run in a systemd sandbox that hides a file needed
         for etcd.
         """
-        if is_service(self.settings_file):
+        if is_service(self.config_file):
             self.log.check_visible_to_unit()
 
     def check_host(self) -> None:
@@ -254,22 +254,22 @@ class Installation:
                     "with --config-dir, --data-root and --backup-dir. To try Souverix without root, run "
                     "`souverix-controller dev`."
                 )
-        if self.settings_file.exists():
-            raise click.ClickException(f"{self.settings_file} already exists; nothing was changed")
+        if self.config_file.exists():
+            raise click.ClickException(f"{self.config_file} already exists; nothing was changed")
         has_run = (self.data_dir / WITNESS_FILE).exists()
-        if has_run or (any(self.data_dir.glob("*")) and not self.unfinished.exists()):
+        if has_run or (any(self.data_dir.glob("*")) and not self.staging_dir.exists()):
             raise click.ClickException(
                 f"{self.data_dir} already contains controller data; nothing was changed"
             )
 
-    def begin(self) -> None:
+    def create_directories(self) -> None:
         """Creates the directories. Call `check_host` first."""
         for directory in (self.config_dir, self.data_root, self.backup_dir.parent):
             make_public_directory(directory)
         for directory in (self.data_dir, self.backup_dir):
             make_service_directory(directory, service_user_id())
         with as_service_user():
-            self.unfinished.mkdir(mode=0o700, exist_ok=True)
+            self.staging_dir.mkdir(mode=0o700, exist_ok=True)
 
     def record_token(self, token: Token) -> None:
         """Stores the join token's digest, so that `was_joined_with` can recognize a rerun of the same command."""
@@ -282,7 +282,7 @@ class Installation:
         with as_service_user():
             return file.exists() and file.read_bytes() == _token_digest(token)
 
-    def key_in_pkcs11(self) -> TlsKey | None:
+    def ensure_pkcs11_ca_key(self) -> TlsKey | None:
         """Opens or creates the CA key in its PKCS#11 token as the service user. Returns None without `--ca-key`."""
         if self.ca_key is None:
             return None
@@ -297,7 +297,7 @@ class Installation:
             shutil.rmtree(self.data_dir / KEY_DIRECTORY, ignore_errors=True)
             store = KeyStore(self.data_dir)
             seed_entry = seed_entry_name(controller_id_for_domain(self.domain))
-            store.begin(signer, {CA_ENTRY: ca_to_pem(ca), seed_entry: new_seed()})
+            store.initialize(signer, {CA_ENTRY: ca_to_pem(ca), seed_entry: new_seed()})
             self.write_certificate(store, ca, controller_id_for_domain(self.domain))
             store.write_roots(roots)
 
@@ -316,7 +316,7 @@ class Installation:
         path.chmod(0o644)
         return str(path)
 
-    def write_settings(
+    def write_config(
         self, backup_key: str, log: Mapping[str, Any], sections: Mapping[str, Mapping[str, Any]]
     ) -> None:
         """Writes the configuration file from the template plus `sections`. This must be the last file written."""
@@ -325,8 +325,8 @@ class Installation:
             "quoted_domain": self.domain,
             "data_dir": self.data_dir,
             "host": self.host,
-            "address": self.bound(self.port),
-            "enrollment_address": self.bound(self.enrollment_port),
+            "address": self.bind_address(self.port),
+            "enrollment_address": self.bind_address(self.enrollment_port),
             "backup_dir": self.backup_dir,
             "backup_key": backup_key,
         }
@@ -341,23 +341,23 @@ class Installation:
             if lines := _format_toml_lines(settings):
                 text += f"\n[{section}]\n{lines}"
         self.load_draft(text)
-        write_file(self.settings_file, text.encode(), private=True, replace=False)
+        write_file(self.config_file, text.encode(), private=True, replace=False)
 
     def load_draft(self, text: str) -> ControllerConfig:
         """Validates the configuration `text` by loading it as the service user, and returns the result."""
-        draft = self.unfinished / self.settings_file.name
+        draft = self.staging_dir / self.config_file.name
         with as_service_user():
             write_file(draft, text.encode(), private=True)
             return load_config(draft)
 
     def finish(self) -> None:
         """Makes the configuration file readable by the service and removes temporary files. Idempotent."""
-        if not self.unfinished.exists():
+        if not self.staging_dir.exists():
             return
         # Not world-readable, because a configuration copied from another replica may contain secret URLs.
-        grant_service_read_access(self.settings_file, service_user_id())
+        grant_service_read_access(self.config_file, service_user_id())
         with as_service_user():
-            shutil.rmtree(self.unfinished)
+            shutil.rmtree(self.staging_dir)
 
     def start(self) -> bool:
         """Starts the service and waits for it to respond. Returns False if the operator must start it manually.
@@ -366,13 +366,13 @@ class Installation:
         """
         self._explain_log()
         unit = f"souverix-controller@{self.domain}"
-        if self.no_start or not start_service(unit, self.settings_file):
+        if self.no_start or not start_service(unit, self.config_file):
             print_status(
-                f"start the controller with: souverix-controller run --config {self.settings_file}"
+                f"start the controller with: souverix-controller run --config {self.config_file}"
             )
             return False
         try:
-            asyncio.run(self._wait_until_it_answers())
+            asyncio.run(self._wait_until_ready())
         except JoinUnavailable as error:
             raise click.ClickException(
                 f"{unit} was started but is not responding ({error}); see journalctl --unit {unit}"
@@ -381,7 +381,7 @@ class Installation:
         return True
 
     def _explain_log(self) -> None:
-        log = load_config(self.settings_file).log
+        log = load_config(self.config_file).log
         if log.is_supervised_etcd:
             print_status(
                 f"the event log is stored in etcd: the controller supervises {log.etcd_binary}"
@@ -392,11 +392,11 @@ class Installation:
                 "systemctl disable --now etcd"
             )
 
-    async def _wait_until_it_answers(self) -> None:
+    async def _wait_until_ready(self) -> None:
         async def do_nothing(*_: object) -> None:
             """Does nothing. Connecting has already verified the listener's identity."""
 
-        address = self.bound(self.enrollment_port).replace(_ALL_ADDRESSES, "127.0.0.1")
+        address = self.bind_address(self.enrollment_port).replace(_ALL_ADDRESSES, "127.0.0.1")
         pinned = PinnedRoots(roots=read_roots(KeyStore(self.data_dir).tls_files.roots))
         deadline_s = time.monotonic() + self.wait_s
         while True:
@@ -407,7 +407,7 @@ class Installation:
                     raise
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def bound(self, port: int) -> str:
+    def bind_address(self, port: int) -> str:
         """Returns the bind address for a listener on `port`."""
         # Bind all addresses: a host name often resolves to loopback locally, and behind NAT the advertised address is
         # not assigned to any local interface.

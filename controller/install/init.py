@@ -89,7 +89,7 @@ def init_command(
     with report_errors():
         check_identity_name(admin)
         log = installation.preflight()
-        now, key = utc_now(), installation.key_in_pkcs11() or new_tls_key()
+        now, key = utc_now(), installation.ensure_pkcs11_ca_key() or new_tls_key()
         root = new_root(
             ensure_ca_key(root_ca_key, ask_pin) if root_ca_key else new_tls_key(),
             trust_domain,
@@ -100,7 +100,7 @@ def init_command(
         signing_key = ensure_signing_key(root_key, ask_pin) if root_key else SigningKey.generate()
         signer, root_signer = Ed25519Signer.generate(), Ed25519Signer(signing_key)
         genesis = create_genesis(root_signer, signer, controller_id_for_domain(domain), domain)
-        certificate = root.issue_authority(key.public_key(), domain, now)
+        certificate = root.issue_ca(key.public_key(), domain, now)
         ca = IssuingCa(key, (certificate, root.certificate))
         random_passphrase = secrets.token_urlsafe(PASSPHRASE_BYTES).encode()
         passphrase = (
@@ -120,7 +120,7 @@ def init_command(
                 f"{offline_dir} already exists; nothing was changed. If it is left over from an "
                 "interrupted `init`, delete it"
             )
-        installation.begin()
+        installation.create_directories()
         offline_dir.mkdir(mode=0o700, parents=True)
         write_ca(offline_dir, root.certificates, root_pem)
         for name, content in offline_files.items():
@@ -132,7 +132,7 @@ def init_command(
             "root_public_key": root_signer.public_key.hex(),
             "genesis": installation.write_public_file("genesis.bin", genesis.SerializeToString()),
         }
-        installation.write_settings(backup_key, log, {"trust": trust})
+        installation.write_config(backup_key, log, {"trust": trust})
         click.echo(token.text)
         installation.finish()
         roots = "the root keys or their URIs" if root_key or root_ca_key else "the root keys"

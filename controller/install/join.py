@@ -118,13 +118,13 @@ def join_command(
             installation = Installation.from_options(join_token.domain, **options)
             join_as_replica(join_token, installation, member_port, request_out, answer)
             return
-        join_token.require(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
+        join_token.require_kind(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
         for name in admins:
             check_identity_name(name)
         installation = Installation.from_options(join_token.details.name, **options)
         if not _has_joined(installation, join_token):
             log = installation.preflight()
-            installation.begin()
+            installation.create_directories()
             installation.record_token(join_token)
             signer, key = _ensure_pending_keys(installation)
             with as_service_user():
@@ -154,7 +154,7 @@ def join_command(
         installation.finish()
         print_status(
             f"{installation.domain} has joined as a child of {join_token.domain}; configuration: "
-            f"{installation.settings_file}"
+            f"{installation.config_file}"
         )
         if installation.start() and answer is None:
             asyncio.run(wait_until_in_sync(join_token, installation.wait_s))
@@ -163,13 +163,13 @@ def join_command(
 
 def _has_joined(installation: Installation, token: Token) -> bool:
     """Returns whether this host is already configured for the token's domain and federation."""
-    if (config := installation.earlier_settings()) is None:
+    if (config := installation.load_existing_config()) is None:
         return False
     credentials = read_credentials(config)
     return (
         credentials is not None
         and credentials.current.path == (*token.details.path, installation.domain)
-        and PinnedRoots.by(token).fingerprint in map(fingerprint, credentials.current.roots)
+        and PinnedRoots.from_token(token).fingerprint in map(fingerprint, credentials.current.roots)
     )
 
 
@@ -180,7 +180,7 @@ def _already_joined_error(installation: Installation, token: Token) -> JoinRejec
         f"this host is already the controller of {installation.domain}, so the token was not used.\n"
         f"If {token.domain} no longer knows this controller after a restore, keep it running, and run this at "
         f"{token.domain}: {admit}\n"
-        f"To discard this host's keys and data instead, stop the controller, move {installation.settings_file} and "
+        f"To discard this host's keys and data instead, stop the controller, move {installation.config_file} and "
         f"{installation.data_dir} elsewhere, and rerun this command."
     )
 
@@ -215,7 +215,7 @@ def _start_replacement(
 
 def _ensure_pending_keys(installation: Installation) -> tuple[Ed25519Signer, TlsKey]:
     """Loads or generates the signing key and the CA key. A retried join must present the same keys."""
-    directory, key = installation.unfinished, installation.key_in_pkcs11()
+    directory, key = installation.staging_dir, installation.ensure_pkcs11_ca_key()
     path = directory / "signing-key.pem"
     with as_service_user():
         if not path.exists():
@@ -228,9 +228,11 @@ def verify_grant(
 ) -> tuple[IssuingCa, tuple[x509.Certificate, ...]]:
     """Verifies the parent's grant against the token, and returns the new CA and the roots. Raises `JoinRejected`."""
     try:
-        roots = PinnedRoots.by(token).of([parse_der(der) for der in grant.roots], grant.successions)
+        roots = PinnedRoots.from_token(token).select_trusted(
+            [parse_der(der) for der in grant.roots], grant.successions
+        )
         chain = [parse_der(der) for der in grant.certificates[:-1]]
-        ca = IssuingCa.opened(key, chain, roots, utc_now())
+        ca = IssuingCa.from_chain(key, chain, roots, utc_now())
     except TrustError as error:
         raise JoinRejected(
             f"the parent's answer does not match this host's join request, or a clock is wrong: {error}"
@@ -251,7 +253,7 @@ def _write_config(
     by_file: bool,
 ) -> None:
     chain = grant.root_chain and installation.write_public_file("root-chain.bin", grant.root_chain)
-    installation.write_settings(
+    installation.write_config(
         grant.backup_key,
         log,
         {

@@ -69,7 +69,7 @@ class LogOptions:
     etcd_user: str | None = None
     etcd_password_file: str | None = None
 
-    def checked_settings(self, domain: str) -> dict[str, Any]:
+    def resolve_settings(self, domain: str) -> dict[str, Any]:
         """Verifies that this host can create a new log for `domain`, and returns the `[log]` settings.
 
         Changes nothing. Raises `click.UsageError` if options conflict, and `LogError` or `ConfigError` if etcd is

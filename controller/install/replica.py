@@ -97,10 +97,10 @@ def join_as_replica(
     if not _has_joined(installation, token):
         installation.check_host()
         log = _resolve_log_settings(token, installation, member_port)
-        installation.begin()
+        installation.create_directories()
         installation.record_token(token)
         with as_service_user():
-            key = _ensure_answer_key(installation.unfinished)
+            key = _ensure_answer_key(installation.staging_dir)
         request = join_pb2.JoinReplicaRequest(
             token=token.secret,
             recipient_public_key=key.public_key().public_bytes_raw(),
@@ -116,7 +116,7 @@ def join_as_replica(
             )
             return
         with as_service_user():
-            file = answer or (installation.unfinished / "answer").open("w+b")
+            file = answer or (installation.staging_dir / "answer").open("w+b")
         with file:
             if answer is None:
                 asyncio.run(download_replica_backup(token, request, file, installation.wait_s))
@@ -131,25 +131,25 @@ def join_as_replica(
     elif not installation.was_joined_with(token):
         raise JoinRejected(
             f"this host is already replica {token.details.name} of {token.domain}, so the token was "
-            f"not used. To join again, stop the controller, move {installation.settings_file} and "
+            f"not used. To join again, stop the controller, move {installation.config_file} and "
             f"{installation.data_dir} elsewhere, and rerun this command"
         )
     installation.finish()
     print_status(
-        f"replica {token.details.name} of {token.domain} has joined; configuration: {installation.settings_file}"
+        f"replica {token.details.name} of {token.domain} has joined; configuration: {installation.config_file}"
     )
     installation.start()
 
 
 def _has_joined(installation: Installation, token: Token) -> bool:
     """Returns whether this host is already configured as the replica in the token."""
-    if (config := installation.earlier_settings()) is None:
+    if (config := installation.load_existing_config()) is None:
         return False
     credentials = read_credentials(config)
     return (
         credentials is not None
         and credentials.current.path == tuple(token.details.path)
-        and PinnedRoots.by(token).fingerprint in map(fingerprint, credentials.current.roots)
+        and PinnedRoots.from_token(token).fingerprint in map(fingerprint, credentials.current.roots)
         and config.controller.replica == token.details.name
     )
 
@@ -218,13 +218,13 @@ def _install(
     config = installation.load_draft(text)
     with as_service_user():
         _write_data(reader, files, config)
-    write_file(installation.settings_file, text.encode(), private=True, replace=False)
+    write_file(installation.config_file, text.encode(), private=True, replace=False)
 
 
 def check_origin(ca: IssuingCa, files: dict[str, bytes], token: Token) -> None:
     """Raises `JoinRejected` unless the CA chains to the token's root CA or to a successor of that root."""
     bundle = TrustBundle.FromString(files.get(TRUST_BUNDLE, b""))
-    PinnedRoots.by(token).of(ca.certificates[-1:], bundle.successions)
+    PinnedRoots.from_token(token).select_trusted(ca.certificates[-1:], bundle.successions)
 
 
 def check_key_possession(ca: IssuingCa, files: dict[str, bytes], recipient: bytes) -> None:
@@ -262,7 +262,7 @@ def _write_keys(files: dict[str, bytes], token: Token, installation: Installatio
     shutil.rmtree(installation.data_dir / KEY_DIRECTORY, ignore_errors=True)
     store = KeyStore(installation.data_dir)
     store.install(files["keys.shared"])
-    ca = store.authority(utc_now())
+    ca = store.load_ca(utc_now())
     if ca is None or ca.path != tuple(token.details.path):
         raise JoinRejected(f"the answer does not contain the CA of domain {token.domain}")
     store.write_roots(parse_pem(files["keys.roots"]))
@@ -281,8 +281,8 @@ def _adapt_config(text: str, token: Token, installation: Installation, log: dict
         "controller": {"replica": token.details.name, "data_dir": str(installation.data_dir)},
         "listen": {
             "host": installation.host,
-            "address": installation.bound(installation.port),
-            "enrollment_address": installation.bound(installation.enrollment_port),
+            "address": installation.bind_address(installation.port),
+            "enrollment_address": installation.bind_address(installation.enrollment_port),
         },
         "log": log,
         # Remove the file settings, because the replica reads these keys and certificates from its key store.
@@ -296,7 +296,7 @@ def _adapt_config(text: str, token: Token, installation: Installation, log: dict
         address = leader_config.get(section, {}).get(name, "")
         if advertised_address(address, "") and not is_loopback(parse_host(address)):
             port = int(address.rpartition(":")[2])
-            changes.setdefault(section, {})[name] = installation.bound(port)
+            changes.setdefault(section, {})[name] = installation.bind_address(port)
     return with_settings(text, changes)
 
 

@@ -105,9 +105,9 @@ def restore_command(file: Path, path: Path, key_file: BinaryIO | None) -> None:
         for target in (entry for entry in referenced_files if entry not in writable_files):
             data = files.get(target.setting)
             if target.path.exists():
-                restored.kept += [target] if data is not None else []
+                restored.existing_files += [target] if data is not None else []
             elif data is None:
-                restored.missing += (
+                restored.missing_files += (
                     [target] if not target.is_optional or target.setting in omitted_settings else []
                 )
             elif not write_to_config_dir(target, data, path.absolute().parent, service.user_id):
@@ -180,9 +180,9 @@ def _print_restored(restored: RestoreResult, config: ControllerConfig) -> None:
             "this replica is the first member of a new etcd cluster. Add the other replicas with "
             "`join` instead of restoring them"
         )
-    for file in (entry for entry in restored.kept if entry.setting != MOVES_SETTING):
+    for file in (entry for entry in restored.existing_files if entry.setting != MOVES_SETTING):
         click.echo(f"  {file.setting}: kept the existing file {file.path}")
-    for file in restored.missing:
+    for file in restored.missing_files:
         click.echo(
             f"  {file.setting}: {file.path} is missing and is not in the backup; restore it manually"
         )

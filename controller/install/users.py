@@ -48,7 +48,7 @@ def issue_user_command(name: str, config: Path, out: Path) -> None:
         settings, now, key = load_config(config), utc_now(), new_tls_key()
         check_data_format(settings.controller.data_dir)
         credentials = read_credentials(settings)
-        ca = KeyStore(settings.controller.data_dir).authority(now)
+        ca = KeyStore(settings.controller.data_dir).load_ca(now)
         if ca is None and settings.ca and (files := configured_ca(settings.ca)):
             ca = files.current(now)
         if ca is None or credentials is None:

@@ -70,7 +70,7 @@ class AdmissionSlots:
         self._is_scheduled = False
 
     @contextlib.asynccontextmanager
-    async def take(self, stage: ReconnectStage) -> AsyncIterator[None]:
+    async def acquire(self, stage: ReconnectStage) -> AsyncIterator[None]:
         """Waits for a slot and holds it until the block exits or `MAX_HOLD_S` elapses."""
         loop = asyncio.get_running_loop()
         slot: asyncio.Future[None] = loop.create_future()
@@ -132,12 +132,12 @@ class AdmissionQueue:
     def __init__(
         self, links: Links, behind_per_s: float | None, in_sync_per_s: float | None
     ) -> None:
-        self.places = AdmissionSlots()
+        self.slots = AdmissionSlots()
         self._links = links
-        self._behind = _RateLimit(behind_per_s) if behind_per_s else None
-        self._in_sync = _RateLimit(in_sync_per_s) if in_sync_per_s else None
+        self._backlog_limiter = _RateLimit(behind_per_s) if behind_per_s else None
+        self._in_sync_limiter = _RateLimit(in_sync_per_s) if in_sync_per_s else None
         self._waiting: dict[Hashable, asyncio.Timeout] = {}
-        self._calm = TokenBucket(STORM_PER_S, STORM_PER_S, time.monotonic())
+        self._storm_detector = TokenBucket(STORM_PER_S, STORM_PER_S, time.monotonic())
 
     @property
     def waiting(self) -> int:
@@ -153,27 +153,30 @@ class AdmissionQueue:
         Raises:
             ConnectionRejected: If the hello is replaced, the queue is full, or the agent is about to time out.
         """
-        key, rate = (caller, hello.node), self._behind if is_behind else self._in_sync
+        key, rate = (
+            (caller, hello.node),
+            self._backlog_limiter if is_behind else self._in_sync_limiter,
+        )
         previous_timeout = self._waiting.pop(key, None)
         if previous_timeout is not None and not previous_timeout.expired():
             previous_timeout.reschedule(asyncio.get_running_loop().time())
-        wait_s = self._wait_s(hello)
+        wait_s = self._remaining_wait_s(hello)
         if wait_s <= 0 or len(self._waiting) >= MAX_WAITING:
-            raise self._busy(hello.node, rate)
+            raise self._busy_error(hello.node, rate)
         timeout = self._waiting[key] = asyncio.timeout(wait_s)
         try:
             async with timeout:
                 if rate is not None:
                     await rate.wait()
-                async with self.places.take(ReconnectStage.HELLO):
+                async with self.slots.acquire(ReconnectStage.HELLO):
                     return
         except TimeoutError:
-            raise self._busy(hello.node, rate) from None
+            raise self._busy_error(hello.node, rate) from None
         finally:
             if self._waiting.get(key) is timeout:
                 del self._waiting[key]
 
-    def _wait_s(self, hello: nodelink_pb2.AgentHello) -> float:
+    def _remaining_wait_s(self, hello: nodelink_pb2.AgentHello) -> float:
         """Returns how many more seconds a hello frame may stay queued.
 
         During a reconnect storm, the frame has already spent time in gRPC's queue, which does not expose a request's
@@ -183,10 +186,10 @@ class AdmissionQueue:
         timeout_s = hello.handshake_timeout.seconds or DEFAULT_HANDSHAKE_TIMEOUT_S
         wait_s = min(max(WAIT_FRACTION * timeout_s - HANDSHAKE_RESERVE_S, MIN_RETRY_S), MAX_WAIT_S)
         age_s = time.time() - hello.clock.seconds - hello.clock.nanos / 1e9
-        is_storm = not self._calm.take(time.monotonic())
+        is_storm = not self._storm_detector.take(time.monotonic())
         return wait_s - age_s if is_storm and 0 < age_s < timeout_s else wait_s
 
-    def _busy(self, node: str, rate: _RateLimit | None) -> ConnectionRejected:
+    def _busy_error(self, node: str, rate: _RateLimit | None) -> ConnectionRejected:
         """Builds a BUSY rejection with a random retry delay, spread over the time needed to admit all offline nodes."""
         offline_count = max(self._links.timing.nodes - len(self._links), len(self._waiting) + 1)
         per_s = RECONNECTS_PER_S if rate is None else min(rate.per_s, RECONNECTS_PER_S)

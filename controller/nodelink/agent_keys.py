@@ -60,7 +60,7 @@ def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str,
     if revocations.find((), identity.domain, identity.principal, start_s, fingerprints) is not None:
         return False
     # If any other certificate of the node was revoked after the binding, the node might be using that certificate.
-    revoked_ms = revocations.revoked_singly_ms(identity.domain, identity.principal)
+    revoked_ms = revocations.last_certificate_revocation_ms(identity.domain, identity.principal)
     return revoked_ms < pin.time.ToMilliseconds()
 
 
@@ -119,7 +119,7 @@ def draft_pin(
         pin.certificate = details["certificate"] = certificate_owner.fingerprint
         pin.certificate_identity = str(certificate_owner.identity)
         pin.certificate_renewed_from.extend(certificate_owner.renewed_from)
-        pin.certificate_lineage_start_time.seconds = certificate_owner.began_s
+        pin.certificate_lineage_start_time.seconds = certificate_owner.lineage_start_s
     mark = proposal.mark()  # The same request may have created the node.
     proposal.write(domain, f"nodes/{node}", AGENT_KEY, pin, principal=controller)
     write_audit(
@@ -195,7 +195,7 @@ def draft_trust_chain(
         issuer_domain=certificate_owner.domain,
         serial_number=f"{certificates[0].serial_number:x}",
         renewed_from=certificate_owner.renewed_from,
-        lineage_start_time=timestamp(certificate_owner.began_s * 1000),
+        lineage_start_time=timestamp(certificate_owner.lineage_start_s * 1000),
     )
     principal = f"controller:{proposal.identity.controller}"
     proposal.write(domain, f"nodes/{node}", TRUST_CHAIN, chain, principal=principal)

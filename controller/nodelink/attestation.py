@@ -89,8 +89,8 @@ class AttestationScheduler:
         self._challenges = Challenges()
         self._counters = LastCounters()
         #: Cached until an artifact changes. Each sweep also clears the cache, because artifact verdicts expire.
-        self._released: ReleasedPrograms | None = None
-        self._refusals = RejectionAuditQueue(time.monotonic())
+        self._released_programs: ReleasedPrograms | None = None
+        self._rejections = RejectionAuditQueue(time.monotonic())
         #: Contains at most one answer per node, because an answer consumes its challenge.
         self._answers: deque[_ChallengeResponse] = deque()
         #: When each connected node is due for its next challenge.
@@ -103,22 +103,22 @@ class AttestationScheduler:
         """Schedules an immediate challenge. A locked session is skipped; this method is called again on unlock."""
         if link.session.is_unlocked:
             link.awaits_challenge = True
-            self._put_due(link.node, time.monotonic())
+            self._schedule_challenge(link.node, time.monotonic())
 
     def link_closed(self, link: Link) -> None:
         """Drops the open and scheduled challenges of a node that has disconnected."""
         self._challenges.drop(link.node)
         self._deadlines.drop(link.node)
 
-    def answered(
+    def on_statement(
         self, link: Link, statement: nodelink_pb2.AttestationStatement, source: str
     ) -> None:
         """Queues a statement for verification, or rejects it if it matches no open challenge on this link."""
         nonce, now_s = statement.nonce, time.monotonic()
         try:
-            challenge = self._challenges.take(link.node, link.session.token, nonce, now_s)
+            challenge = self._challenges.consume(link.node, link.session.token, nonce, now_s)
         except StatementRejected as error:
-            self._refuse(link.node, link.domain, error, source)
+            self._reject(link.node, link.domain, error, source)
             return
         self._answers.append(_ChallengeResponse(challenge, link.domain, statement, source))
         self._wake.set()
@@ -130,7 +130,7 @@ class AttestationScheduler:
         self._challenges.clear()
         self._answers.clear()
         self._deadlines.clear()
-        self._counters, self._released = LastCounters(), None
+        self._counters, self._released_programs = LastCounters(), None
         with self._replica.changes.listen(self._on_commit):
             for link in self._links:
                 self.link_opened(link)
@@ -138,13 +138,13 @@ class AttestationScheduler:
             while True:
                 self._wake.clear()
                 now_s = time.monotonic()
-                self._challenge_due(now_s)
-                submissions = self._unanswered(now_s) + self._take_answers()
+                self._send_due_challenges(now_s)
+                submissions = self._collect_timeouts(now_s) + self._verify_answers()
                 if now_s >= next_sweep_s:
-                    next_sweep_s, self._released = now_s + SWEEP_INTERVAL_S, None
-                    submissions += self._expired()
-                await self._write(journal, submissions)
-                if rejections := self._refusals.take():
+                    next_sweep_s, self._released_programs = now_s + SWEEP_INTERVAL_S, None
+                    submissions += self._collect_expired()
+                await self._commit_results(journal, submissions)
+                if rejections := self._rejections.drain():
                     await commit(journal, lambda p, batch=rejections: draft_rejections(p, batch))  # type: ignore[misc]
                 # Yield explicitly, because the wait below may return without suspending.
                 await asyncio.sleep(0)
@@ -153,10 +153,10 @@ class AttestationScheduler:
     async def _wait(self, until_s: float) -> None:
         if self._answers:
             return
-        next_s = self._deadlines.next_at()
+        next_s = self._deadlines.next_deadline()
         if next_s is not None and not self._challenges.is_full:
             until_s = min(until_s, next_s)
-        ends_s = self._challenges.ends_s()
+        ends_s = self._challenges.next_expiry_s()
         if ends_s is not None:
             until_s = min(until_s, ends_s)
         try:
@@ -167,16 +167,16 @@ class AttestationScheduler:
 
     def _on_commit(self, applied: AppliedCommit) -> None:
         """Schedules challenges after a commit that changes the attestation requirements or requests an attestation."""
-        for key in applied.of(ATTESTATION_TRIGGER):
+        for key in applied.keys_for(ATTESTATION_TRIGGER):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None:
                 self.link_opened(link)
-        if applied.authority_changed or applied.of(ATTESTATION_POLICY):
-            self._released = None
+        if applied.authority_changed or applied.keys_for(ATTESTATION_POLICY):
+            self._released_programs = None
             for link in self._links:
                 self.link_opened(link)
         elif self._changes_programs(applied):
-            self._released = None
+            self._released_programs = None
             for link in self._links:
                 if (
                     KERNEL
@@ -190,30 +190,30 @@ class AttestationScheduler:
         specs = (
             ARTIFACT.read(self._replica.state, key.domain, key.subject)
             for aspect in aspects
-            for key in applied.of(aspect)
+            for key in applied.keys_for(aspect)
             if key.subject.startswith("artifacts/")
         )
-        return bool(applied.of(SUPPLY_POLICY)) or any(
+        return bool(applied.keys_for(SUPPLY_POLICY)) or any(
             spec.measurements.kernels or spec.measurements.boot_loaders for spec in specs if spec
         )
 
     # Challenges.
 
-    def _put_due(self, node: str, at_s: float) -> None:
+    def _schedule_challenge(self, node: str, at_s: float) -> None:
         self._deadlines.put(node, at_s)
         self._wake.set()
 
-    def _challenge_due(self, now_s: float) -> None:
+    def _send_due_challenges(self, now_s: float) -> None:
         for _ in range(BATCH_SIZE):
-            node = None if self._challenges.is_full else self._deadlines.take(now_s)
+            node = None if self._challenges.is_full else self._deadlines.pop_due(now_s)
             if node is None:
                 return
             link = self._links.get(node)
             if link is not None and link.is_open and link.session.is_unlocked:
-                self._challenge(link, now_s)
+                self._send_challenge(link, now_s)
         self._wake.set()
 
-    def _challenge(self, link: Link, now_s: float) -> None:
+    def _send_challenge(self, link: Link, now_s: float) -> None:
         state, link.awaits_challenge = self._replica.state, False
         trigger_ms = pending_trigger_ms(state, link.domain, f"nodes/{link.node}")
         if (
@@ -225,13 +225,13 @@ class AttestationScheduler:
         controller = self._replica.config.controller.id
         attester = Attester(controller, link.node, link.source, link.run)
         token, boot = link.session.token, read_known_boot(state, link.domain, link.node)
-        self._challenges.make(Challenge(nonce, attester, token, now_s, trigger_ms, known_boot=boot))
+        self._challenges.add(Challenge(nonce, attester, token, now_s, trigger_ms, known_boot=boot))
         frame = nodelink_pb2.AttestationChallenge(
             nonce=nonce, boot_digest=boot.digest if boot else b""
         )
         link.send(nodelink_pb2.ConnectResponse(attestation_challenge=frame))
 
-    def _challenge_again(self, node: str, domain: str) -> None:
+    def _schedule_next_challenge(self, node: str, domain: str) -> None:
         expected = resolve_attestation_policy(self._replica.state, domain)
         if (
             expected.has_expectations
@@ -240,17 +240,19 @@ class AttestationScheduler:
         ):
             # Jitter does not need cryptographic randomness.
             jitter_factor = 1 - JITTER * random.random()  # noqa: S311
-            self._put_due(node, time.monotonic() + expected.interval_ms / 1000 * jitter_factor)
+            self._schedule_challenge(
+                node, time.monotonic() + expected.interval_ms / 1000 * jitter_factor
+            )
 
     # Evidence.
 
-    def _unanswered(self, now_s: float) -> list[Submission]:
+    def _collect_timeouts(self, now_s: float) -> list[Submission]:
         """Returns a SILENT submission for each connected node whose challenge timed out, and reschedules the node."""
         submissions = []
-        for node in self._challenges.unanswered(now_s, self._is_delayed):
+        for node in self._challenges.expire_unanswered(now_s, self._is_delayed):
             link = self._links.get(node)
             if link is not None:
-                self._challenge_again(node, link.domain)
+                self._schedule_next_challenge(node, link.domain)
                 submissions.append(Submission(node, link.domain, AttestationEvidence.SILENT))
         return submissions
 
@@ -259,16 +261,16 @@ class AttestationScheduler:
         link, now_s = self._links.get(challenge.attester.node), time.monotonic()
         if link is None:
             return False
-        since_s = max(challenge.made_s, link.flow.last_progress_s)
+        since_s = max(challenge.created_s, link.flow.last_progress_s)
         return now_s - since_s < link.flow.path.silence_limit_s(CHALLENGE_TTL_S)
 
-    def _take_answers(self) -> list[Submission]:
+    def _verify_answers(self) -> list[Submission]:
         """Verifies a batch of queued statements and returns the valid ones. Invalid statements are rejected."""
         submissions, state = [], self._replica.state
         for _ in range(min(BATCH_SIZE, len(self._answers))):
             challenge, domain, statement, source = self._answers.popleft()
             node = challenge.attester.node
-            self._challenge_again(node, domain)
+            self._schedule_next_challenge(node, domain)
             try:
                 submissions.append(
                     verify_challenge_response(
@@ -276,10 +278,10 @@ class AttestationScheduler:
                     )
                 )
             except StatementRejected as error:
-                self._refuse(node, domain, error, source)
+                self._reject(node, domain, error, source)
         return submissions
 
-    def _expired(self) -> list[Submission]:
+    def _collect_expired(self) -> list[Submission]:
         """Returns a batch of AGED submissions for nodes whose attestation has expired, according to the read model."""
         if not self._replica.steady_clock.has_recovered():
             return []
@@ -293,7 +295,7 @@ class AttestationScheduler:
         )
         submissions = []
         for row in rows.tolist():
-            node = columns.ids.id_of(row)
+            node = columns.ids.id_at(row)
             home = find_node_home(state, f"nodes/{node}")
             if home is not None and home.domain in own_domains:
                 submissions.append(Submission(node, home.domain, AttestationEvidence.AGED))
@@ -301,11 +303,11 @@ class AttestationScheduler:
                 break
         return submissions
 
-    async def _write(self, journal: Journal, submissions: list[Submission]) -> None:
+    async def _commit_results(self, journal: Journal, submissions: list[Submission]) -> None:
         """Evaluates submissions and commits any changes. Most statements only confirm the recorded result."""
         state, now_ms = self._replica.state, self._replica.steady_clock.now_ms()
         controller = self._replica.config.controller.id
-        released_programs = self._released = self._released or ReleasedPrograms(
+        released_programs = self._released_programs = self._released_programs or ReleasedPrograms(
             AdmissionPolicy(state, now_ms)
         )
         decisions = [
@@ -330,7 +332,10 @@ class AttestationScheduler:
         if failed:
             # The desired version may have been installed manually. Record it as planned before deciding again.
             desired = DesiredStates(state)
-            planned = [PlannedApply(e.domain, e.node, desired.of(e.domain, e.node)) for e in failed]
+            planned = [
+                PlannedApply(e.domain, e.node, desired.resolve_spec(e.domain, e.node))
+                for e in failed
+            ]
             await record_planned_updates(journal, state, desired, planned)
 
         def draft(proposal: Proposal) -> None:
@@ -344,8 +349,8 @@ class AttestationScheduler:
         if changed:
             await commit(journal, draft)
 
-    def _refuse(self, node: str, domain: str, error: StatementRejected, source: str) -> None:
-        if self._refusals.note(node, domain, error, source, time.monotonic()):
+    def _reject(self, node: str, domain: str, error: StatementRejected, source: str) -> None:
+        if self._rejections.add(node, domain, error, source, time.monotonic()):
             _log.warning(
                 "attestation statement rejected", extra={"node": node, "cause": error.message}
             )

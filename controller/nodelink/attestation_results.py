@@ -52,7 +52,7 @@ class RejectionAuditQueue:
         self._audited: OrderedDict[tuple[str, str], float] = OrderedDict()
         self._waiting: list[DomainAuditRecord] = []
 
-    def note(
+    def add(
         self, node: str, domain: str, error: StatementRejected, source: str, now_s: float
     ) -> bool:
         """Queues an audit entry unless it is a duplicate or rate-limited. Returns whether the entry was queued.
@@ -79,7 +79,7 @@ class RejectionAuditQueue:
         self._waiting.append((domain, record))
         return True
 
-    def take(self) -> list[DomainAuditRecord]:
+    def drain(self) -> list[DomainAuditRecord]:
         """Removes and returns all queued entries."""
         waiting, self._waiting = self._waiting, []
         return waiting
@@ -117,17 +117,17 @@ def draft_decision(
     failed = state is Integrity.FAILED
     recovered = attestation.previous_state == int(Integrity.FAILED)
     if request is None and not (
-        not attestation.renewal and (failed or recovered or decision.updated)
+        not attestation.renewal and (failed or recovered or decision.updated_registers)
     ):
         # Routine results need no audit entry in addition to the attestation event.
         return
     outcome = audit_pb2.AUDIT_OUTCOME_DENIED if failed else audit_pb2.AUDIT_OUTCOME_ALLOWED
     detail = f"{state.name}: {format_findings(attestation) or attestation.reason}"
-    if decision.updated and decision.new_baseline is not None:
+    if decision.updated_registers and decision.new_baseline is not None:
         latest_update = max(
             decision.new_baseline.updates, key=lambda update: update.accept_time.ToMilliseconds()
         )
-        detail = f"{state.name}: {_format_update(latest_update, decision.updated)}"
+        detail = f"{state.name}: {_format_update(latest_update, decision.updated_registers)}"
     detail += "; the node is quarantined" if request is not None else ""
     record = _build_audit_record(submission.node, domain, outcome, attestation.reason, detail)
     write_audit(proposal, record, domain=domain)
@@ -148,8 +148,8 @@ def baseline_message(
     message.updates.extend(baseline.updates)
     message.previous.extend(baseline.previous)
     message.boot_digest = baseline.boot_digest
-    if baseline.step_back_ms:
-        message.counter_regression_time.FromMilliseconds(baseline.step_back_ms)
+    if baseline.counter_regression_ms:
+        message.counter_regression_time.FromMilliseconds(baseline.counter_regression_ms)
     return message
 
 

@@ -76,41 +76,43 @@ class NodeBudgets:
         #: One entry per authenticated node.
         self._uploads_paid_ms: dict[str, float] = {}
 
-    def for_reports(self, facts: Facts, domain: str, node: str, now_ms: int) -> BudgetAccount:
+    def report_account(self, facts: Facts, domain: str, node: str, now_ms: int) -> BudgetAccount:
         """Returns a node's report account as of `now_ms` (Unix time).
 
         The caller must store the updated `paid_until_ms` with every report that it writes.
         """
-        paid_ms = self._recorded_ms(facts, domain, node, now_ms)
-        return self._account(node, paid_ms, MAX_REPORT_CREDIT_BYTES, now_ms)
+        paid_ms = self._read_paid_until_ms(facts, domain, node, now_ms)
+        return self._build_account(node, paid_ms, MAX_REPORT_CREDIT_BYTES, now_ms)
 
     def upload_wait_s(self, domain: str, node: str) -> float:
         """Returns the seconds until a node may upload more data, or 0 if it may upload now."""
-        return self._for_uploads(domain, node).wait_s
+        return self._upload_account(domain, node).wait_s
 
     def charge_upload(self, domain: str, node: str, size_bytes: int) -> None:
         """Charges an upload to a node's budget."""
-        account = self._for_uploads(domain, node)
+        account = self._upload_account(domain, node)
         account.charge(size_bytes + UPLOAD_COST_BYTES)
         self._uploads_paid_ms[node] = account.paid_until_ms
 
-    def _for_uploads(self, domain: str, node: str) -> BudgetAccount:
+    def _upload_account(self, domain: str, node: str) -> BudgetAccount:
         now_ms, paid_ms = wall_clock_ms(), self._uploads_paid_ms.get(node)
-        if paid_ms is None or paid_ms > self._latest_ms(now_ms):
-            paid_ms = min(now_ms, self._recorded_ms(self._replica.state, domain, node, now_ms))
-        return self._account(node, paid_ms, MAX_UPLOAD_CREDIT_BYTES, now_ms)
+        if paid_ms is None or paid_ms > self._max_paid_until_ms(now_ms):
+            paid_ms = min(
+                now_ms, self._read_paid_until_ms(self._replica.state, domain, node, now_ms)
+            )
+        return self._build_account(node, paid_ms, MAX_UPLOAD_CREDIT_BYTES, now_ms)
 
-    def _account(
+    def _build_account(
         self, node: str, paid_ms: float, max_credit_bytes: int, now_ms: int
     ) -> BudgetAccount:
         paid_ms = max(paid_ms, now_ms - max_credit_bytes / self._bytes_per_ms)
         now_s = time.monotonic()
-        measurements = self._replica.connectivity.measured(node, now_s)
+        measurements = self._replica.connectivity.get_measurements(node, now_s)
         if measurements is not None and measurements.in_sync_s is not None:
             paid_ms = max(paid_ms, now_ms - (now_s - measurements.in_sync_s) * 1000)
         return BudgetAccount(self._bytes_per_ms, self._burst_bytes, now_ms, paid_ms)
 
-    def _recorded_ms(self, facts: Facts, domain: str, node: str, now_ms: int) -> float:
+    def _read_paid_until_ms(self, facts: Facts, domain: str, node: str, now_ms: int) -> float:
         """Returns the node's recorded `paid_until_ms`, or its creation time if it has never reported."""
         times: list[int] = []
         for aspect in (*REPORTED_ASPECTS, EXISTENCE):
@@ -119,8 +121,9 @@ class NodeBudgets:
             if write is not None and (aspect != EXISTENCE or not times):
                 times.append(write.event().report_paid_until_ms or effective_ms(facts, key, write))
         return max(
-            (time_ms for time_ms in times if time_ms <= self._latest_ms(now_ms)), default=now_ms
+            (time_ms for time_ms in times if time_ms <= self._max_paid_until_ms(now_ms)),
+            default=now_ms,
         )
 
-    def _latest_ms(self, now_ms: int) -> float:
+    def _max_paid_until_ms(self, now_ms: int) -> float:
         return now_ms + (self._burst_bytes + MAX_OVERDRAFT_BYTES) / self._bytes_per_ms

@@ -92,9 +92,9 @@ class Dispatcher:
         self._inbox: deque[DelivererInput] = deque()
         self._changed_commands: deque[tuple[str, str]] = deque()
         self._wake = asyncio.Event()
-        self._start_over = False
+        self._needs_rebuild = False
         self._has_dropped_inputs = False
-        self._knows_past = True
+        self._has_recovered = True
         self._domains: frozenset[str] = frozenset()
         #: None while the deliverer is being rebuilt.
         self._deliverer: Deliverer | None = None
@@ -107,24 +107,24 @@ class Dispatcher:
 
     def link_opened(self, link: Link) -> None:
         """Marks a node as reachable after it connects or is unlocked. Locked sessions are ignored."""
-        if self._may_be_sent(link):
-            self._put(_build_link_opened(link))
+        if self._can_send_commands(link):
+            self._enqueue(_build_link_opened(link))
 
     def link_closed(self, link: Link) -> None:
         """Marks a node as unreachable."""
-        self._put(LinkClosed(link.node))
+        self._enqueue(LinkClosed(link.node))
 
-    def answered(self, link: Link, result: nodelink_pb2.CommandResult) -> None:
+    def on_result(self, link: Link, result: nodelink_pb2.CommandResult) -> None:
         """Queues a node's command result for processing."""
         answer = answer_from_result(result)
         if answer is not None:
             target = DeliveryTarget(link.domain, result.command_id, link.node)
-            self._traces.answered(target, result)
-            self._put(Answered(target, answer, None))
+            self._traces.record_result(target, result)
+            self._enqueue(Answered(target, answer, None))
 
     def has_work_for(self, link: Link) -> bool:
         """Returns whether a command or cancellation may be about to be sent over the link."""
-        if not self._may_be_sent(link):
+        if not self._can_send_commands(link):
             return False
         if self._deliverer is None or self._changed_commands:
             return True
@@ -142,10 +142,10 @@ class Dispatcher:
         with contextlib.ExitStack() as listeners:
             listeners.enter_context(self._replica.changes.listen(self._on_commit))
             if self._replica.telemetry.is_on:
-                listeners.enter_context(self._replica.changes.listen(self._traces.note))
+                listeners.enter_context(self._replica.changes.listen(self._traces.on_commit))
             deliverer = await self._new_deliverer(journal, {})
             while True:
-                if self._start_over or self._knows_past != self._clock.has_recovered():
+                if self._needs_rebuild or self._has_recovered != self._clock.has_recovered():
                     link_ids = {} if self._has_dropped_inputs else deliverer.link_ids()
                     deliverer = await self._new_deliverer(journal, link_ids)
                 self._desired = DesiredStates(self._replica.state)
@@ -154,9 +154,9 @@ class Dispatcher:
                     effects += deliverer.step(item, self._clock.now_ms())
                 effects += deliverer.tick(self._clock.now_ms())
                 self._deliverer, self._effects = deliverer, effects
-                await self._apply(journal, effects)
+                await self._apply_effects(journal, effects)
                 self._effects = []
-                deliverer.committed()
+                deliverer.mark_committed()
                 await self._wait_until(deliverer.next_due_ms())
 
     async def _new_deliverer(
@@ -164,8 +164,8 @@ class Dispatcher:
     ) -> Deliverer:
         """Builds a deliverer from the replicated state and open links. `link_ids` comes from the previous deliverer."""
         state = self._replica.state
-        self._start_over, self._deliverer = False, None
-        self._knows_past = self._clock.has_recovered()
+        self._needs_rebuild, self._deliverer = False, None
+        self._has_recovered = self._clock.has_recovered()
         answers = [item for item in self._inbox if isinstance(item, Answered)]
         if len(answers) >= MAX_INBOX // 2:
             answers, link_ids = [], {}
@@ -179,22 +179,24 @@ class Dispatcher:
             self._accepts_action,
             self._is_returning,
             self._may_change,
-            has_recovered=self._knows_past,
+            has_recovered=self._has_recovered,
             admits=lambda command: self._desired.admits(command.domain, command.action),
         )
         effects: list[Effect] = []
         commands = [(write.stamp, key) for key, write in _iter_commands(state, self._domains)]
         for number, (_, key) in enumerate(sorted(commands), 1):
-            command_seen = self._seen(key.domain, key.subject.partition("/")[2], journal, link_ids)
+            command_seen = self._load_command(
+                key.domain, key.subject.partition("/")[2], journal, link_ids
+            )
             if command_seen is not None:
                 effects += deliverer.step(command_seen, self._clock.now_ms())
             if number % FACTS_PER_SLICE == 0:
                 await asyncio.sleep(0)
-        for link in filter(self._may_be_sent, self._links):
+        for link in filter(self._can_send_commands, self._links):
             effects += deliverer.step(_build_link_opened(link), self._clock.now_ms())
         _log.info("command dispatch started", extra={"open": deliverer.open_count()})
-        await self._apply(journal, effects)
-        deliverer.committed()
+        await self._apply_effects(journal, effects)
+        deliverer.mark_committed()
         return deliverer
 
     def _on_commit(self, applied: AppliedCommit) -> None:
@@ -203,16 +205,16 @@ class Dispatcher:
             controller = self._replica.config.controller.id
             domains = delivered_domains(self._replica.state.authority, controller)
             if domains != self._domains:
-                self._start_over = True
+                self._needs_rebuild = True
                 self._wake.set()
-        for key in applied.of(COMMAND, COMMAND_CANCEL):
+        for key in applied.keys_for(COMMAND, COMMAND_CANCEL):
             if key.domain in self._domains:
                 self._changed_commands.append((key.domain, key.subject.partition("/")[2]))
                 self._wake.set()
 
-    def _put(self, item: DelivererInput) -> None:
+    def _enqueue(self, item: DelivererInput) -> None:
         if len(self._inbox) >= MAX_INBOX:
-            self._start_over = self._has_dropped_inputs = True
+            self._needs_rebuild = self._has_dropped_inputs = True
         else:
             self._inbox.append(item)
         self._wake.set()
@@ -222,24 +224,24 @@ class Dispatcher:
         for _ in range(min(len(self._inbox), MAX_INPUTS_PER_ROUND)):
             item = self._inbox.popleft()
             if isinstance(item, Answered) and not deliverer.is_open(item.target):
-                record = self._recorded(item.target)
+                record = self._load_delivery(item.target)
                 item = replace(item, recorded=record[0] if record else None)
             yield item
         for _ in range(min(len(self._changed_commands), MAX_INPUTS_PER_ROUND)):
             domain, command_id = self._changed_commands.popleft()
-            command_seen = self._seen(domain, command_id, journal, {})
+            command_seen = self._load_command(domain, command_id, journal, {})
             if command_seen is not None:
                 yield command_seen
                 if command_seen.cancel_requested:
                     yield CancelSeen(domain, command_id)
 
     async def _wait_until(self, due_ms: int | None) -> None:
-        if self._inbox or self._changed_commands or self._start_over:
+        if self._inbox or self._changed_commands or self._needs_rebuild:
             await asyncio.sleep(0)
             return
         self._wake.clear()
         timeout_s = None if due_ms is None else max(0.0, (due_ms - self._clock.now_ms()) / 1000)
-        if not self._knows_past:
+        if not self._has_recovered:
             timeout_s = POLL_INTERVAL_S
         try:
             async with asyncio.timeout(timeout_s):
@@ -260,7 +262,7 @@ class Dispatcher:
         levels = inherited_freezes(self._replica.state, domain, command.override_domain)
         return not check_levels(levels, now_ms).reasons
 
-    def _may_be_sent(self, link: Link) -> bool:
+    def _can_send_commands(self, link: Link) -> bool:
         """Returns whether commands may be sent over a link.
 
         The node's backlog must have been applied, and its agent must not have been given permission to disconnect.
@@ -275,7 +277,7 @@ class Dispatcher:
         link = self._links.get(node)
         return link is not None and not link.session.is_unlocked
 
-    def _seen(
+    def _load_command(
         self,
         domain: str,
         command_id: str,
@@ -287,10 +289,10 @@ class Dispatcher:
         write = state.winner(Key(domain, subject, COMMAND))
         if write is None:
             return None
-        command = command_from_fact(domain, write.body(), hlc_to_ms(write.stamp))
+        command = command_from_fact(domain, write.iter_body(), hlc_to_ms(write.stamp))
         recorded: dict[str, RecordedDelivery] = {}
         for node in command.nodes:
-            record = self._recorded(DeliveryTarget(domain, command_id, node))
+            record = self._load_delivery(DeliveryTarget(domain, command_id, node))
             if record is not None:
                 delivery, delivery_write = record
                 by_incarnation = delivery_write.origin == journal.identity.origin
@@ -301,15 +303,15 @@ class Dispatcher:
         cancel = state.winner(Key(domain, subject, COMMAND_CANCEL))
         return CommandSeen(command, recorded, cancel is not None)
 
-    def _recorded(self, target: DeliveryTarget) -> tuple[Delivery, Write] | None:
+    def _load_delivery(self, target: DeliveryTarget) -> tuple[Delivery, Write] | None:
         """Returns a target's delivery and the write that recorded it, or None if there is no record."""
         write = self._replica.state.winner(delivery_key(target))
-        delivery = delivery_from_message(target.domain, write.body()) if write else None
+        delivery = delivery_from_message(target.domain, write.iter_body()) if write else None
         return (delivery, write) if delivery is not None and write is not None else None
 
     # Effects.
 
-    async def _apply(self, journal: Journal, effects: list[Effect]) -> None:
+    async def _apply_effects(self, journal: Journal, effects: list[Effect]) -> None:
         """Performs the effects. Delivery records are committed before any frame is sent."""
         principal = f"controller:{journal.identity.controller}"
         records = [
@@ -365,7 +367,7 @@ class Dispatcher:
             config = frame.command.action.apply_config
             add_labels(self._replica.state, link.domain, f"nodes/{link.node}", config)
             self._secrets.add_to(config, link)
-            frame.command.traceparent = self._traces.sent(
+            frame.command.traceparent = self._traces.record_send(
                 effect.target, effect.command.traceparent, effect.attempt
             )
         link.send(frame)
@@ -429,6 +431,6 @@ def _rollback_cutoff_ms(journal: Journal, state: FederationState) -> int | None:
         start_ms
         for stream, record in state.streams.items()
         if stream.origin == journal.identity.origin
-        and (start_ms := record.index.time_ms_of(1)) is not None
+        and (start_ms := record.index.commit_time_ms(1)) is not None
     ]
     return min(start_times_ms, default=wall_clock_ms()) + MAX_AHEAD_MS

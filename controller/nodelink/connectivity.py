@@ -74,7 +74,7 @@ class ConnectivityRecorder:
         self._links = links
         self._table = replica.connectivity
         self._queue = ChangeQueue()
-        self._commits = TokenBucket(COMMITS_PER_S, COMMITS_BURST, time.monotonic())
+        self._commit_limiter = TokenBucket(COMMITS_PER_S, COMMITS_BURST, time.monotonic())
         self._wake = asyncio.Event()
         self._logged_interval_s = links.timing.interval_s
 
@@ -83,7 +83,7 @@ class ConnectivityRecorder:
         if link.node not in self._table:
             self._load_node(link.node, link.domain, 0.0)
         now_s = time.monotonic()
-        change = self._table.linked(
+        change = self._table.record_connect(
             link.node,
             link.domain,
             link.backlog_reports,
@@ -92,15 +92,19 @@ class ConnectivityRecorder:
             link.connect_interval_s,
         )
         # For a scheduled connection, the path is recorded when the connection closes.
-        self._enqueue(change if change or link.connect_interval_s else self._new_path(link, now_s))
+        self._enqueue(
+            change if change or link.connect_interval_s else self._detect_path_change(link, now_s)
+        )
 
-    def staged(self, link: Link, reports: int) -> None:
+    def record_replay_progress(self, link: Link, reports: int) -> None:
         """Records how many reports of a node's backlog have arrived so far."""
-        self._enqueue(self._table.arrived(link.node, reports, time.monotonic()))
+        self._enqueue(self._table.record_replay_progress(link.node, reports, time.monotonic()))
 
-    def reconciled(self, link: Link) -> None:
+    def record_replay_complete(self, link: Link) -> None:
         """Records that a node's entire backlog has been applied."""
-        self._enqueue(self._table.reconciled(link.node, time.monotonic(), link.handshake_rtt_s))
+        self._enqueue(
+            self._table.record_replay_complete(link.node, time.monotonic(), link.handshake_rtt_s)
+        )
 
     def link_closed(self, link: Link) -> None:
         """Records that a node has disconnected, unless the cause was on the controller's side."""
@@ -109,14 +113,14 @@ class ConnectivityRecorder:
             return
         disconnect, return_s = (
             Disconnect(close_reason.reason, close_reason.evidence),
-            link.return_s(),
+            link.next_connection_s(),
         )
-        if link.has_completed_visit():
+        if link.has_completed_scheduled_connection():
             disconnect = Disconnect(VISIT_COMPLETE, "")
         path = (_relay_id(link), link.run) if link.connect_interval_s else None
-        self.unlinked(link.node, disconnect, return_s, path)
+        self.record_disconnect(link.node, disconnect, return_s, path)
 
-    def unlinked(
+    def record_disconnect(
         self,
         node: str,
         disconnect: Disconnect,
@@ -132,10 +136,10 @@ class ConnectivityRecorder:
             path: For a scheduled connection, the relay ID and agent run ID of the closed link.
         """
         now_s = time.monotonic()
-        measurements = self._table.measured(node, now_s)
+        measurements = self._table.get_measurements(node, now_s)
         if measurements is not None and measurements.linked:
             stopped = disconnect.reason == "agent_stopped"
-            change = self._table.unlinked(
+            change = self._table.record_disconnect(
                 node, disconnect, now_s, stopped=stopped, return_s=return_s
             )
             self._enqueue(change, path)
@@ -145,12 +149,12 @@ class ConnectivityRecorder:
         self._queue.clear()
         self._table.clear()
         try:
-            await self._read_recorded(journal)
+            await self._load_recorded_modes(journal)
             for link in self._links:
                 if link.has_answered:
                     self.link_opened(link)
             while True:
-                self._follow(self._table.expected())
+                self._scale_timing(self._table.count_expected_nodes())
                 for changes in self._table.sweep(time.monotonic()):
                     for change in changes:
                         self._enqueue(change)
@@ -163,11 +167,11 @@ class ConnectivityRecorder:
         while True:
             self._wake.clear()
             now_s = time.monotonic()
-            while now_s < end_s and (due := self._queue.take_due(now_s, MAX_SUBMISSION_FACTS)):
-                await commit(journal, lambda p, due=due: self._write(p, due))  # type: ignore[misc]
+            while now_s < end_s and (due := self._queue.pop_due(now_s, MAX_SUBMISSION_FACTS)):
+                await commit(journal, lambda p, due=due: self._draft_changes(p, due))  # type: ignore[misc]
                 # Sleep until the token bucket refills; there is no event to wait for.
-                while not self._commits.take(now_s := time.monotonic()):  # noqa: ASYNC110
-                    await asyncio.sleep(self._commits.wait_s(now_s))
+                while not self._commit_limiter.take(now_s := time.monotonic()):  # noqa: ASYNC110
+                    await asyncio.sleep(self._commit_limiter.wait_s(now_s))
             if now_s >= end_s:
                 return
             if len(self._queue) >= STORM_NODES:
@@ -185,13 +189,13 @@ class ConnectivityRecorder:
     def _enqueue(self, change: ModeChange | None, path: tuple[str, str] | None = None) -> None:
         if change is None:
             return
-        self._queue.note(change, path)
+        self._queue.add(change, path)
         self._wake.set()
 
-    def _new_path(self, link: Link, now_s: float) -> ModeChange | None:
+    def _detect_path_change(self, link: Link, now_s: float) -> ModeChange | None:
         """Returns a same-mode change if the node has switched relays or its agent has restarted, otherwise None."""
         recorded = LINK_STATE.read(self._replica.state, link.domain, f"nodes/{link.node}")
-        measurements = self._table.measured(link.node, now_s)
+        measurements = self._table.get_measurements(link.node, now_s)
         relay = _relay_id(link)
         if recorded is None or measurements is None:
             return None
@@ -207,36 +211,36 @@ class ConnectivityRecorder:
             link.node, mode, mode, reason, detail, now_s, now_s, None, None, measurements.backlog
         )
 
-    def _follow(self, node_count: int) -> None:
+    def _scale_timing(self, node_count: int) -> None:
         """Scales the heartbeat timing and connectivity thresholds to the node count."""
-        self._links.expect(node_count)
+        self._links.set_node_count(node_count)
         timing = self._links.timing
-        self._table.follow(timing)
+        self._table.apply_timing(timing)
         if not 1 / RETIME_FACTOR < timing.interval_s / self._logged_interval_s < RETIME_FACTOR:
             self._logged_interval_s = timing.interval_s
             fields = {"nodes": timing.nodes, "interval_s": round(timing.interval_s, 1)}
             _log.info("heartbeat interval changed", extra=fields)
 
-    async def _read_recorded(self, journal: Journal) -> None:
+    async def _load_recorded_modes(self, journal: Journal) -> None:
         """Loads the recorded modes of all nodes.
 
         A first pass counts the nodes, because the reconnect grace period depends on their number. Nodes that connect in
         the meantime are skipped, because their state is newer than the record.
         """
         expected_nodes: set[str] = set()
-        async with contextlib.aclosing(self._records(journal, expected_nodes)) as records:
+        async with contextlib.aclosing(self._iter_link_states(journal, expected_nodes)) as records:
             async for subject, _, recorded in records:
                 if int(recorded.mode) not in ABSENT_MODES:
                     expected_nodes.add(subject.partition("/")[2])
                 if len(expected_nodes) >= self._links.max_links:
                     break
-        self._follow(len(expected_nodes))
+        self._scale_timing(len(expected_nodes))
         timing = self._links.timing
         grace_s = max(MIN_RECONNECT_S, RECONNECT_LEASES * timing.lease_ttl_s, timing.failover_s)
-        async for subject, domain, recorded in self._records(journal, self._table):
+        async for subject, domain, recorded in self._iter_link_states(journal, self._table):
             self._load(subject, domain, recorded, grace_s)
 
-    async def _records(
+    async def _iter_link_states(
         self, journal: Journal, known: Container[str]
     ) -> AsyncGenerator[tuple[str, str, connectivity_pb2.LinkState], None]:
         """Yields (subject, domain, link state) for nodes in the store, then for in-memory nodes not in `known`."""
@@ -301,7 +305,7 @@ class ConnectivityRecorder:
             expected_s,
         )
 
-    def _write(self, proposal: Proposal, due: list[PendingChange]) -> None:
+    def _draft_changes(self, proposal: Proposal, due: list[PendingChange]) -> None:
         table = proposal.state.authority
         domains = delivered_domains(table, proposal.identity.controller)
         for change, coalesced, path in due:

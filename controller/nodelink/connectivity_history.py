@@ -43,58 +43,59 @@ class ChangeQueue:
     """Queues the latest unrecorded transition of each node. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._waiting: dict[str, PendingChange] = {}
-        self._rates: dict[str, TokenBucket] = {}
+        self._pending: dict[str, PendingChange] = {}
+        self._limiters: dict[str, TokenBucket] = {}
         #: Number of token buckets that triggers eviction. It grows with the active nodes to amortize the cost of the
         #: scan.
         self._max_tracked = MAX_TRACKED_NODES
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._pending)
 
-    def note(self, change: ModeChange, path: tuple[str, str] | None = None) -> None:
+    def add(self, change: ModeChange, path: tuple[str, str] | None = None) -> None:
         """Queues a change, replacing any pending change for the same node."""
-        earlier = self._waiting.pop(change.node, None)
+        earlier = self._pending.pop(change.node, None)
         coalesced = earlier.coalesced + 1 if earlier is not None else 0
-        self._waiting[change.node] = PendingChange(change, coalesced, path)
+        self._pending[change.node] = PendingChange(change, coalesced, path)
 
-    def take_due(self, now_s: float, limit: int) -> list[PendingChange]:
+    def pop_due(self, now_s: float, limit: int) -> list[PendingChange]:
         """Removes and returns at most `limit` transitions that are due."""
         due = (
             node
-            for node in self._waiting
-            if self._held_s(node, now_s) <= 0 and self._rate_of(node, now_s).take(now_s)
+            for node in self._pending
+            if self._remaining_delay_s(node, now_s) <= 0
+            and self._get_limiter(node, now_s).take(now_s)
         )
-        return [self._waiting.pop(node) for node in list(islice(due, limit))]
+        return [self._pending.pop(node) for node in list(islice(due, limit))]
 
     def wait_s(self, now_s: float) -> float | None:
         """Returns the seconds until the next transition is due, or None if the queue is empty."""
         waits_s = (
-            max(self._held_s(node, now_s), self._rate_of(node, now_s).wait_s(now_s))
-            for node in self._waiting
+            max(self._remaining_delay_s(node, now_s), self._get_limiter(node, now_s).wait_s(now_s))
+            for node in self._pending
         )
         return min(waits_s, default=None)
 
     def clear(self) -> None:
         """Drops all pending transitions. Modes are determined again in the next leadership term."""
-        self._waiting.clear()
+        self._pending.clear()
 
-    def _held_s(self, node: str, now_s: float) -> float:
+    def _remaining_delay_s(self, node: str, now_s: float) -> float:
         """Returns how much longer to delay a transient change that is likely to be superseded."""
-        change = self._waiting[node].change
+        change = self._pending[node].change
         is_transient = change.mode in (Mode.RETURNING, Mode.REPLAYING)
         return (
             change.at_s + TRANSIENT_DELAY_S - now_s
-            if is_transient and len(self._waiting) >= STORM_NODES
+            if is_transient and len(self._pending) >= STORM_NODES
             else 0.0
         )
 
-    def _rate_of(self, node: str, now_s: float) -> TokenBucket:
-        limiter = self._rates.get(node)
+    def _get_limiter(self, node: str, now_s: float) -> TokenBucket:
+        limiter = self._limiters.get(node)
         if limiter is None:
-            if len(self._rates) >= self._max_tracked:
-                self._rates = {n: r for n, r in self._rates.items() if not r.is_full(now_s)}
-                self._max_tracked = max(MAX_TRACKED_NODES, 2 * len(self._rates))
+            if len(self._limiters) >= self._max_tracked:
+                self._limiters = {n: r for n, r in self._limiters.items() if not r.is_full(now_s)}
+                self._max_tracked = max(MAX_TRACKED_NODES, 2 * len(self._limiters))
             limiter = TokenBucket(TRANSITIONS_PER_S, TRANSITIONS_BURST, now_s)
-            self._rates[node] = limiter
+            self._limiters[node] = limiter
         return limiter

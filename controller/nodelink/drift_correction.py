@@ -72,7 +72,7 @@ class DriftCorrector:
         self._nodes: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._desired = DesiredStates(replica.state)
         #: Domains with subtree-wide changes whose nodes have not been enqueued yet.
-        self._changed: set[str] = set()
+        self._changed_domains: set[str] = set()
         #: By node, the content of desired states that are only waiting for a maintenance window. The consumer removes
         #: disconnected nodes.
         self.withheld: dict[str, bytes] = {}
@@ -97,7 +97,7 @@ class DriftCorrector:
                 self.link_opened(link)
             while True:
                 to_send = []
-                for node in self._nodes.due():
+                for node in self._nodes.pop_due():
                     with self._nodes.attempt(node):
                         node_link, requeue_s = self._links.get(node), None
                         if node_link is not None and node_link.session.state is SessionState.LIVE:
@@ -133,28 +133,30 @@ class DriftCorrector:
                 link.send(nodelink_pb2.ConnectResponse(pin_successions=successions))
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        for key in applied.of(*_NODE_ASPECTS):
+        for key in applied.keys_for(*_NODE_ASPECTS):
             node = key.subject.partition("/")[2]
             if self._links.get(node) is not None:
                 self._nodes.add(node)
-        for key in applied.of(ACTUAL_STATE, INVENTORY):
+        for key in applied.keys_for(ACTUAL_STATE, INVENTORY):
             link = self._links.get(key.subject.partition("/")[2])
             if link is not None and link.awaits_report:
                 link.awaits_desired_state = True
                 self._nodes.add(link.node)
-        changed_domains = {key.domain for key in applied.of(*_DOMAIN_ASPECTS)}
+        changed_domains = {key.domain for key in applied.keys_for(*_DOMAIN_ASPECTS)}
         changed_domains |= {
-            k.domain for k in applied.of(EXISTENCE) if k.subject.startswith(_DELETABLE_PREFIXES)
+            k.domain
+            for k in applied.keys_for(EXISTENCE)
+            if k.subject.startswith(_DELETABLE_PREFIXES)
         }
         if changed_domains:
             self._desired = DesiredStates(self._replica.state)
-            self._changed |= changed_domains
-            self._nodes.scan(self._affected)
+            self._changed_domains |= changed_domains
+            self._nodes.scan(self._scan_affected_nodes)
 
-    def _affected(self) -> Iterator[str | None]:
+    def _scan_affected_nodes(self) -> Iterator[str | None]:
         """Yields the connected nodes in the changed subtrees, and None for every other link that is scanned."""
-        tree, changed_domains = self._replica.state.authority, self._changed
-        self._changed = set()
+        tree, changed_domains = self._replica.state.authority, self._changed_domains
+        self._changed_domains = set()
         domains = {domain for root in changed_domains for domain in tree.subtree_of(root)}
         for link in self._links:
             yield link.node if link.domain in domains else None

@@ -42,7 +42,7 @@ class DuplicateAgents:
     """Tracks connection attempts from nodes that belong to other controllers."""
 
     def __init__(self) -> None:
-        self._seen: OrderedDict[str, _Sighting] = OrderedDict()
+        self._sightings: OrderedDict[str, _Sighting] = OrderedDict()
 
     def is_duplicate(self, facts: Facts, domain: str, node: str, run: str, now_s: float) -> bool:
         """Records a connection attempt, and returns whether it proves that the node has a second agent.
@@ -57,20 +57,20 @@ class DuplicateAgents:
             now_s: The current monotonic time.
         """
         write = facts.winner(Key(domain, f"nodes/{node}", LINK_STATE))
-        if write is None or not _is_other_run_connected(write.body(), run):
-            self._seen.pop(node, None)
+        if write is None or not _is_other_run_connected(write.iter_body(), run):
+            self._sightings.pop(node, None)
             return False
-        first_sighting = self._seen.get(node)
+        first_sighting = self._sightings.get(node)
         if first_sighting is None or (first_sighting.run, first_sighting.stamp) != (
             run,
             write.stamp,
         ):
-            self._seen[node] = _Sighting(now_s, run, write.stamp)
-            while len(self._seen) > MAX_TRACKED_NODES:
-                self._seen.popitem(last=False)
+            self._sightings[node] = _Sighting(now_s, run, write.stamp)
+            while len(self._sightings) > MAX_TRACKED_NODES:
+                self._sightings.popitem(last=False)
             return False
         # Detecting a lost link takes longer when latency is high.
-        is_high_latency = write.body().mode == connectivity_pb2.CONNECTIVITY_MODE_DELAYED
+        is_high_latency = write.iter_body().mode == connectivity_pb2.CONNECTIVITY_MODE_DELAYED
         return now_s - first_sighting.at_s >= MIN_SIGHTING_GAP_S + is_high_latency * (
             MAX_SILENCE_S + MAX_CONNECT_S
         )

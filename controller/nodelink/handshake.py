@@ -171,7 +171,7 @@ class OpenEnrollment:
     rate: TokenBucket
     state: FederationState
     #: Returns whether the controller is disconnected from its parent and lacks the autonomy to create nodes.
-    is_bound: Callable[[], bool] = lambda: False
+    lacks_autonomy: Callable[[], bool] = lambda: False
 
     def check(self, journal: Journal, hello: nodelink_pb2.AgentHello, now_s: float) -> Home:
         """Returns the home that a new node will get. Raises `ConnectionRejected` if the node cannot enroll now."""
@@ -189,7 +189,7 @@ class OpenEnrollment:
                 "its first sync with its parent",
                 FIRST_CONTACT_RETRY_S,
             )
-        if self.is_bound():
+        if self.lacks_autonomy():
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,
                 f"controller {journal.identity.controller} cannot enroll nodes while it is "

@@ -99,7 +99,7 @@ class IncidentRecorder:
         _put_lru(self._recorded, key, now_s)
         return True
 
-    async def refuse_backlog(
+    async def reject_backlog(
         self, journal: Journal, domain: str, node: str, incident: reconnect_pb2.ReconnectIncident
     ) -> None:
         """Records `incident` for a rejected backlog and quarantines `node`. This is never rate-limited."""

@@ -121,11 +121,11 @@ class Link:
         self.encryption_key = b""
         #: The agent's CAs when it connected (None if it does not accept updates), and the trust bundle last sent to it.
         self.installed_trust: InstalledTrust | None = None
-        self.told_trust: TrustBundle | None = None
+        self.sent_trust: TrustBundle | None = None
         #: The idle timeout, before adjusting for the link's latency.
         self.silence_limit_s = timing.node_silence_s
         #: The idle timeout is suspended until this time, for example while the agent adopts a shorter interval.
-        self.excused_until_s = now_s
+        self.grace_until_s = now_s
         self.heard_s = now_s
         #: When the last frame arrived. Unlike `heard_s`, this is not adjusted after the process stalls.
         self.last_frame_s = now_s
@@ -161,13 +161,13 @@ class Link:
         self.end_reason: LinkCloseReason | None = None
         #: Saves state for the node's next link. Called before that link opens, possibly while this stream is still
         #: open.
-        self.hand_over: Callable[[], None] = lambda: None
+        self.save_for_next_link: Callable[[], None] = lambda: None
         self._opened_s = now_s
         self._welcomed_s = idle_clock_s()
         self._has_lease = has_lease
         self._outbox: deque[nodelink_pb2.ConnectResponse] = deque()
         self._goodbye: nodelink_pb2.ConnectResponse | None = None
-        self._to_send = asyncio.Event()
+        self._wake_sender = asyncio.Event()
         self._task: asyncio.Task[object] | None = None
         self._cancel_timer: asyncio.TimerHandle | None = None
 
@@ -189,10 +189,10 @@ class Link:
         """
         complete_frame = self.flow.receive(frame, self.heard_s)
         if complete_frame is None or frame.position:
-            self._to_send.set()
+            self._wake_sender.set()
         return complete_frame
 
-    def heard(self, now_s: float) -> None:
+    def record_activity(self, now_s: float) -> None:
         """Records that a frame has arrived from the agent."""
         self.heard_s = self.last_frame_s = now_s
         if not self.has_answered and self.is_open:
@@ -201,7 +201,7 @@ class Link:
             self.handshake_rtt_s = max(0.0, rtt_s)
             self.on_answer(self)
 
-    def return_s(self) -> float | None:
+    def next_connection_s(self) -> float | None:
         """Returns when the next connection is due if the agent disconnected with permission, otherwise None."""
         if self.granted_leave is None:
             return None
@@ -211,7 +211,7 @@ class Link:
         )
         return None if has_stayed else return_s
 
-    def has_completed_visit(self) -> bool:
+    def has_completed_scheduled_connection(self) -> bool:
         """Returns whether the link closed because a scheduled connection completed normally."""
         close_reason = self.end_reason
         if (
@@ -220,9 +220,9 @@ class Link:
             or close_reason.reason == "agent_stopped"
         ):
             return False
-        return self.return_s() is not None
+        return self.next_connection_s() is not None
 
-    def note_held(self, hello: nodelink_pb2.AgentHello) -> None:
+    def record_agent_state(self, hello: nodelink_pb2.AgentHello) -> None:
         """Records which commands, desired state and key successions the agent has, so that they are not resent."""
         command_ids = hello.held_commands[:MAX_HELD_COMMANDS]
         self.held_commands = frozenset(command_id[:MAX_ID_LENGTH] for command_id in command_ids)
@@ -240,18 +240,18 @@ class Link:
             message = (
                 f"send queue is full ({MAX_OUTBOX_FRAMES} frames): the agent is reading too slowly"
             )
-            self.end(nodelink_pb2.LINK_END_UNSPECIFIED, "too_slow", message)
+            self.close(nodelink_pb2.LINK_END_UNSPECIFIED, "too_slow", message)
             return False
         if frame.HasField("command") or frame.heartbeat_ack.nonce:
             frame.link_age.FromMilliseconds(int((time.monotonic() - self._opened_s) * 1000))
         self._outbox.append(frame)
-        self._to_send.set()
+        self._wake_sender.set()
         return True
 
-    def retime(self, timing: LinkTiming, now_s: float) -> None:
+    def send_timing(self, timing: LinkTiming, now_s: float) -> None:
         """Sends new heartbeat timing to the agent, which responds with a heartbeat."""
         if timing.node_silence_s < self.silence_limit_s:
-            self.excused_until_s = max(self.excused_until_s, now_s + self.silence_limit_s)
+            self.grace_until_s = max(self.grace_until_s, now_s + self.silence_limit_s)
         self.interval_s, self.silence_limit_s = timing.interval_s, timing.node_silence_s
         frame = nodelink_pb2.HeartbeatTiming(
             heartbeat_interval=timedelta(seconds=timing.interval_s),
@@ -259,7 +259,7 @@ class Link:
         )
         self.send(nodelink_pb2.ConnectResponse(heartbeat_timing=frame))
 
-    def end(
+    def close(
         self,
         reason: nodelink_pb2.LinkEnd,
         history_reason: str,
@@ -283,18 +283,18 @@ class Link:
             return
         self.end_reason = LinkCloseReason(history_reason, evidence or message, is_transition)
         self._outbox.clear()
-        self._goodbye = self._fenced(build_goodbye(reason, message, retry_after_s))
-        self._to_send.set()
+        self._goodbye = self._add_fence(build_goodbye(reason, message, retry_after_s))
+        self._wake_sender.set()
         if self._task is not None:
             self._cancel_timer = asyncio.get_running_loop().call_later(
                 GOODBYE_GRACE_S, self._task.cancel
             )
 
-    def left(self, reason: LinkCloseReason) -> None:
+    def mark_disconnected(self, reason: LinkCloseReason) -> None:
         """Marks the link as closed by the agent. No goodbye frame is sent."""
         if self.is_open:
             self.end_reason = reason
-            self._to_send.set()
+            self._wake_sender.set()
 
     async def frames(self) -> AsyncGenerator[nodelink_pb2.ConnectResponse, None]:
         """Yields outgoing frames until the link ends. Checks the lease immediately before each frame."""
@@ -304,12 +304,12 @@ class Link:
                 while self.is_open and (frame := self._next_frame()) is not None:
                     if not self._has_lease():
                         reason = nodelink_pb2.LINK_END_NOT_LEADER
-                        self.end(reason, "leader_lost", NOT_LEADER_MESSAGE, is_transition=False)
+                        self.close(reason, "leader_lost", NOT_LEADER_MESSAGE, is_transition=False)
                         break
                     yield frame
                 if self.is_open:
-                    self._to_send.clear()
-                    await self._to_send.wait()
+                    self._wake_sender.clear()
+                    await self._wake_sender.wait()
             if self._goodbye is not None:
                 yield self._goodbye
         finally:
@@ -319,16 +319,16 @@ class Link:
     def _next_frame(self) -> nodelink_pb2.ConnectResponse | None:
         flow, outbox, now_s = self.flow, self._outbox, time.monotonic()
         if (frame := flow.next_frame(now_s)) is not None:
-            return self._fenced(frame)
+            return self._add_fence(frame)
         for index, frame in enumerate(outbox):
             if frame.WhichOneof("kind") in _URGENT_KINDS:
                 del outbox[index]
-                return self._fenced(frame)
-            if flow.has_room:
-                return self._fenced(flow.send(outbox.popleft(), now_s))
+                return self._add_fence(frame)
+            if flow.has_capacity:
+                return self._add_fence(flow.send(outbox.popleft(), now_s))
         return None
 
-    def _fenced(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
+    def _add_fence(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
         if frame.WhichOneof("kind") not in _UNFENCED_KINDS:
             frame.fence.CopyFrom(self.fence)
         return frame

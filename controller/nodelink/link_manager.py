@@ -113,7 +113,7 @@ class LinkManager:
         for task in self._tasks:
             task.cancel()
 
-    async def serving_journal(self) -> Journal:
+    async def require_journal(self) -> Journal:
         """Returns the leader's journal. On a standby, raises `ConnectionRejected` with the leader's address,
         if known.
         """
@@ -137,7 +137,9 @@ class LinkManager:
             fencing_token=self.journal.fencing_token if self.journal is not None else 0,
         )
 
-    def make_room(self, hello: nodelink_pb2.AgentHello, attempt: ConnectionAttempt) -> None:
+    def evict_previous_link(
+        self, hello: nodelink_pb2.AgentHello, attempt: ConnectionAttempt
+    ) -> None:
         """Prepares for a new link by closing the node's previous link, if any.
 
         A connection from the same agent run always replaces the previous link. An agent uses one stream at a time,
@@ -153,7 +155,7 @@ class LinkManager:
                 current.challenger = attempt
                 # Probe the old connection. If the host has rebooted, the connection is reset long before it would time
                 # out.
-                current.retime(self.links.timing, now_s)
+                current.send_timing(self.links.timing, now_s)
                 wait_s = current.allowed_silence_s - (now_s - current.heard_s)
                 wait_s = min(wait_s, replace(self.links.timing, nodes=0).node_silence_s)
                 raise ConnectionRejected(
@@ -166,23 +168,25 @@ class LinkManager:
             if same_run:
                 path = f"through relay {attempt.relay}" if attempt.relay else "directly"
                 message = f"node {current.node} has reconnected {path}"
-                current.end(
+                current.close(
                     nodelink_pb2.LINK_END_HANDED_OVER, "handed_over", message, is_transition=False
                 )
             else:
                 message = "the connection was replaced by a newer connection from the same node"
-                current.end(
+                current.close(
                     nodelink_pb2.LINK_END_DUPLICATE, "replaced", message, is_transition=False
                 )
-            current.hand_over()
+            current.save_for_next_link()
             self.suspended_fragments.suspend(current.node, current.flow.reassembler)
             self.links.remove(current)
             self.dispatcher.link_closed(current)
-            self.connectivity.unlinked(current.node, Disconnect("connection_lost", message))
+            self.connectivity.record_disconnect(
+                current.node, Disconnect("connection_lost", message)
+            )
             self.attestation.link_closed(current)
-        self.check_room(hello.node)
+        self.check_capacity(hello.node)
 
-    def check_room(self, node: str) -> None:
+    def check_capacity(self, node: str) -> None:
         """Raises `ConnectionRejected` if connecting this node would exceed the link limit."""
         if self.links.is_full and self.links.get(node) is None:
             raise ConnectionRejected(
@@ -233,14 +237,14 @@ class LinkManager:
         if (
             home is not None
             and caller.kind in (Kind.NODE, Kind.RELAY)
-            and self.reaches(caller, home.domain)
+            and self.is_in_scope(caller, home.domain)
             and delivering_controller(facts.authority, home.domain) == self.controller
         ):
             await self.record_incident(home.domain, caller.name, incident, journal)
         else:
             await self.incidents.audit(journal, caller, incident, time.monotonic())
 
-    def reaches(self, identity: Identity, domain: str) -> bool:
+    def is_in_scope(self, identity: Identity, domain: str) -> bool:
         """Returns whether an identity belongs to `domain` or one of its ancestors."""
         authority = self.replica.state.authority
         return domain == identity.domain or authority.is_within(domain, identity.domain)

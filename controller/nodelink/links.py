@@ -28,8 +28,8 @@ class Links:
         self.max_links = max_links
         self.timing = timing
         #: The replica addresses to send in the welcome frame, or None if they are not known yet.
-        self.advertised: ReplicaAddresses | None = None
-        self._swept_s: float | None = None
+        self.replica_addresses: ReplicaAddresses | None = None
+        self._last_sweep_s: float | None = None
 
     def __iter__(self) -> Iterator[Link]:
         return iter(list(self._links.values()))
@@ -49,7 +49,7 @@ class Links:
     def is_alive(self, link: Link, now_s: float) -> bool:
         """Returns whether the link is open and has not exceeded its idle timeout."""
         return link.is_open and (
-            now_s - link.heard_s <= link.allowed_silence_s or now_s <= link.excused_until_s
+            now_s - link.heard_s <= link.allowed_silence_s or now_s <= link.grace_until_s
         )
 
     def add(self, link: Link) -> None:
@@ -68,24 +68,24 @@ class Links:
         excluded.
         """
         stall_s = STALL_SWEEPS * self.timing.min_interval_s
-        if self._swept_s is not None and now_s - self._swept_s > stall_s:
+        if self._last_sweep_s is not None and now_s - self._last_sweep_s > stall_s:
             for link in self._links.values():
-                link.heard_s += now_s - self._swept_s
-        self._swept_s = now_s
+                link.heard_s += now_s - self._last_sweep_s
+        self._last_sweep_s = now_s
         for link in self:
             if not self.is_alive(link, now_s):
-                link.end(
+                link.close(
                     nodelink_pb2.LINK_END_UNSPECIFIED,
                     "heartbeats_missed",
                     "heartbeat timed out",
                     f"no heartbeat for {now_s - link.heard_s:.1f} s, limit {link.allowed_silence_s:.3g} s",
                 )
 
-    def expect(self, nodes: int) -> None:
+    def set_node_count(self, nodes: int) -> None:
         """Scales the heartbeat timing to a node count, capped at the link limit."""
         self.timing = replace(self.timing, nodes=min(nodes, self.max_links))
 
-    def retime(self, now_s: float) -> None:
+    def send_timing_updates(self, now_s: float) -> None:
         """Sends the current heartbeat timing to a batch of agents whose interval is outdated. Call once per sweep.
 
         Each agent responds with an immediate heartbeat, so the batch is sized to stay within the heartbeat rate limit.
@@ -98,16 +98,16 @@ class Links:
         for link in islice(
             outdated, math.ceil(timing.max_heartbeats_per_s * timing.min_interval_s)
         ):
-            link.retime(timing, now_s)
+            link.send_timing(timing, now_s)
 
     def advertise(self, addresses: ReplicaAddresses) -> None:
         """Sends the replica addresses to all connected agents, and stores them for agents that connect later."""
-        self.advertised = addresses
+        self.replica_addresses = addresses
         for link in self:
             if link.supports_replicas:
                 link.send(nodelink_pb2.ConnectResponse(replicas=addresses))
 
-    def end_all(
+    def close_all(
         self,
         reason: nodelink_pb2.LinkEnd,
         history_reason: str,
@@ -124,4 +124,4 @@ class Links:
         """
         for link in self:
             if predicate(link):
-                link.end(reason, history_reason, message, is_transition=False)
+                link.close(reason, history_reason, message, is_transition=False)

@@ -18,12 +18,12 @@ class ReplayStatus:
     node: str
     domain: str
     total: int
-    began_s: float
+    start_s: float
     state: SessionState = SessionState.ADMITTED
     staged: int = 0
     applied: int = 0
     resumed: int = 0
-    turn_s: float | None = None
+    slot_granted_s: float | None = None
     ended_s: float | None = None
     reason: str = ""
     drift_objects: int | None = None
@@ -35,9 +35,9 @@ class ReplayStatus:
 
     def rate_per_s(self, now_s: float) -> float | None:
         """Returns the replay rate in reports per second, or None if no new report has arrived."""
-        if self.turn_s is None:
+        if self.slot_granted_s is None:
             return None
-        elapsed_s = (self.ended_s if self.ended_s is not None else now_s) - self.turn_s
+        elapsed_s = (self.ended_s if self.ended_s is not None else now_s) - self.slot_granted_s
         new_reports = self.arrived - self.resumed
         return new_reports / elapsed_s if new_reports > 0 and elapsed_s > 0 else None
 
@@ -57,7 +57,7 @@ class ReplayTracker:
         self._by_node[replay.node] = replay
         self._ended.pop(replay.node, None)
 
-    def move(self, replay: ReplayStatus, state: SessionState, now_s: float) -> None:
+    def set_state(self, replay: ReplayStatus, state: SessionState, now_s: float) -> None:
         """Updates a replay's session state, unless the replay has already finished."""
         if replay.ended_s is not None:
             return

@@ -105,7 +105,7 @@ def draft_reports(
     if home is None or home.domain != domain:
         raise NodeMoved(f"node {node} is no longer in domain {domain}")
     last_committed = last_report_sequence(proposal, *reporter)
-    account = budgets.for_reports(proposal, domain, node, now_ms)
+    account = budgets.report_account(proposal, domain, node, now_ms)
     counts = _DropCounters(proposal, Key(domain, subject, DROPPED_REPORTS))
     result, written_bytes = ReportDraftResult(len(reports)), 0
     for index, entry in enumerate(reports):
@@ -165,7 +165,7 @@ class _DropCounters:
         self._counts = key.read(proposal) or observation_pb2.DroppedReports()
         self._age_s = abs(proposal.wall_ms - self._counts.last_time.ToMilliseconds()) / 1000
         #: Sequence number of the last report counted in this proposal, or 0 if there is none.
-        self._last = 0
+        self._last_sequence = 0
 
     @property
     def wait_s(self) -> float:
@@ -176,10 +176,10 @@ class _DropCounters:
         """Counts a report. Returns False, without counting it, if the counters were written too recently."""
         if self.wait_s:
             return False
-        if not self._last and self._age_s >= DROPPED_REPORTS_WINDOW_S:
+        if not self._last_sequence and self._age_s >= DROPPED_REPORTS_WINDOW_S:
             self._counts.Clear()
             set_time(self._counts.first_time, self._proposal.wall_ms)
-        self._last = entry.report.sequence
+        self._last_sequence = entry.report.sequence
         if entry.is_invalid:
             self._counts.invalid += 1
         elif is_over_budget:
@@ -190,10 +190,10 @@ class _DropCounters:
 
     def write(self, source: str) -> None:
         """Writes the counts if they have changed."""
-        if self._last:
+        if self._last_sequence:
             set_time(self._counts.last_time, self._proposal.wall_ms)
             principal = f"controller:{self._proposal.identity.controller}"
-            report_marker = (source, self._last, 0)
+            report_marker = (source, self._last_sequence, 0)
             self._proposal.write(
                 *self._key, self._counts, principal=principal, report=report_marker
             )

@@ -120,41 +120,41 @@ class ReportIntake:
         storage: Callable[[], LogStorage | None],
     ) -> None:
         self._storage = storage
-        self._durable = on_commit
+        self._on_commit = on_commit
         self._link = link
         self._budgets = budgets
         self._pacer = pacer
         self._blobs = blobs
-        self._offered = last_committed
-        self._waiting: deque[_PendingReport] = deque()
+        self._last_sequence = last_committed
+        self._pending: deque[_PendingReport] = deque()
         self._requested: set[str] = set()
         #: Requested chunks that were deferred because the blob store was full or the node was over budget.
-        self._refused: dict[str, None] = {}
+        self._deferred: dict[str, None] = {}
         self._unpaced_until_s = -math.inf
         self._wake = asyncio.Event()
         self._committed = asyncio.Event()
 
     @property
-    def highest(self) -> int:
+    def last_sequence(self) -> int:
         """The sequence number of the last accepted report."""
-        return self._offered
+        return self._last_sequence
 
-    def offer(self, report: nodelink_pb2.Report, max_delay_s: float = math.inf) -> None:
+    def enqueue(self, report: nodelink_pb2.Report, max_delay_s: float = math.inf) -> None:
         """Queues the next report. Batching delays its commit by at most `max_delay_s`.
 
         Raises:
             ProtocolBroken: If the report is invalid or out of sequence, or too many reports are in flight.
         """
-        if report.sequence != self._offered + 1:
+        if report.sequence != self._last_sequence + 1:
             raise LinkProtocolError(
-                f"report is out of sequence: expected {self._offered + 1}, got {report.sequence}"
+                f"report is out of sequence: expected {self._last_sequence + 1}, got {report.sequence}"
             )
         body = check_report(report, report.ByteSize())
-        if len(self._waiting) >= MAX_REPORTS_IN_FLIGHT:
+        if len(self._pending) >= MAX_REPORTS_IN_FLIGHT:
             raise LinkProtocolError(f"too many reports in flight (limit {MAX_REPORTS_IN_FLIGHT})")
         has_chunks = body == "inventory" and bool(inventory_chunk_digests(report.inventory))
-        self._waiting.append(_PendingReport(sanitize_report(report), None if has_chunks else set()))
-        self._offered += 1
+        self._pending.append(_PendingReport(sanitize_report(report), None if has_chunks else set()))
+        self._last_sequence += 1
         if time.monotonic() < self._unpaced_until_s:
             self._wake.set()
         else:
@@ -167,7 +167,7 @@ class ReportIntake:
         send those reports before or after the result.
         """
         self._unpaced_until_s = time.monotonic() + COMMIT_INTERVAL_S
-        if self._waiting:
+        if self._pending:
             self._wake.set()
 
     async def finish(self) -> None:
@@ -177,7 +177,7 @@ class ReportIntake:
         self.flush()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LAST_COMMIT_TIMEOUT_S):
-                await self._all_durable()
+                await self._wait_until_committed()
 
     async def replay(self, reports: Iterable[bytes]) -> None:
         """Queues a backlog and waits until it is committed. `run` must be active.
@@ -186,17 +186,17 @@ class ReportIntake:
             ProtocolBroken: If a report is invalid or out of sequence.
         """
         for raw in reports:
-            if len(self._waiting) >= MAX_REPORTS_IN_FLIGHT:
-                await self._all_durable()
-            self.offer(nodelink_pb2.Report.FromString(raw), REPLAY_DELAY_S)
-        await self._all_durable()
+            if len(self._pending) >= MAX_REPORTS_IN_FLIGHT:
+                await self._wait_until_committed()
+            self.enqueue(nodelink_pb2.Report.FromString(raw), REPLAY_DELAY_S)
+        await self._wait_until_committed()
 
-    async def _all_durable(self) -> None:
-        while self._waiting:
+    async def _wait_until_committed(self) -> None:
+        while self._pending:
             self._committed.clear()
             await self._committed.wait()
 
-    async def take_chunk(self, chunk: nodelink_pb2.ValueChunk) -> None:
+    async def store_chunk(self, chunk: nodelink_pb2.ValueChunk) -> None:
         """Stores a requested chunk. Unsolicited chunks are ignored.
 
         If the blob store is full or the node is over budget, the chunk is requested again later.
@@ -218,7 +218,7 @@ class ReportIntake:
             return
         self._budgets.charge_upload(*budget_key, len(data))
         self._requested.discard(chunk.digest)
-        for pending in self._waiting:
+        for pending in self._pending:
             if pending.missing:
                 pending.missing.discard(chunk.digest)
         self._wake.set()
@@ -235,14 +235,14 @@ class ReportIntake:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            await self._look_up_chunks()
-            batch = self._ready()
+            await self._request_missing_chunks()
+            batch = self._ready_reports()
             if not batch:
                 continue
             if any(entry.report.inventory.blobs for entry in batch):
-                await self._blobs.additions.copied()
+                await self._blobs.additions.wait_until_replicated()
             await wait_for_log_space(self._storage)
-            newest = latest_snapshot_sequences(pending.checked for pending in self._waiting)
+            newest = latest_snapshot_sequences(pending.checked for pending in self._pending)
             result = await commit(journal, partial(draft, reports=batch, newest=newest))
             if result.reports:
                 self._acknowledge(batch[: result.reports])
@@ -252,15 +252,15 @@ class ReportIntake:
 
     def _acknowledge(self, reports: list[CheckedReport]) -> None:
         for _ in reports:
-            self._waiting.popleft()
+            self._pending.popleft()
         ack = nodelink_pb2.ReportAck(sequence=reports[-1].report.sequence)
         self._link.send(nodelink_pb2.ConnectResponse(report_ack=ack))
-        self._durable(len(reports))
+        self._on_commit(len(reports))
         self._committed.set()
 
-    async def _look_up_chunks(self) -> None:
+    async def _request_missing_chunks(self) -> None:
         """Requests the missing chunks of waiting reports, up to `MAX_REQUESTED_CHUNKS`."""
-        for pending in list(self._waiting):
+        for pending in list(self._pending):
             if pending.missing is not None:
                 continue
             digests = inventory_chunk_digests(pending.checked.report.inventory)
@@ -277,25 +277,25 @@ class ReportIntake:
                 self._request(new_digests)
 
     def _postpone(self, digest: str, cause: str, wait_s: float) -> None:
-        if not self._refused:
+        if not self._deferred:
             fields = {"node": self._link.node, "error": cause}
             _log.warning(
                 "blob upload postponed: store is full or node is over budget", extra=fields
             )
             asyncio.get_running_loop().call_later(max(wait_s, CHUNK_RETRY_S), self._request_again)
-        self._refused[digest] = None
+        self._deferred[digest] = None
 
     def _request_again(self) -> None:
-        deferred, self._refused = self._refused, {}
+        deferred, self._deferred = self._deferred, {}
         self._request(list(deferred))
 
     def _request(self, digests: list[str]) -> None:
         want = nodelink_pb2.WantValues(digests=digests)
         self._link.send(nodelink_pb2.ConnectResponse(want_values=want))
 
-    def _ready(self) -> list[CheckedReport]:
+    def _ready_reports(self) -> list[CheckedReport]:
         """Returns the reports at the head of the queue that have no missing chunks."""
-        ready = takewhile(lambda pending: pending.missing == set(), self._waiting)
+        ready = takewhile(lambda pending: pending.missing == set(), self._pending)
         return [pending.checked for pending in ready]
 
 

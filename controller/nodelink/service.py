@@ -62,12 +62,14 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     tasks.create_task(self._sweep(journal))
         finally:
             link_manager.journal = None
-            self.links.end_all(nodelink_pb2.LINK_END_NOT_LEADER, "leader_lost", NOT_LEADER_MESSAGE)
+            self.links.close_all(
+                nodelink_pb2.LINK_END_NOT_LEADER, "leader_lost", NOT_LEADER_MESSAGE
+            )
 
     def stop(self) -> None:
         """Closes all links for process shutdown."""
         self.link_manager.journal = None
-        self.links.end_all(
+        self.links.close_all(
             nodelink_pb2.LINK_END_SHUTDOWN, "controller_stopped", "the controller is shutting down"
         )
 
@@ -85,14 +87,14 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
     async def _sweep(self, journal: Journal) -> None:
         while True:
             self.links.sweep(time.monotonic())
-            self.links.retime(time.monotonic())
-            self._end_expired()
+            self.links.send_timing_updates(time.monotonic())
+            self._close_expired_links()
             for link in self.links:
                 if link.challenger is not None and link.heard_s > link.challenger.at_s:
                     await self.link_manager.record_duplicate_agent(link, journal)
             await asyncio.sleep(self._replica.config.agents.heartbeat_interval_s)
 
-    def _end_expired(self) -> None:
+    def _close_expired_links(self) -> None:
         """Closes relayed links whose node certificate has expired. Direct links are closed along with their RPC."""
         authenticator = self.link_manager.authenticator
         if authenticator is None:
@@ -104,17 +106,17 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
     def _recheck_relayed_certificate(self, link: Link) -> None:
         """Closes a relayed link if its node certificate is no longer valid. Direct links close along with their RPC."""
         authenticator, client = self.link_manager.authenticator, link.relayed_certificate
-        if authenticator and client and (cause := authenticator.refusal_reason(client)):
+        if authenticator and client and (cause := authenticator.rejection_reason(client)):
             _close_for_invalid_certificate(link, cause)
 
     def _on_commit(self, applied: AppliedCommit) -> None:
         """Closes the links of nodes that a commit has moved, deleted, re-keyed or assigned to another controller."""
-        for binding in applied.of(TPM_BINDING):
+        for binding in applied.keys_for(TPM_BINDING):
             if (link := self.links.get(binding.subject.partition("/")[2])) is not None:
                 self._recheck_relayed_certificate(link)
         table = self._replica.state.authority
         if applied.authority_changed:
-            self.links.end_all(
+            self.links.close_all(
                 nodelink_pb2.LINK_END_MOVED,
                 "moved",
                 "the node's domain is now served by another controller",
@@ -122,13 +124,13 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                     delivering_controller(table, link.domain) != self.link_manager.controller
                 ),
             )
-            self.links.end_all(
+            self.links.close_all(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,
                 "deleted",
                 "the node's domain is retired",
                 lambda link: link.domain in table.retired,
             )
-        for key in applied.of(PLACEMENT, EXISTENCE, LIFECYCLE):
+        for key in applied.keys_for(PLACEMENT, EXISTENCE, LIFECYCLE):
             link = self.links.get(key.subject.removeprefix("nodes/"))
             if link is None or not key.subject.startswith("nodes/"):
                 continue
@@ -142,14 +144,14 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 or home.epoch != link.fence.placement_epoch
             ):
                 new_domain = home.domain if home else "(unknown)"
-                link.end(
+                link.close(
                     nodelink_pb2.LINK_END_MOVED,
                     "moved",
                     f"node {link.node} has moved to domain {new_domain}",
                 )
             elif not exists(self._replica.state, home.domain, key.subject):
                 message = f"node {link.node} was deleted"
-                link.end(nodelink_pb2.LINK_END_UNKNOWN_NODE, "deleted", message)
+                link.close(nodelink_pb2.LINK_END_UNKNOWN_NODE, "deleted", message)
 
     def _on_lifecycle_change(self, link: Link) -> None:
         """Closes the link of a node released from quarantine, so that the node reconnects and replays its backlog."""
@@ -157,11 +159,11 @@ class NodeLinkService(nodelink_pb2_grpc.NodeLinkServiceServicer):
         if session.state is not SessionState.QUARANTINED:
             return
         if not is_isolated(self._replica.state, link.domain, link.node):
-            session.move(SessionTrigger.RELEASED)
+            session.transition(SessionTrigger.RELEASED)
             message = f"node {link.node} was released from quarantine and must reconnect"
-            link.end(nodelink_pb2.LINK_END_RELEASED, "released", message, is_transition=False)
+            link.close(nodelink_pb2.LINK_END_RELEASED, "released", message, is_transition=False)
 
 
 def _close_for_invalid_certificate(link: Link, cause: str) -> None:
     message = f"the certificate of node {link.node} is no longer valid: {cause}"
-    link.end(nodelink_pb2.LINK_END_IDENTITY, "certificate_invalid", message)
+    link.close(nodelink_pb2.LINK_END_IDENTITY, "certificate_invalid", message)

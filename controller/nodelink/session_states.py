@@ -134,7 +134,7 @@ class NodeSession:
         """Whether commands may be sent."""
         return self.state in UNLOCKED_STATES
 
-    def move(self, trigger: SessionTrigger) -> bool:
+    def transition(self, trigger: SessionTrigger) -> bool:
         """Applies a trigger. Returns False if the current state has no transition for that trigger."""
         transition = TRANSITIONS.get((self.state, trigger))
         if transition is None:
@@ -142,6 +142,6 @@ class NodeSession:
         self.state = transition.to
         return True
 
-    def takes(self, kind: str) -> bool:
+    def allows_frame(self, kind: str) -> bool:
         """Returns whether a frame of this kind is allowed now."""
         return kind in ALLOWED_FRAMES.get(self.state, frozenset())

@@ -74,7 +74,7 @@ class StagedBacklog:
         self._chunk_heads: list[bytes] = []
 
     @property
-    def staged(self) -> StagingProgress:
+    def progress(self) -> StagingProgress:
         """A snapshot of the staging progress."""
         return StagingProgress(self.source, self.first, len(self.reports), self.head)
 
@@ -88,7 +88,7 @@ class StagedBacklog:
         """Number of the next expected chunk."""
         return len(self._chunk_heads) + 1
 
-    def take(self, chunk: nodelink_pb2.ReplayChunk) -> bool:
+    def add_chunk(self, chunk: nodelink_pb2.ReplayChunk) -> bool:
         """Stages a chunk. Returns False if it is already staged. Raises `BacklogViolation` if it fails verification."""
         if chunk.number < self.next_chunk:
             if chunk.number and self._chunk_heads[chunk.number - 1] == chunk.chain_hash:
@@ -102,7 +102,7 @@ class StagedBacklog:
                 f"backlog chunk is out of sequence: expected {self.next_chunk}, got {chunk.number}",
             )
         size = sum(map(len, chunk.reports))
-        self._check_bounds(chunk, size)
+        self._check_limits(chunk, size)
         head = self.head
         for report in chunk.reports:
             head = chain_next(head, report)
@@ -119,7 +119,7 @@ class StagedBacklog:
         self._chunk_heads.append(head)
         return True
 
-    def check_end(
+    def verify_final_signature(
         self,
         chunk: nodelink_pb2.ReplayChunk,
         token: bytes,
@@ -133,7 +133,9 @@ class StagedBacklog:
                 f"the backlog ending at report {self.last} is not signed with the node's key for this session",
             )
 
-    def check_custody(self, signature: bytes, is_signed: Callable[[bytes, bytes], bool]) -> None:
+    def verify_custody_signature(
+        self, signature: bytes, is_signed: Callable[[bytes, bytes], bool]
+    ) -> None:
         """Verifies the agent's signature on a relay-buffered batch. Raises `BacklogViolation` if it is invalid."""
         if not is_signed(custody_message(self.last, self.head), signature):
             raise BacklogViolation(
@@ -141,7 +143,7 @@ class StagedBacklog:
                 f"the batch of reports {self.first} to {self.last} is not signed with the node's key",
             )
 
-    def _check_bounds(self, chunk: nodelink_pb2.ReplayChunk, size: int) -> None:
+    def _check_limits(self, chunk: nodelink_pb2.ReplayChunk, size: int) -> None:
         if size > MAX_CHUNK_BYTES:
             raise BacklogViolation(
                 "OVERSIZED",
@@ -191,11 +193,13 @@ class SuspendedReplays:
 
     def suspend(self, staging: StagedBacklog, now_s: float) -> None:
         """Saves a replay that has staged reports, and evicts expired or excess replays."""
-        self.take(staging.node)
+        self.discard(staging.node)
         if staging.reports:
             self._by_node[staging.node] = (now_s, staging)
             self._size += staging.size
-        while self._by_node and (self._size > MAX_SUSPENDED_BYTES or self._oldest_s() < now_s):
+        while self._by_node and (
+            self._size > MAX_SUSPENDED_BYTES or self._earliest_expiry_s() < now_s
+        ):
             self._drop(next(iter(self._by_node)))
 
     def resume(self, node: str, source: str, first: int, now_s: float) -> StagedBacklog:
@@ -208,14 +212,14 @@ class SuspendedReplays:
             now_s: The current monotonic time. Expired replays are not resumed.
         """
         entry = self._by_node.get(node)
-        self.take(node)
+        self.discard(node)
         if entry is not None and now_s - entry[0] <= SUSPENDED_TTL_S:
             staging = entry[1]
             if (staging.source, staging.first) == (source, first):
                 return staging
         return StagedBacklog(node, source, first)
 
-    def take(self, node: str) -> None:
+    def discard(self, node: str) -> None:
         """Discards the node's suspended replay, if any."""
         if node in self._by_node:
             self._drop(node)
@@ -225,7 +229,7 @@ class SuspendedReplays:
         self._by_node.clear()
         self._size = 0
 
-    def _oldest_s(self) -> float:
+    def _earliest_expiry_s(self) -> float:
         suspended_s, _ = next(iter(self._by_node.values()))
         return suspended_s + SUSPENDED_TTL_S
 

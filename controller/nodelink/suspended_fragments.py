@@ -21,7 +21,7 @@ class SuspendedFragments:
 
     def suspend(self, peer: str, reassembler: Reassembler) -> None:
         """Saves a peer's reassembler if it contains any fragments."""
-        if size_bytes := sum(reassembler.held.values()):
+        if size_bytes := sum(reassembler.received_sizes.values()):
             self.resume(peer)
             self._by_peer[peer] = (reassembler, size_bytes)
             self._size_bytes += size_bytes

@@ -29,14 +29,14 @@ class TrustUpdates:
     def link_opened(self, link: Link) -> None:
         """Sends the trust bundle to a newly connected agent, if the agent needs it."""
         if link.installed_trust is not None:
-            _send_bundle(link, self._bundle())
+            _send_bundle(link, self._current_bundle())
 
     async def run(self) -> None:
         """Sends the trust bundle to the connected agents whenever it changes, until cancelled."""
         while True:
             await self._changed.wait()
             self._changed.clear()
-            bundle, sent_count = self._bundle(), 0
+            bundle, sent_count = self._current_bundle(), 0
             for scanned_count, link in enumerate(self._links if bundle is not None else (), 1):
                 if (
                     _send_bundle(link, bundle)
@@ -48,15 +48,15 @@ class TrustUpdates:
                 if self._changed.is_set():
                     break
 
-    def _bundle(self) -> TrustBundle | None:
+    def _current_bundle(self) -> TrustBundle | None:
         return self._authenticator.trust_bundle() if self._authenticator is not None else None
 
 
 def _send_bundle(link: Link, bundle: TrustBundle | None) -> bool:
     """Sends a trust bundle unless the agent already has it. Returns whether the bundle was sent."""
-    if bundle is None or link.installed_trust is None or bundle == link.told_trust:
+    if bundle is None or link.installed_trust is None or bundle == link.sent_trust:
         return False
-    if link.told_trust is None and is_bundle_installed(link.installed_trust, bundle):
+    if link.sent_trust is None and is_bundle_installed(link.installed_trust, bundle):
         return False
-    link.told_trust = bundle
+    link.sent_trust = bundle
     return link.send(nodelink_pb2.ConnectResponse(trust=bundle))

@@ -66,7 +66,11 @@ def find_ca_mismatches(
 ) -> Iterator[ConfigMismatch]:
     """Yields a mismatch if the configured file contains a CA that was never recorded in the event log."""
     file, trust = _configured_file(config), read_domain_trust(state, config.controller.domain)
-    if file and trust and any(map(trust.never_had, _read_key_hashes(file, file_stamp(file.path)))):
+    if (
+        file
+        and trust
+        and any(map(trust.is_foreign_key, _read_key_hashes(file, file_stamp(file.path))))
+    ):
         yield ConfigMismatch(
             "trust.certificate_authority",
             f"{file.path} contains a CA for {file.domain} that is not in the event log; the event log "
@@ -94,7 +98,7 @@ def read_ca_file(file: CaFile, credentials: ReloadedCredentials | None) -> tuple
         if credentials is not None:
             current = credentials.current
             position = TreePosition(
-                current.path, current.roots, [*current.roots, *current.authorities, *certificates]
+                current.path, current.roots, [*current.roots, *current.ca_chain, *certificates]
             )
             for certificate in domain_cas:
                 check_position(certificate, position)

@@ -26,8 +26,8 @@ class _OwnCredentials(ReloadedCredentials):
     """This controller's TLS credentials, from either the key store or the configured files."""
 
     def __init__(self, stored_files: TrustFiles, configured_files: TrustFiles) -> None:
-        self._stored = stored_files
-        self._named = configured_files
+        self._stored_files = stored_files
+        self._configured_files = configured_files
         Reloaded.__init__(
             self, self._read_newer, *astuple(stored_files), *astuple(configured_files)
         )
@@ -36,10 +36,14 @@ class _OwnCredentials(ReloadedCredentials):
         """Reads the certificate in the key store, unless an operator has since issued a newer configured
         certificate.
         """
-        roots = self._stored.roots if self._stored.roots.exists() else self._named.roots
+        roots = (
+            self._stored_files.roots
+            if self._stored_files.roots.exists()
+            else self._configured_files.roots
+        )
         stored_files, configured_files = (
-            replace(self._stored, roots=roots),
-            replace(self._named, roots=roots),
+            replace(self._stored_files, roots=roots),
+            replace(self._configured_files, roots=roots),
         )
         if not stored_files.certificate.exists():
             self.files, credentials = configured_files, configured_files.read()
@@ -63,7 +67,7 @@ class _OwnCredentials(ReloadedCredentials):
 
 
 def _validity_start(credentials: Credentials) -> datetime:
-    return get_lineage(credentials.leaf).life_began
+    return get_lineage(credentials.leaf).lifetime_start
 
 
 def read_credentials(config: ControllerConfig) -> ReloadedCredentials | None:

@@ -50,7 +50,7 @@ class DomainKeys:
         """The name of the key store entry from which new keys are derived. The name changes after a revocation."""
         controller = self._identity.id
         return seed_entry_name(
-            controller, self._state.validity.bounds.sealed_incarnation(controller)
+            controller, self._state.validity.restrictions.revoked_incarnation(controller)
         )
 
     @property
@@ -67,7 +67,7 @@ class DomainKeys:
         """Whether all seeds date from before the controller was last revoked or moved."""
         return bool(self.seeds) and self._store.get(self.seed_entry) is None
 
-    def public(self, domain: str) -> SecretKey:
+    def derive_public_key(self, domain: str) -> SecretKey:
         """Derives the public key that a domain should currently use, as yet unconfirmed. `seed_entry` must exist.
 
         The key depends on the set of excluded controllers, so no excluded controller has ever had it. A restored log
@@ -91,7 +91,7 @@ class DomainKeys:
             generation=sum(excluded.values()),
         )
 
-    def private(self, name: str) -> X25519PrivateKey | None:
+    def find_private_key(self, name: str) -> X25519PrivateKey | None:
         """Returns the key with this name, or None if this controller does not have it."""
         key_id = name.rpartition("/")[2]
         return next(
@@ -109,7 +109,7 @@ class DomainKeys:
         return (
             domain in self._state.authority.domains_represented_by(self._identity.id)
             and name in key_names(self._state, domain)
-            and self.private(name) is None
+            and self.find_private_key(name) is None
         )
 
     def _candidates(self, name: str) -> Iterator[X25519PrivateKey]:
@@ -119,7 +119,7 @@ class DomainKeys:
                 controller_key = _derive_key(seed, _CONTROLLER_KEY)
                 with suppress(InvalidTag, ValueError):  # Wrapped for a different seed.
                     raw = hpke_suite().decrypt(
-                        write.body().ciphertext, controller_key, _WRAP_INFO + name.encode()
+                        write.iter_body().ciphertext, controller_key, _WRAP_INFO + name.encode()
                     )
                     yield X25519PrivateKey.from_private_bytes(raw)
 

@@ -52,12 +52,12 @@ class CertificateInventory:
         if self._authenticator is None:
             return []
         return [
-            *self._own(self._authenticator.credentials),
-            *self._authorities_below(self._authenticator),
+            *self._own_certificates(self._authenticator.credentials),
+            *self._child_cas(self._authenticator),
             *_client_certificates(self._authenticator),
         ]
 
-    def _own(self, credentials: ReloadedCredentials) -> Iterator[CertificateSignal]:
+    def _own_certificates(self, credentials: ReloadedCredentials) -> Iterator[CertificateSignal]:
         controller = self._config.controller
         inspect = f"souverixctl pki inspect {shlex.quote(str(credentials.files.certificate))}"
         leaf = credentials.current.leaf
@@ -69,14 +69,12 @@ class CertificateInventory:
             inspect,
             "" if self._renewal is None else self._renewal.blocker(),
         )
-        for certificate in credentials.current.authorities:
+        for certificate in credentials.current.ca_chain:
             yield _describe_ca(certificate, inspect)
 
-    def _authorities_below(
-        self, authenticator: CertificateAuthenticator
-    ) -> Iterator[CertificateSignal]:
+    def _child_cas(self, authenticator: CertificateAuthenticator) -> Iterator[CertificateSignal]:
         for domain in self._children().values():
-            if published := authenticator.published_authorities(domain):
+            if published := authenticator.published_cas(domain):
                 yield _describe_ca(
                     max(published, key=lambda ca: ca.not_valid_after_utc),
                     f"souverixctl get rotation {domain}",

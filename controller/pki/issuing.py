@@ -62,10 +62,10 @@ class Issuer:
         self._files = configured_ca(section)
         self.own_domain = own_domain
         self._authenticator = authenticator
-        self.machine_life = timedelta(hours=section.machine_lifetime_h)
-        self.controller_life = timedelta(hours=section.controller_lifetime_h)
+        self.machine_lifetime = timedelta(hours=section.machine_lifetime_h)
+        self.controller_lifetime = timedelta(hours=section.controller_lifetime_h)
         #: How long after its expiry a certificate can still be recovered.
-        self.recovery = timedelta(days=section.recovery_days)
+        self.recovery_window = timedelta(days=section.recovery_days)
         self.now = now
         self.queue = SigningQueue()
         #: The configured location of the CA key, or None to leave the key where it is.
@@ -73,10 +73,10 @@ class Issuer:
         #: Errors from the leader's PKCS#11 key management tasks, by task. Signing may still work.
         self.key_problems: dict[str, str] = {}
 
-    def authority(self) -> IssuingCa:
+    def current_ca(self) -> IssuingCa:
         """Returns the CA from the key store, falling back to the configured files. Raises `CaUnavailable`."""
         try:
-            ca = self._store.authority(self.now()) or self._in_files()
+            ca = self._store.load_ca(self.now()) or self._load_from_files()
         except (FilesUnusable, KeyUnreadable, CertificateRejected) as error:
             raise CaUnavailable(
                 f"failed to load the CA of domain {self.own_domain}: {error}",
@@ -90,7 +90,7 @@ class Issuer:
             )
         return ca
 
-    def _in_files(self) -> IssuingCa:
+    def _load_from_files(self) -> IssuingCa:
         if self._files is None:
             raise FilesUnusable(
                 f"{self._store.directory} contains no CA, and ca.directory is not set"
@@ -109,7 +109,7 @@ class Issuer:
         During a root rotation, this is the old root. A client that pins it can verify both roots and survives a
         rollback.
         """
-        root, bundle = self.authority().certificates[-1], self._authenticator.trust_bundle()
+        root, bundle = self.current_ca().certificates[-1], self._authenticator.trust_bundle()
         if (
             bundle is not None
             and bundle.successions
@@ -121,7 +121,7 @@ class Issuer:
     @property
     def uses_pkcs11(self) -> bool:
         """Whether the CA key is in a PKCS#11 token. Raises `CaUnavailable`."""
-        return isinstance(self.authority().key, NamedKey)
+        return isinstance(self.current_ca().key, NamedKey)
 
     async def sign(self, sign: Callable[..., T], *arguments: object) -> T:
         """Calls a function that signs with the CA key.
@@ -138,14 +138,14 @@ class Issuer:
         """Submits a journal decision that calls `issue` or `sign_in_decision`. The decision may run several times."""
         return await self.queue.submit(submit, decide)
 
-    def signed(self, sign: Callable[..., T], *arguments: object) -> T:
+    def sign_in_decision(self, sign: Callable[..., T], *arguments: object) -> T:
         """Like `sign`, but for use inside a decision passed to `submit`. Every run must pass equal arguments."""
-        return self.queue.result_of(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
+        return self.queue.get_signature(sign, *arguments) if self.uses_pkcs11 else sign(*arguments)
 
     def issue(self, public_key: object, kind: Kind, name: str) -> x509.Certificate:
         """Issues a machine or user certificate inside a decision passed to `submit`. Raises `CaUnavailable`."""
-        leaf = self.signed(self._leaf, self.authority(), public_key, kind, name)
-        self._check_known(leaf)
+        leaf = self.sign_in_decision(self._issue_leaf, self.current_ca(), public_key, kind, name)
+        self._check_trusted(leaf)
         return leaf
 
     async def renew(
@@ -154,12 +154,18 @@ class Issuer:
         """Renews a machine or user certificate. Raises `CaUnavailable`."""
         owner = certificate_identity(current)
         leaf = await self.sign(
-            self._leaf, self.authority(), public_key, owner.kind, owner.name, current, user_life
+            self._issue_leaf,
+            self.current_ca(),
+            public_key,
+            owner.kind,
+            owner.name,
+            current,
+            user_life,
         )
-        self._check_known(leaf)
+        self._check_trusted(leaf)
         return leaf
 
-    def _leaf(
+    def _issue_leaf(
         self,
         ca: IssuingCa,
         public_key: object,
@@ -174,7 +180,7 @@ class Issuer:
                 kind,
                 name,
                 self.now(),
-                life=user_life if kind is Kind.USER else self.machine_life,
+                life=user_life if kind is Kind.USER else self.machine_lifetime,
                 renewed_from=renewed_from,
             )
         except (CertificateRejected, NameInvalid) as error:
@@ -189,7 +195,7 @@ class Issuer:
         Call this through `sign` or in a thread. Use `check_published` first to make sure that peers trust the CA.
         Raises `CaUnavailable`, `CertificateRejected` or `NameInvalid`.
         """
-        current, ca = self._authenticator.credentials.current.leaf, self.authority()
+        current, ca = self._authenticator.credentials.current.leaf, self.current_ca()
         controller_name = domain_dns_name(ca.path, ca.identity.trust_domain)
         dns = [
             name
@@ -201,16 +207,16 @@ class Issuer:
             Kind.CONTROLLER,
             certificate_identity(current).name,
             self.now(),
-            life=self.controller_life,
+            life=self.controller_lifetime,
             servers=ServerNames(dns, get_ip_addresses(current)),
             renewed_from=current,
         )
         return (leaf, *ca.intermediates)
 
-    def has_replaced(self, leaf: x509.Certificate) -> bool:
+    def has_ca_changed_since(self, leaf: x509.Certificate) -> bool:
         """Returns whether the CA has been replaced since `leaf` was issued. Raises `CaUnavailable`."""
         try:
-            check_issued(leaf, [self.authority().certificate], leaf.not_valid_after_utc)
+            check_issued(leaf, [self.current_ca().certificate], leaf.not_valid_after_utc)
         except CertificateRejected:
             return True
         return False
@@ -221,8 +227,8 @@ class Issuer:
         Other controllers would reject certificates from an unpublished CA. The check passes if the log lists no CA at
         all.
         """
-        published = self._authenticator.published_authorities(self.own_domain)
-        own_key = self.authority().certificate.public_key()
+        published = self._authenticator.published_cas(self.own_domain)
+        own_key = self.current_ca().certificate.public_key()
         if published and own_key not in [ca.public_key() for ca in published]:
             raise CaUnavailable(
                 f"the CA for domain {self.own_domain} in {self._directory} has not been published "
@@ -230,18 +236,18 @@ class Issuer:
                 domain=self.own_domain,
             )
 
-    def answer(self, leaf: x509.Certificate) -> join_pb2.IssuedCertificate:
+    def to_message(self, leaf: x509.Certificate) -> join_pb2.IssuedCertificate:
         """Builds the API message for an issued certificate and its intermediates. Raises `CaUnavailable`."""
         issued = join_pb2.IssuedCertificate(
-            certificates=[to_der(c) for c in (leaf, *self.authority().intermediates)]
+            certificates=[to_der(c) for c in (leaf, *self.current_ca().intermediates)]
         )
         issued.expire_time.FromDatetime(leaf.not_valid_after_utc)
         return issued
 
-    def _check_known(self, leaf: x509.Certificate) -> None:
+    def _check_trusted(self, leaf: x509.Certificate) -> None:
         """Raises `CaUnavailable` if this controller would reject the certificate and lock out its owner."""
         try:
-            check_issued(leaf, self._authenticator.authorities_of(self.own_domain), self.now())
+            check_issued(leaf, self._authenticator.trusted_cas(self.own_domain), self.now())
         except CertificateRejected as error:
             raise CaUnavailable(
                 f"the CA for domain {self.own_domain} in {self._directory} is not trusted according "
@@ -267,7 +273,7 @@ def load_issuer(
         return None
     issuer = Issuer(config.ca, config.controller.domain, authenticator, store)
     try:
-        issuer.authority()
+        issuer.current_ca()
     except CaUnavailable as error:
         raise ConfigError(f"ca: {error}") from error
     return issuer

@@ -88,25 +88,25 @@ class KeySharing:
         finally:
             self._listeners.remove(listener)
 
-    def follow(self) -> None:
+    def select_active_key(self) -> None:
         """Switches to the signing key that the event log marks as active, if this replica has that key."""
-        self._signer.follow(self._state, self._origin(), self._domain)
+        self._signer.select_active_key(self._state, self._origin(), self._domain)
 
     async def fetch(self) -> None:
         """Reads the record and stores its keys if they are newer. Raises `LogUnavailable`; other errors are logged."""
         async with self._lock:
             record = await self._log.get_record(RECORD_NAME)
             # If the parent has granted a new key, only that key can decrypt the record.
-            self.follow()
+            self.select_active_key()
             try:
                 if record != self._record:
-                    await self._take(record)
+                    await self._import_record(record)
                 self._logged_problem = ""
             except TrustError as error:
                 if str(error) != self._logged_problem:
                     self._logged_problem = str(error)
                     _log.error("failed to fetch the shared keys", extra={"error": str(error)})
-            self.follow()
+            self.select_active_key()
 
     async def follow_leader(self) -> None:
         """Polls for new keys until cancelled. Runs on standbys."""
@@ -127,10 +127,10 @@ class KeySharing:
             if reason := self.signing_blocked:
                 raise signing_blocked_error(reason)
             if self._record_version > self.store.shared.version:  # An earlier local write failed.
-                await self._take(await self._log.get_record(RECORD_NAME))
-            shared = self.store.shared.changed(self._signer.current, changes)
-            await self._put(journal, shared)
-            await self._keep(shared)
+                await self._import_record(await self._log.get_record(RECORD_NAME))
+            shared = self.store.shared.with_changes(self._signer.current, changes)
+            await self._write_record(journal, shared)
+            await self._store_locally(shared)
 
     async def export(self, journal: LeaderJournal, ca: IssuingCa | None) -> bytes:
         """Returns the plaintext keys for `KeyStore.install` on a new replica. Raises the same errors as `share`.
@@ -143,7 +143,7 @@ class KeySharing:
             await self.share(journal, {})
         return self.store.shared.encode()
 
-    async def settle(self, journal: LeaderJournal) -> None:
+    async def reconcile(self, journal: LeaderJournal) -> None:
         """Adds the active signing key to the shared keys, and rewrites the record if it is missing or outdated.
 
         Raises the same errors as `share`.
@@ -156,25 +156,25 @@ class KeySharing:
             await self.share(journal, {})
         async with self._lock:
             if self._record_version < self.store.shared.version:
-                await self._put(journal, self.store.shared)
+                await self._write_record(journal, self.store.shared)
 
-    async def _take(self, record: bytes) -> None:
+    async def _import_record(self, record: bytes) -> None:
         local_keys = self.store.shared
         self._record, self._record_version = b"", 0
         if record:
             record_keys = unseal(record, (self._signer.current, *local_keys.signing_keys[::-1]))
             self._record_version = record_keys.version
             if record_keys.version > local_keys.version:
-                await self._keep(record_keys)
+                await self._store_locally(record_keys)
             self._record = record
 
-    async def _put(self, journal: LeaderJournal, shared: SharedKeys) -> None:
+    async def _write_record(self, journal: LeaderJournal, shared: SharedKeys) -> None:
         record = seal(shared)
         self._record, self._record_version = b"", 0  # A failed write has an unknown outcome.
         await self._log.put_record(Leadership(journal.fencing_token), RECORD_NAME, record)
         self._record, self._record_version = record, shared.version
 
-    async def _keep(self, shared: SharedKeys) -> None:
+    async def _store_locally(self, shared: SharedKeys) -> None:
         await run_uninterrupted(asyncio.to_thread(self.store.replace, shared))
         for listener in self._listeners:
             listener()

@@ -103,7 +103,9 @@ class SharedKeys:
         """Returns whether a key is among the signing keys."""
         return any(signer.key_id == key.key_id for signer in self.signing_keys)
 
-    def changed(self, active_key: Ed25519Signer, changes: Mapping[str, bytes | None]) -> SharedKeys:
+    def with_changes(
+        self, active_key: Ed25519Signer, changes: Mapping[str, bytes | None]
+    ) -> SharedKeys:
         """Returns the next version, with `active_key` included and `changes` applied. None removes an entry."""
         keys, entries, next_key = self.signing_keys, dict(self.entries), self.next_signing_key
         if not self.has_signed_with(active_key):
@@ -130,7 +132,7 @@ class KeyStore:
         #: The paths of this replica's certificate and root CAs. The files may not exist.
         self.tls_files = TrustFiles.in_directory(self.directory)
         self.shared = SharedKeys()
-        self._authorities: dict[str, IssuingCa] = {}
+        self._ca_cache: dict[str, IssuingCa] = {}
         path = self.directory / SHARED_KEYS_FILE
         try:
             self.shared = SharedKeys.decode(read_bounded(path, MAX_SHARED_BYTES))
@@ -144,20 +146,22 @@ class KeyStore:
         """Returns an entry of the shared keys, or None."""
         return self.shared.entries.get(name)
 
-    def authority(self, at: datetime, name: str = CA_ENTRY) -> IssuingCa | None:
+    def load_ca(self, at: datetime, name: str = CA_ENTRY) -> IssuingCa | None:
         """Returns the CA in entry `name`, or None. Raises `KeyUnreadable` or `CertificateRejected`."""
         # Read the cache before the entry, because another thread may call `replace` in between.
-        cache, pem = self._authorities, self.get(name)
+        cache, pem = self._ca_cache, self.get(name)
         if pem is None:
             return None
         if name not in cache:
             chain = parse_pem(pem)
-            cache[name] = IssuingCa.opened(read_ca_key(pem), chain[:-1] or chain, chain[-1:], at)
+            cache[name] = IssuingCa.from_chain(
+                read_ca_key(pem), chain[:-1] or chain, chain[-1:], at
+            )
         return cache[name]
 
-    def begin(self, signer: Ed25519Signer, entries: Mapping[str, bytes]) -> None:
+    def initialize(self, signer: Ed25519Signer, entries: Mapping[str, bytes]) -> None:
         """Stores a new controller's initial shared keys."""
-        self.replace(SharedKeys().changed(signer, entries))
+        self.replace(SharedKeys().with_changes(signer, entries))
 
     def install(self, exported: bytes) -> None:
         """Stores the shared keys that another replica has exported. Also raises `KeyUnreadable`."""
@@ -165,18 +169,18 @@ class KeyStore:
 
     def replace(self, shared: SharedKeys) -> None:
         """Replaces the shared keys on this replica only."""
-        write_file(self._made() / SHARED_KEYS_FILE, shared.encode(), private=True)
-        self.shared, self._authorities = shared, {}
+        write_file(self._ensure_directory() / SHARED_KEYS_FILE, shared.encode(), private=True)
+        self.shared, self._ca_cache = shared, {}
 
     def write_identity(self, key_pem: bytes, certificates: Iterable[x509.Certificate]) -> None:
         """Replaces this replica's key and certificates."""
-        write_identity(self._made(), key_pem, certificates)
+        write_identity(self._ensure_directory(), key_pem, certificates)
 
     def write_roots(self, roots: Iterable[x509.Certificate]) -> None:
         """Replaces the roots that this replica trusts."""
-        write_roots(self._made(), roots)
+        write_roots(self._ensure_directory(), roots)
 
-    def _made(self) -> Path:
+    def _ensure_directory(self) -> Path:
         try:
             make_private_directory(self.directory)
         except OSError as error:

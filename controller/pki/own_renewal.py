@@ -61,16 +61,16 @@ class ControllerCertificateRenewer:
         leaf, now = self._credentials.current.leaf, self._issuer.now()
         return (
             now >= renewal_time(leaf)
-            or now >= issue_time(leaf) + self._issuer.controller_life * RENEWED_AT
+            or now >= issue_time(leaf) + self._issuer.controller_lifetime * RENEWED_AT
             or is_from_future(leaf, now)  # Issued while the clock was ahead.
-            or self._issuer.has_replaced(leaf)
+            or self._issuer.has_ca_changed_since(leaf)
         )
 
     def _renew(self) -> None:
         self._issuer.check_published()
         key = new_tls_key()
         certificates = self._issuer.issue_own(key.public_key())
-        roots, root = self._credentials.current.roots, self._issuer.authority().certificates[-1]
+        roots, root = self._credentials.current.roots, self._issuer.current_ca().certificates[-1]
         if root not in roots:  # This replica was offline during a root CA rotation.
             self._store.write_roots((*roots, root))
         self._store.write_identity(to_pem(key), certificates)

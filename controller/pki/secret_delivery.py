@@ -43,12 +43,12 @@ class SecretDelivery:
     def __init__(
         self, store: KeyStore, state: FederationState, identity: ControllerSection
     ) -> None:
-        self._state, self._me = state, identity
+        self._state, self._identity = state, identity
         self._keys = DomainKeys(store, state, identity)
         #: Secrets encrypted for the site's former domains remain usable after a move.
-        self._former_domains = {move.source for move in read_moves(self._me.data_dir)}
+        self._former_domains = {move.source for move in read_moves(self._identity.data_dir)}
         # Cached because many nodes receive the same secrets.
-        self._value = lru_cache(MAX_SECRETS)(self._decrypted)
+        self._decrypt_cached = lru_cache(MAX_SECRETS)(self._decrypt)
 
     def add_to(self, apply: ResolvedConfig, link: SecretRecipient) -> None:
         """Populates `apply.secrets` and `apply.withheld_secrets` for the node on `link`."""
@@ -64,7 +64,7 @@ class SecretDelivery:
             return
         for names, ciphertext in secrets:
             try:
-                apply.secrets[compute_secret_id(ciphertext)] = self._for_node(
+                apply.secrets[compute_secret_id(ciphertext)] = self._reencrypt_for_node(
                     ciphertext, names, link
                 )
             except SecretUnreadable as error:
@@ -72,7 +72,7 @@ class SecretDelivery:
                     -MAX_REASON_CHARS:
                 ]
 
-    def _for_node(self, ciphertext: str, names: SecretPath, link: SecretRecipient) -> str:
+    def _reencrypt_for_node(self, ciphertext: str, names: SecretPath, link: SecretRecipient) -> str:
         domain, field_path = parse_key_domain(parse_key_name(ciphertext)), ".".join(names)
         if not (
             self._state.authority.is_within(link.domain, domain) or domain in self._former_domains
@@ -81,7 +81,7 @@ class SecretDelivery:
                 f"secret {field_path} is encrypted for domain {domain}, but this node is in domain "
                 f"{link.domain}; set the secret again for the node's domain"
             )
-        value = self._value(ciphertext, names)
+        value = self._decrypt_cached(ciphertext, names)
         try:
             return encrypt_secret(value, decode_public_key(link.encryption_key), names)
         except ValueError as error:
@@ -90,12 +90,12 @@ class SecretDelivery:
                 "encryption key; check the agent's logs"
             ) from error
 
-    def _decrypted(self, ciphertext: str, names: SecretPath) -> Json:
+    def _decrypt(self, ciphertext: str, names: SecretPath) -> Json:
         name = parse_key_name(ciphertext)
-        key = self._keys.private(name)
+        key = self._keys.find_private_key(name)
         if key is None:
             raise SecretUnreadable(
-                f"controller {self._me.id} does not have key {name} to decrypt secret "
+                f"controller {self._identity.id} does not have key {name} to decrypt secret "
                 f"{'.'.join(names)}; sync it with the controller of {parse_key_domain(name)}, or set the "
                 "secret again if that controller has lost the key"
             )

@@ -40,8 +40,8 @@ class SigningKeys:
         self.store = store
         self._path = path
         #: The keys from `trust.signing_key` and its `.next` file.
-        self._named: Ed25519Signer | None = None
-        self._beside: Ed25519Signer | None = None
+        self._configured_key: Ed25519Signer | None = None
+        self._next_file_key: Ed25519Signer | None = None
         if store.shared.signing_keys:
             first = store.shared.signing_keys[-1]
         elif first is None:
@@ -83,33 +83,42 @@ class SigningKeys:
         """Reloads the operator's key files. Raises `OSError` or `KeyUnreadable`."""
         if self._path is not None:
             paths = (self._path.with_name(f"{self._path.name}.next"), self._path)
-            self._beside, self._named = (
+            self._next_file_key, self._configured_key = (
                 Ed25519Signer.load(path) if path.exists() else None for path in paths
             )
 
-    def offered(self, state: FederationState, controller: str) -> Ed25519Signer | None:
+    def find_offered_key(self, state: FederationState, controller: str) -> Ed25519Signer | None:
         """Returns an operator-supplied key that has never been active, or None."""
         shared, keys = self.store.shared, state.keys
-        if shared.version and not keys.knows(controller, self.key_id):
+        if shared.version and not keys.has_key(controller, self.key_id):
             # The log is incomplete, so a long-retired key could be mistaken for a new key.
             return None
         # Once the store has keys, `trust.signing_key` is either the initial key or a replacement granted after a
         # compromise. Never rotate to it, because a compromised key must not endorse its replacement.
-        for key in filter(None, (self._beside, None if shared.version else self._named)):
-            was_used = keys.knows(controller, key.key_id) or keys.has_ended(controller, key.key_id)
+        for key in filter(
+            None, (self._next_file_key, None if shared.version else self._configured_key)
+        ):
+            was_used = keys.has_key(controller, key.key_id) or keys.is_retired(
+                controller, key.key_id
+            )
             if not (was_used or key.key_id == self.key_id or shared.has_signed_with(key)):
                 return key
         return None
 
-    def follow(self, state: FederationState, origin: Origin, domain: str) -> None:
+    def select_active_key(self, state: FederationState, origin: Origin, domain: str) -> None:
         """If the current key is not active according to the event log, switches to an available key that is."""
         if not check_signing_key(state, origin, domain, self.key_id):
             return
         shared = self.store.shared
-        for key in (shared.next_signing_key, *shared.signing_keys[::-1], self._beside, self._named):
+        for key in (
+            shared.next_signing_key,
+            *shared.signing_keys[::-1],
+            self._next_file_key,
+            self._configured_key,
+        ):
             if (
                 key is not None
-                and state.keys.knows(origin.controller, key.key_id)
+                and state.keys.has_key(origin.controller, key.key_id)
                 and not check_signing_key(state, origin, domain, key.key_id)
             ):
                 fields = {"old_key_id": self.key_id, "key_id": key.key_id}

@@ -41,17 +41,17 @@ class SigningQueue:
         #: The last signing error. Cleared by a successful key test.
         self.problem = ""
         #: The completed (call, result) pairs for the running decision, or None outside a decision.
-        self._made: list[tuple[object, Any]] | None = None
+        self._completed_calls: list[tuple[object, Any]] | None = None
 
     async def run(self, sign: Callable[..., T], *arguments: object) -> T:
         """Calls a signing function in the worker thread. Raises `KeyUnavailable` or the function's own errors."""
         try:
-            return await self._in_thread(sign, *arguments)
+            return await self._run_in_thread(sign, *arguments)
         except KeyUnavailable as error:
             self.problem = str(error)
             raise
 
-    async def _in_thread(self, sign: Callable[..., T], *arguments: object) -> T:
+    async def _run_in_thread(self, sign: Callable[..., T], *arguments: object) -> T:
         if self._waiting >= MAX_WAITING:
             raise KeyUnavailable(
                 f"the PKCS#11 token is too slow: {MAX_WAITING} signing requests are already queued"
@@ -76,11 +76,11 @@ class SigningQueue:
         completed_calls: list[tuple[object, Any]] = []
 
         def with_signatures(proposal: Proposal) -> T:
-            self._made = completed_calls
+            self._completed_calls = completed_calls
             try:
                 return decide(proposal)
             finally:
-                self._made = None
+                self._completed_calls = None
 
         for _ in range(MAX_RUNS):
             try:
@@ -92,18 +92,20 @@ class SigningQueue:
             "the data to be signed kept changing while the PKCS#11 token was signing it"
         )
 
-    def result_of(self, sign: Callable[..., T], *arguments: object) -> T:
+    def get_signature(self, sign: Callable[..., T], *arguments: object) -> T:
         """Returns a signing function's result from inside a decision. Every run must pass equal arguments.
 
         Raises:
             _SignatureNeeded: If the result is not ready yet. `submit` catches this.
             RuntimeError: If called outside `submit`.
         """
-        if self._made is None:
+        if self._completed_calls is None:
             raise RuntimeError(
                 "a decision that needs a signature must be submitted through Issuer.submit"
             )
-        results: list[T] = [result for call, result in self._made if call == (sign, *arguments)]
+        results: list[T] = [
+            result for call, result in self._completed_calls if call == (sign, *arguments)
+        ]
         if not results:
             raise _SignatureNeeded(sign, *arguments)
         return results[0]

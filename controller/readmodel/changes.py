@@ -68,7 +68,7 @@ class Changes:
         for subscription in self._subscriptions:
             subscription.offer(applied)
 
-    def recomputed(self, applied: AppliedCommit) -> None:
+    def publish_recomputed(self, applied: AppliedCommit) -> None:
         """Publishes keys whose computed value changed without a commit. Only `views` subscriptions receive them."""
         for subscription in self._view_subscriptions:
             subscription.offer(applied)

@@ -96,7 +96,7 @@ class Field:
         """The short names."""
         return self.short_names.split()
 
-    def value_in(self, stored: Any) -> Any:
+    def extract_value(self, stored: Any) -> Any:
         """Extracts this field's value from a stored column value."""
         if self.per_component:
             values = stored if self.part is None else stored[self.part]

@@ -65,17 +65,17 @@ class CachedPredicate(Generic[V]):
     __slots__ = ("_holds", "_of", "_results")
 
     def __init__(self, predicate: Callable[[V], bool]) -> None:
-        self._holds = predicate
-        self._of: weakref.ref[Interner[V]] | None = None
+        self._predicate = predicate
+        self._interner: weakref.ref[Interner[V]] | None = None
         self._results = np.empty(0, np.bool_)
 
-    def where(self, interner: Interner[V]) -> npt.NDArray[np.bool_]:
+    def evaluate(self, interner: Interner[V]) -> npt.NDArray[np.bool_]:
         """Returns the predicate's result for every code. Callers must not modify the array."""
-        if self._of is None or self._of() is not interner:
-            self._of, self._results = weakref.ref(interner), np.empty(0, np.bool_)
+        if self._interner is None or self._interner() is not interner:
+            self._interner, self._results = weakref.ref(interner), np.empty(0, np.bool_)
         new_values = interner.values[len(self._results) :]
         if new_values:
-            results = np.fromiter(map(self._holds, new_values), np.bool_, len(new_values))
+            results = np.fromiter(map(self._predicate, new_values), np.bool_, len(new_values))
             self._results = np.concatenate([self._results, results])
         return self._results
 
@@ -166,7 +166,7 @@ class NodeColumns:
         """Stores a node's summary, or marks the node as absent if `summary` is None. Returns whether the row
         changed.
         """
-        row = self.ids.row_of(node_id)
+        row = self.ids.find_row(node_id)
         if row is None:
             if summary is None:
                 return False
@@ -187,7 +187,7 @@ class NodeColumns:
         if previous == summary:
             return False
         if previous is not None:
-            self._count(previous, -1)
+            self._update_totals(previous, -1)
         self._columns["present"][row] = summary is not None
         if summary is not None:
             columns = self._columns
@@ -197,7 +197,7 @@ class NodeColumns:
                 self.values.items(), _get_interned(summary), strict=True
             ):
                 columns[name][row] = interner.code(value)
-            self._count(summary, 1)
+            self._update_totals(summary, 1)
         return True
 
     def load(
@@ -222,7 +222,7 @@ class NodeColumns:
         for row, end_ms in enumerate(fields["valid_until_ms"], first):
             if end_ms != sys.maxsize:
                 self._set_expiry(row, end_ms)
-        self._count_many(columns["domain"], columns, 1, count_nodes=True)
+        self._update_totals_bulk(columns["domain"], columns, 1, count_nodes=True)
 
     def put_comparisons(
         self,
@@ -243,22 +243,22 @@ class NodeColumns:
         self._columns["stale"][rows] = 0
         fields = zip(DriftComparison._fields, zip(*comparisons, strict=True), strict=True)
         return self._replace(
-            rows, {name: self._array(name, values)[comparison_indexes] for name, values in fields}
+            rows, {name: self._encode(name, values)[comparison_indexes] for name, values in fields}
         )
 
     def put_fields(self, rows: npt.NDArray[np.int64], fields: Sequence[Mapping[str, Any]]) -> None:
         """Updates selected fields. `fields` has one mapping per row, all with the same keys in the same order."""
         values = zip(*(row_fields.values() for row_fields in fields), strict=True)
-        self._replace(rows, {n: self._array(n, v) for n, v in zip(fields[0], values, strict=True)})
+        self._replace(rows, {n: self._encode(n, v) for n, v in zip(fields[0], values, strict=True)})
 
-    def _array(self, name: str, values: Sequence[Any]) -> Column:
+    def _encode(self, name: str, values: Sequence[Any]) -> Column:
         """Converts values to the column's storage format, interning or clamping them as needed."""
         if name in self.values:
             values = list(map(self.values[name].code, values))
         try:
             return np.array(values, self._columns[name].dtype)
         except OverflowError:
-            return self._array(name, [_clamp(name, value) for value in values])
+            return self._encode(name, [_clamp(name, value) for value in values])
 
     def _replace(
         self, rows: npt.NDArray[np.int64], new_values: Mapping[str, Column]
@@ -277,21 +277,21 @@ class NodeColumns:
                 removed[name] = added[name] = self._columns[name][rows]
         self._columns["unsaved"][rows] = True
         domains = self._columns["domain"][rows[changed]]
-        self._count_many(domains, {n: array[changed] for n, array in removed.items()}, -1)
-        self._count_many(domains, {n: array[changed] for n, array in added.items()}, 1)
+        self._update_totals_bulk(domains, {n: array[changed] for n, array in removed.items()}, -1)
+        self._update_totals_bulk(domains, {n: array[changed] for n, array in added.items()}, 1)
         return rows[changed]
 
     def clear_stale(self, node_id: str) -> None:
         """Stops retrying a node that failed to load. Its row is retained, and its next report triggers a full read."""
-        row = self.ids.row_of(node_id)
+        row = self.ids.find_row(node_id)
         if row is not None:
             self._columns["stale"][row] = self._columns["report_digest"][row] = 0
 
-    def read_again(self, rows: npt.NDArray[np.int64]) -> None:
+    def mark_for_read(self, rows: npt.NDArray[np.int64]) -> None:
         """Marks rows as needing a full read."""
         self._columns["stale"][rows] = READ
 
-    def saved(self, rows: npt.NDArray[np.int64]) -> None:
+    def mark_saved(self, rows: npt.NDArray[np.int64]) -> None:
         """Marks rows as persisted in the store."""
         self._columns["unsaved"][rows] = False
 
@@ -335,7 +335,7 @@ class NodeColumns:
         is_unshared = self.column("inputs", np.flatnonzero(rows)) == UNSHARED
         stale[rows] = np.maximum(stale[rows], np.where(is_unshared, READ, staleness))
 
-    def mark_ended(self, now_ms: int) -> None:
+    def mark_expired(self, now_ms: int) -> None:
         """Marks rows as stale if a waiver or date limit has changed their drift by `now_ms`."""
         if self._next_expiry_ms > now_ms:
             return
@@ -380,7 +380,7 @@ class NodeColumns:
         self._expiry_ms[row] = end_ms
         self._next_expiry_ms = min(self._next_expiry_ms, end_ms)
 
-    def _count_many(
+    def _update_totals_bulk(
         self,
         domains: npt.NDArray[np.int32],
         values: Mapping[str, npt.NDArray[Any]],
@@ -391,7 +391,7 @@ class NodeColumns:
         interned = {name: interner.values for name, interner in self.values.items()}
         self.totals.count_many(domains, values, interned, delta, count_nodes=count_nodes)
 
-    def _count(self, summary: NodeSummary, delta: int) -> None:
+    def _update_totals(self, summary: NodeSummary, delta: int) -> None:
         self.totals.count(self.values["domain"].code(summary.domain), summary, delta)
 
     def _new_row(self, node_id: str) -> int:

@@ -42,7 +42,7 @@ class DomainTree:
         self._retired = retired
         self._subtrees: dict[str, list[str]] = {}
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Clears the cache. Call this when the domain tree changes."""
         self._subtrees.clear()
 
@@ -73,7 +73,7 @@ class OldestReports:
         self._oldest: npt.NDArray[np.int64] = np.empty(0, np.int64)
         self._has_linked: npt.NDArray[np.bool_] = np.empty(0, np.bool_)
 
-    def of(
+    def oldest_ms(
         self, domains: Sequence[str], now_ms: int, unreachable_since_ms: Mapping[str, int]
     ) -> int | None:
         """Returns the time up to which every reported state in `domains` is known, or None if no node has reported.
@@ -117,15 +117,17 @@ class ScopeSums:
     ) -> None:
         to_codes, totals = columns.values["domain"].existing_codes, columns.totals
         unreachable = [d for d in domains if freshness.unreachable_since_ms(d) is not None]
-        self.sums = totals.of(to_codes(domains))
-        self._unreachable_sums = totals.numbers_of(to_codes(unreachable)) if unreachable else None
+        self.sums = totals.aggregate(to_codes(domains))
+        self._unreachable_sums = (
+            totals.aggregate_numeric(to_codes(unreachable)) if unreachable else None
+        )
 
     @property
     def modes(self) -> list[int]:
         """Node counts by connectivity mode."""
-        counts = self.sums.by("mode")
+        counts = self.sums.counts_by("mode")
         if self._unreachable_sums is not None:
-            for mode, unreachable_count in enumerate(self._unreachable_sums.by("mode")):
+            for mode, unreachable_count in enumerate(self._unreachable_sums.counts_by("mode")):
                 counts[mode] -= unreachable_count
                 counts[0] += unreachable_count
         return counts
@@ -133,7 +135,7 @@ class ScopeSums:
     @property
     def healths(self) -> list[int]:
         """Node counts by health. A node that last reported OK but is now out of contact is counted as unknown."""
-        counts, healthy = self.sums.by("health"), int(self.sums.total("healthy"))
+        counts, healthy = self.sums.counts_by("health"), int(self.sums.total("healthy"))
         if self._unreachable_sums is not None:
             healthy -= int(self._unreachable_sums.total("healthy"))
         counts[node_pb2.RUNTIME_HEALTH_UNKNOWN] += counts[node_pb2.RUNTIME_HEALTH_OK] - healthy
@@ -145,7 +147,7 @@ class ScopeSums:
         """The number of nodes that have connected before, but whose controller is currently unreachable."""
         if self._unreachable_sums is None:
             return 0
-        return self._unreachable_sums.nodes - self._unreachable_sums.by("mode")[0]
+        return self._unreachable_sums.nodes - self._unreachable_sums.counts_by("mode")[0]
 
     @property
     def releases(self) -> Counter[tuple[str, str, str]]:
@@ -159,7 +161,7 @@ class ScopeSums:
     def drift(self) -> drift_pb2.DriftSums:
         """Returns the aggregate drift. The caller fills in the age of the oldest report."""
         sums = self.sums
-        states, severities = sums.by("drift_state"), sums.by("drift_severity")
+        states, severities = sums.counts_by("drift_state"), sums.counts_by("drift_severity")
         return drift_pb2.DriftSums(
             node_count=sums.nodes,
             drifting_node_count=states[drift_pb2.DRIFT_STATE_DRIFTING],
@@ -192,18 +194,18 @@ class DomainSummaries:
     cache: SummaryCache
     #: Open conflict counts and backlog message counts, by domain.
     conflicts: Mapping[str, int]
-    waiting: Mapping[str, int]
+    backlogs: Mapping[str, int]
     #: For each cluster that has members: the cluster's own nodes plus its members.
     clusters: Mapping[str, NodeSubset] = field(default_factory=dict)
     #: The domains that each cluster covers, including domains that contribute no nodes.
     cluster_domains: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
-    def of(self, domain: str) -> domain_pb2.DomainSummary:
+    def for_domain(self, domain: str) -> domain_pb2.DomainSummary:
         """Returns a domain's summary, without the oldest report time. The result is cached until a count changes."""
         subtree = self.tree.subtree(domain)
         conflicts, backlog = (
             sum(counts.get(subdomain, 0) for subdomain in subtree) if counts else 0
-            for counts in (self.conflicts, self.waiting)
+            for counts in (self.conflicts, self.backlogs)
         )
         change_count = self.columns.totals.change_count_in(
             self.columns.values["domain"].existing_codes(subtree)
@@ -212,7 +214,7 @@ class DomainSummaries:
         cache_key = (
             change_count,
             subtree,
-            tuple(self.freshness.cut_off(subtree)),
+            tuple(self.freshness.unreachable_domains(subtree)),
             conflicts,
             backlog,
         )
@@ -225,14 +227,14 @@ class DomainSummaries:
             self.cache[domain] = (cache_key, summary)
         return summary
 
-    def of_cluster(self, domain: str) -> domain_pb2.DomainSummary | None:
+    def for_cluster(self, domain: str) -> domain_pb2.DomainSummary | None:
         """Returns a cluster's summary including its members, or None if it has no members."""
         nodes = self.clusters.get(domain)
         if nodes is None:
             return None
         summary, domain_summary = (
             _build_summary(ScopeSums(nodes, nodes.domains(), self.freshness)),
-            self.of(domain),
+            self.for_domain(domain),
         )
         summary.node_count, summary.open_conflict_count = (
             domain_summary.node_count,
@@ -241,33 +243,37 @@ class DomainSummaries:
         summary.subtree_domain_count = domain_summary.subtree_domain_count
         return summary
 
-    def drifting_share(self, domain: str) -> float:
+    def drifting_fraction(self, domain: str) -> float:
         """Returns the fraction of nodes in a subtree that are drifting. Much cheaper than building a summary."""
         codes = self.columns.values["domain"].existing_codes(self.tree.subtree(domain))
-        sums = self.columns.totals.numbers_of(codes)
-        return sums.by("drift_state")[drift_pb2.DRIFT_STATE_DRIFTING] / max(sums.nodes, 1)
+        sums = self.columns.totals.aggregate_numeric(codes)
+        return sums.counts_by("drift_state")[drift_pb2.DRIFT_STATE_DRIFTING] / max(sums.nodes, 1)
 
     def is_filtered_out(self, domain: str) -> bool:
         """Returns whether a node filter is active and matches no node in the domain."""
         is_filtered = isinstance(self.columns, NodeSubset)
-        return is_filtered and not (self.of(domain).subtree_node_count or self.clusters.get(domain))
+        return is_filtered and not (
+            self.for_domain(domain).subtree_node_count or self.clusters.get(domain)
+        )
 
     def fill(self, resource: domain_pb2.Domain) -> None:
         """Fills in the summaries of a domain."""
-        resource.summary.CopyFrom(self.of(resource.id))
+        resource.summary.CopyFrom(self.for_domain(resource.id))
         self._fill_age(resource.summary, self.oldest, self.tree.subtree(resource.id))
-        if (summary := self.of_cluster(resource.id)) is not None:
+        if (summary := self.for_cluster(resource.id)) is not None:
             nodes = self.clusters[resource.id]
             self._fill_age(summary, OldestReports(nodes), nodes.domains())
             resource.cluster_summary.CopyFrom(summary)
-            if (as_of := self.freshness.oldest(self.cluster_domains[resource.id])) is not None:
+            if (
+                as_of := self.freshness.oldest_as_of(self.cluster_domains[resource.id])
+            ) is not None:
                 resource.cluster_as_of_time.CopyFrom(as_of)
 
     def _fill_age(
         self, summary: domain_pb2.DomainSummary, oldest: OldestReports, domains: Sequence[str]
     ) -> None:
         now_ms = self.freshness.now_ms
-        oldest_ms = oldest.of(domains, now_ms, self.freshness.cut_off(domains))
+        oldest_ms = oldest.oldest_ms(domains, now_ms, self.freshness.unreachable_domains(domains))
         if oldest_ms is not None:
             set_time(summary.oldest_report_time, oldest_ms)
             set_duration(summary.drift.stale_by, now_ms - oldest_ms)
@@ -313,10 +319,10 @@ def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
     )
     for counts, name, numbers in (
         (summary.modes, "mode", scope.modes),
-        (summary.phases, "phase", sums.by("phase")),
+        (summary.phases, "phase", sums.counts_by("phase")),
         (summary.healths, "health", scope.healths),
-        (summary.drift_states, "state", sums.by("drift_state")),
-        (summary.drift_severities, "severity", sums.by("drift_severity")),
+        (summary.drift_states, "state", sums.counts_by("drift_state")),
+        (summary.drift_severities, "severity", sums.counts_by("drift_severity")),
     ):
         for value, count in enumerate(numbers):
             if count:
@@ -342,7 +348,7 @@ def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
 
 
 def _sum_compliance(sums: NodeSums) -> drift_pb2.ComplianceSums:
-    states, rules = sums.by("compliance"), sums.total("rules")
+    states, rules = sums.counts_by("compliance"), sums.total("rules")
     return drift_pb2.ComplianceSums(
         compliant_node_count=states[drift_pb2.COMPLIANCE_STATE_COMPLIANT],
         violating_node_count=states[drift_pb2.COMPLIANCE_STATE_VIOLATING],

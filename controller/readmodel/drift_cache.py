@@ -122,7 +122,7 @@ class DomainInputs(NamedTuple):
     #: comparisons are not cached.
     has_supply_policy: bool = False
 
-    def differs_in_policies(self, other: DomainInputs) -> bool:
+    def differs_only_in_policies(self, other: DomainInputs) -> bool:
         """Returns whether only the policies differ from `other`, so that nodes can be compared without a full read."""
         return not self.has_supply_policy and self._replace(policies=other.policies) == other
 
@@ -192,7 +192,7 @@ def summarize_drift(drift: NodeDrift) -> DriftComparison:
     unknown = {name.partition(".")[0] for name in drift.unknown}
     return DriftComparison(
         drift.target_versions,
-        drift.node.standings(),
+        drift.node.serialize_policy_statuses(),
         bool(drift.guarded),
         drift.node.desired.desired.constraints.SerializeToString(deterministic=True),
         drift.policy.policy,
@@ -205,7 +205,7 @@ def summarize_drift(drift: NodeDrift) -> DriftComparison:
         tuple(sorted({drift_object.kind for drift_object in drift.objects})),
         sum(1 << bit for bit, name in enumerate(UNKNOWN_FIELDS) if name in unknown),
         NEVER if onset.policies_ms is None else onset.policies_ms,
-        onset.is_own,
+        onset.is_per_node,
         drift.has_limits,
         *drift.compliance[:4],
         *pending_updates(drift),
@@ -252,21 +252,21 @@ class DomainInputsCache:
         self._releases: dict[str, bytes] = {}
         self._timestamp_caps: dict[str, bytes] | None = None
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Clears the cache. Call this when a policy, an artifact, a timestamp cap or the domain tree changes."""
         self._by_domain.clear()
         self._releases.clear()
         self._tags = {b"": frozenset()}
         self._timestamp_caps = None
 
-    def of(self, domain: str) -> DomainInputs:
+    def get(self, domain: str) -> DomainInputs:
         """Returns the inputs that the nodes of a domain share."""
         domain_inputs = self._by_domain.get(domain)
         if domain_inputs is None:
             path = self._state.authority.path_of(domain) or (domain,)
             histories = histories_on_path(self._state, domain)
             parts = [self._policy_inputs(history) for history in histories]
-            if releases := [*filter(None, map(self._releases_in, path))]:
+            if releases := [*filter(None, map(self._digest_releases, path))]:
                 # Trust affects the result: if several artifacts have the same version, a verified artifact is
                 # preferred.
                 parts += [*releases, trust_digest(effective_policy(self._state, domain)).encode()]
@@ -289,9 +289,9 @@ class DomainInputsCache:
             )
         return domain_inputs
 
-    def tags_of(self, domain: str) -> frozenset[str]:
+    def selector_tags(self, domain: str) -> frozenset[str]:
         """Returns the tags that the domain's own and inherited policies select on."""
-        return self._tags[self.of(domain).policies]
+        return self._tags[self.get(domain).policies]
 
     def cache_key(
         self, domain_inputs: DomainInputs, inputs: bytes, tags: Sequence[str]
@@ -318,7 +318,7 @@ class DomainInputsCache:
         )
         return repr(values).encode()
 
-    def _releases_in(self, domain: str) -> bytes:
+    def _digest_releases(self, domain: str) -> bytes:
         if domain not in self._releases:
             events = [
                 repr((domain, subject, aspect, write.origin, write.sequence)).encode()

@@ -303,10 +303,10 @@ def _bind_labels(field: Field, key: str, comparison: Comparison, comparator: str
 
 
 def _match_interned(field: Field, test: ValuePredicate) -> Filter:
-    predicate = CachedPredicate[Any](lambda value: test(field.value_in(value)))
+    predicate = CachedPredicate[Any](lambda value: test(field.extract_value(value)))
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
-        mask: Mask = predicate.where(snapshot.columns.values[field.column])[
+        mask: Mask = predicate.evaluate(snapshot.columns.values[field.column])[
             snapshot.column(field.column, rows)
         ]
         return mask
@@ -333,16 +333,16 @@ def _find_rows_by_id(
     """Returns the rows whose ID satisfies the comparison. Equality supports wildcards."""
     match comparator:
         case "<":
-            return ids.order()[: ids.position_of(value)]
+            return ids.order()[: ids.position_before(value)]
         case "<=":
             return ids.order()[: ids.position_after(value)]
         case ">":
             return ids.order()[ids.position_after(value) :]
         case ">=":
-            return ids.order()[ids.position_of(value) :]
+            return ids.order()[ids.position_before(value) :]
     if "*" in value:
         return _match_id_pattern(ids, value)
-    row = ids.row_of(value)
+    row = ids.find_row(value)
     return [row] if row is not None else []
 
 
@@ -353,7 +353,7 @@ def _match_id_pattern(ids: IdIndex, pattern: str) -> npt.NDArray[np.int32]:
     """
     first, *middle, last = pattern.encode().split(b"*")
     prefix = pattern.partition("*")[0]
-    rows = ids.order()[ids.position_of(prefix) : ids.position_of(prefix + _AFTER_ALL_IDS)]
+    rows = ids.order()[ids.position_before(prefix) : ids.position_before(prefix + _AFTER_ALL_IDS)]
     if middle or last:
         candidates = ids.column(rows.astype(np.int64))
         mask = np.strings.endswith(candidates, last)
@@ -450,7 +450,7 @@ def reads_inventory(text: str) -> bool:
             resolved = resolve_field(expression.path)
             return resolved is not None and resolved[0].path.startswith("inventory.")
         if isinstance(expression, Negation):
-            return reads(expression.of)
+            return reads(expression.operand)
         return any(map(reads, expression.parts))
 
     return bool(text) and reads(parse_filter(text))

@@ -55,7 +55,7 @@ class Comparison:
 class Negation:
     """True if the inner expression is false."""
 
-    of: Expression
+    operand: Expression
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ def parse_filter(text: str) -> Expression:
         raise InvalidWrite(
             f"filter is too long: {size} bytes (limit {MAX_FILTER_BYTES})", field="filter"
         )
-    return _Parser(text).whole()
+    return _Parser(text).parse()
 
 
 def filter_error(position: int, message: str) -> InvalidWrite:
@@ -99,82 +99,82 @@ class _Parser:
         self._comparisons = 0
         self._depth = 0
 
-    def whole(self) -> Expression:
-        self._skip_blanks()
+    def parse(self) -> Expression:
+        self._skip_whitespace()
         if self._offset == len(self._text):
             return Conjunction(())
-        expression = self._expression()
+        expression = self._parse_expression()
         if self._offset < len(self._text):
-            raise self._expected("a field, AND, OR, or end of input")
+            raise self._syntax_error("a field, AND, OR, or end of input")
         return expression
 
-    def _expression(self) -> Expression:
+    def _parse_expression(self) -> Expression:
         """Parses factors joined by AND or whitespace."""
-        parts = [self._factor()]
+        parts = [self._parse_factor()]
         while True:
-            if self._keyword("AND"):
-                parts.append(self._factor())
+            if self._accept_keyword("AND"):
+                parts.append(self._parse_factor())
             elif self._offset < len(self._text) and self._text[self._offset] != ")":
                 if self._peek_keyword("OR"):
-                    raise self._expected("a field before OR")
-                parts.append(self._factor())
+                    raise self._syntax_error("a field before OR")
+                parts.append(self._parse_factor())
             else:
                 return parts[0] if len(parts) == 1 else Conjunction(tuple(parts))
 
-    def _factor(self) -> Expression:
-        parts = [self._term()]
-        while self._keyword("OR"):
-            parts.append(self._term())
+    def _parse_factor(self) -> Expression:
+        parts = [self._parse_term()]
+        while self._accept_keyword("OR"):
+            parts.append(self._parse_term())
         return parts[0] if len(parts) == 1 else Disjunction(tuple(parts))
 
-    def _term(self) -> Expression:
-        negated = self._keyword("NOT") or self._accept("-")
+    def _parse_term(self) -> Expression:
+        negated = self._accept_keyword("NOT") or self._accept("-")
         if negated or self._text.startswith("(", self._offset):
             self._depth += 1
             if self._depth > MAX_DEPTH:
                 raise filter_error(
                     self._offset + 1, f"expression is nested too deeply (limit {MAX_DEPTH})"
                 )
-            expression = self._term() if negated else self._group()
+            expression = self._parse_term() if negated else self._parse_group()
             self._depth -= 1
             return Negation(expression) if negated else expression
-        return self._comparison()
+        return self._parse_comparison()
 
-    def _group(self) -> Expression:
+    def _parse_group(self) -> Expression:
         open_position = self._offset + 1
         self._offset += 1
-        self._skip_blanks()
-        expression = self._expression()
+        self._skip_whitespace()
+        expression = self._parse_expression()
         if not self._accept(")"):
-            raise self._expected(f'")" to close the "(" at position {open_position}')
+            raise self._syntax_error(f'")" to close the "(" at position {open_position}')
         return expression
 
-    def _comparison(self) -> Expression:
+    def _parse_comparison(self) -> Expression:
         position = self._offset + 1
         self._comparisons += 1
         if self._comparisons > MAX_COMPARISONS:
             raise filter_error(position, f"too many comparisons (limit {MAX_COMPARISONS})")
         for word in ("AND", "OR", "NOT"):
             if self._peek_keyword(word):
-                raise self._expected(f"a field before {word}")
-        path = [self._take(_FIELD, "a field")]
+                raise self._syntax_error(f"a field before {word}")
+        path = [self._expect(_FIELD, "a field")]
         while self._text.startswith(".", self._offset):
             self._offset += 1
-            quoted = self._quoted()
-            path.append(self._take(_PART, 'a name after "."') if quoted is None else quoted)
-        self._skip_blanks()
+            quoted = self._parse_quoted()
+            path.append(self._expect(_PART, 'a name after "."') if quoted is None else quoted)
+        self._skip_whitespace()
         match = _COMPARATOR.match(self._text, self._offset)
         if match is None:
             return Comparison(tuple(path), "", "", False, position, self._offset + 1)
         self._offset = match.end()
-        self._skip_blanks()
+        self._skip_whitespace()
         value_position = self._offset + 1
-        text = self._quoted()
-        value = self._take(_BARE, f'a value after "{match[0]}"') if text is None else text
-        self._skip_blanks()
+        text = self._parse_quoted()
+        value = self._expect(_BARE, f'a value after "{match[0]}"') if text is None else text
+        self._skip_whitespace()
         return Comparison(tuple(path), match[0], value, text is not None, position, value_position)
 
-    def _quoted(self) -> str | None:
+    def _parse_quoted(self) -> str | None:
         """Consumes and unescapes a quoted string, or returns None if the next token is not quoted."""
         if self._offset >= len(self._text) or self._text[self._offset] not in "\"'":
             return None
@@ -184,18 +184,18 @@ class _Parser:
         self._offset = match.end()
         return _ESCAPED.sub(r"\1", match[1] if match[1] is not None else match[2])
 
-    def _take(self, pattern: re.Pattern[str], expectation: str) -> str:
+    def _expect(self, pattern: re.Pattern[str], expectation: str) -> str:
         match = pattern.match(self._text, self._offset)
         if match is None:
-            raise self._expected(expectation)
+            raise self._syntax_error(expectation)
         self._offset = match.end()
         return match[0]
 
-    def _keyword(self, word: str) -> bool:
+    def _accept_keyword(self, word: str) -> bool:
         if not self._peek_keyword(word):
             return False
         self._offset += len(word)
-        self._skip_blanks()
+        self._skip_whitespace()
         return True
 
     def _peek_keyword(self, word: str) -> bool:
@@ -206,14 +206,14 @@ class _Parser:
         if not self._text.startswith(symbol, self._offset):
             return False
         self._offset += len(symbol)
-        self._skip_blanks()
+        self._skip_whitespace()
         return True
 
-    def _skip_blanks(self) -> None:
+    def _skip_whitespace(self) -> None:
         match = _WHITESPACE.match(self._text, self._offset)
         self._offset = match.end() if match is not None else self._offset
 
-    def _expected(self, expectation: str) -> InvalidWrite:
+    def _syntax_error(self, expectation: str) -> InvalidWrite:
         rest = self._text[self._offset : self._offset + 20]
         context = f'got "{rest}"' if rest else "got end of input"
         return filter_error(self._offset + 1, f"expected {expectation}, {context}")

@@ -35,11 +35,11 @@ class GraphIndex:
         return self._edges
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        if applied.of(RETIREMENT):
+        if applied.keys_for(RETIREMENT):
             self._edges = None
         if self._edges is not None:
             self._changed.update(
                 (key.domain, key.subject)
-                for key in applied.except_nodes()
+                for key in applied.non_node_keys()
                 if key.subject.startswith(_PREFIX)
             )

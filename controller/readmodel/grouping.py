@@ -85,7 +85,7 @@ class Grouping:
         self._name = name.strip()
         self._field, self._label = resolved
 
-    async def sums(self, snapshot: Snapshot, mask: Mask, limit: int) -> GroupingResult:
+    async def count_groups(self, snapshot: Snapshot, mask: Mask, limit: int) -> GroupingResult:
         """Counts the nodes that `mask` selects. Returns at most `limit` groups, the largest first."""
         rows = np.flatnonzero(mask)
         codes = snapshot.column(self._field.column, rows).astype(np.int64)
@@ -100,7 +100,7 @@ class Grouping:
         value_codes: list[int] = []
         value_indexes: list[int] = []
         for number, code in enumerate(np.flatnonzero(by_code[0]).tolist(), 1):
-            for value in self._values(snapshot, code):
+            for value in self._decode(snapshot, code):
                 value_codes.append(code)
                 value_indexes.append(index_by_value.setdefault(value, len(index_by_value)))
             if number % VALUES_PER_SLICE == 0:
@@ -124,7 +124,7 @@ class Grouping:
             total=GroupCounts(*by_code.sum(axis=1).tolist()),
         )
 
-    def _values(self, snapshot: Snapshot, code: int) -> tuple[str | None, ...]:
+    def _decode(self, snapshot: Snapshot, code: int) -> tuple[str | None, ...]:
         """Returns the group values for a column code, with None for an unset value. Only tags can have several."""
         field = self._field
         if field.type is FieldType.FLAG:
@@ -132,7 +132,7 @@ class Grouping:
         if field.type is FieldType.ENUM:
             is_known = code and code in field.descriptor.enum_type.values_by_number
             return (enum_name(field.descriptor.enum_type, code) if is_known else None,)
-        value: Any = field.value_in(snapshot.columns.values[field.column].values[code])
+        value: Any = field.extract_value(snapshot.columns.values[field.column].values[code])
         if field.type is FieldType.TAGS:
             return value or (None,)
         if field.type is FieldType.LABELS:

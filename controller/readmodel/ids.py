@@ -75,7 +75,7 @@ class IdIndex:
         self._insert_sorted(np.arange(self._count, end, dtype=np.int32))
         self._count = end
 
-    def row_of(self, node_id: str) -> int | None:
+    def find_row(self, node_id: str) -> int | None:
         """Returns the row for an ID, or None if the ID is unknown."""
         key = node_id.encode()
         row = self._recent.get(key)
@@ -88,8 +88,8 @@ class IdIndex:
                 return row
         return None
 
-    def rows_of(self, node_ids: Collection[str]) -> _Order:
-        """Returns the rows for the given IDs, skipping unknown IDs. Much faster than calling `row_of` in a loop."""
+    def find_rows(self, node_ids: Collection[str]) -> _Order:
+        """Returns the rows for the given IDs, skipping unknown IDs. Much faster than calling `find_row` in a loop."""
         order = self.order()
         if not node_ids or not len(order):
             return np.empty(0, np.int32)
@@ -99,7 +99,7 @@ class IdIndex:
         matching_rows: _Order = rows[self._ids[rows] == keys]
         return matching_rows
 
-    def id_of(self, row: int) -> str:
+    def id_at(self, row: int) -> str:
         """Returns the node ID in a row."""
         return bytes(self._ids[row]).decode()
 
@@ -122,7 +122,7 @@ class IdIndex:
         rows: _Order = rest[mask[rest]][:limit]
         return rows
 
-    def position_of(self, node_id: str) -> int:
+    def position_before(self, node_id: str) -> int:
         """Returns the number of IDs less than `node_id`, which does not have to exist."""
         self.order()
         return self._search(node_id.encode(), "left")

@@ -173,7 +173,7 @@ class LiveColumns:
 
     async def run(self) -> None:
         """Reads all nodes, then follows the log, until cancelled. Start it when the log has been replayed."""
-        self.begin()
+        self.start()
         background = TimeSlices()
         self._wake.set()
         while True:
@@ -183,15 +183,15 @@ class LiveColumns:
                 )
             self._wake.clear()
             self._is_in_burst = len(self._observed) >= BURST_REPORTS
-            self.columns.mark_ended(self._now_ms())
+            self.columns.mark_expired(self._now_ms())
             while True:
                 start_s = time.monotonic()
-                if not self.work(BACKGROUND_SLICE if self.has_caught_up else SLICE):
+                if not self.refresh_slice(BACKGROUND_SLICE if self.has_caught_up else SLICE):
                     break
                 elapsed_s = time.monotonic() - start_s
                 # During the initial load, unread nodes are missing from query results, so run at full speed.
                 # Afterwards, throttle the work, because a node is likely to change again before it is queried.
-                await (background.rest(elapsed_s) if self.has_caught_up else asyncio.sleep(0))
+                await (background.pause(elapsed_s) if self.has_caught_up else asyncio.sleep(0))
             self.has_caught_up = True
 
     @contextlib.contextmanager
@@ -203,11 +203,11 @@ class LiveColumns:
         finally:
             self._row_listeners.remove(listener)
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Schedules the initial read of all nodes and starts tracking commits. Later calls have no effect."""
         if not self._started:
             self._started = True
-            self.domain_inputs.forget()
+            self.domain_inputs.invalidate()
             subjects = self._state.table.subjects
             self._unread_count = sum(len(s) for (_, k), s in subjects.items() if k == "nodes")
             self.columns.reserve(self._unread_count)
@@ -232,8 +232,8 @@ class LiveColumns:
         self._mark_changed_inputs()
         invalidate_trust_after_restore(self.columns, self._state)
         self._mark_retired()
-        self.columns.mark_ended(self._now_ms())
-        self._probe(unread)
+        self.columns.mark_expired(self._now_ms())
+        self._spot_check(unread)
         _log.info(
             "restored node rows",
             extra={
@@ -277,9 +277,9 @@ class LiveColumns:
         staleness = np.zeros(len(pairs), np.uint8)
         for index, (domain, code) in enumerate(divmod(pair, width) for pair in pairs.tolist()):
             stored = columns.domain_inputs.values[code]
-            current = self.domain_inputs.of(columns.values["domain"].values[domain])
+            current = self.domain_inputs.get(columns.values["domain"].values[domain])
             if stored != current or current.has_supply_policy:
-                staleness[index] = COMPARE if current.differs_in_policies(stored) else READ
+                staleness[index] = COMPARE if current.differs_only_in_policies(stored) else READ
         for level in (COMPARE, READ):
             columns.mark_stale(staleness[pair_indexes] == level, level)
 
@@ -288,7 +288,7 @@ class LiveColumns:
         self.columns.mark_stale(self.columns.in_domains(set(self._state.authority.retired)), READ)
         self._wake.set()
 
-    def _probe(self, unread: Container[str]) -> None:
+    def _spot_check(self, unread: Container[str]) -> None:
         """Spot-checks restored rows, in case another Souverix version computed them differently.
 
         Nodes in `unread` are skipped, because they may have a leftover row from their previous domain.
@@ -304,9 +304,9 @@ class LiveColumns:
 
     # The `Summaries` protocol, which the store uses.
 
-    form = FORMAT_ID
+    format_id = FORMAT_ID
 
-    def unsaved(self) -> int:
+    def count_unsaved(self) -> int:
         """Returns the number of rows that have not been persisted."""
         return len(self._absent) + int(np.count_nonzero(self.columns.column("unsaved")))
 
@@ -317,7 +317,7 @@ class LiveColumns:
         """
         rows = np.flatnonzero(self.columns.column("unsaved"))[:limit]
         pairs = zip(self.columns.subjects(rows), self.columns.summaries(rows), strict=True)
-        self.columns.saved(rows)
+        self.columns.mark_saved(rows)
         absent = list(islice(self._absent, limit - len(rows)))
         for subject in absent:
             del self._absent[subject]
@@ -325,17 +325,17 @@ class LiveColumns:
         to_save = []
         for subject, (summary, basis) in chain(pairs, ((s, (None, RowInputs())) for s in absent)):
             domains = domains_by_subject.get(subject, ())
-            if len(domains) == 1 and not self.is_touched(subject):
+            if len(domains) == 1 and not self.is_dirty(subject):
                 to_save.append((domains[0], subject, summary, basis))
         return lambda: ((d, subject, pack(summary, b)) for d, subject, summary, b in to_save)
 
-    async def caught_up(self) -> ViewFreshness:
+    async def catch_up(self) -> ViewFreshness:
         """Refreshes pending nodes for up to `MAX_WAIT_S`, and returns the resulting freshness."""
-        self.begin()
-        self.columns.mark_ended(self._now_ms())
+        self.start()
+        self.columns.mark_expired(self._now_ms())
         deadline_s = time.monotonic() + MAX_WAIT_S
         # The sleep only yields to other tasks; there is no event to wait for.
-        while self.work(SLICE) and time.monotonic() < deadline_s:  # noqa: ASYNC110
+        while self.refresh_slice(SLICE) and time.monotonic() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(0)
         return self.freshness()
 
@@ -348,18 +348,18 @@ class LiveColumns:
 
     def has_stale_rows(self) -> bool:
         """Returns whether any node has never been read, or does not yet reflect a policy or domain change."""
-        self.begin()
+        self.start()
         self._mark_dirty_domains()
         return self._unread is not None or bool(self.columns.column("stale").any())
 
-    def is_touched(self, subject: str) -> bool:
+    def is_dirty(self, subject: str) -> bool:
         """Returns whether a commit has modified a node since it was last read."""
         return subject in self._dirty or subject in self._observed
 
     def read_now(self, subject: str) -> int | None:
         """Refreshes one node immediately and returns its row, or None if it has no row."""
         self._read([subject])
-        return self.columns.ids.row_of(subject.partition("/")[2])
+        return self.columns.ids.find_row(subject.partition("/")[2])
 
     def update_now(self, subjects: Sequence[str]) -> None:
         """Immediately refreshes any of the given nodes that a commit has modified."""
@@ -368,7 +368,7 @@ class LiveColumns:
         )
         self._read(subject for subject in subjects if subject in self._dirty)
 
-    def work(self, limit: int) -> bool:
+    def refresh_slice(self, limit: int) -> bool:
         """Runs one slice of refresh work, costing about `2 * limit` full reads. Returns whether work remains."""
         self._mark_dirty_domains()
         if self._observed:
@@ -384,7 +384,7 @@ class LiveColumns:
         read_count = len(subjects)
         if read_count < limit:
             stale = self.columns.stale_rows(READ, limit - read_count)
-            self._notify(self._read(self.columns.subjects(stale)))
+            self._notify_watchers(self._read(self.columns.subjects(stale)))
             read_count += len(stale)
         return read_count == limit or self._compare(limit) or bool(self._observed)
 
@@ -400,7 +400,7 @@ class LiveColumns:
             rows, to_read = observe_rows(self.columns, facts, subjects, change)
             self._dirty.update(dict.fromkeys(to_read))
             if len(rows) and (visible_change := change & ~NodeChange.PROGRESS):
-                self._tell(rows, visible_change)
+                self._notify_listeners(rows, visible_change)
 
     def _compare(self, limit: int) -> bool:
         """Refreshes stale drift comparisons, with at most `limit` cache misses. Returns whether work may remain."""
@@ -408,29 +408,29 @@ class LiveColumns:
         if not len(rows):
             return False
         result = compare_rows(self.columns, self._summariser, rows, self._read, limit)
-        self._tell(result.rows, NodeChange.POLICIES)
-        self._notify(result.changed)
+        self._notify_listeners(result.rows, NodeChange.POLICIES)
+        self._notify_watchers(result.changed)
         size = self._compare_batch_size
         size = size * 2 if result.reads < limit else size // 2
         self._compare_batch_size = min(max(size, SLICE), MAX_COMPARE_BATCH)
         return True
 
-    def pending(self) -> Iterator[str] | None:
+    def pending_subjects(self) -> Iterator[str] | None:
         """Returns the nodes whose rows are out of date, or None during the initial load."""
         if self._unread is not None or not self._started:
             return None
         stale = np.flatnonzero(self.columns.column("stale"))
         return chain([*self._dirty, *self._observed], self.columns.subjects(stale))
 
-    def outdated(self) -> list[str] | None:
-        """Like `pending`, but excludes nodes that only need a new drift comparison."""
+    def outdated_subjects(self) -> list[str] | None:
+        """Like `pending_subjects`, but excludes nodes that only need a new drift comparison."""
         if self._unread is not None or not self._started:
             return None
         self._mark_dirty_domains()
         stale = self.columns.stale_rows(READ, len(self.columns))
         return [*self._dirty, *self._observed, *self.columns.subjects(stale)]
 
-    def _tell(self, rows: npt.NDArray[np.int64], change: NodeChange) -> None:
+    def _notify_listeners(self, rows: npt.NDArray[np.int64], change: NodeChange) -> None:
         for listener in self._row_listeners:
             listener(rows, change)
 
@@ -440,12 +440,12 @@ class LiveColumns:
         except StoreFileCorrupt:
             return StateScan(self._state)  # Skip prefetching, so that only unreadable nodes fail.
 
-    def _notify(self, changed: list[str]) -> None:
+    def _notify_watchers(self, changed: list[str]) -> None:
         """Notifies watchers about nodes whose computed values changed although their own records did not."""
         if changed:
             computed = aspect_by_name("drift")  # A synthetic aspect that no event writes.
             keys = [Key("", subject, computed) for subject in changed]
-            self._changes.recomputed(AppliedCommit(self._state.next_offset - 1, keys))
+            self._changes.publish_recomputed(AppliedCommit(self._state.next_offset - 1, keys))
 
     def _read(self, subjects: Iterable[str]) -> list[str]:
         """Reads nodes in full and returns the subjects whose rows changed. Evicted nodes are not cached in memory."""
@@ -462,7 +462,7 @@ class LiveColumns:
             try:
                 node_at = find_node(facts, subject)
                 summary, basis = (
-                    self._summariser.summarise(facts, analyzer, node_at)
+                    self._summariser.summarize(facts, analyzer, node_at)
                     if node_at is not None
                     else (None, RowInputs())
                 )
@@ -472,12 +472,12 @@ class LiveColumns:
                 continue
             if self.columns.put(node_id, summary, basis):
                 changed.append(subject)
-            if (row := self.columns.ids.row_of(node_id)) is None:
+            if (row := self.columns.ids.find_row(node_id)) is None:
                 self._absent[subject] = None
             else:
                 self._absent.pop(subject, None)
                 rows.append(row)
-        self._tell(np.array(rows, np.int64), NodeChange.FACTS)
+        self._notify_listeners(np.array(rows, np.int64), NodeChange.FACTS)
         return changed
 
     def _subjects(self) -> Iterator[str]:
@@ -502,10 +502,10 @@ class LiveColumns:
 
     def _on_commit(self, applied: AppliedCommit) -> None:
         if applied.authority_changed:
-            self._forget_tree()
-            self.domain_inputs.forget()
+            self._invalidate_tree()
+            self.domain_inputs.invalidate()
         if not self._started:
-            self.tree.forget()
+            self.tree.invalidate()
             return
         dirty, observed = self._dirty, self._observed
         for subject in applied.nodes(without=_NO_FULL_READ_ASPECTS):
@@ -514,31 +514,31 @@ class LiveColumns:
             for subject in applied.nodes_with(aspect):
                 if observed.setdefault(subject, change) is not change:
                     observed[subject] |= change
-        for key in applied.except_nodes():
+        for key in applied.non_node_keys():
             subject = key.subject
             if subject.startswith("policies/") or key.aspect in _POLICY_INPUTS:
-                self.domain_inputs.forget()
+                self.domain_inputs.invalidate()
                 self._dirty_domains.setdefault(key.domain, COMPARE)
             elif key.aspect in (ADMISSION, AUTHORITY, SUPPLY_POLICY):
-                self.domain_inputs.forget()
+                self.domain_inputs.invalidate()
                 self._dirty_domains[key.domain] = READ
             elif key.aspect == RETIREMENT:
                 self._mark_retired()
             elif subject.startswith(("artifacts/", "releases/")):
-                self.domain_inputs.forget()
+                self.domain_inputs.invalidate()
                 self._dirty_domains.setdefault(key.domain, COMPARE)
                 if self._is_any_supply_policy_enforced():
                     self._dirty_domains[key.domain] = READ
             elif key.aspect == EXISTENCE:
-                self._forget_tree()
+                self._invalidate_tree()
         invalidate_trust_after_commit(self.columns, self._state, applied)
         is_urgent = dirty or self._dirty_domains or applied.nodes_with(LINK_STATE)
         if is_urgent or (observed and not self._is_in_burst):
             self._wake.set()
 
-    def _forget_tree(self) -> None:
-        self.tree.forget()
-        self.columns.totals.forget_groups()
+    def _invalidate_tree(self) -> None:
+        self.tree.invalidate()
+        self.columns.totals.clear_groups()
 
 
 def _wall_ms() -> int:
@@ -566,7 +566,7 @@ def observe_rows(
     updated: dict[int, dict[str, Any]] = {}
     to_read = []
     for subject in subjects:
-        row = columns.ids.row_of(subject.partition("/")[2])
+        row = columns.ids.find_row(subject.partition("/")[2])
         if row is None or not present[row] or conflicted[row] or (has_report and has_limits[row]):
             to_read.append(subject)
             continue
@@ -643,7 +643,7 @@ def compare_rows(
             changed += read(columns.subjects(np.array(group[:1])))
             comparison = summariser.comparisons.get(cache_key)
             if comparison is None:
-                columns.read_again(np.array(group[1:], np.int64))
+                columns.mark_for_read(np.array(group[1:], np.int64))
         if comparison is not None:
             results.append(comparison)
             members.append(group)
@@ -664,7 +664,7 @@ def _group_by_cache_key(
     """Groups rows by drift cache key and by the interned code of their domain inputs."""
     domains, tags = columns.values["domain"].values, columns.values["tags"].values
     domain_inputs = {
-        domain: (current := inputs_cache.of(domains[domain]), columns.domain_inputs.code(current))
+        domain: (current := inputs_cache.get(domains[domain]), columns.domain_inputs.code(current))
         for domain in np.unique(columns.column("domain", rows)).tolist()
     }
     groups: dict[tuple[DriftCacheKey, int], list[int]] = {}

@@ -36,7 +36,7 @@ def sample_policy_nodes(
         state: The replicated state, which is scanned in full if the columns are not loaded yet.
         live: The node columns, which are used to find equivalent nodes.
     """
-    outdated = live.outdated()
+    outdated = live.outdated_subjects()
     if outdated is None:
         yield from (
             (domain, node_at.subject) for domain in domains for node_at in nodes_in(state, domain)
@@ -45,10 +45,10 @@ def sample_policy_nodes(
     columns = live.columns
     is_current = columns.in_domains(set(domains))
     is_current[
-        columns.ids.rows_of([node_subject.partition("/")[2] for node_subject in outdated])
+        columns.ids.find_rows([node_subject.partition("/")[2] for node_subject in outdated])
     ] = False
     rows = np.flatnonzero(is_current)
-    tagged = _has_all_tags(frozenset(policy.spec.tags)).where(columns.values["tags"])
+    tagged = _has_all_tags(frozenset(policy.spec.tags)).evaluate(columns.values["tags"])
     has_tags = tagged[columns.column("tags", rows)]
     policy_names = Interner("")
     codes = np.array([policy_names.code(name) for name, _ in columns.values["declared"].values])
@@ -68,7 +68,7 @@ def sample_policy_nodes(
 
 def _collision_losers(facts: StateScan) -> Iterator[tuple[str, str]]:
     """Yields (domain, subject) for nodes that lost a name collision. These nodes have no rows."""
-    for domain, collision in facts.state.subjects_everywhere(names.COLLECTION):
+    for domain, collision in facts.state.subjects_in_all_domains(names.COLLECTION):
         subject = collision.partition("/")[2]
         home = find_node_home(facts, subject, lived_in=domain)
         if home is not None and exists(facts, home.domain, subject):

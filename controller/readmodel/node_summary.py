@@ -301,14 +301,14 @@ def summarize_node(
     values = siblings_by_key(facts, domain, subject, NODE_ASPECTS)
     winners = select_winners(facts, values)
     bodies: Bodies = {
-        aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
+        aspect: write.iter_body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
     }
     if ACTUAL_STATE in bodies:
         clear_measurements(bodies[ACTUAL_STATE])
     if compare is not None:
         comparison, valid_until_ms = compare(bodies)
     else:
-        drift = analyzer.drift_of(node_at)
+        drift = analyzer.compute_drift(node_at)
         comparison, valid_until_ms = summarize_drift(drift), drift.valid_until_ms
     fields = _compute_observed_fields(facts, domain, subject, winners)
     fields |= _copy_fields(_STEADY_READERS, bodies) | _derive_fields(bodies)
@@ -513,7 +513,7 @@ def _compute_observed_fields(
     """
     fields = dict(_OBSERVED)
     link_write, report_write = winners.get(LINK_STATE), winners.get(ACTUAL_STATE)
-    link = None if link_write is None else link_write.body()
+    link = None if link_write is None else link_write.iter_body()
     if report_write is not None:
         fields |= _compute_measured_fields(facts, domain, subject, report_write)
         fields["unchanged_until_ms"] = unchanged_until_ms(link, fields["report_ms"])

@@ -106,7 +106,7 @@ def build_cursor(snapshot: Snapshot, row: int, order: tuple[OrderField, ...]) ->
                 if field.column in snapshot.columns.values
                 else value
             )
-    return [*cursor, snapshot.columns.ids.id_of(row)]
+    return [*cursor, snapshot.columns.ids.id_at(row)]
 
 
 def read_cursor(encoded: str, order: tuple[OrderField, ...]) -> Cursor:
@@ -135,7 +135,7 @@ def _is_valid_cursor_value(field: Field, value: Any) -> bool:
 
 def _decode_value(snapshot: Snapshot, field: Field, code: int) -> Any:
     value = snapshot.columns.values[field.column].values[code]
-    return field.value_in(value)
+    return field.extract_value(value)
 
 
 def _page_by_id(
@@ -144,7 +144,7 @@ def _page_by_id(
     ids = snapshot.columns.ids
     order = ids.order()
     if descending:
-        remaining = order[: ids.position_of(after)] if after is not None else order
+        remaining = order[: ids.position_before(after)] if after is not None else order
         remaining = remaining[::-1]
     else:
         remaining = order[ids.position_after(after) :] if after is not None else order
@@ -172,7 +172,7 @@ def _sort_key(snapshot: Snapshot, order_field: OrderField) -> npt.NDArray[Any]:
 def _ranks(snapshot: Snapshot, field: Field) -> tuple[npt.NDArray[np.int64], list[Any]]:
     """Returns the sort rank of each interned code, and the sorted list of distinct sort keys."""
     values = snapshot.columns.values[field.column].values
-    keys = [_value_key(field, field.value_in(v)) for v in values]
+    keys = [_value_key(field, field.extract_value(v)) for v in values]
     ordered = sorted(set(keys))
     rank = {key: number for number, key in enumerate(ordered)}
     # Ranks are doubled, so that a cursor value that is not in the column can fall between two ranks.
@@ -203,7 +203,7 @@ def _after_cursor(
     order = ids.order()
     mask = np.zeros(len(order), np.bool_)
     rest = (
-        order[: ids.position_of(after[-1])]
+        order[: ids.position_before(after[-1])]
         if descending
         else order[ids.position_after(after[-1]) :]
     )

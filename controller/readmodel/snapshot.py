@@ -54,7 +54,11 @@ class Snapshot:
     def column(self, name: str, rows: Rows = ALL_ROWS) -> Column:
         """Returns the selected rows of a stored or computed column."""
         if name == "trust":
-            return self._all_scores if rows is ALL_ROWS else compute_trust_scores(self.doubts(rows))
+            return (
+                self._all_scores
+                if rows is ALL_ROWS
+                else compute_trust_scores(self.trust_concerns(rows))
+            )
         if name == "integrity":
             return self._integrity(rows)
         if name == "urgency":
@@ -91,7 +95,7 @@ class Snapshot:
             return known
         return self.columns.column(name, rows)
 
-    def doubts(self, rows: Rows) -> Column:
+    def trust_concerns(self, rows: Rows) -> Column:
         """Returns each node's bitmask of concerns that lower its trust score (see
         `controller/fleet/trust_score.py`).
         """
@@ -102,7 +106,7 @@ class Snapshot:
     @cached_property
     def _all_scores(self) -> Column:
         """The trust scores of all nodes. Cached, because a filter can reference the score several times."""
-        return compute_trust_scores(self.doubts(ALL_ROWS))
+        return compute_trust_scores(self.trust_concerns(ALL_ROWS))
 
     @cached_property
     def _all_pending(self) -> Column:

@@ -33,18 +33,19 @@ class Summarizer:
         self.domain_inputs = DomainInputsCache(state)
         self.comparisons = ComparisonCache()
 
-    def summarise(
+    def summarize(
         self, facts: Facts, analyzer: DriftAnalyzer, node_at: NodeAt
     ) -> tuple[NodeSummary, RowInputs]:
         """Returns the summary of an existing node, and the inputs from which it was computed."""
-        domain_inputs = self.domain_inputs.of(node_at.home.domain)
+        domain_inputs = self.domain_inputs.get(node_at.home.domain)
         inputs = UNSHARED
 
         def compare(bodies: Bodies) -> tuple[DriftComparison, int]:
             nonlocal inputs
             if not domain_inputs.has_supply_policy:
                 inputs = digest_node_inputs(
-                    bodies, lambda: analyzer.assignments(node_at.home.domain).of(node_at.subject)
+                    bodies,
+                    lambda: analyzer.assignments(node_at.home.domain).read_node(node_at.subject),
                 )
             spec = bodies.get(NODE_SPEC)
             cache_key = self.domain_inputs.cache_key(
@@ -53,7 +54,7 @@ class Summarizer:
             comparison = self.comparisons.get(cache_key)
             if comparison is not None:
                 return comparison, sys.maxsize
-            drift = analyzer.drift_of(node_at)
+            drift = analyzer.compute_drift(node_at)
             comparison = summarize_drift(drift)
             if drift.has_limits:
                 inputs = UNSHARED

@@ -85,7 +85,7 @@ class NodeSums:
         """Number of nodes."""
         return int(self._row[0])
 
-    def by(self, enum: str) -> list[int]:
+    def counts_by(self, enum: str) -> list[int]:
         """Returns the number of nodes for each value of an enum."""
         start = _STARTS[enum]
         return [int(count) for count in self._row[start : start + ENUMS[enum]]]
@@ -106,7 +106,7 @@ class Totals:
         self._distributions: dict[int, Distributions] = {}
         self._groups: OrderedDict[tuple[int, ...], Distributions] = OrderedDict()
         #: For each domain, the counters of the groups that contain it.
-        self._groups_of: dict[int, list[Distributions]] = {}
+        self._groups_by_domain: dict[int, list[Distributions]] = {}
 
     def count(self, domain: int, node: NodeSummary, delta: int) -> None:
         """Adds a node (`delta` is 1) or removes it (-1)."""
@@ -164,9 +164,9 @@ class Totals:
             if name in SUMMED:
                 np.add.at(matrix, rows + _STARTS[name], delta * array.astype(np.float64))
             if name in DISTRIBUTIONS:
-                self._distribute(name, domains, array, interned.get(name), delta)
+                self._update_distribution(name, domains, array, interned.get(name), delta)
 
-    def _distribute(
+    def _update_distribution(
         self,
         name: str,
         domains: npt.NDArray[np.int32],
@@ -194,7 +194,7 @@ class Totals:
         distribution = self._distributions.get(domain)
         if distribution is None:
             distribution = self._distributions[domain] = _new_distributions()
-        for counters in (distribution, *self._groups_of.get(domain, ())):
+        for counters in (distribution, *self._groups_by_domain.get(domain, ())):
             counter = counters[name]
             remaining = counter[value] + delta
             if remaining:
@@ -202,46 +202,46 @@ class Totals:
             else:
                 del counter[value]
 
-    def of(self, domains: Sequence[int]) -> NodeSums:
+    def aggregate(self, domains: Sequence[int]) -> NodeSums:
         """Returns the combined totals for the given domain codes."""
         codes = tuple(code for code in domains if code < len(self._matrix))
         if len(codes) < MIN_GROUP_SIZE:
-            return NodeSums(self._row_of(codes), self._sum_distributions(codes))
+            return NodeSums(self._sum_rows(codes), self._sum_distributions(codes))
         cached = self._groups.get(codes)
         if cached is None:
-            cached = self._make_group(codes)
+            cached = self._create_group(codes)
         self._groups.move_to_end(codes)
-        return NodeSums(self._row_of(codes), cached)
+        return NodeSums(self._sum_rows(codes), cached)
 
     def change_count_in(self, domains: Sequence[int]) -> int:
         """Returns a counter that increases whenever the totals of any of the given domains change."""
         return int(self._change_counts[[c for c in domains if c < len(self._change_counts)]].sum())
 
-    def numbers_of(self, domains: Sequence[int]) -> NodeSums:
-        """Like `of`, but omits the distributions and caches nothing. Use this for ad hoc groups of domains."""
+    def aggregate_numeric(self, domains: Sequence[int]) -> NodeSums:
+        """Like `aggregate`, but omits the distributions and caches nothing. Use this for ad hoc groups of domains."""
         return NodeSums(
-            self._row_of([c for c in domains if c < len(self._matrix)]), _new_distributions()
+            self._sum_rows([c for c in domains if c < len(self._matrix)]), _new_distributions()
         )
 
-    def forget_groups(self) -> None:
+    def clear_groups(self) -> None:
         """Drops all cached groups. Call this when the domain tree changes."""
         self._groups.clear()
-        self._groups_of.clear()
+        self._groups_by_domain.clear()
 
-    def _row_of(self, codes: Sequence[int]) -> npt.NDArray[np.float64]:
+    def _sum_rows(self, codes: Sequence[int]) -> npt.NDArray[np.float64]:
         row: npt.NDArray[np.float64] = self._matrix[list(codes)].sum(axis=0)
         return row
 
-    def _make_group(self, codes: tuple[int, ...]) -> Distributions:
+    def _create_group(self, codes: tuple[int, ...]) -> Distributions:
         if len(self._groups) == MAX_GROUPS:
             evicted_codes, evicted = self._groups.popitem(last=False)
             for code in evicted_codes:
-                self._groups_of[code] = [
-                    group for group in self._groups_of[code] if group is not evicted
+                self._groups_by_domain[code] = [
+                    group for group in self._groups_by_domain[code] if group is not evicted
                 ]
         sums = self._groups[codes] = self._sum_distributions(codes)
         for code in codes:
-            self._groups_of.setdefault(code, []).append(sums)
+            self._groups_by_domain.setdefault(code, []).append(sums)
         return sums
 
     def _sum_distributions(self, codes: Sequence[int]) -> Distributions:

@@ -40,21 +40,25 @@ def compute_trust_concerns(
     concerns = (
         columns.column("doubts", rows)
         | _map_distinct(
-            lambda p: evaluator.of_software(domains[p // width], installed[p % width]), pairs, int
+            lambda p: evaluator.software_concerns(domains[p // width], installed[p % width]),
+            pairs,
+            int,
         )
         | _map_distinct(
-            lambda code: evaluator.of_issuer(issuers[code]), columns.column("issuer", rows), int
+            lambda code: evaluator.issuer_concerns(issuers[code]),
+            columns.column("issuer", rows),
+            int,
         )
     )
     has_key_files = columns.column("key_storage", rows) == KEY_STORAGE_FILES
     codes = columns.column("domain", rows)
     concerns |= has_key_files * _map_distinct(
-        lambda code: evaluator.of_key_files(domains[code]), codes, int
+        lambda code: evaluator.key_file_concerns(domains[code]), codes, int
     )
     old_ms, until_ms = (
         columns.column(n, rows) for n in ("attestation_old_ms", "attested_until_ms")
     )
-    all_concerns: Column = evaluator.of_age(concerns, old_ms, until_ms, known_until_ms)
+    all_concerns: Column = evaluator.add_age_concerns(concerns, old_ms, until_ms, known_until_ms)
     return all_concerns
 
 
@@ -67,7 +71,7 @@ def invalidate_trust_after_restore(columns: NodeColumns, state: FederationState)
     """Marks restored rows as stale if they may predate a revocation or a change to the trusted TPMs or
     manufacturers.
     """
-    _mark_revoked(columns, state, state.subjects_everywhere("revocations"))
+    _mark_revoked(columns, state, state.subjects_in_all_domains("revocations"))
     columns.mark_stale(columns.column("key_storage") > KEY_STORAGE_FILES, READ)
 
 
@@ -76,7 +80,7 @@ def invalidate_trust_after_commit(
 ) -> None:
     """Marks rows as stale if a commit's revocations, TPM list entries or TPM manufacturers may affect them."""
     changed_domains = set()
-    for domain, subject, aspect in applied.except_nodes():
+    for domain, subject, aspect in applied.non_node_keys():
         collection = subject.partition("/")[0]
         if aspect == REVOCATION:
             _mark_revoked(columns, state, [(domain, subject)])
@@ -103,7 +107,9 @@ def _mark_revoked(
             kind, _, name = principal.partition(":")
             if not kind:
                 domains.add(domain)
-            elif kind in (Kind.NODE, Kind.RELAY) and (row := columns.ids.row_of(name)) is not None:
+            elif (
+                kind in (Kind.NODE, Kind.RELAY) and (row := columns.ids.find_row(name)) is not None
+            ):
                 columns.column("stale")[row] = READ
     if domains:
         issuers = columns.values["issuer"].values

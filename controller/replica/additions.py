@@ -42,14 +42,14 @@ MAX_PROBLEM_LENGTH = 300
 class _Follower:
     """The replication state of another replica. Times are from the monotonic clock."""
 
-    heard_s: float
+    last_seen_s: float
     #: When the replica was last fully caught up. Initially, when it was registered.
-    complete_s: float
+    caught_up_s: float
     position: int = 0
     has_index: bool = False
     problem: str = ""
     #: Whether the local replica has scanned the follower's index and copied all missing content.
-    is_compared: bool = False
+    is_index_scanned: bool = False
 
 
 class ContentFeed:
@@ -64,50 +64,52 @@ class ContentFeed:
 
     def add(self, items: Iterable[Item]) -> None:
         """Publishes new items for the other replicas to copy."""
-        for follower in filter(self._is_complete, self._followers.values()):
-            follower.complete_s = time.monotonic()
+        for follower in filter(self._is_caught_up, self._followers.values()):
+            follower.caught_up_s = time.monotonic()
         for item in items:
             self._items.append(item)
             self._position += 1
         self._notify()
 
-    def expect(self, replicas: Iterable[str]) -> None:
+    def set_followers(self, replicas: Iterable[str]) -> None:
         """Updates the set of other replicas. A new replica is treated as if it had just polled."""
         now_s, previous = time.monotonic(), self._followers
         self._followers = {
             replica: previous.get(replica) or _Follower(now_s, now_s) for replica in replicas
         }
 
-    def heard(self, replica: str) -> None:
+    def record_heartbeat(self, replica: str) -> None:
         """Records that `replica` is alive."""
         if (follower := self._followers.get(replica)) is not None:
-            follower.heard_s = time.monotonic()
+            follower.last_seen_s = time.monotonic()
 
-    def note_compared(self, replica: str) -> None:
+    def mark_index_scanned(self, replica: str) -> None:
         """Records that all content in the index of `replica` has been copied to the local store."""
         if (follower := self._followers.get(replica)) is not None:
-            follower.is_compared = True
+            follower.is_index_scanned = True
 
-    def uncompared(self) -> set[str]:
+    def unscanned_replicas(self) -> set[str]:
         """Returns the replicas whose index has not been scanned since startup, and which may have missing content."""
         return {
-            replica for replica, follower in self._followers.items() if not follower.is_compared
+            replica
+            for replica, follower in self._followers.items()
+            if not follower.is_index_scanned
         }
 
-    async def after(
+    async def poll(
         self, request: content_pb2.GetAdditionsRequest
     ) -> content_pb2.GetAdditionsResponse:
         """Records the caller's replication position and returns the next additions, long-polling if there are none."""
         is_same_epoch = request.epoch == self._epoch
         position = min(request.position, self._position) if is_same_epoch else 0
         if (follower := self._followers.get(request.replica)) is not None:
-            if self._is_complete(follower):
-                follower.complete_s = time.monotonic()
+            if self._is_caught_up(follower):
+                follower.caught_up_s = time.monotonic()
             follower.position, follower.has_index = position, is_same_epoch and request.has_index
             follower.problem = request.problem[:MAX_PROBLEM_LENGTH]
             self._notify()
         if is_same_epoch:
-            await self._until(lambda: self._position > position, POLL_TIMEOUT_S)
+            await self._wait_until(lambda: self._position > position, POLL_TIMEOUT_S)
         oldest = self._position - len(self._items)
         first = max(position, oldest)
         items = list(islice(self._items, first - oldest, first - oldest + PAGE_ITEMS))
@@ -118,7 +120,7 @@ class ContentFeed:
             has_gap=not is_same_epoch or position < oldest,
         )
 
-    async def copied(self) -> None:
+    async def wait_until_replicated(self) -> None:
         """Waits until another replica has copied all current additions, then waits briefly for the rest.
 
         Unresponsive or failing replicas are not waited for. `lagging_replicas` reports them.
@@ -129,7 +131,7 @@ class ContentFeed:
             cutoff_s = time.monotonic() - FOLLOWER_TIMEOUT_S
             return not any(
                 follower.position < position
-                and follower.heard_s > cutoff_s
+                and follower.last_seen_s > cutoff_s
                 and not follower.problem
                 for follower in self._followers.values()
             )
@@ -140,28 +142,28 @@ class ContentFeed:
             )
 
         while not has_copy():
-            await self._until(has_copy, REPLICATION_GRACE_S)
-        await self._until(is_done, REPLICATION_GRACE_S)
+            await self._wait_until(has_copy, REPLICATION_GRACE_S)
+        await self._wait_until(is_done, REPLICATION_GRACE_S)
 
-    def lacking(self, for_s: float = -math.inf) -> dict[str, str]:
+    def lagging_replicas(self, for_s: float = -math.inf) -> dict[str, str]:
         """Returns the replicas that have been behind for more than `for_s` seconds, mapped to the reason."""
         now_s = time.monotonic()
         return {
             replica: "the replica is not polling for new content"
-            if now_s - follower.heard_s > FOLLOWER_TIMEOUT_S
+            if now_s - follower.last_seen_s > FOLLOWER_TIMEOUT_S
             else follower.problem or "replication is in progress"
             for replica, follower in self._followers.items()
-            if not self._is_complete(follower) and now_s - follower.complete_s > for_s
+            if not self._is_caught_up(follower) and now_s - follower.caught_up_s > for_s
         }
 
-    def _is_complete(self, follower: _Follower) -> bool:
+    def _is_caught_up(self, follower: _Follower) -> bool:
         return follower.has_index and follower.position == self._position
 
     def _notify(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def _until(self, condition: Callable[[], bool], timeout_s: float) -> None:
+    async def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> None:
         if condition():
             return
         with suppress(TimeoutError):
@@ -172,7 +174,7 @@ class ContentFeed:
 
 def incomplete_reason(*stores: ContentFeed) -> str:
     """Returns why `stores` may be missing content that other replicas have, or "" if they are fully synced."""
-    replica_ids = sorted({replica for store in stores for replica in store.uncompared()})
+    replica_ids = sorted({replica for store in stores for replica in store.unscanned_replicas()})
     if not replica_ids:
         return ""
     return f"this replica has not synced content from {', '.join(replica_ids)} since it started"

@@ -63,7 +63,7 @@ class BlobStore:
         self.directory = directory
         self._max_bytes = max_bytes
         self._size_bytes: int | None = None
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
 
     async def get(self, digest: str) -> bytes:
         """Returns a chunk. Raises `ChunkMissing`, `InvalidChunk`, `OSError`."""
@@ -124,7 +124,7 @@ class BlobStore:
             )
         if sha256_digest(data) != digest:
             raise InvalidChunk(f"the content of chunk {digest} does not match its digest")
-        async with self._writing:
+        async with self._write_lock:
             try:
                 await asyncio.to_thread(self._write, path, data)
                 self.additions.add([Item(kind=CONTENT_KIND_CHUNK, digest=digest)])

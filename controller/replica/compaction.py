@@ -59,7 +59,7 @@ class LogCompactor:
 
     async def run(self) -> None:
         """Compacts the log periodically until cancelled."""
-        await self._replica.replayed()
+        await self._replica.wait_until_replayed()
         while True:
             delay_s = INTERVAL_S
             try:
@@ -78,7 +78,7 @@ class LogCompactor:
             if self._replica.is_leader:
                 await self._trim()
         finally:
-            await self._log.storage()
+            await self._log.measure_storage()
 
     async def _archive(self) -> None:
         replica, log = self._replica, self._log
@@ -91,17 +91,17 @@ class LogCompactor:
             while (segment := await log.archive_next()) is not None:
                 self._archived_bytes += segment.commit_bytes
                 if replica.applied_bytes - self._archived_bytes <= self._max_backlog_bytes:
-                    await self._time_slices.rest(time.monotonic() - started_s)
+                    await self._time_slices.pause(time.monotonic() - started_s)
                 started_s = time.monotonic()
             self._archived_bytes = applied_bytes
         if log.archived_to != self._published_to:
-            await log.note_archived(replica.config.controller.replica)
+            await log.publish_archived_offset(replica.config.controller.replica)
             self._published_to = log.archived_to
 
     async def _trim(self) -> None:
         log = self._log
         leadership = Leadership(self._replica.journal().fencing_token)
-        segments = log.in_both()
+        segments = log.untrimmed_segments()
         size_bytes = sum(segment.commit_bytes for segment in segments)
         trimmed_bytes = 0
         if size_bytes > self._budget_bytes:
@@ -117,7 +117,7 @@ class LogCompactor:
                 self._needs_reclaim = True
                 size_bytes -= segment.commit_bytes
                 trimmed_bytes += segment.commit_bytes
-                await self._time_slices.rest(time.monotonic() - started_s)
+                await self._time_slices.pause(time.monotonic() - started_s)
         if self._needs_reclaim:
             reclaimed = await log.store.reclaim()
             self._needs_reclaim = False
@@ -136,7 +136,7 @@ class LogCompactor:
         """Returns the offset up to which the store can be trimmed."""
         own_replica = self._replica.config.controller.replica
         safe_offset = min(self._replica.store.durable_to, self._log.archived_to)
-        archived_offsets = await self._log.store.archived()
+        archived_offsets = await self._log.store.archived_offsets()
         lagging_offsets = {
             replica: offset
             for replica, offset in archived_offsets.items()

@@ -101,7 +101,7 @@ def bootstrap_cluster(config: ControllerConfig) -> None:
     Raises `OSError`, `LogRequestRejected`.
     """
     if config.log.member_address and read_membership(config) is None:
-        Membership.of_new_cluster().write(config.controller.data_dir / MEMBER_DIR)
+        Membership.for_new_cluster().write(config.controller.data_dir / MEMBER_DIR)
 
 
 def read_membership(config: ControllerConfig) -> Membership | None:

@@ -108,7 +108,7 @@ class ContinuityGuard:
 
     def __init__(self, config: ControllerConfig, log: Log, state: FederationState) -> None:
         #: The head after the last applied commit. The replica advances it.
-        self.applied = Head(0, EMPTY_HASH, b"")
+        self.applied_head = Head(0, EMPTY_HASH, b"")
         #: This replica's most recent fencing token since the last restore, or 0. The replica updates it.
         self.fencing_token = 0
         self.incarnation_file = IncarnationFile(config.controller.data_dir)
@@ -127,9 +127,9 @@ class ContinuityGuard:
         """Opens the log, and compares it with the witness. Raises `LogError`."""
         witness = await asyncio.to_thread(self._witness.load)
         head, continuity = await open_and_check(witness, self._log, self._config)
-        self.applied = Head(0, EMPTY_HASH, head.nonce)
+        self.applied_head = Head(0, EMPTY_HASH, head.nonce)
         if witness is not None and continuity is Continuity.SAME:
-            if await self._is_election_lost(witness.fencing_token):
+            if await self._is_election_rolled_back(witness.fencing_token):
                 return Continuity.REWOUND
             self.fencing_token = witness.fencing_token
         return continuity
@@ -170,14 +170,14 @@ class ContinuityGuard:
 
     async def check_fencing_token(self) -> None:
         """Stops `run` if a restore has undone this replica's latest election. Raises `LogError`."""
-        if await self._is_election_lost(self.fencing_token):
+        if await self._is_election_rolled_back(self.fencing_token):
             self._mismatch = (
                 "the store was restored to a state before the election with fencing token "
                 f"{self.fencing_token}"
             )
             self._mismatch_found.set()
 
-    async def _is_election_lost(self, token: int) -> bool:
+    async def _is_election_rolled_back(self, token: int) -> bool:
         return token > 0 and self._etcd is not None and await self._etcd.token_floor() < token
 
     async def read_head(self) -> Head:
@@ -186,13 +186,13 @@ class ContinuityGuard:
         On a mismatch, raises `LogReplaced` and stops `run`. Can also raise other subclasses of `LogError`.
         """
         # The read is linearizable, so it includes everything that was applied before it started.
-        applied_head = self.applied
+        applied_head = self.applied_head
         try:
             head = await self._log.head()
         except LogReplaced as error:
             self._mismatch = str(error)
         else:
-            if head == self.applied or await contains_history(self._log, head, applied_head):
+            if head == self.applied_head or await contains_history(self._log, head, applied_head):
                 return head
             self._mismatch = (
                 f"the stored log ({head.next_offset} commits) does not match the "
@@ -212,7 +212,7 @@ class ContinuityGuard:
         raise LogReplaced(self._mismatch)
 
     async def _update_witness(self) -> None:
-        witness = Witness(self._log.identity, self.applied, self.fencing_token)
+        witness = Witness(self._log.identity, self.applied_head, self.fencing_token)
         if witness == self._persisted:
             return
         try:

@@ -34,10 +34,10 @@ class ReplicaDirectory:
         #: None if the log is stored in SQLite.
         self.etcd = store.replicas if isinstance(store, EtcdLog) else None
         #: This replica's record.
-        self.own = replica_pb2.Replica(
+        self.local_record = replica_pb2.Replica(
             id=config.controller.replica,
-            address=config.listen.advertised(config.listen.address),
-            enrollment_address=config.listen.advertised(config.listen.enrollment_address),
+            address=config.listen.advertised_address(config.listen.address),
+            enrollment_address=config.listen.advertised_address(config.listen.enrollment_address),
             member_address=config.log.member_address,
         )
 
@@ -47,15 +47,17 @@ class ReplicaDirectory:
         others = [
             replica
             for replica in map(replica_pb2.Replica.FromString, records)
-            if replica.id != self.own.id
+            if replica.id != self.local_record.id
         ]
-        replicas = sorted([self.own, *others[: MAX_REPLICAS - 1]], key=lambda replica: replica.id)
+        replicas = sorted(
+            [self.local_record, *others[: MAX_REPLICAS - 1]], key=lambda replica: replica.id
+        )
         return {replica.id: replica for replica in replicas}
 
     async def live_replicas(self) -> set[str]:
         """Returns the IDs of the replicas that are up, including this one. Raises `LogError`."""
-        live_ids = await self.etcd.alive(MAX_REPLICAS) if self.etcd is not None else set()
-        return live_ids | {self.own.id}
+        live_ids = await self.etcd.list_alive(MAX_REPLICAS) if self.etcd is not None else set()
+        return live_ids | {self.local_record.id}
 
     async def addresses(self) -> replica_pb2.ReplicaAddresses:
         """Returns the addresses of all replicas. Raises `LogError`."""
@@ -67,17 +69,17 @@ class ReplicaDirectory:
 
     async def run(self) -> None:
         """Registers this replica after log replay, and renews its liveness lease until cancelled."""
-        await self._replica.replayed()
+        await self._replica.wait_until_replayed()
         logged_error = ""
         config = self._replica.config
         while self.etcd is not None:
-            if not self.own.address:
-                self.own.local_address = await asyncio.to_thread(
+            if not self.local_record.address:
+                self.local_record.local_address = await asyncio.to_thread(
                     _detect_local_address, config.log.endpoints, config.listen.address
                 )
             try:
-                await self.etcd.put(self.own.id, self.own.SerializeToString())
-                await self.etcd.keep_alive(self.own.id, config.log.lease_ttl_s)
+                await self.etcd.put(self.local_record.id, self.local_record.SerializeToString())
+                await self.etcd.keep_alive(self.local_record.id, config.log.lease_ttl_s)
                 logged_error = ""
             except LogError as error:
                 if str(error) != logged_error:

@@ -110,11 +110,11 @@ class _Request:
 
 @dataclass(slots=True)
 class _Result:
-    waiting: _Request
+    request: _Request
     value: Any = None
-    drafted: bool = False
+    has_drafts: bool = False
     #: The error that the request raised. It may depend on other drafts in the same batch.
-    refusal: Exception | None = None
+    error: Exception | None = None
 
 
 class Journal:
@@ -152,7 +152,7 @@ class Journal:
         self._telemetry = CommitTelemetry(telemetry)
         self._parent_ms = parent_ms
         self._loop = asyncio.get_running_loop()
-        self._waiting: deque[_Request] = deque()
+        self._queue: deque[_Request] = deque()
         self._wake = asyncio.Event()
         self._in_flight: list[_Result] = []
         self._last_batch_size = 0
@@ -168,9 +168,9 @@ class Journal:
         return self._leadership.token
 
     @property
-    def waiting(self) -> int:
+    def queue_length(self) -> int:
         """The number of requests queued for the next commit."""
-        return len(self._waiting)
+        return len(self._queue)
 
     async def submit(self, decide: Callable[[Proposal], T], trace: str = "") -> CommitResult[T]:
         """Runs `decide` on the next proposal, and returns once the commit is durable and applied.
@@ -181,16 +181,16 @@ class Journal:
         """
         if self._closed is not None:
             raise self._closed
-        if len(self._waiting) >= MAX_QUEUED_REQUESTS:
+        if len(self._queue) >= MAX_QUEUED_REQUESTS:
             raise JournalOverloaded(
                 f"too many queued writes (limit {MAX_QUEUED_REQUESTS}); retry later"
             )
         done: asyncio.Future[CommitResult[T]] = self._loop.create_future()
-        self._waiting.append(_Request(decide, done, trace))
+        self._queue.append(_Request(decide, done, trace))
         self._wake.set()
         return await done
 
-    def give_up(self, rebuild: RebuildRequired) -> JournalClosed:
+    def close_for_rebuild(self, rebuild: RebuildRequired) -> JournalClosed:
         """Closes the journal so that the replica can restart in process. Returns the error to raise to callers."""
         if not self.failed.done():
             self.failed.set_exception(rebuild)
@@ -208,18 +208,18 @@ class Journal:
             while self._closed is None:
                 await self._wake.wait()
                 self._wake.clear()
-                while self._waiting and self._closed is None:
-                    await self._wait_for_arrivals()
+                while self._queue and self._closed is None:
+                    await self._wait_for_batch()
                     await self._commit_next()
         except RebuildRequired as error:
-            self.give_up(error)
+            self.close_for_rebuild(error)
         except Exception as error:  # noqa: BLE001 every error must be reported to the replica
             _log.exception("journal failed")
             if not self.failed.done():
                 self.failed.set_exception(error)
             self._fail(JournalClosed(f"this replica failed ({type(error).__name__})"))
         finally:
-            self._refuse_in_flight(
+            self._reject_in_flight(
                 WriteOutcomeUnknown(
                     "this replica lost leadership before the write was confirmed; retry with the "
                     "same request_id"
@@ -228,7 +228,7 @@ class Journal:
             # The task also exits if a log operation is cancelled.
             self._fail(JournalClosed("the journal was interrupted"))
 
-    async def _wait_for_arrivals(self) -> None:
+    async def _wait_for_batch(self) -> None:
         """Yields to the event loop so that RPCs that have already been received can join the next batch.
 
         No timer is used, so a lone writer is not delayed. Without this step, a busy event loop would resume the journal
@@ -238,10 +238,10 @@ class Journal:
         idle_iterations = 0
         deadline_s = self._loop.time() + MAX_BATCH_DELAY_S
         while self._loop.time() < deadline_s:
-            queue_length = len(self._waiting)
+            queue_length = len(self._queue)
             await asyncio.sleep(0)
-            idle_iterations = idle_iterations + 1 if len(self._waiting) == queue_length else 0
-            if idle_iterations == idle_limit or len(self._waiting) >= MAX_REQUESTS_PER_COMMIT:
+            idle_iterations = idle_iterations + 1 if len(self._queue) == queue_length else 0
+            if idle_iterations == idle_limit or len(self._queue) >= MAX_REQUESTS_PER_COMMIT:
                 return
 
     async def _commit_next(self) -> None:
@@ -253,31 +253,31 @@ class Journal:
             time.time_ns() // 1_000_000,
             self._parent_ms(),
         )
-        await self._gather(proposal)
+        await self._fill_proposal(proposal)
         self._last_batch_size = len(self._in_flight)
         if self._closed is not None:
-            self._refuse_in_flight(self._closed)
+            self._reject_in_flight(self._closed)
             return
-        if proposal.empty:
-            self._answer_in_flight(None)
+        if proposal.is_empty:
+            self._complete_in_flight(None)
             return
         built = proposal.build(os.urandom(16), self._replica, self.fencing_token)
-        traces = (result.waiting.trace for result in self._in_flight)
+        traces = (result.request.trace for result in self._in_flight)
         try:
             with self._telemetry.append(len(self._in_flight), len(built.data), traces):
                 self.head = await self._log.append(self._leadership, self.head, built.data)
         except (LogUnavailable, CommitTooLarge) as error:
-            self._refuse_in_flight(error)
+            self._reject_in_flight(error)
             return
         except (Fenced, HeadMoved, LogRequestRejected) as error:
             closed_error = JournalClosed(
                 f"nothing was written because this replica is no longer the leader: {error}"
             )
-            self._refuse_in_flight(closed_error)
+            self._reject_in_flight(closed_error)
             self._fail(closed_error)
             return
         except LogError as error:
-            self._refuse_in_flight(
+            self._reject_in_flight(
                 WriteOutcomeUnknown(
                     f"the event log did not confirm the write ({error}); retry with the same request_id"
                 )
@@ -287,11 +287,11 @@ class Journal:
         applied = self._state.apply(built.commit.offset, built.commit, built.prepared)
         rebuild = self._on_applied(applied, built.commit, len(built.data))
         if rebuild is None or not rebuild.own:
-            self._answer_in_flight(built.commit.offset)
+            self._complete_in_flight(built.commit.offset)
         if rebuild is not None:
             raise rebuild
 
-    async def _gather(self, proposal: Proposal) -> None:
+    async def _fill_proposal(self, proposal: Proposal) -> None:
         """Runs queued requests until the proposal is full. Requests that do not depend on it complete immediately.
 
         Yields to the event loop periodically, so that a large batch does not starve other tasks. The state cannot
@@ -299,17 +299,17 @@ class Journal:
         """
         results = self._in_flight
         slice_end_s = self._loop.time() + TIME_SLICE_S
-        for _ in range(min(len(self._waiting), MAX_REQUESTS_PER_COMMIT)):
+        for _ in range(min(len(self._queue), MAX_REQUESTS_PER_COMMIT)):
             if self._loop.time() > slice_end_s:
                 await asyncio.sleep(0)
                 slice_end_s = self._loop.time() + TIME_SLICE_S
-            if proposal.full or not self._waiting:
+            if proposal.is_full or not self._queue:
                 break
-            request = self._waiting.popleft()
+            request = self._queue.popleft()
             if request.done.done():
                 continue
             mark = proposal.request_mark = proposal.mark()
-            is_first = proposal.empty
+            is_first = proposal.is_empty
             try:
                 value = request.decide(proposal)
             except Exception as error:  # noqa: BLE001 re-raised in the request's caller
@@ -317,14 +317,14 @@ class Journal:
                 if is_first:
                     _reject_request(request, error)
                 else:
-                    results.append(_Result(request, refusal=error))
+                    results.append(_Result(request, error=error))
                 continue
             has_drafts = proposal.mark() != mark
             if has_drafts and proposal.size > MAX_PROPOSED_BYTES:
                 size = proposal.size
                 proposal.revert(mark)
                 if not is_first:
-                    self._waiting.appendleft(request)
+                    self._queue.appendleft(request)
                     break
                 _reject_request(
                     request,
@@ -337,27 +337,27 @@ class Journal:
             else:
                 results.append(_Result(request, value, has_drafts))
 
-    def _answer_in_flight(self, offset: int | None) -> None:
+    def _complete_in_flight(self, offset: int | None) -> None:
         for result in self._in_flight:
-            if result.refusal is not None:
-                _reject_request(result.waiting, result.refusal)
+            if result.error is not None:
+                _reject_request(result.request, result.error)
             else:
-                commit_offset = offset if result.drafted else None
-                _complete_request(result.waiting, CommitResult(result.value, commit_offset))
+                commit_offset = offset if result.has_drafts else None
+                _complete_request(result.request, CommitResult(result.value, commit_offset))
         self._in_flight = []
 
-    def _refuse_in_flight(self, error: Exception) -> None:
+    def _reject_in_flight(self, error: Exception) -> None:
         for result in self._in_flight:
-            _reject_request(result.waiting, error)
+            _reject_request(result.request, error)
         self._in_flight = []
 
     def _fail(self, error: JournalError) -> None:
         if self._closed is None:
             self._closed = error
             self._wake.set()
-        for request in self._waiting:
+        for request in self._queue:
             _reject_request(request, error)
-        self._waiting.clear()
+        self._queue.clear()
         if not self.failed.done():
             self.failed.set_result(error)
 

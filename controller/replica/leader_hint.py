@@ -18,7 +18,9 @@ CACHE_TTL_S = 1.0
 def candidate_name(config: ControllerConfig) -> str:
     """Returns this replica's name in leader elections: "replica@address"."""
     listen = config.listen
-    return f"{config.controller.replica}@{listen.advertised(listen.address) or listen.address}"
+    return (
+        f"{config.controller.replica}@{listen.advertised_address(listen.address) or listen.address}"
+    )
 
 
 class LeaderHint:
@@ -26,20 +28,20 @@ class LeaderHint:
 
     def __init__(self, log: Log, own_candidate: str) -> None:
         self._log = log
-        self._own = own_candidate
+        self._own_candidate = own_candidate
         self._leader = ""
-        self._asked_s = -math.inf
+        self._refreshed_s = -math.inf
 
     async def leader(self) -> str:
         """Returns the leader as "replica@address", or "" if unknown. During a refresh, others get the cached value."""
-        if time.monotonic() - self._asked_s > CACHE_TTL_S:
-            self._asked_s = time.monotonic()
+        if time.monotonic() - self._refreshed_s > CACHE_TTL_S:
+            self._refreshed_s = time.monotonic()
             with contextlib.suppress(LogError, TimeoutError):
                 async with asyncio.timeout(CACHE_TTL_S):
                     self._leader = await self._log.current_leader() or ""
         # A newly elected replica that is not serving yet must not redirect to itself, because clients would switch away
         # from an address that already works.
-        return "" if self._leader == self._own else self._leader
+        return "" if self._leader == self._own_candidate else self._leader
 
     async def address(self) -> str:
         """Returns the address at which the leader listens, or "" if unknown."""

@@ -58,7 +58,7 @@ class LogFreshness:
         """Whether responses must be marked as stale."""
         return self.age_s > STALE_AFTER_S
 
-    async def confirm(self) -> None:
+    async def wait_until_current(self) -> None:
         """Waits until this replica has applied every commit that existed at the time of the call. Raises `LogError`."""
         requested_s = time.monotonic()
         head = await self._read_head()
@@ -75,7 +75,7 @@ class LogFreshness:
         while True:
             with contextlib.suppress(LogError, TimeoutError):
                 async with asyncio.timeout(STALE_AFTER_S):
-                    await self.confirm()
+                    await self.wait_until_current()
             if self.is_stale != was_stale:
                 was_stale = self.is_stale
                 if was_stale:
@@ -83,13 +83,13 @@ class LogFreshness:
                         "event log unreachable; serving stale reads",
                         extra={"age_s": int(self.age_s)},
                     )
-                    self._end_scopes()
+                    self._expire_scopes()
                 else:
                     _log.info("event log reachable again")
             await asyncio.sleep(POLL_INTERVAL_S)
 
     @contextlib.asynccontextmanager
-    async def unless_stale(self) -> AsyncIterator[None]:
+    async def abort_if_stale(self) -> AsyncIterator[None]:
         """Interrupts the block with `ReplicaStale` if the replica becomes stale while it runs."""
         try:
             async with asyncio.timeout(None) as scope:
@@ -102,7 +102,7 @@ class LogFreshness:
         finally:
             self._scopes.discard(scope)
 
-    def _end_scopes(self) -> None:
+    def _expire_scopes(self) -> None:
         now_s = asyncio.get_running_loop().time()
         for scope in self._scopes:
             scope.reschedule(now_s)

@@ -109,13 +109,13 @@ def _recovered_offsets(state: FederationState, domain: str, current: Origin) -> 
     if (
         write := state.winner(set_back.rollback_record_key(domain, current.controller))
     ) is not None:
-        record = write.body()
+        record = write.iter_body()
         since_ms = record.time.ToMilliseconds() - (record.repeats + 1) * set_back.REPEAT_WINDOW_MS
         index = state.streams[StreamId(domain, write.origin, write.aspect.lane)].index
-        offsets.append(index.offset_holding(write.sequence))
+        offsets.append(index.require_offset(write.sequence))
     for stream, stream_state in state.streams.items():
         if stream.origin.controller == current.controller and stream.origin != current:
             first = stream_state.index.first_after(since_ms)
             if first <= stream_state.received:
-                offsets += map(stream_state.index.offset_holding, (first, stream_state.received))
+                offsets += map(stream_state.index.require_offset, (first, stream_state.received))
     return range(min(offsets), max(offsets) + 1) if offsets else range(0)

@@ -59,11 +59,11 @@ class OwnerIndex:
         claims = list(owned)
         return _THREAD.submit(
             lambda: self._add(
-                ContentClaim(domain, claim.digest) for claim in claims if self._has(claim)
+                ContentClaim(domain, claim.digest) for claim in claims if self._is_recorded(claim)
             )
         )
 
-    async def of(self, digest: str) -> frozenset[str]:
+    async def owning_domains(self, digest: str) -> frozenset[str]:
         """Returns the domains that own `digest`."""
         if not is_digest(digest):
             return frozenset()
@@ -73,9 +73,11 @@ class OwnerIndex:
     async def unproven(self, claimed: Iterable[ContentClaim]) -> set[ContentClaim]:
         """Returns the claims for which there is no record."""
         claims = list(claimed)
-        return await self._query(lambda: {claim for claim in claims if not self._has(claim)})
+        return await self._query(
+            lambda: {claim for claim in claims if not self._is_recorded(claim)}
+        )
 
-    async def all(self, prefix: str = "??") -> list[ContentClaim]:
+    async def list_claims(self, prefix: str = "??") -> list[ContentClaim]:
         """Returns the records whose digest starts with two hex digits that match the glob pattern `prefix`."""
         return await self._find(f"{prefix}/*")
 
@@ -87,7 +89,7 @@ class OwnerIndex:
     async def _query(self, query: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(_THREAD, query)
 
-    def _has(self, claim: ContentClaim) -> bool:
+    def _is_recorded(self, claim: ContentClaim) -> bool:
         return claim.is_valid and self._path(claim).exists()
 
     def _add(self, claims: Iterable[ContentClaim]) -> None:
@@ -128,7 +130,7 @@ class Ownership:
         return [
             Item(kind=owners.kind, **claim._asdict())
             for owners in self._kinds.values()
-            for claim in await owners.all(prefix)
+            for claim in await owners.list_claims(prefix)
         ]
 
     async def copy(self, items: Sequence[Item]) -> None:
@@ -145,7 +147,7 @@ class Ownership:
         lines = [
             f"{kind} {domain} {digest}\n"
             for kind, owners in self._kinds.items()
-            for domain, digest in await owners.all()
+            for domain, digest in await owners.list_claims()
         ]
         return "".join(lines).encode()
 

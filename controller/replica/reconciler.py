@@ -47,7 +47,7 @@ class Reconciler(ABC, Generic[K]):
     """Base class for reconcilers. Register instances with `Host.run_on_leader`."""
 
     #: Minimum interval between commits, unless a full batch is pending.
-    pause_s = 0.05
+    commit_interval_s = 0.05
 
     #: Whether to wait until the controller has recovered its own events from its parent (`replica/recovery.py`). Set
     #: this if the reconciler expires or terminates anything, because a lost event may have overridden that decision.
@@ -56,25 +56,25 @@ class Reconciler(ABC, Generic[K]):
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
         self.state = replica.state
-        self.me = replica.config.controller.id
-        self.principal = f"controller:{self.me}"
+        self.controller_id = replica.config.controller.id
+        self.principal = f"controller:{self.controller_id}"
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self.queue: WorkQueue[K] = WorkQueue(type(self).__name__, errors)
 
     @abstractmethod
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Enqueues the initial keys when this replica becomes the leader."""
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Enqueues the keys affected by a commit. Runs synchronously on the commit path, so it must be fast."""
 
     @abstractmethod
     async def reconcile(self, key: K) -> ReconcileResult:
         """Reconciles a key. Any exception is logged, and the key is requeued."""
 
-    def decides(self, domain: str) -> bool:
+    def has_authority(self, domain: str) -> bool:
         """Returns whether this controller is the domain's master-of-record and is not transferring that authority."""
-        return self.state.authority.is_decided_by(self.me, domain)
+        return self.state.authority.is_master_of_record(self.controller_id, domain)
 
     def audit(self, proposal: Proposal, domain: str, record: audit_pb2.AuditRecord) -> None:
         """Drafts an audit entry for an action that the controller initiated itself."""
@@ -89,10 +89,10 @@ class Reconciler(ABC, Generic[K]):
         pending: dict[K, PendingWrite] = {}
         next_commit_s = 0.0
         self.queue.clear()
-        with self.replica.changes.listen(self.note):
-            self.begin()
+        with self.replica.changes.listen(self.on_commit):
+            self.enqueue_initial()
             while True:
-                for key in self.queue.due():
+                for key in self.queue.pop_due():
                     pending.pop(key, None)
                     with self.queue.attempt(key):
                         outcome = await self.reconcile(key)
@@ -103,11 +103,11 @@ class Reconciler(ABC, Generic[K]):
                 commit_is_due = not self.queue.has_due and time.monotonic() >= next_commit_s
                 if pending and (commit_is_due or len(pending) >= KEYS_PER_COMMIT):
                     await self._commit(journal, pending)
-                    next_commit_s = time.monotonic() + self.pause_s
+                    next_commit_s = time.monotonic() + self.commit_interval_s
                 elif self.queue.has_due:
                     await asyncio.sleep(0)
                 else:
-                    await self.queue.wait(self.pause_s, 0.0 if pending else None)
+                    await self.queue.wait(self.commit_interval_s, 0.0 if pending else None)
 
     async def _commit(self, journal: Journal, pending: dict[K, PendingWrite]) -> None:
         """Commits up to `KEYS_PER_COMMIT` pending writes, and removes them from `pending`.
@@ -123,7 +123,7 @@ class Reconciler(ABC, Generic[K]):
             while next_write is not None:
                 next_write = await commit(journal, next_write)
         except Exception as error:  # noqa: BLE001 one failed key must not affect the others
-            self.queue.failed(key, error)
+            self.queue.record_failure(key, error)
         else:
             # There may be more to write, even if no commit touches the key.
             self.queue.retry(key)

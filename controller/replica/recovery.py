@@ -30,7 +30,7 @@ class StreamRecovery:
     ) -> None:
         self._has_returned_streams = has_returned_streams
         self._now_s = now_s
-        self._unlinked_since_s: float | None = None
+        self._disconnected_since_s: float | None = None
         self._is_complete = False
 
     def is_complete(self) -> bool:
@@ -38,9 +38,9 @@ class StreamRecovery:
         if not self._is_complete:
             has_returned = self._has_returned_streams()
             if has_returned is not None:
-                self._unlinked_since_s, self._is_complete = None, has_returned
-            elif self._unlinked_since_s is None:
-                self._unlinked_since_s = self._now_s()
+                self._disconnected_since_s, self._is_complete = None, has_returned
+            elif self._disconnected_since_s is None:
+                self._disconnected_since_s = self._now_s()
             else:
-                self._is_complete = self._now_s() - self._unlinked_since_s >= PARENT_TIMEOUT_S
+                self._is_complete = self._now_s() - self._disconnected_since_s >= PARENT_TIMEOUT_S
         return self._is_complete

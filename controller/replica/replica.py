@@ -143,7 +143,7 @@ class Replica:
         self.store = Store(config.controller.data_dir / "store.sqlite", self.state, self.histories)
         #: A columnar index of all nodes for listing, filtering and counting, derived from the log.
         self.nodes = LiveColumns(self.state, self.changes)
-        self.store.summarise(self.nodes)
+        self.store.register_summaries(self.nodes)
         self._forwarder = forwarder
         self.durability = DurabilityTracker()
         self.log = log
@@ -178,9 +178,9 @@ class Replica:
         self._leader_tasks: dict[LeaderTask, bool] = {}
         #: The value of `signing_blocked` at the start of the leadership term. A change sets the event and ends the
         #: term.
-        self._blocked = ""
+        self._blocked_reason = ""
         self._blocked_changed = asyncio.Event()
-        self._recent = RecentCommits()
+        self._recent_commits = RecentCommits()
         self._replayed = asyncio.Event()
 
     # Used by services.
@@ -200,7 +200,7 @@ class Replica:
     @property
     def is_leader(self) -> bool:
         """Whether this replica believes that it is the leader and is ready to write."""
-        return self._journal is not None and self.lease_valid()
+        return self._journal is not None and self.is_lease_valid()
 
     @property
     def identity(self) -> Identity:
@@ -217,7 +217,7 @@ class Replica:
         """Disk usage of the log when last measured; None before the first measurement."""
         return self.log.last_storage if isinstance(self.log, ArchivedLog) else None
 
-    async def replayed(self) -> None:
+    async def wait_until_replayed(self) -> None:
         """Waits until the initial log replay has finished. Until then, reads would return incomplete results."""
         await self._replayed.wait()
 
@@ -225,7 +225,7 @@ class Replica:
         """Returns the live connection state at monotonic time `now_s`, or None on a standby, which has no links."""
         return LiveView(self.connectivity, self._forwarder, now_s) if self.is_leader else None
 
-    def lease_valid(self) -> bool:
+    def is_lease_valid(self) -> bool:
         """Returns whether the leader lease is still valid according to the local clock."""
         return self._lease is not None and self._lease.valid
 
@@ -239,7 +239,7 @@ class Replica:
         """The reason why this controller cannot sign events, or "" if it can."""
         return self.keys.signing_blocked
 
-    def review_releases_with(self, review: ReleaseReview) -> None:
+    def set_release_review(self, review: ReleaseReview) -> None:
         """Installs the vulnerability check that writes and plans run on releases."""
         self.release_review = review
 
@@ -262,7 +262,7 @@ class Replica:
         Truncated event runs are always omitted.
         """
         drop_truncated_runs = self.state.validity.truncations.filter_commit
-        if (recent := self._recent.since(first_offset, max_bytes)) is not None:
+        if (recent := self._recent_commits.since(first_offset, max_bytes)) is not None:
             return [drop_truncated_runs(commit) for commit in recent]
         if first_offset >= self.state.next_offset:
             return []
@@ -310,16 +310,18 @@ class Replica:
     async def _open(self) -> None:
         self.config.controller.data_dir.mkdir(parents=True, exist_ok=True)
         continuity = await self.continuity.open()
-        self.log_nonce = self.continuity.applied.nonce
+        self.log_nonce = self.continuity.applied_head.nonce
         snapshot = await self.store.open(
             self.log_nonce, self.log.hash_before, rebuild=self._replays_from_start
         )
         if snapshot is not None:
-            self.continuity.applied = Head(snapshot.next_offset, snapshot.log_hash, self.log_nonce)
+            self.continuity.applied_head = Head(
+                snapshot.next_offset, snapshot.log_hash, self.log_nonce
+            )
             await self.nodes.restore(self.store.summaries())
         await self._replay()
         if not self.state.validity.is_final:
-            raise RebuildRequired(self.state.validity.to_preload())
+            raise RebuildRequired(self.state.validity.invalidations_to_preload())
         check_roots(self.state, self.config)
         check_parent(self.config, self.state)
         self.incarnation = await self.continuity.choose_incarnation(continuity)
@@ -347,36 +349,36 @@ class Replica:
             with contextlib.suppress(HashUnknown):
                 end_hash = await self.log.hash_before(end)
         for offset, data in commits:
-            head = self.continuity.applied.after(data)
+            head = self.continuity.applied_head.after(data)
             if head.next_offset == end and end_hash is not None:
                 head = Head(end, end_hash, head.nonce)
             commit = event_pb2.Commit.FromString(data)
-            rebuild = self._applied(self.state.apply(offset, commit), commit, len(data), head)
+            rebuild = self._on_applied(self.state.apply(offset, commit), commit, len(data), head)
             if rebuild is not None:
                 raise rebuild
         await self.store.wait_for_writer()
 
-    def _applied(
+    def _on_applied(
         self, applied: AppliedCommit, commit: event_pb2.Commit, size: int, head: Head
     ) -> RebuildRequired | None:
         """Updates all derived state for an applied commit.
 
         If a rebuild is needed, returns the exception that the caller must raise after responding to clients.
         """
-        self.continuity.applied = head
-        GC_TUNER.committed(size)
+        self.continuity.applied_head = head
+        GC_TUNER.record_commit(size)
         self.applied_bytes += size
-        self._recent.add(commit, size)
-        self.authorizer.note(applied)
-        self.revocations.note(applied)
-        self.membership_copies.note(applied)
+        self._recent_commits.add(commit, size)
+        self.authorizer.on_commit(applied)
+        self.revocations.on_commit(applied)
+        self.membership_copies.on_commit(applied)
         self.histories.record_commit(applied)
         self.store.record_commit(applied, head.hash)
         self.changes.publish(applied)
         if applied.authority_changed and self._replayed.is_set():
             return self._on_control_change()
-        if self._blocked in PAUSE_REASONS or applied.of(DOMAIN_MOVE, MOVE_REPLY):
-            self.follow_keys()
+        if self._blocked_reason in PAUSE_REASONS or applied.keys_for(DOMAIN_MOVE, MOVE_REPLY):
+            self.refresh_signing_key()
         return None
 
     def _on_control_change(self) -> RebuildRequired | None:
@@ -390,9 +392,13 @@ class Replica:
                 "applied events became invalid; replaying the log",
                 extra={"outdated": self.state.validity.needs_rebuild},
             )
-            preload = None if self.state.validity.is_final else self.state.validity.to_preload()
+            preload = (
+                None
+                if self.state.validity.is_final
+                else self.state.validity.invalidations_to_preload()
+            )
             return RebuildRequired(preload, own=is_incarnation_ended)
-        self.follow_keys()
+        self.refresh_signing_key()
         return None
 
     async def handle_log_rollback(self, incarnation: int, peer: str) -> NoReturn:
@@ -416,14 +422,14 @@ class Replica:
         try:
             await record_restore(self.state, journal)
         finally:
-            error = journal.give_up(RebuildRequired(None, own=True))
+            error = journal.close_for_rebuild(RebuildRequired(None, own=True))
         raise error
 
-    def follow_keys(self) -> None:
+    def refresh_signing_key(self) -> None:
         """Switches to the signing key that the log marks as active, if this replica has that key."""
-        self.keys.follow()
+        self.keys.select_active_key()
         blocked_reason = self.signing_blocked
-        if blocked_reason != self._blocked and blocked_reason in (
+        if blocked_reason != self._blocked_reason and blocked_reason in (
             "",
             KEY_SUPERSEDED,
             *PAUSE_REASONS,
@@ -515,16 +521,16 @@ class Replica:
         journal = Journal(
             self.log,
             lease.leadership,
-            self.continuity.applied,
+            self.continuity.applied_head,
             self.state,
             self.identity,
             self.signer,
             self.config.controller.replica,
-            lambda applied, commit, size: self._applied(applied, commit, size, journal.head),
+            lambda applied, commit, size: self._on_applied(applied, commit, size, journal.head),
             self.telemetry,
             self.steady_clock.parent_ms,
         )
-        blocked_reason = self._blocked = self.signing_blocked
+        blocked_reason = self._blocked_reason = self.signing_blocked
         self._blocked_changed.clear()
         if not blocked_reason and not (
             await recommit_rotations(journal, lost_keys)

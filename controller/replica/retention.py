@@ -64,7 +64,7 @@ def effective_retention(
     history: HistorySection, state: FederationState, domain: str
 ) -> HistoryRetention:
     """Returns the effective retention settings for a domain."""
-    return history.of(state.authority.path_of(domain) or (domain,))
+    return history.retention_for(state.authority.path_of(domain) or (domain,))
 
 
 class ArchivePruner:
@@ -77,12 +77,12 @@ class ArchivePruner:
         self._history = history
         self._copies = _open_copies(history.copies) if history.copies else None
         #: Segments that were already pruned with zero retention, so pruning them again would free no space.
-        self._without_history: set[Segment] = set()
+        self._fully_pruned: set[Segment] = set()
         self._clock: PacedClock | None = None
 
     async def run(self) -> None:
         """Prunes the archive periodically until cancelled."""
-        await self._replica.replayed()
+        await self._replica.wait_until_replayed()
         while True:
             try:
                 await self.run_once(self._replica.steady_clock.now_ms(), boot_clock_ms())
@@ -105,27 +105,27 @@ class ArchivePruner:
         if not self._log.segments:
             return
         paced_ms = await self._paced_ms(now_ms, boot_ms)
-        lock = await asyncio.to_thread(self._log.directory.lock)
+        lock = await asyncio.to_thread(self._log.directory.try_lock)
         with lock or nullcontext():
             # Another replica may have pruned events that are under a hold on this replica. Keep the replaced files in
             # that case, because they contain the only copy.
-            await self._log.drop_replaced(only=() if self._history.has_hold else None)
+            await self._log.delete_replaced_segments(only=() if self._history.has_hold else None)
             if lock is not None:
                 await self.copy_all()
-                await self._remove_released(paced_ms)
-                while await self.shorten_next(paced_ms):
+                await self._prune_released_holds(paced_ms)
+                while await self.prune_next(paced_ms):
                     pass
                 # Use the unpaced time, because the paced clock may lag too far behind to free any space.
-                await self.make_room(now_ms)
+                await self.relieve_disk_pressure(now_ms)
 
     async def _paced_ms(self, now_ms: int, boot_ms: int) -> int:
         """Returns the rate-limited time used for expiry. It starts at an archived commit, in case the clock
         is wrong.
         """
         if self._clock is None:
-            segments = self._log.only_archived() or self._log.segments[:1]
-            self._clock = PacedClock(await self._last_ms(segments[-1]), boot_ms)
-        return self._clock.follow(now_ms, boot_ms)
+            segments = self._log.trimmed_segments() or self._log.segments[:1]
+            self._clock = PacedClock(await self._last_commit_ms(segments[-1]), boot_ms)
+        return self._clock.advance(now_ms, boot_ms)
 
     async def copy_all(self) -> None:
         """Copies all unpruned segments to the `history.copies` destination. Raises `OSError` and `LogError`."""
@@ -142,7 +142,7 @@ class ArchivePruner:
                 extra={"files": copied_count, "to": self._copies.location},
             )
 
-    async def shorten_next(self, now_ms: int) -> bool:
+    async def prune_next(self, now_ms: int) -> bool:
         """Prunes the next group of segments that have expired at the Unix time `now_ms`.
 
         Returns False if there is no such group. Raises `OSError` and `LogError`.
@@ -151,38 +151,38 @@ class ArchivePruner:
         times_ms = [
             ms for cutoff in cutoffs.values() for ms in (cutoff.reports_ms, cutoff.state_ms)
         ]
-        segments = self._log.only_archived()
+        segments = self._log.trimmed_segments()
         for parts in _find_candidate_groups(segments):
-            if await self._last_ms(parts[-1]) < max(times_ms, default=0):
-                await self._shorten(parts, cutoffs)
+            if await self._last_commit_ms(parts[-1]) < max(times_ms, default=0):
+                await self._prune(parts, cutoffs)
                 return True
-        finished_to = (await self._progress()).finished_to
+        finished_to = (await self._load_progress()).finished_to
         parts = [segment for segment in segments if segment.end > finished_to][:SEGMENTS_PER_JOB]
         # This is the final pass, so wait until every event has expired. Any that have not would be kept forever.
-        if len(parts) < SEGMENTS_PER_JOB or await self._last_ms(parts[-1]) >= min(
+        if len(parts) < SEGMENTS_PER_JOB or await self._last_commit_ms(parts[-1]) >= min(
             times_ms, default=0
         ):
             return False
-        await self._shorten(parts, cutoffs)
-        await self._save_progress(replace(await self._progress(), finished_to=parts[-1].end))
+        await self._prune(parts, cutoffs)
+        await self._save_progress(replace(await self._load_progress(), finished_to=parts[-1].end))
         return True
 
-    async def _remove_released(self, now_ms: int) -> None:
+    async def _prune_released_holds(self, now_ms: int) -> None:
         """Prunes previously pruned segments again if a domain's retention hold has been released."""
-        cutoffs, held_domains = self._cutoffs(now_ms), (await self._progress()).held
+        cutoffs, held_domains = self._cutoffs(now_ms), (await self._load_progress()).held
         if cutoffs.keys().isdisjoint(held_domains):
             return
-        segments = self._log.only_archived()
+        segments = self._log.trimmed_segments()
         for first in range(0, len(segments), SEGMENTS_PER_JOB):
             parts = segments[first : first + SEGMENTS_PER_JOB]
             if any(part.level for part in parts):
-                await self._shorten(parts, cutoffs)
+                await self._prune(parts, cutoffs)
         # Reset `finished_to`, because the released domain may have a longer retention period than the others.
         await self._save_progress(
             PruningProgress(held=[domain for domain in held_domains if domain not in cutoffs])
         )
 
-    async def _progress(self) -> PruningProgress:
+    async def _load_progress(self) -> PruningProgress:
         return await asyncio.to_thread(
             PruningProgress.read, self._log.directory.path, self._replica.log_nonce
         )
@@ -190,7 +190,7 @@ class ArchivePruner:
     async def _save_progress(self, progress: PruningProgress) -> None:
         await asyncio.to_thread(progress.write, self._log.directory.path, self._replica.log_nonce)
 
-    async def make_room(self, now_ms: int) -> None:
+    async def relieve_disk_pressure(self, now_ms: int) -> None:
         """Prunes with progressively shorter retention periods until the log is no longer near its disk limit.
 
         Raises `OSError` and `LogError`.
@@ -198,16 +198,16 @@ class ArchivePruner:
         if not self._cutoffs(now_ms):
             return
         for reports_factor, state_factor in _RETENTION_STEPS:
-            segments = self._log.only_archived()
+            segments = self._log.trimmed_segments()
             for first in range(0, len(segments), SEGMENTS_PER_JOB):
-                if (await self._log.storage()).used_share < DISK_PRESSURE_FRACTION:
+                if (await self._log.measure_storage()).used_fraction < DISK_PRESSURE_FRACTION:
                     return
                 parts = segments[first : first + SEGMENTS_PER_JOB]
-                if not self._without_history.issuperset(parts):
+                if not self._fully_pruned.issuperset(parts):
                     cutoffs = self._cutoffs(now_ms, reports_factor, state_factor)
-                    await self._shorten(parts, cutoffs)
+                    await self._prune(parts, cutoffs)
         end = segments[-1].end if segments else 0
-        self._without_history = {segment for segment in self._log.segments if segment.end <= end}
+        self._fully_pruned = {segment for segment in self._log.segments if segment.end <= end}
 
     def _cutoffs(
         self, now_ms: int, reports_factor: float = 1, state_factor: float = 1
@@ -234,16 +234,16 @@ class ArchivePruner:
             if authority.path_of(section.domain) is None
         ]
 
-    async def _last_ms(self, segment: Segment) -> int:
+    async def _last_commit_ms(self, segment: Segment) -> int:
         """Returns the Unix time of a segment's last commit, in milliseconds."""
         [(_, commit)] = await self._log.read(segment.end - 1, 1)
         return event_pb2.Commit.FromString(commit).time_ms
 
-    async def _shorten(self, parts: Sequence[Segment], cutoffs: dict[str, RetentionCutoff]) -> None:
+    async def _prune(self, parts: Sequence[Segment], cutoffs: dict[str, RetentionCutoff]) -> None:
         await self.copy_all()  # Segments may have been archived since the last copy.
         state, directory = self._replica.state, self._log.directory
         own_domain = self._replica.config.controller.domain
-        progress = await self._progress()
+        progress = await self._load_progress()
         newly_held_domains = {stream.domain for stream in state.streams}.difference(
             cutoffs, progress.held
         )
@@ -251,7 +251,7 @@ class ArchivePruner:
             await self._save_progress(replace(progress, held=[*progress.held, *newly_held_domains]))
         job = PruningJob(
             str(directory.path),
-            [directory.file_of(part).name for part in parts],
+            [directory.segment_path(part).name for part in parts],
             [
                 (stream.domain, *stream.origin, int(stream.lane))
                 for stream in state.streams
@@ -260,7 +260,7 @@ class ArchivePruner:
             cutoffs,
         )
         removed_count = int(await run_module("controller.replica.shortening", stdin=job.to_json()))
-        await self._log.drop_replaced(only=parts)
+        await self._log.delete_replaced_segments(only=parts)
         _log.info(
             "pruned expired events",
             extra={"removed": removed_count, "first": parts[0].first, "end": parts[-1].end},

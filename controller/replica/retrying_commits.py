@@ -77,9 +77,10 @@ async def commit(journal: Journal, decide: Callable[[Proposal], T]) -> T:
 
 async def wait_for_log_space(storage: Callable[[], LogStorage | None]) -> None:
     """Blocks node reports while the log is nearly full, reserving the remaining space for other writes."""
-    while (usage := storage()) is not None and usage.used_share >= PAUSE_REPORTS_FRACTION:
+    while (usage := storage()) is not None and usage.used_fraction >= PAUSE_REPORTS_FRACTION:
         _log.warning(
-            "node reports paused: event log nearly full", extra={"used": round(usage.used_share, 2)}
+            "node reports paused: event log nearly full",
+            extra={"used": round(usage.used_fraction, 2)},
         )
         await asyncio.sleep(NO_SPACE_RETRY_S)
 
@@ -121,7 +122,7 @@ async def reappend_all(state: FederationState, log: Log, journal: Journal) -> bo
     This must run before any other journal write. Returns False if leadership is lost, in which case the next leader
     resumes the work.
     """
-    while offsets := state.reappending.next(REAPPEND_BATCH_COMMITS):
+    while offsets := state.reappend_queue.next_offsets(REAPPEND_BATCH_COMMITS):
         try:
             commits = [
                 event_pb2.Commit.FromString((await log.read(offset, 1))[0][1]) for offset in offsets

@@ -69,7 +69,7 @@ class PruningJob:
 def run_job(job: PruningJob) -> int:
     """Writes the pruned segments and returns the number of removed events. Raises `OSError` and `LogCorrupt`."""
     directory = ArchiveDirectory(Path(job.directory))
-    segments = [directory.at(name) for name in job.segments]
+    segments = [directory.read_header(name) for name in job.segments]
     streams = {
         StreamId(domain, Origin(controller, incarnation), Lane(lane))
         for domain, controller, incarnation, lane in job.streams

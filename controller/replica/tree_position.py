@@ -44,7 +44,7 @@ def find_tree_position(state: FederationState, domain: str) -> TreePosition | No
     path = table.path_of(domain)
     if path is None:
         return None
-    ancestors = table.controllers_above(path[-2]) if len(path) > 1 else ()
+    ancestors = table.controllers_on_path(path[-2]) if len(path) > 1 else ()
     return TreePosition(domain, next(iter(ancestors), ""))
 
 

@@ -92,7 +92,7 @@ class WriteContext(NamedTuple):
     #: None for writes that do not come from a client.
     check_rules: Callable[[WriteContext], None] | None = None
     #: True if the controller is disconnected from its parent and is restricted by its autonomy flags.
-    is_bound: bool = False
+    is_autonomy_restricted: bool = False
     #: Adds details to the write's audit entry that are not evident from its events.
     add_audit_details: Callable[[dict[str, str]], None] = lambda _: None
 
@@ -187,7 +187,7 @@ class Writer:
             raise InvalidWrite(f"request_id is longer than {MAX_REQUEST_ID_BYTES} bytes")
         if not call.request_id.isprintable():
             raise InvalidWrite("request_id must not contain control characters")
-        levels = self._levels()
+        levels = self._durability_levels()
         if call.durable_at and call.durable_at not in levels:
             raise InvalidField(
                 "durable_at",
@@ -197,7 +197,7 @@ class Writer:
         journal = self._journal()
         with self._telemetry.span("write.commit") as span:
             committed = await journal.submit(
-                lambda proposal: self._decide_in(span.context, call, journal, proposal),
+                lambda proposal: self._decide_traced(span.context, call, journal, proposal),
                 span.context,
             )
         decision = committed.value
@@ -212,9 +212,9 @@ class Writer:
         if decision.repeated:
             decision, offset = self._original_outcome(call)
         await self._wait_durable(call, decision.positions)
-        return LocalWriteResult(self._receipt(call, journal, decision, offset, levels))
+        return LocalWriteResult(self._build_receipt(call, journal, decision, offset, levels))
 
-    def _decide_in(
+    def _decide_traced(
         self, trace: str, call: WriteCall, journal: Journal, proposal: Proposal
     ) -> _Decision:
         """Runs `_decide` within the write's trace, because the journal task has no trace context."""
@@ -243,7 +243,7 @@ class Writer:
     async def _forward(self, call: WriteCall, master_of_record: str) -> bytes:
         """Forwards the write to the master-of-record, and tracks it so that a retry is not also executed locally."""
         request_key = (call.caller.principal, call.request_id)
-        self._forwarded.sending(request_key, master_of_record)
+        self._forwarded.record_attempt(request_key, master_of_record)
         try:
             with self._telemetry.span(
                 "write.forward",
@@ -255,11 +255,11 @@ class Writer:
                 )
         except ServiceError as error:
             if error.reason != OUTCOME_UNKNOWN:
-                self._forwarded.not_executed(request_key)
+                self._forwarded.cancel_attempt(request_key)
             raise
         except ForwardedStatus as error:
             if error.code in _REJECTION_CODES:
-                self._forwarded.not_executed(request_key)
+                self._forwarded.cancel_attempt(request_key)
             raise
 
     def _check_forwarder(self, call: WriteCall) -> None:
@@ -290,9 +290,9 @@ class Writer:
         unconfirmed = False
         if call.needs_authority:
             decision = self._route(call, journal)
-            if decision.place is WriteRoute.FORWARD:
-                return _Decision(forward_to=decision.master)
-            unconfirmed = decision.place is WriteRoute.LOCAL_UNCONFIRMED
+            if decision.route is WriteRoute.FORWARD:
+                return _Decision(forward_to=decision.master_of_record)
+            unconfirmed = decision.route is WriteRoute.LOCAL_UNCONFIRMED
             if unconfirmed:
                 self._check_not_forwarded(call)
         mark = proposal.mark()
@@ -341,7 +341,7 @@ class Writer:
 
     def _check_not_forwarded(self, call: WriteCall) -> None:
         """Raises `ServiceError` if an earlier attempt was forwarded and may have been executed remotely."""
-        master_of_record = self._forwarded.master_of((call.caller.principal, call.request_id))
+        master_of_record = self._forwarded.forwarded_to((call.caller.principal, call.request_id))
         if master_of_record is not None:
             raise ServiceError(
                 grpc.StatusCode.UNAVAILABLE,
@@ -381,7 +381,7 @@ class Writer:
         ):
             await self._durability.wait(call.durable_at, positions, timeout_s)
 
-    def _receipt(
+    def _build_receipt(
         self,
         call: WriteCall,
         journal: Journal,
@@ -402,13 +402,13 @@ class Writer:
             fill_positions(receipt, decision.positions)
             receipt.durable_at.append(self._own_domain)
             receipt.durable_at.extend(
-                self._durability.domains_holding(decision.positions, levels[1:])
+                self._durability.durable_domains(decision.positions, levels[1:])
             )
         if offset is not None and receipt.controller == journal.identity.controller:
             receipt.commit_offset = offset
         return receipt
 
-    def _levels(self) -> list[str]:
+    def _durability_levels(self) -> list[str]:
         """Returns this controller's domain, then its ancestors up to the root."""
         path = self._state.authority.path_of(self._own_domain)
         return list(reversed(path)) if path else [self._own_domain]

@@ -65,9 +65,9 @@ class ReadAudit:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._until_s: dict[tuple[str, ...], float] = {}
+        self._suppress_until_s: dict[tuple[str, ...], float] = {}
 
-    async def note(
+    async def record(
         self, caller: Caller, request: Message, verb: str, domain: str, resource: str
     ) -> None:
         """Audits a read, unless the same read was audited recently.
@@ -83,10 +83,10 @@ class ReadAudit:
             JournalClosed: On a standby. The resulting status redirects the client to the leader.
         """
         read_key = (caller.principal, caller.issued_by, caller.justification, domain, resource)
-        if time.monotonic() < self._until_s.get(read_key, 0.0):
+        if time.monotonic() < self._suppress_until_s.get(read_key, 0.0):
             return
         fields = {"verb": verb, "domain": domain, "resource": resource}
         if await audit_or_log(self._replica, caller, request, **fields):
-            if len(self._until_s) >= MAX_DEDUP_ENTRIES:
-                self._until_s.clear()
-            self._until_s[read_key] = time.monotonic() + DEDUP_WINDOW_S
+            if len(self._suppress_until_s) >= MAX_DEDUP_ENTRIES:
+                self._suppress_until_s.clear()
+            self._suppress_until_s[read_key] = time.monotonic() + DEDUP_WINDOW_S

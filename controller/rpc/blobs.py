@@ -43,10 +43,10 @@ class BlobDownloads(ServicePart):
         """
         check_digest(request.digest, "digest")
         check_reader(self._replica, caller, BLOBS)
-        can_read = self._replica.authorizer.sees(caller)
+        can_read = self._replica.authorizer.visibility_for(caller)
         domain, reference, is_available = await self._find(request.digest, can_read)
         if not is_available:
-            raise self._not_found(request.digest, domain)
+            raise self._not_found_error(request.digest, domain)
         chunks = chunk_digests(reference) if reference is not None else [request.digest]
         size = reference.size_bytes if reference is not None else 0
         if reference is not None and request.offset > size:
@@ -57,9 +57,9 @@ class BlobDownloads(ServicePart):
             try:
                 data = await self._blobs.get(digest)
             except ChunkMissing as error:
-                raise self._not_found(request.digest, domain) from error
+                raise self._not_found_error(request.digest, domain) from error
             if not has_sent:
-                await self._reads.note(
+                await self._reads.record(
                     caller, request, "download", domain, f"blobs/{request.digest}"
                 )
             chunk = data[max(0, request.offset - position) :]
@@ -86,8 +86,8 @@ class BlobDownloads(ServicePart):
             ):
                 return domain, reference, True
             referring_domain = domain
-        reporters = await self._blobs.owners.reported.of(digest)
-        uploaders = await self._blobs.owners.uploaded.of(digest)
+        reporters = await self._blobs.owners.reported.owning_domains(digest)
+        uploaders = await self._blobs.owners.uploaded.owning_domains(digest)
         # Content that no domain has reported belongs to the controller's own domain.
         return (
             referring_domain,
@@ -95,7 +95,7 @@ class BlobDownloads(ServicePart):
             any(map(can_read, (reporters or {self._own_domain}) | uploaders)),
         )
 
-    def _not_found(self, digest: str, domain: str) -> NotFound | ContentNotCopied:
+    def _not_found_error(self, digest: str, domain: str) -> NotFound | ContentNotCopied:
         """Builds the error for an unavailable blob. `domain` is a visible domain that references it, if any."""
         if restricted_by := restricting_domain(self._state, BLOBS, domain, self._own_domain):
             return NotFound(
@@ -129,7 +129,7 @@ def _find_references(
     digest_bytes, can_read = digest.encode(), cache(can_read)
     scan = StateScan(state)
     references: dict[str, observation_pb2.BlobRef] = {}
-    for domain, subject in state.subjects_everywhere("nodes"):
+    for domain, subject in state.subjects_in_all_domains("nodes"):
         if (
             domain in references
             or not can_read(domain)
@@ -140,6 +140,6 @@ def _find_references(
             # The digest appears literally in the event, so only events that contain it need decoding.
             if digest_bytes in write.raw:
                 references.update(
-                    (domain, blob) for blob in write.body().blobs if blob.digest == digest
+                    (domain, blob) for blob in write.iter_body().blobs if blob.digest == digest
                 )
     return list(references.items())

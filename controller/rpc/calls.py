@@ -183,7 +183,7 @@ async def _validate_stream(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
 class Authenticator(Protocol):
     """Verifies the certificates and tokens of a listener's callers."""
 
-    def of_call(self, context: Any) -> Any:
+    def authenticate(self, context: Any) -> Any:
         """Returns the verified identity of the caller. Raises `ClientRejected`."""
 
     def track(self, identity: Any, /) -> AbstractAsyncContextManager[None]:
@@ -244,7 +244,7 @@ class RejectionAudit:
         self._rate = TokenBucket(REJECTIONS_PER_S, REJECTIONS_BURST, time.monotonic())
         self._suppressed = 0
 
-    async def note(
+    async def record(
         self, method: str, caller: Caller, error: RequestRejection, request: Any = None
     ) -> None:
         """Audits a rejected request on a best-effort basis. Never raises.
@@ -298,7 +298,7 @@ async def _stream_responses(
     permission: PermissionCheck,
 ) -> None:
     """Runs a server-streaming handler, rechecking the caller's permission before every response."""
-    permission.renew()
+    permission.enforce()
     argument = _validate_stream(request) if isinstance(request, AsyncIterator) else request
     responses = handler(argument, context)
     if not isinstance(responses, AsyncGenerator):
@@ -307,7 +307,7 @@ async def _stream_responses(
     # Close the generator when the RPC ends, so that it releases its resources.
     async with contextlib.aclosing(responses):
         async for response in responses:
-            permission.renew()
+            permission.enforce()
             await context.write(response)
 
 
@@ -327,16 +327,18 @@ class PermissionCheck:
         self._context = context
         self._version = -1
 
-    def renew(self) -> None:
+    def enforce(self) -> None:
         """Authorizes the RPC, unless permissions are unchanged since the last check. Raises `AccessDenied`."""
         if self._authorizer is None or self._version == self._authorizer.version:
             return
-        self._authorizer.admit(self._method, self._request, get_caller(self._context))
+        self._authorizer.authorize(self._method, self._request, get_caller(self._context))
         self._version = self._authorizer.version
 
-    def sees(self, domain: str) -> bool:
+    def can_read(self, domain: str) -> bool:
         """Returns whether the caller may read a domain's data."""
-        return self._authorizer is None or self._authorizer.sees(get_caller(self._context))(domain)
+        return self._authorizer is None or self._authorizer.visibility_for(
+            get_caller(self._context)
+        )(domain)
 
 
 class CallInterceptor(grpc.aio.ServerInterceptor):
@@ -379,15 +381,15 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
 
     def _wrap(self, method: str, handler: Any) -> Any:
         kind = rpc_type_name(handler.request_streaming, handler.response_streaming)
-        wrap = self._stream if handler.response_streaming else self._unary
+        wrap = self._wrap_stream if handler.response_streaming else self._wrap_unary
         call = wrap(method, getattr(handler, kind))
         return getattr(grpc, f"{kind}_rpc_method_handler")(
-            self._telemetry.recorded(method, call, spanned=kind != "stream_stream"),
+            self._telemetry.instrument(method, call, spanned=kind != "stream_stream"),
             request_deserializer=_defer_parse_errors(handler.request_deserializer),
             response_serializer=handler.response_serializer,
         )
 
-    def _unary(self, method: str, handler: Any) -> Any:
+    def _wrap_unary(self, method: str, handler: Any) -> Any:
         async def call(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> Any:
             RPC_COUNTER.count += 1
             with identity_scope():
@@ -398,34 +400,38 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
                     identity = self._authenticate(context)
                     _validate_request(request)
                     permission = PermissionCheck(self._authorizer, method, request, context)
-                    permission.renew()
+                    permission.enforce()
                     if self._reads is not None:
-                        await self._reads.begin(method, request, context, permission.sees)
+                        await self._reads.check_freshness(
+                            method, request, context, permission.can_read
+                        )
                     if not isinstance(request, AsyncIterator):
                         return await handler(request, context)
                     async with self._track(identity):
                         return await handler(_validate_stream(request), context)
                 except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
-                    await self._refuse(method, request, context, error)
+                    await self._abort_with_error(method, request, context, error)
 
         return call
 
-    def _stream(self, method: str, handler: Any) -> Any:
+    def _wrap_stream(self, method: str, handler: Any) -> Any:
         async def call(request: Any, context: grpc.aio.ServicerContext[Any, Any]) -> None:
             with identity_scope():
                 try:
                     async with self._track(self._authenticate(context)):
                         _validate_request(request)
                         permission = PermissionCheck(self._authorizer, method, request, context)
-                        permission.renew()
+                        permission.enforce()
                         if self._reads is None:
                             await _stream_responses(handler, request, context, permission)
                             return
                         async with self._reads.while_fresh(method):
-                            await self._reads.begin(method, request, context, permission.sees)
+                            await self._reads.check_freshness(
+                                method, request, context, permission.can_read
+                            )
                             await _stream_responses(handler, request, context, permission)
                 except Exception as error:  # noqa: BLE001 every failure must reach the caller as a status
-                    await self._refuse(method, request, context, error)
+                    await self._abort_with_error(method, request, context, error)
 
         return call
 
@@ -434,7 +440,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         if self._authenticator is None:
             return None
         try:
-            identity: VerifiedIdentity = self._authenticator.of_call(context)
+            identity: VerifiedIdentity = self._authenticator.authenticate(context)
         except ClientRejected as rejection:
             if rejection.client is not None:
                 set_current_identity(rejection.client)
@@ -447,7 +453,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             return contextlib.nullcontext()
         return self._authenticator.track(identity)
 
-    async def _refuse(
+    async def _abort_with_error(
         self,
         method: str,
         request: Any,
@@ -466,7 +472,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
             )
         if isinstance(error, JournalClosed):
             error.leader_address = await self._audit.replica.leader_hint.address()
-        self._telemetry.refused(getattr(error, "reason", "") or type(error).__name__)
+        self._telemetry.record_rejection(getattr(error, "reason", "") or type(error).__name__)
         if error_to_status(error).code == code_pb2.INTERNAL:
             _log.exception("RPC failed", extra={"method": method}, exc_info=error)
         rejection = as_rejection(error)
@@ -475,5 +481,5 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         ):
             # The request may have been rejected before authentication, so the principal may be malformed too.
             with contextlib.suppress(ServiceError):
-                await self._audit.note(method, get_caller(context), rejection, request)
+                await self._audit.record(method, get_caller(context), rejection, request)
         await abort(context, error)

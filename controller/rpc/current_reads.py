@@ -130,7 +130,7 @@ class CurrentReads:
         self._replica = replica
         self._freshness = replica.freshness
 
-    async def begin(
+    async def check_freshness(
         self, method: str, request: Any, context: Any, can_read: DomainVisibility
     ) -> None:
         """Sends staleness metadata if the response may be stale. `can_read` filters the domains that it reveals.
@@ -142,8 +142,8 @@ class CurrentReads:
             return
         consistency = dict(context.invocation_metadata() or ()).get(READ_MODE_METADATA)
         if consistency is not None:
-            await self._check(method, request, rule.scope, can_read, consistency)
-        staleness = self._age(method, request, rule.scope, can_read)
+            await self._require_current(method, request, rule.scope, can_read, consistency)
+        staleness = self._get_staleness(method, request, rule.scope, can_read)
         if staleness is not None:
             as_of_ms, cause, domains = staleness
             metadata = [(AS_OF_METADATA, _format_time(as_of_ms)), (CAUSE_METADATA, cause.value)]
@@ -165,12 +165,12 @@ class CurrentReads:
             yield
             return
         try:
-            async with self._freshness.unless_stale():
+            async with self._freshness.abort_if_stale():
                 yield
         except ReplicaStale as error:
-            raise self._refusal() from error
+            raise self._stale_replica_error() from error
 
-    def _age(
+    def _get_staleness(
         self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility
     ) -> tuple[int, StalenessCause, list[str]] | None:
         """Returns (as-of time in ms, cause, unreachable domains), or None if the requested data is up to date."""
@@ -183,7 +183,7 @@ class CurrentReads:
             domains = affected_domains(scope, request, replica.state, own_domain)
         else:
             domains = requested_domains(scope, request, replica.state, own_domain, can_read)
-        unreachable = freshness.cut_off(sorted(domains))
+        unreachable = freshness.unreachable_domains(sorted(domains))
         if not unreachable:
             return None
         is_planned = all(freshness.is_between_syncs(domain) for domain in unreachable)
@@ -193,7 +193,7 @@ class CurrentReads:
             sorted(unreachable),
         )
 
-    async def _check(
+    async def _require_current(
         self,
         method: str,
         request: Any,
@@ -209,17 +209,17 @@ class CurrentReads:
             )
         try:
             async with asyncio.timeout(CONFIRM_TIMEOUT_S):
-                await self._freshness.confirm()
+                await self._freshness.wait_until_current()
         except (LogError, TimeoutError) as error:
-            raise self._refusal() from error
+            raise self._stale_replica_error() from error
         self._check_domains(method, request, scope, can_read)
         if _uses_node_index(method, request):
-            await self._check_pending()
+            await self._wait_for_node_index()
 
-    async def _check_pending(self) -> None:
+    async def _wait_for_node_index(self) -> None:
         """Waits for the node index to include all pending changes. Raises `ServiceError` on timeout."""
         deadline_s = time.monotonic() + PENDING_TIMEOUT_S
-        while pending := (await self._replica.nodes.caught_up()).pending:
+        while pending := (await self._replica.nodes.catch_up()).pending:
             if time.monotonic() >= deadline_s:
                 raise ServiceError(
                     grpc.StatusCode.UNAVAILABLE,
@@ -236,7 +236,7 @@ class CurrentReads:
         requested = requested_domains(
             scope, request, state, self._replica.config.controller.domain, can_read
         )
-        unreachable = sorted(freshness.cut_off(sorted(requested)))
+        unreachable = sorted(freshness.unreachable_domains(sorted(requested)))
         if unreachable:
             raise _stale_read_error(
                 "NOT_CURRENT",
@@ -245,7 +245,9 @@ class CurrentReads:
                 "the domain's own controller, or allow stale reads",
             )
         ancestors = sorted(
-            freshness.cut_off(sorted(governing_ancestors(method, request, requested, state)))
+            freshness.unreachable_domains(
+                sorted(governing_ancestors(method, request, requested, state))
+            )
         )
         if ancestors:
             raise _stale_read_error(
@@ -256,7 +258,7 @@ class CurrentReads:
                 "not depend on policies, or allow stale reads",
             )
 
-    def _refusal(self) -> ServiceError:
+    def _stale_replica_error(self) -> ServiceError:
         replica = self._replica.config.controller.replica
         as_of = _format_time(current_freshness(self._replica).known_ms)
         return ServiceError(

@@ -53,7 +53,7 @@ class HealthStatus:
         """Adds the health service to a server."""
         health_pb2_grpc.add_HealthServicer_to_server(self._servicer, server)
 
-    async def begin(self) -> None:
+    async def start(self) -> None:
         """Publishes the initial status. Called when the listener starts serving."""
         await self._servicer.set(LIVENESS, health_pb2.HealthCheckResponse.SERVING)
         await self._publish()

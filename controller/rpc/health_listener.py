@@ -81,7 +81,7 @@ class HealthListener:
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     request = await reader.readuntil(b"\r\n\r\n")
                 target = request.decode("latin-1").partition(" ")[2].split(" ")[0]
-                status = self._status_of(target.partition("?")[0])
+                status = self._check_path(target.partition("?")[0])
                 if not writer.is_closing():
                     writer.write(
                         f"HTTP/1.1 {status.value} {status.phrase}\r\n"
@@ -91,7 +91,7 @@ class HealthListener:
             self._connections.remove(writer)
             writer.close()
 
-    def _status_of(self, path: str) -> HTTPStatus:
+    def _check_path(self, path: str) -> HTTPStatus:
         is_ready = self.is_serving and not self._replica.freshness.is_stale
         checks = {
             LIVE_PATH: True,

@@ -188,7 +188,7 @@ class Host:
         for task in (*self._replica_tasks, *self._tasks):
             task.add_done_callback(self._record_failure)
 
-    async def serving(self) -> None:
+    async def wait_until_serving(self) -> None:
         """Waits until the ports are open. If the replica has failed, raises its error."""
         outcomes: list[asyncio.Future[Any]] = [self._is_serving, self.failure]
         await asyncio.wait(outcomes, return_when=asyncio.FIRST_COMPLETED)
@@ -209,7 +209,7 @@ class Host:
 
     async def _open(self) -> None:
         await self.listeners.report_alive()
-        await self.replica.replayed()  # Responses would be incomplete until then.
+        await self.replica.wait_until_replayed()  # Responses would be incomplete until then.
         for prepare in self._before_serving:
             await prepare()
         await self.listeners.open()
@@ -251,7 +251,7 @@ def _create_payload_components(
         source, find_delta, carry = apply_link_limits(
             parent.fetch, parent.find_delta, config.uplink, data_dir
         )
-        fetch_owners = parent.owners
+        fetch_owners = parent.query_owners
     store = PayloadStore(data_dir / "payloads", int(config.payloads.max_gib * 1024**3))
 
     def find_delta_bases(digest: str) -> set[str]:

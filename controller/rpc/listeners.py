@@ -62,19 +62,21 @@ class Listeners:
                 options,
             )
 
-        self._main = create_server(authenticator, *PENDING_CALL_OPTIONS)
-        self._people: grpc.aio.Server | None = None
+        self._main_server = create_server(authenticator, *PENDING_CALL_OPTIONS)
+        self._user_server: grpc.aio.Server | None = None
         if authenticator is not None and self._addresses.user_address:
             domain = replica.config.controller.domain
-            self._people = create_server(UserAuthenticator(authenticator, oidc, domain))
+            self._user_server = create_server(UserAuthenticator(authenticator, oidc, domain))
         #: The servers that expose the user API. Machines connect only to the main server.
-        self._servers = [server for server in (self._main, self._people) if server is not None]
-        self._admin: grpc.aio.Server | None = None
-        self._streams = GenericRegistration([self._main])
+        self._servers = [
+            server for server in (self._main_server, self._user_server) if server is not None
+        ]
+        self._admin_server: grpc.aio.Server | None = None
+        self._streams = GenericRegistration([self._main_server])
 
     def add(self, file: FileDescriptor, *parts: ServicePart, machines_only: bool) -> None:
         """Adds the service defined in `file`. Raises `NotImplementedError` if a method has no handler."""
-        self.services.add(file, *parts, to=[self._main] if machines_only else self._servers)
+        self.services.add(file, *parts, to=[self._main_server] if machines_only else self._servers)
 
     def add_streams(self, add_to_server: Callable[[S, Any], None], servicer: S) -> None:
         """Adds a machine-only streaming service, using its generated `add_to_server` function."""
@@ -93,15 +95,15 @@ class Listeners:
         self._add_health_and_reflection()
         addresses, credentials = self._addresses, self._credentials
         tls = ListenerTls(credentials).credentials() if credentials else None
-        self.port = await listen(self._main, "listen.address", addresses.address, tls)
-        if self._people is not None and credentials is not None:
+        self.port = await listen(self._main_server, "listen.address", addresses.address, tls)
+        if self._user_server is not None and credentials is not None:
             tls = ListenerTls(credentials, require_certificates=False).credentials()
-            await listen(self._people, "listen.user_address", addresses.user_address, tls)
-        await self._health.begin()
+            await listen(self._user_server, "listen.user_address", addresses.user_address, tls)
+        await self._health.start()
         if addresses.admin_address:
-            self._admin = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
-            channelz.add_channelz_servicer(self._admin)
-            await listen(self._admin, "listen.admin_address", addresses.admin_address)
+            self._admin_server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
+            channelz.add_channelz_servicer(self._admin_server)
+            await listen(self._admin_server, "listen.admin_address", addresses.admin_address)
 
     def report_ready(self) -> None:
         """Marks the replica as ready on the health check port."""
@@ -111,8 +113,8 @@ class Listeners:
         """Closes all ports, giving in-flight RPCs `STOP_GRACE_S` to finish."""
         self._probes.is_serving = False
         await asyncio.gather(*(server.stop(STOP_GRACE_S) for server in self._servers))
-        if self._admin is not None:
-            await self._admin.stop(STOP_GRACE_S)
+        if self._admin_server is not None:
+            await self._admin_server.stop(STOP_GRACE_S)
         self._probes.close()
 
     def _add_health_and_reflection(self) -> None:

@@ -105,60 +105,62 @@ class HistoryReader:
         self._replica = replica
         self._state = replica.state
         self._commits: OrderedDict[int, event_pb2.Commit] = OrderedDict()
-        self._ahead: dict[tuple[StreamId, int], bytes] = {}
+        self._prefetched: dict[tuple[StreamId, int], bytes] = {}
         #: The state from which histories are followed backwards. It may be slightly outdated, so concurrent writes are
         #: harmless.
         self.present = StateScan(replica.state)
         self._commits_read = 0
         self._bytes = 0
         #: Number of events that other events refer to, but that are no longer in the log.
-        self.missing = 0
+        self.missing_count = 0
 
-    def renew_limits(self) -> None:
+    def reset_limits(self) -> None:
         """Resets the counters for the read limits."""
         self._commits_read = self._bytes = 0
 
-    def forget_ahead(self) -> None:
+    def clear_prefetched(self) -> None:
         """Frees the events that `read_ahead` has prefetched."""
-        self._ahead.clear()
+        self._prefetched.clear()
 
     def time_ms(self, ref: EventRef) -> int | None:
         """Returns an event's local commit time in ms since the epoch, or None if the event is not in the log."""
         stream = self._state.streams.get(ref.stream)
-        return stream.index.time_ms_of(ref.dot.sequence) if stream is not None else None
+        return stream.index.commit_time_ms(ref.dot.sequence) if stream is not None else None
 
     def offset(self, ref: EventRef) -> int | None:
         """Returns the offset of the commit that contains an event, or None if the event is not in the log."""
         stream = self._state.streams.get(ref.stream)
-        return stream.index.offset_of(ref.dot.sequence) if stream is not None else None
+        return stream.index.find_offset(ref.dot.sequence) if stream is not None else None
 
-    async def event(self, ref: EventRef) -> HistoricalEvent | None:
+    async def read_event(self, ref: EventRef) -> HistoricalEvent | None:
         """Reads an event, or returns None if it is no longer in the log. Raises `ReadLimitExceeded` or `LogError`."""
-        past_event = await self.event_at(ref.stream, ref.dot.sequence)
+        past_event = await self.read_event_at(ref.stream, ref.dot.sequence)
         # The reference is untrusted: it may come from a page token or from a compromised controller's event.
         if past_event is not None and past_event.ref.key != ref.key:
-            self.missing += 1
+            self.missing_count += 1
             return None
         return past_event
 
-    async def event_at(self, stream: StreamId, sequence: int) -> HistoricalEvent | None:
+    async def read_event_at(self, stream: StreamId, sequence: int) -> HistoricalEvent | None:
         """Reads an event by stream position, without checking its key. Otherwise the same as `read_event`."""
         stream_state = self._state.streams.get(stream)
         if (
             stream_state is not None
-            and (offset := stream_state.index.offset_of(sequence)) is not None
+            and (offset := stream_state.index.find_offset(sequence)) is not None
         ):
-            raw = self._ahead.get((stream, sequence)) or await self._read(offset, stream, sequence)
+            raw = self._prefetched.get((stream, sequence)) or await self._read(
+                offset, stream, sequence
+            )
             if raw and (write := self._state.decoder.decode(stream, sequence, raw)):
                 ref = EventRef(Key(stream.domain, write.subject, write.aspect), write.dot)
-                time_ms = stream_state.index.time_ms_of(sequence) or 0
+                time_ms = stream_state.index.commit_time_ms(sequence) or 0
                 return HistoricalEvent(ref, write, event_pb2.Event.FromString(raw), offset, time_ms)
-        self.missing += 1
+        self.missing_count += 1
         return None
 
     async def read_ahead(self, time_ms: int, domains: Collection[str]) -> None:
         """Prefetches the events of `domains` committed after `time_ms`. Raises `ReadLimitExceeded` or `LogError`."""
-        offset, size = await self._first_after(time_ms), 0
+        offset, size = await self._find_offset_after(time_ms), 0
         while commits := await self._replica.read_commits(offset, PREFETCH_BATCH_BYTES):
             for commit in commits:
                 size += commit.ByteSize()
@@ -168,11 +170,11 @@ class HistoryReader:
                     stream = stream_from_message(run.stream)
                     if stream.domain in domains:
                         for number, raw in enumerate(run.events, run.first_sequence):
-                            self._ahead[stream, number] = raw
+                            self._prefetched[stream, number] = raw
             offset = commits[-1].offset + 1
             await asyncio.sleep(0)
 
-    async def _first_after(self, time_ms: int) -> int:
+    async def _find_offset_after(self, time_ms: int) -> int:
         """Returns the offset of the first commit after a time, or of the log's first commit if the log starts later."""
         low, high = 0, self._state.next_offset
         while low < high:
@@ -185,14 +187,14 @@ class HistoryReader:
         return low
 
     async def _read(self, offset: int, stream: StreamId, sequence: int) -> bytes:
-        commit = await self._commit(offset)
+        commit = await self._read_commit(offset)
         for run in commit.runs if commit is not None else ():
             index = sequence - run.first_sequence
             if 0 <= index < len(run.events) and stream_from_message(run.stream) == stream:
                 return run.events[index]
         return b""
 
-    async def _commit(self, offset: int) -> event_pb2.Commit | None:
+    async def _read_commit(self, offset: int) -> event_pb2.Commit | None:
         commit = self._commits.get(offset)
         if commit is not None:
             self._commits.move_to_end(offset)
@@ -222,8 +224,8 @@ class HistoryWalk:
         self, reader: HistoryReader, starts: Iterable[EventRef], can_read: DomainVisibility
     ) -> None:
         self._reader = reader
-        self._sees = can_read
-        self._known: set[EventRef] = set()
+        self._can_read = can_read
+        self._visited: set[EventRef] = set()
         self._heap: list[tuple[int, EventRef]] = []
         self._push(starts)
 
@@ -235,7 +237,7 @@ class HistoryWalk:
     async def events(self) -> AsyncGenerator[HistoricalEvent, None]:
         """Yields events, newest first, after removing them from `pending`. Raises `ReadLimitExceeded` or `LogError`."""
         while self._heap:
-            event = await self._reader.event(self._heap[0][1])
+            event = await self._reader.read_event(self._heap[0][1])
             _, ref = heapq.heappop(self._heap)
             if event is not None:
                 self._push(causal_predecessors(ref, event.event))
@@ -243,11 +245,11 @@ class HistoryWalk:
 
     def _push(self, refs: Iterable[EventRef]) -> None:
         for ref in refs:
-            offset = self._reader.offset(ref) if self._sees(ref.key.domain) else None
+            offset = self._reader.offset(ref) if self._can_read(ref.key.domain) else None
             if offset is None:
-                self._reader.missing += 1
-            elif ref not in self._known:
-                self._known.add(ref)
+                self._reader.missing_count += 1
+            elif ref not in self._visited:
+                self._visited.add(ref)
                 heapq.heappush(self._heap, (-offset, ref))
 
 
@@ -380,7 +382,7 @@ async def _build_view(
         raise history_unavailable_error(
             f"{label} has changed too many times since the requested time to reconstruct its state"
         ) from error
-    if reader.missing:
+    if reader.missing_count:
         raise history_unavailable_error(
             f"the event log no longer contains the state of {label} at the requested time"
         )
@@ -431,7 +433,7 @@ async def _authority_at(
         key = Key(domain, f"domains/{domain}", AUTHORITY)
         siblings = await siblings_at(reader, key, time_ms)
         if siblings:
-            table.put(pick_winner(key, siblings, state.rank).body())
+            table.put(pick_winner(key, siblings, state.rank).iter_body())
         elif current_record is not None and not current_record.parent and not state.siblings(key):
             table.put(current_record)
     return table
@@ -466,7 +468,7 @@ async def siblings_at(
             continue
         if len(visited) % KEYS_PER_SLICE == 0:  # Cached reads never yield to the event loop.
             await asyncio.sleep(0)
-        past_event = await reader.event(ref)
+        past_event = await reader.read_event(ref)
         if past_event is None:
             continue
         if past_event.time_ms <= time_ms and ref.dot != undone:

@@ -70,10 +70,10 @@ class ResourceMethods(ServicePart, Generic[M]):
     def check(self, spec: Any) -> None:
         """Validates a spec. Raises `InvalidWrite`."""
 
-    def keep(self, request: Any, old: Any, new: Any) -> None:
+    def preserve_fields(self, request: Any, old: Any, new: Any) -> None:
         """Copies values from `old` to `new` that an update must not remove implicitly."""
 
-    def complete(self, resource: M, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(self, resource: M, facts: Facts, subject: str) -> None:
         """Populates a resource's computed fields."""
 
     def matches(self, request: Any, resource: M) -> bool:
@@ -82,9 +82,9 @@ class ResourceMethods(ServicePart, Generic[M]):
 
     def candidates(self, request: Any, scope: DomainScope) -> Sequence[str]:
         """Returns the sorted names of all resources that may match a list or watch request."""
-        return self.kind.names_in(self._state, scope.domains())
+        return self.kind.list_names(self._state, scope.domains())
 
-    def subject_of(self, key: Key) -> str:
+    def subject_for_key(self, key: Key) -> str:
         """Returns the subject of the resource that a watch sends again when `key` changes."""
         return key.subject
 
@@ -100,7 +100,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         Raises `InvalidField` if the spec is missing, and `AlreadyExists` if the ID is in use.
         """
         domain = check_id(request.domain, "domain")
-        field = f"{self._field_of(create_response(request))}_id"
+        field = f"{self._resource_field_name(create_response(request))}_id"
         subject = self.kind.subject(check_id(getattr(request, field), field))
         if not request.HasField("spec"):
             raise InvalidField("spec", "is required")
@@ -121,13 +121,13 @@ class ResourceMethods(ServicePart, Generic[M]):
 
     async def update(self, request: Any, caller: Caller) -> Any:
         """Updates the spec fields in the update mask, or the populated fields if there is no mask."""
-        resource = getattr(request, self._field_of(request))
-        self.kind.named(resource.name)
+        resource = getattr(request, self._resource_field_name(request))
+        self.kind.parse_name(resource.name)
         mask = split_update_mask(request, resource, "spec")["spec"]
 
         def apply(context: WriteContext, old: Any) -> Any:
             new = apply_update_mask(mask, old, resource.spec)
-            self.keep(request, old, new)
+            self.preserve_fields(request, old, new)
             self._validate(new)
             return new
 
@@ -135,7 +135,7 @@ class ResourceMethods(ServicePart, Generic[M]):
 
     async def delete(self, request: Any, caller: Caller) -> Any:
         """Deletes a resource."""
-        domain, subject = self.kind.named(request.name)
+        domain, subject = self.kind.parse_name(request.name)
         reason = getattr(request, "reason", "")
         check_text(reason, "reason")
 
@@ -149,8 +149,8 @@ class ResourceMethods(ServicePart, Generic[M]):
 
     async def get(self, request: Any, caller: Caller) -> Any:
         """Returns one resource."""
-        reply, resource = create_response(request), self.required(request.name)
-        getattr(reply, self._field_of(reply)).CopyFrom(resource)
+        reply, resource = create_response(request), self.get_or_raise(request.name)
+        getattr(reply, self._resource_field_name(reply)).CopyFrom(resource)
         return reply
 
     async def list(self, request: Any, caller: Caller) -> Any:
@@ -163,7 +163,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         view, replica = _ResourceView(self, self._replica, request), self._replica
         response = type(create_response(request))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
-        async for step in watch.steps(request.resume_token):
+        async for step in watch.events(request.resume_token):
             yield to_watch_response(step, response)
 
     # Helpers for custom methods in subclasses.
@@ -172,15 +172,15 @@ class ResourceMethods(ServicePart, Generic[M]):
         """Returns a resource including its computed fields, or None if it does not exist."""
         resource: M | None = self.kind.read(facts, domain, subject)
         if resource is not None:
-            self.complete(resource, facts, subject)
+            self.fill_computed_fields(resource, facts, subject)
         return resource
 
-    def required(self, name: str) -> M:
+    def get_or_raise(self, name: str) -> M:
         """Returns the resource with this name. Raises `InvalidWrite` or `NotFound`."""
-        domain, subject = self.kind.named(name)
+        domain, subject = self.kind.parse_name(name)
         resource = self.read(self._state, domain, subject)
         if resource is None:
-            raise self.kind.missing(domain, subject)
+            raise self.kind.not_found_error(domain, subject)
         return resource
 
     async def replace(
@@ -190,7 +190,7 @@ class ResourceMethods(ServicePart, Generic[M]):
 
         `change` computes the new value from the current value, and may raise a `FederationError` to reject the write.
         """
-        domain, subject = self.kind.named(target.name)
+        domain, subject = self.kind.parse_name(target.name)
 
         def decide(context: WriteContext) -> None:
             current_value = self._current_value(context.proposal, domain, subject, target.etag)
@@ -214,7 +214,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         """
 
         def fill_response(facts: Facts, reply: Any) -> None:
-            field = self._field_of(reply)
+            field = self._resource_field_name(reply)
             resource = self.read(facts, domain, subject) if field else None
             # If this is a retry, the resource may have been deleted since the original request.
             if resource is not None:
@@ -241,12 +241,12 @@ class ResourceMethods(ServicePart, Generic[M]):
     def _current_value(self, facts: Facts, domain: str, subject: str, etag: str) -> Any:
         """Checks the etag and returns the current value. Raises `NotFound` or `EtagMismatch`."""
         if not self.kind.exists(facts, domain, subject):
-            raise self.kind.missing(domain, subject)
+            raise self.kind.not_found_error(domain, subject)
         check_etag(etag, self.kind.etag(facts, domain, subject), self.kind.name(domain, subject))
         current = self.kind.aspect.read(facts, domain, subject)
         return self.kind.message().spec if current is None else current
 
-    def _field_of(self, message: Message) -> str:
+    def _resource_field_name(self, message: Message) -> str:
         """Returns the name of the field in `message` that has this resource type, or an empty string."""
         kind = self.kind.message.DESCRIPTOR.full_name
         fields = message.DESCRIPTOR.fields
@@ -277,8 +277,8 @@ class _ResourceView(Generic[M]):
         """Yields the resources that a commit changed."""
         kind = self._methods.kind
         for key in applied.keys:
-            subject = self._methods.subject_of(key)
-            if subject.startswith(f"{kind.collection}/") and self._scope.holds(key.domain):
+            subject = self._methods.subject_for_key(key)
+            if subject.startswith(f"{kind.collection}/") and self._scope.covers(key.domain):
                 yield kind.name(key.domain, subject)
 
     def keys(self, item: str) -> Sequence[Key]:

@@ -32,9 +32,9 @@ class DomainScope:
         if self._domain and not self._include_subtree:
             return [self._domain]
         live_domains = self._tree.subtree(self._domain) if self._domain else self._authority.records
-        return [*live_domains, *filter(self.holds, self._retired_since)]
+        return [*live_domains, *filter(self.covers, self._retired_since)]
 
-    def holds(self, domain: str) -> bool:
+    def covers(self, domain: str) -> bool:
         """Returns whether the request covers `domain`."""
         if not self._domain or domain == self._domain:
             return True

@@ -31,7 +31,7 @@ class NodeSelection(NamedTuple):
 
     def has(self, subject: str) -> bool:
         """Returns whether a node ("nodes/{id}") is selected."""
-        row = self.columns.ids.row_of(subject.partition("/")[2])
+        row = self.columns.ids.find_row(subject.partition("/")[2])
         return row is not None and row < len(self.mask) and bool(self.mask[row])
 
     async def subjects(self) -> set[str]:
@@ -55,11 +55,13 @@ async def select_nodes(replica: Replica, request: Any, domains: Sequence[str]) -
         view, columns = await columns_at(replica, domains, time_ms)
         facts, freshness = view, freshness_at(replica, view, time_ms)
     else:
-        await replica.nodes.caught_up()
+        await replica.nodes.catch_up()
         facts, freshness, columns = replica.state, current_freshness(replica), replica.nodes.columns
     mask = columns.in_domains(set(domains))
     if matches is not None:
-        mask &= matches(Snapshot(columns, freshness.now_ms, freshness.cut_off(domains)), ALL_ROWS)
+        mask &= matches(
+            Snapshot(columns, freshness.now_ms, freshness.unreachable_domains(domains)), ALL_ROWS
+        )
     return NodeSelection(facts, freshness, columns, mask)
 
 

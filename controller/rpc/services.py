@@ -73,7 +73,9 @@ class Services:
         """The full names of the services."""
         return list(dict.fromkeys(name.split("/")[1] for name in self._methods))
 
-    def write(self, name: str) -> tuple[type[Message], Callable[..., Awaitable[Message]]] | None:
+    def find_write_handler(
+        self, name: str
+    ) -> tuple[type[Message], Callable[..., Awaitable[Message]]] | None:
         """Returns the request type and handler of a forwardable write method, or None for any other method.
 
         A write method is a unary method whose request has a `request_id`.
@@ -122,7 +124,7 @@ class LocalCalls:
         self._authorizer = authorizer
         self._services = services
 
-    async def note_refusal(
+    async def audit_denial(
         self,
         method: str,
         caller: Caller,
@@ -133,7 +135,7 @@ class LocalCalls:
 
         `request`, if given, supplies the resource name.
         """
-        await self._audit.note(method, caller, error, request)
+        await self._audit.record(method, caller, error, request)
 
     async def execute(self, method: str, request: bytes, caller: Caller) -> bytes:
         """Executes a forwarded write and returns the serialised response.
@@ -141,7 +143,7 @@ class LocalCalls:
         Raises the handler's errors, or `ServiceError` for an unknown method or malformed request. This controller
         audits rejections, because the forwarding controllers do not know the reason.
         """
-        write = self._services.write(method)
+        write = self._services.find_write_handler(method)
         if write is None:
             raise ServiceError(
                 grpc.StatusCode.UNIMPLEMENTED,
@@ -161,9 +163,9 @@ class LocalCalls:
         reject_unknown_fields(parsed)
         try:
             check_times(parsed)
-            self._authorizer.admit(method, parsed, caller)
+            self._authorizer.authorize(method, parsed, caller)
             response = await handler(parsed, caller)
         except FederationError as error:
-            await self._audit.note(method, caller, error, parsed)
+            await self._audit.record(method, caller, error, parsed)
             raise
         return response.SerializeToString()

@@ -69,7 +69,7 @@ class TokenAnchors:
         return position
 
     def _current_anchor(self) -> str:
-        head = self._replica.continuity.applied
+        head = self._replica.continuity.applied_head
         if self._cached is None or self._cached[0] is not head:
             self._cached = head, self._anchor(head.next_offset, head.hash)
         return self._cached[1]
@@ -78,7 +78,7 @@ class TokenAnchors:
         """Returns the anchor of an offset in this log, or None if the log does not contain the offset."""
         replica = self._replica
         if next_offset > replica.state.next_offset:
-            await replica.freshness.confirm()  # Another replica may have been ahead.
+            await replica.freshness.wait_until_current()  # Another replica may have been ahead.
         if next_offset > replica.state.next_offset:
             return None
         try:

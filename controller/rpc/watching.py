@@ -108,13 +108,13 @@ class Watch(Generic[R]):
         self._hidden: set[str] = set()
         self._resumed = False
 
-    async def steps(
+    async def events(
         self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S
     ) -> AsyncGenerator[WatchEvent[R], None]:
         """Yields watch events for up to `max_age_s`. Raises `InvalidWrite`, `ServiceError` or `SlowWatcher`."""
         with self._changes.subscribe(views=True) as subscription:
-            resume_offset = self._tokens.offset_of(resume_token) if resume_token else None
-            token = self._tokens.at()
+            resume_offset = self._tokens.decode(resume_token) if resume_token else None
+            token = self._tokens.safe_token()
             if resume_offset is None:
                 for item in self._view.items():
                     resource = self._view.show(item)
@@ -129,7 +129,7 @@ class Watch(Generic[R]):
             else:
                 self._resumed = True
                 for item in self._changed_since(resume_offset):
-                    event = self._step(item, resume_token)
+                    event = self._build_event(item, resume_token)
                     if event is not None:
                         yield event
             yield WatchEvent(token)
@@ -152,16 +152,16 @@ class Watch(Generic[R]):
                 yield WatchEvent(token)
                 raise
             if applied is not None:
-                if applied.of(RETIREMENT):
+                if applied.keys_for(RETIREMENT):
                     raise _domain_retired_error()
                 for item in dict.fromkeys(self._view.touched(applied)):
-                    event = self._step(item, token)
+                    event = self._build_event(item, token)
                     if event is not None:
                         yield event
-                token = self._tokens.at(applied.offset + 1)
+                token = self._tokens.safe_token(applied.offset + 1)
             if self._poll is not None and now() >= next_poll_s:
                 for item in await self._poll():
-                    event = self._step(item, token)
+                    event = self._build_event(item, token)
                     if event is not None:
                         yield event
                         next_bookmark_s = now()  # A bookmark marks the end of the polled changes.
@@ -171,7 +171,7 @@ class Watch(Generic[R]):
                 yield WatchEvent(token)
         yield WatchEvent(token)
 
-    def _step(self, item: str, token: str) -> WatchEvent[R] | None:
+    def _build_event(self, item: str, token: str) -> WatchEvent[R] | None:
         resource = self._view.show(item)
         if resource is not None:
             self._sent.add(item)
@@ -201,7 +201,7 @@ class Watch(Generic[R]):
         lane = key.aspect.lane
         for write in siblings:
             stream = self._state.streams.get(StreamId(key.domain, write.origin, lane))
-            write_offset = stream.index.offset_of(write.sequence) if stream is not None else None
+            write_offset = stream.index.find_offset(write.sequence) if stream is not None else None
             if write_offset is None or write_offset >= offset:
                 return True
         return False
@@ -232,16 +232,16 @@ class ResumeTokens:
         self._query = query_digest(request, scope=log_nonce)
         self._lanes = lanes
 
-    def at(self, offset: int | None = None) -> str:
+    def safe_token(self, offset: int | None = None) -> str:
         """Returns a token for `offset` (default: the end of the log), capped at the first event not yet applied."""
         applied_offset = fully_applied_offset(self._state, self._lanes)
-        return self.of(applied_offset if offset is None else min(applied_offset, offset))
+        return self.encode(applied_offset if offset is None else min(applied_offset, offset))
 
-    def of(self, offset: int) -> str:
+    def encode(self, offset: int) -> str:
         """Returns a token for exactly `offset`. All earlier changes must already have been sent."""
         return encode_token(self._query, offset)
 
-    def offset_of(self, token: str) -> int:
+    def decode(self, token: str) -> int:
         """Returns the offset at which a watch resumes. Raises `InvalidWrite` or `ServiceError`."""
         return resume_position(token, self._query, int, range(self._state.next_offset + 1))
 
@@ -268,7 +268,7 @@ def fully_applied_offset(state: FederationState, lanes: Collection[Lane] = tuple
     for stream, stream_state in state.streams.items():
         is_awaited = stream_state.waiting and not stream_state.quarantine_reason
         if is_awaited and stream.lane in lanes and stream.domain not in state.authority.retired:
-            first_pending = stream_state.index.offset_of(stream_state.applied + 1)
+            first_pending = stream_state.index.find_offset(stream_state.applied + 1)
             if first_pending is not None and first_pending < offset:
                 offset = first_pending
     return offset

@@ -68,7 +68,7 @@ async def write(
 
     def decide_and_preview(context: WriteContext) -> None:
         nonlocal previewed
-        context = context._replace(is_bound=is_autonomy_restricted(replica))
+        context = context._replace(is_autonomy_restricted=is_autonomy_restricted(replica))
         check_rules = AdmissionChecker(replica, caller, request, context.proposal, reviews)
         decide(context._replace(check_rules=check_rules))
         check_rules(context)
@@ -124,7 +124,7 @@ async def _execute(
         except ReviewNeeded as needed:
             review = replica.release_review
             for release in needed.releases:
-                reviews[release] = await review.why_refused(release) if review else ""
+                reviews[release] = await review.rejection_reason(release) if review else ""
 
 
 async def write_as_parent(

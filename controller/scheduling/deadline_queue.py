@@ -42,15 +42,15 @@ class DeadlineQueue(Generic[K]):
         if self._deadlines.pop(key, None) is not None:
             self._compact()
 
-    def next_at(self) -> float | None:
+    def next_deadline(self) -> float | None:
         """Returns the earliest deadline, or None if the queue is empty."""
         while self._heap and self._is_stale(self._heap[0]):
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
 
-    def take(self, now: float) -> K | None:
+    def pop_due(self, now: float) -> K | None:
         """Removes and returns the next key that is due, or None."""
-        deadline = self.next_at()
+        deadline = self.next_deadline()
         if deadline is None or deadline > now:
             return None
         _, _, key = heapq.heappop(self._heap)

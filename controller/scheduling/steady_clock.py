@@ -51,7 +51,7 @@ class SteadyClock:
         self.has_recovered: Callable[[], bool] = lambda: True
         self._wall_ms = wall_ms
         self._steady_ms = steady_ms
-        self._epoch_ms = self.shown_ms() - steady_ms()
+        self._epoch_ms = self.raw_ms() - steady_ms()
         self._jumped_at_ms: int | None = None
 
     def follow_parent(
@@ -62,7 +62,7 @@ class SteadyClock:
 
     def now_ms(self) -> int:
         """Returns the time, in milliseconds since the epoch."""
-        raw_ms, steady_ms = self.shown_ms(), self._steady_ms()
+        raw_ms, steady_ms = self.raw_ms(), self._steady_ms()
         if raw_ms - steady_ms - self._epoch_ms <= JUMP_THRESHOLD_MS:
             self._jumped_at_ms = None
         elif self._jumped_at_ms is None:
@@ -71,7 +71,7 @@ class SteadyClock:
             self._epoch_ms = raw_ms - steady_ms
         return steady_ms + self._epoch_ms
 
-    def shown_ms(self) -> int:
+    def raw_ms(self) -> int:
         """Returns the earlier of the local time and the parent's time, on which most command deadlines are based."""
         parent_ms = self.parent_ms()
         return self._wall_ms() if parent_ms is None else min(self._wall_ms(), parent_ms)
@@ -87,7 +87,7 @@ class PacedClock:
         self._reached_ms = reached_ms
         self._boot_ms = boot_ms
 
-    def follow(self, source_ms: int, boot_ms: int) -> int:
+    def advance(self, source_ms: int, boot_ms: int) -> int:
         """Advances the clock and returns its time, given the source clock's time and the current `boot_clock_ms`."""
         now_ms = min(source_ms, self._reached_ms + CATCH_UP_FACTOR * (boot_ms - self._boot_ms))
         self._reached_ms, self._boot_ms = max(self._reached_ms, now_ms), boot_ms

@@ -44,7 +44,7 @@ class TimeSlices:
         self._calls = calls
         self._share = IDLE_SHARE
 
-    async def rest(self, spent_s: float) -> None:
+    async def pause(self, spent_s: float) -> None:
         """Pauses after a slice that took `spent_s`, long enough to keep the work within its share of time."""
         start_s, start_cpu_s, start_calls = time.monotonic(), time.thread_time(), self._calls.count
         await asyncio.sleep(min(spent_s * (1 / self._share - 1), MAX_PAUSE_S))

@@ -16,7 +16,7 @@ class TokenBucket:
 
     def take(self, now_s: float) -> bool:
         """Consumes a token. Returns False if none is available."""
-        self._fill(now_s)
+        self._refill(now_s)
         if self._tokens < 1:
             return False
         self._tokens -= 1
@@ -24,14 +24,14 @@ class TokenBucket:
 
     def wait_s(self, now_s: float) -> float:
         """Returns the seconds until a token is available."""
-        self._fill(now_s)
+        self._refill(now_s)
         return max(0.0, (1 - self._tokens) / self._per_s)
 
     def is_full(self, now_s: float) -> bool:
         """Returns whether the bucket is full, in which case it can be discarded and recreated without any effect."""
-        self._fill(now_s)
+        self._refill(now_s)
         return self._tokens >= self._burst
 
-    def _fill(self, now_s: float) -> None:
+    def _refill(self, now_s: float) -> None:
         self._tokens = min(self._burst, self._tokens + (now_s - self._filled_s) * self._per_s)
         self._filled_s = now_s

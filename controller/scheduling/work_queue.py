@@ -50,7 +50,7 @@ class WorkQueue(Generic[K]):
         self._order: deque[K] = deque()
         self._delayed: DeadlineQueue[K] = DeadlineQueue()
         self._scans: OrderedDict[KeyScan[K], None] = OrderedDict()
-        self._scanned: Iterator[K | None] | None = None
+        self._active_scan: Iterator[K | None] | None = None
         self._scan_waited_turns = 0
         #: The attempt count and last error of every key that is being retried.
         self._retries: dict[K, tuple[int, str]] = {}
@@ -93,32 +93,32 @@ class WorkQueue(Generic[K]):
         """Removes all keys."""
         for collection in (self._ready, self._order, self._delayed, self._scans, self._retries):
             collection.clear()
-        self._scanned = None
+        self._active_scan = None
 
     # Processing keys.
 
     @property
     def has_due(self) -> bool:
         """Whether any key is due, not counting scans."""
-        next_s = self._delayed.next_at()
+        next_s = self._delayed.next_deadline()
         return bool(self._ready) or (next_s is not None and next_s <= time.monotonic())
 
     @property
     def has_backlog(self) -> bool:
         """Whether any keys or scans are ready. Ignores delayed keys, so the result does not depend on the time."""
-        return bool(self._ready or self._scans) or self._scanned is not None
+        return bool(self._ready or self._scans) or self._active_scan is not None
 
     @property
     def is_idle(self) -> bool:
         """Whether there is nothing to process now."""
         return not (self.has_backlog or self.has_due)
 
-    def due(self, slice_s: float = SLICE_S) -> Iterator[K]:
+    def pop_due(self, slice_s: float = SLICE_S) -> Iterator[K]:
         """Dequeues and yields keys for one time slice. Process every key inside `attempt`, then call `done`."""
         start_s = time.monotonic()
         self._spent_s = 0.0
         while self._spent_s < slice_s and not self.is_idle:
-            key = self._take()
+            key = self._dequeue()
             if key is not None:
                 yield key
             self._spent_s = time.monotonic() - start_s
@@ -129,7 +129,7 @@ class WorkQueue(Generic[K]):
         try:
             yield
         except Exception as error:  # noqa: BLE001 one failing key must not block the others
-            self.failed(key, error)
+            self.record_failure(key, error)
 
     def done(self, key: K, after_s: float | None = None) -> None:
         """Marks a key as processed and resets its backoff. If `after_s` is set, requeues the key with that delay."""
@@ -144,7 +144,7 @@ class WorkQueue(Generic[K]):
         self._retries[key] = (attempts + 1, error)
         self.add(key, min(MAX_RETRY_S, RETRY_S * 2 ** min(attempts, 10)))
 
-    def failed(self, key: K, error: Exception) -> None:
+    def record_failure(self, key: K, error: Exception) -> None:
         """Counts and logs a failure, and requeues the key with backoff."""
         _, previous_error = self._retries.get(key, (0, ""))
         self.retry(key, self._log_failure(str(key), error, previous_error))
@@ -155,11 +155,11 @@ class WorkQueue(Generic[K]):
         If work is already pending, only pauses long enough to stay within the background time share.
         """
         if not self.is_idle:
-            await self._time_slices.rest(min(self._spent_s, MAX_COUNTED_S))
+            await self._time_slices.pause(min(self._spent_s, MAX_COUNTED_S))
             return
         self._wake.clear()
         await asyncio.sleep(pause_s)
-        next_s = self._delayed.next_at()
+        next_s = self._delayed.next_deadline()
         if next_s is not None:
             remaining_s = max(0.0, next_s - time.monotonic())
             timeout_s = remaining_s if timeout_s is None else min(remaining_s, timeout_s)
@@ -172,24 +172,24 @@ class WorkQueue(Generic[K]):
             self._ready.add(key)
             self._order.append(key)
 
-    def _take(self) -> K | None:
+    def _dequeue(self) -> K | None:
         """Dequeues the next key. Returns None if the scan skipped a key or finished."""
-        while (due_key := self._delayed.take(time.monotonic())) is not None:
+        while (due_key := self._delayed.pop_due(time.monotonic())) is not None:
             self._make_ready(due_key)
-        has_scan = bool(self._scans) or self._scanned is not None
+        has_scan = bool(self._scans) or self._active_scan is not None
         if self._ready and (not has_scan or self._scan_waited_turns < KEYS_PER_SCAN_TURN):
             self._scan_waited_turns += has_scan
             self._ready.remove(first := self._order.popleft())
             return first
         self._scan_waited_turns = 0
-        if self._scanned is None:
-            self._scanned = iter(self._scans.popitem(last=False)[0]())
+        if self._active_scan is None:
+            self._active_scan = iter(self._scans.popitem(last=False)[0]())
         try:
-            for key in self._scanned:
+            for key in self._active_scan:
                 return key
         except Exception as error:  # noqa: BLE001 see `attempt`
             self._log_failure("scan", error)
-        self._scanned = None
+        self._active_scan = None
         return None
 
     def _log_failure(self, key: str, error: Exception, previous_error: str = "") -> str:

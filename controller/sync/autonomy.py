@@ -26,7 +26,7 @@ def is_autonomy_restricted(
         return False
     if all(getattr(record.autonomy, permission.value) for permission in permissions):
         return False
-    parent = next(iter(table.controllers_above(record.parent)), "")
+    parent = next(iter(table.controllers_on_path(record.parent)), "")
     live_view = replica.live_view(time.monotonic())
     if live_view is not None and live_view.reach.link_up(parent):
         return False

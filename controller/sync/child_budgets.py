@@ -38,10 +38,10 @@ class ChildBudgets:
         self._stored = b""
         self._restore()
 
-    def of(self, controller: str) -> ChildBudget:
+    def for_child(self, controller: str) -> ChildBudget:
         """Returns a child's budget, creating it on first use."""
         if controller not in self._budgets:
-            self._budgets[controller] = self._budget(controller, {}, monotonic_ms())
+            self._budgets[controller] = self._create_budget(controller, {}, monotonic_ms())
         return self._budgets[controller]
 
     async def run(self, journal: Journal) -> None:
@@ -49,9 +49,9 @@ class ChildBudgets:
         try:
             while True:
                 await asyncio.sleep(STORE_INTERVAL_S)
-                await asyncio.to_thread(self._store, self._encoded())
+                await asyncio.to_thread(self._store, self._encode_usage())
         finally:
-            self._store(self._encoded())
+            self._store(self._encode_usage())
 
     def _store(self, children: bytes) -> None:
         if children == self._stored:
@@ -63,22 +63,22 @@ class ChildBudgets:
             fields = {"path": str(self._file), "error": str(error)}
             _log.warning("failed to persist the quota usage of children", extra=fields)
 
-    def _budget(
+    def _create_budget(
         self, controller: str, used: Mapping[LimitMeasure, float], since_ms: int
     ) -> ChildBudget:
-        return ChildBudget(partial(self._limit, controller), used, since_ms)
+        return ChildBudget(partial(self._get_limit, controller), used, since_ms)
 
-    def _limit(self, controller: str) -> child_limit_pb2.ChildLimit:
+    def _get_limit(self, controller: str) -> child_limit_pb2.ChildLimit:
         # Look up the limit on every use, because budgets are restored before the log is replayed.
         config, state = self._replica.config, self._replica.state
         child = state.authority.domain_served_by(controller) or ""
         return read_child_limit(state, config.controller.domain, child)
 
-    def _encoded(self) -> bytes:
+    def _encode_usage(self) -> bytes:
         now_ms = monotonic_ms()
         return json.dumps(
             {
-                controller: [(*use.measure, round(use.used)) for use in budget.uses(now_ms)]
+                controller: [(*use.measure, round(use.used)) for use in budget.usage(now_ms)]
                 for controller, budget in self._budgets.items()
             }
         ).encode()
@@ -93,7 +93,7 @@ class ChildBudgets:
                     LimitMeasure(DataCategory(data), in_bytes): float(amount)
                     for data, in_bytes, amount in uses
                 }
-                self._budgets[controller] = self._budget(controller, usage, since_ms)
+                self._budgets[controller] = self._create_budget(controller, usage, since_ms)
         except FileNotFoundError:
             return
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:

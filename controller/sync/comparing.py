@@ -40,7 +40,7 @@ class StreamComparison:
         self._journal = journal
         self._session = session
         self._send = send
-        self._answer: asyncio.Future[sync_pb2.ForkFound | sync_pb2.RunShown] | None = None
+        self._pending_response: asyncio.Future[sync_pb2.ForkFound | sync_pb2.RunShown] | None = None
 
     async def compare(self, effect: Compare) -> bool:
         """Finds and repairs the forks in `effect`. Returns whether the session can continue.
@@ -56,22 +56,24 @@ class StreamComparison:
             effect.positions,
             with_parent=self._session.peer_role is PeerRole.PARENT,
         )
-        outcome: fork_search.ForkResult = await self._run(search)
+        outcome: fork_search.ForkResult = await self._run_search(search)
         if outcome.forgotten_incarnation:
             await self._replica.handle_log_rollback(outcome.forgotten_incarnation, peer)
-        if outcome.here:
+        if outcome.local_truncations:
             await self._journal.submit(
-                lambda proposal: truncate(proposal, outcome.here, peer, outcome.adopted_offset)
+                lambda proposal: truncate(
+                    proposal, outcome.local_truncations, peer, outcome.adopted_offset
+                )
             )
-        if outcome.there:
+        if outcome.peer_truncations:
             request = sync_pb2.Truncate()
-            for stream, last_sequence in outcome.there.items():
+            for stream, last_sequence in outcome.peer_truncations.items():
                 request.streams.add(stream=stream_to_message(stream), sequence=last_sequence)
             self._send(sync_pb2.Frame(truncate=request))
         self._session.withhold(outcome.withheld)
-        return not outcome.there
+        return not outcome.peer_truncations
 
-    async def take(self, frame: sync_pb2.Frame) -> None:
+    async def handle_frame(self, frame: sync_pb2.Frame) -> None:
         """Handles a fork search request, response or truncation request from the peer.
 
         Raises `PeerError` if the peer is not allowed to send the frame, `DataRestricted` if it requests observations
@@ -79,7 +81,7 @@ class StreamComparison:
         """
         state = self._replica.state
         if frame.HasField("find_fork"):
-            fork = await self._run(fork_search.answer_find_fork(state, frame.find_fork))
+            fork = await self._run_search(fork_search.answer_find_fork(state, frame.find_fork))
             self._send(sync_pb2.Frame(fork_found=fork))
         elif frame.HasField("show_run"):
             stream = stream_from_message(frame.show_run.after.stream)
@@ -88,23 +90,27 @@ class StreamComparison:
                 stream
             ):
                 raise PeerError(f"stream {stream} is not shared with this child")
-            run_reply = await self._run(fork_search.answer_show_run(state, frame.show_run))
+            run_reply = await self._run_search(fork_search.answer_show_run(state, frame.show_run))
             self._send(sync_pb2.Frame(run_shown=run_reply))
         elif frame.HasField("truncate"):
             if self._session.peer_role is not PeerRole.PARENT:
                 raise PeerError("a child cannot request truncation of its parent's streams")
-            streams = await self._run(fork_search.plan_parent_truncations(state, frame.truncate))
+            streams = await self._run_search(
+                fork_search.plan_parent_truncations(state, frame.truncate)
+            )
             if not streams:
                 # The parent is waiting for the truncation to close the session, so close it with an error instead.
                 raise PeerError("the events to truncate are not in this log")
             await self._journal.submit(
                 lambda proposal: truncate(proposal, streams, self._session.peer)
             )
-        elif self._answer is None or self._answer.done():
+        elif self._pending_response is None or self._pending_response.done():
             raise PeerError("received a fork search response without a matching request")
         else:
             is_fork_found = frame.HasField("fork_found")
-            self._answer.set_result(frame.fork_found if is_fork_found else frame.run_shown)
+            self._pending_response.set_result(
+                frame.fork_found if is_fork_found else frame.run_shown
+            )
 
     def _check_data_policy(self, stream: StreamId) -> None:
         if stream.lane is not Lane.TELEMETRY:
@@ -116,7 +122,7 @@ class StreamComparison:
                 domain=restricted_by,
             )
 
-    async def _run(self, search: Generator[Any, Any, Any]) -> Any:
+    async def _run_search(self, search: Generator[Any, Any, Any]) -> Any:
         reply: Any = None
         try:
             while True:
@@ -128,11 +134,11 @@ class StreamComparison:
                     adopt_peer_run = partial(adopt, run=request, peer=self._session.peer)
                     reply = (await self._journal.submit(adopt_peer_run)).value
                     continue
-                self._answer = asyncio.get_running_loop().create_future()
+                self._pending_response = asyncio.get_running_loop().create_future()
                 if isinstance(request, sync_pb2.FindFork):
                     self._send(sync_pb2.Frame(find_fork=request))
                 else:
                     self._send(sync_pb2.Frame(show_run=request))
-                reply = await self._answer
+                reply = await self._pending_response
         except StopIteration as done:
             return done.value

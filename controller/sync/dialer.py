@@ -104,10 +104,10 @@ class ParentDialer:
             time.monotonic(),
             effective_sync_strategy(self._replica),
         )
-        with self._replica.changes.listen(self._follow_strategy):
-            await self._keep_link(journal)
+        with self._replica.changes.listen(self._update_strategy):
+            await self._maintain_link(journal)
 
-    def notices(self) -> list[RetirementNotice]:
+    def retirement_notices(self) -> list[RetirementNotice]:
         """Returns the parent's notice that this domain is retired, if any. A successful connection clears it."""
         if self._links.link_up(self._parent.controller):
             self._notice = None
@@ -118,7 +118,7 @@ class ParentDialer:
         is_connected = self._links.link_up(self._parent.controller)
         return [] if is_connected or self._rejection is None else [self._rejection]
 
-    def _follow_strategy(self, applied: AppliedCommit) -> None:
+    def _update_strategy(self, applied: AppliedCommit) -> None:
         """Interrupts the current wait when the sync strategy changes, for example through a bundle import."""
         if (
             applied.authority_changed
@@ -128,29 +128,29 @@ class ParentDialer:
             if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
                 self._dial_now.set()
 
-    def _note_retirement(self, message: str) -> None:
+    def _record_retirement(self, message: str) -> None:
         if self._notice is None:
             _log.error("the parent reports that this domain is retired", extra={"reason": message})
         self._notice = RetirementNotice(message.removeprefix(_CLOSED_BY_PEER_PREFIX))
 
-    async def _keep_link(self, journal: Journal) -> None:
+    async def _maintain_link(self, journal: Journal) -> None:
         attempt = 0
         while True:
             if self._strategy.mode == authority_pb2.SYNC_MODE_MANUAL:
                 await self._dial_now.wait()
             self._dial_now.clear()
             strategy = self._strategy
-            result = await self._one_session(journal, strategy)
+            result = await self._run_with_renewals(journal, strategy)
             if result.reason == sync_pb2.GOODBYE_REASON_RETIRED:
-                self._note_retirement(result.message)
+                self._record_retirement(result.message)
             if result.reason == sync_pb2.GOODBYE_REASON_IN_SYNC:
                 attempt = 0
                 if strategy.mode != authority_pb2.SYNC_MODE_MANUAL:
-                    await self._pause(strategy.frequency_s)
+                    await self._sleep_until_next_attempt(strategy.frequency_s)
                 continue
             if self._strategy != strategy:
                 continue
-            if result.lasted_s > STABLE_AFTER_S:
+            if result.duration_s > STABLE_AFTER_S:
                 attempt = 0
             delay_ms = result.retry_after_ms or self._backoff.delay_ms(attempt, random.random())  # noqa: S311 jitter
             attempt += 1
@@ -159,14 +159,16 @@ class ParentDialer:
                 authority_pb2.SYNC_MODE_PERIODIC,
             ):
                 delay_ms = min(delay_ms, int(MAX_PROBE_INTERVAL_S * 1000))
-            self._links.attempt_failed(
+            self._links.record_failed_attempt(
                 self._parent.controller, result.message, wall_ms() + delay_ms
             )
-            await self._pause(delay_ms / 1000)
+            await self._sleep_until_next_attempt(delay_ms / 1000)
 
-    async def _one_session(self, journal: Journal, strategy: EffectiveSyncStrategy) -> _SessionEnd:
+    async def _run_with_renewals(
+        self, journal: Journal, strategy: EffectiveSyncStrategy
+    ) -> _SessionEnd:
         """Runs a session until it closes, switching to a new session whenever the certificate is renewed."""
-        current = self._begin(journal, strategy)
+        current = self._start_attempt(journal, strategy)
         try:
             while True:
                 renewal_task = asyncio.create_task(self._renewed.wait())
@@ -182,11 +184,11 @@ class ParentDialer:
         finally:
             await cancel_and_wait(current.task)
 
-    def _begin(self, journal: Journal, strategy: EffectiveSyncStrategy) -> _SessionAttempt:
+    def _start_attempt(self, journal: Journal, strategy: EffectiveSyncStrategy) -> _SessionAttempt:
         reloaded = self._replica.credentials
         credentials = reloaded.current if reloaded is not None else None
         self._renewed.clear()
-        driver = self._driver(journal, strategy)
+        driver = self._create_driver(journal, strategy)
         return _SessionAttempt(
             driver, spawn(self._run_session(driver, strategy, credentials), on_failure=None)
         )
@@ -198,7 +200,7 @@ class ParentDialer:
 
         If the new session fails, the current one is kept and the switch is retried later.
         """
-        successor = self._begin(journal, strategy)
+        successor = self._start_attempt(journal, strategy)
         live = asyncio.create_task(successor.driver.live.wait())
         try:
             # No timeout is needed, because the new session closes itself if the parent does not respond.
@@ -218,7 +220,7 @@ class ParentDialer:
         await cancel_and_wait(current.task)
         return successor
 
-    def _driver(self, journal: Journal, strategy: EffectiveSyncStrategy) -> SessionDriver:
+    def _create_driver(self, journal: Journal, strategy: EffectiveSyncStrategy) -> SessionDriver:
         config = self._replica.config
         session = SyncSession(
             self._replica.state,
@@ -238,7 +240,7 @@ class ParentDialer:
                 batch_events_of=lambda parent: strategy.batch_events,
                 heartbeat_ms=min(HEARTBEAT_MS, int(strategy.frequency_s * 1000)),
                 backlog_events=self._backlog_events(),
-                path_of=self._links.path_of,
+                path_of=self._links.peer_path,
             ),
         )
         return SessionDriver(
@@ -254,7 +256,7 @@ class ParentDialer:
         # The parent's expected server name is derived from this controller's certificate, one domain level up.
         tls, proofs, signer = None, [], self._replica.signer
         if credentials is not None:
-            tls = ClientTls.of(credentials, credentials.controller_name(levels_up=1))
+            tls = ClientTls.from_credentials(credentials, credentials.controller_name(levels_up=1))
             signers = (*signer.store.shared.signing_keys, signer.current)
             proofs = create_proofs(signers, fingerprint(credentials.leaf))
 
@@ -263,7 +265,7 @@ class ParentDialer:
             if applied.authority_changed and effective_sync_strategy(self._replica) != strategy:
                 driver.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the sync strategy has changed")
 
-        self._links.opened(driver, PeerRole.PARENT)
+        self._links.on_session_opened(driver, PeerRole.PARENT)
         close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, "the link was closed")
         started_s = time.monotonic()
         leader_hints: list[str] = []
@@ -291,14 +293,14 @@ class ParentDialer:
                 elif driver.live.is_set() or close.reason == sync_pb2.GOODBYE_REASON_RETIRED:
                     self._rejection = None
             if not driver.live.is_set():
-                self._dialer.refused(connection.route, *leader_hints[:1])
+                self._dialer.record_rejection(connection.route, *leader_hints[:1])
             elif close.reason != sync_pb2.GOODBYE_REASON_IN_SYNC:
-                self._dialer.ended(connection.route)
+                self._dialer.record_disconnect(connection.route)
         except dial.Unreachable as error:
             close = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, f"UNAVAILABLE: {error}")
             started_s = time.monotonic()
         finally:
-            self._links.ended(driver, close.message)
+            self._links.on_session_closed(driver, close.message)
         if close.reason != sync_pb2.GOODBYE_REASON_IN_SYNC:
             _log.info(
                 "not connected to the parent",
@@ -340,13 +342,13 @@ class ParentDialer:
         path = state.authority.path_of(own_domain)
         parent = path[-2] if path and len(path) > 1 else ""
         return sum(
-            max(0, stream_state.received - durability.reached(parent, stream))
+            max(0, stream_state.received - durability.durable_sequence(parent, stream))
             for stream, stream_state in state.streams.items()
             if state.authority.is_within(stream.domain, own_domain)
             and not is_declined(state, own_domain, stream.domain)
         )
 
-    async def _pause(self, delay_s: float) -> None:
+    async def _sleep_until_next_attempt(self, delay_s: float) -> None:
         """Sleeps for `delay_s`, or until an immediate sync is requested."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._dial_now.wait(), delay_s)
@@ -365,7 +367,7 @@ class _SessionEnd:
     reason: int
     message: str
     retry_after_ms: int
-    lasted_s: float
+    duration_s: float
 
 
 async def _send_frames(

@@ -52,7 +52,7 @@ class DownstreamBatcher:
         self._due_s = self._open_until_s = 0.0
 
     @property
-    def may_hold(self) -> bool:
+    def may_defer(self) -> bool:
         """Whether changes can be deferred for any child."""
         return any(section.frequency_s for section in self._sections.values())
 
@@ -65,7 +65,7 @@ class DownstreamBatcher:
         """Returns the maximum number of events per run for a child, or 0 to use the default."""
         return self._sections.get(child, self._default).batch_size
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Flushes deferred changes if a commit contains an urgent event for the child."""
         section, session = self._section, self.session
         other_origin_streams = (
@@ -74,7 +74,8 @@ class DownstreamBatcher:
         if section.frequency_s and any(map(session.scope.is_sent, other_origin_streams)):
             urgent_aspects = _URGENT[section.mode]
             if any(
-                key.aspect in urgent_aspects and session.shares(key.domain) for key in applied.keys
+                key.aspect in urgent_aspects and session.is_shared(key.domain)
+                for key in applied.keys
             ):
                 self.flush()
 
@@ -83,7 +84,7 @@ class DownstreamBatcher:
         self._due_s = 0.0
         self._open_until_s = max(self._open_until_s, time.monotonic() + duration_s)
 
-    def is_held(self) -> bool:
+    def should_defer(self) -> bool:
         """Returns whether new commits must be deferred. If a batch is due, this also schedules the next one."""
         frequency_s, now_s = self._section.frequency_s, time.monotonic()
         if not frequency_s:

@@ -78,10 +78,10 @@ GOODBYE_TIMEOUT_S = 1.0
 class SessionListener(Protocol):
     """Callbacks for session events, implemented by `links.Links`."""
 
-    def live(self, driver: SessionDriver) -> None:
+    def on_session_started(self, driver: SessionDriver) -> None:
         """Called when the handshake is complete and the session starts exchanging events."""
 
-    def acknowledged(
+    def on_acknowledgement(
         self, driver: SessionDriver, domain: str, positions: Mapping[StreamId, int]
     ) -> None:
         """Called when the peer acknowledges that `positions` are durable at `domain`."""
@@ -89,10 +89,10 @@ class SessionListener(Protocol):
     def on_frame(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
         """Called for each received frame that is not part of event replication."""
 
-    def arriving(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
+    def on_runs_received(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
         """Called before received event runs are committed."""
 
-    async def note_refusal(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
+    async def audit_denial(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
         """Records that a peer's request of type `frame` was denied."""
 
 
@@ -116,10 +116,10 @@ class SessionDriver:
         self.certificate = certificate
         self.last_seen_ms = 0
         #: When the last frame arrived, in monotonic seconds; None if none has arrived yet.
-        self.heard_s: float | None = None
+        self.last_frame_s: float | None = None
         #: The period during which the peer had nothing left to send, or None until its backlog has arrived.
         self.in_sync_period: InSyncPeriod | None = None
-        self._first_heard_s: float | None = None
+        self._first_frame_s: float | None = None
         #: Set when the session starts exchanging events.
         self.live = asyncio.Event()
         self.closed: Close | None = None
@@ -130,11 +130,11 @@ class SessionDriver:
         self._journal = journal
         self._links = links
         self._verifier = RunVerifier(replica.state)
-        self._comparison = StreamComparison(replica, journal, session, self._put)
+        self._comparison = StreamComparison(replica, journal, session, self._enqueue)
         #: Streams with a run that was not accepted. This session cannot accept any later runs in them.
         self._quarantined: set[StreamId] = set()
         #: The quarantined streams that can resume once their blocked events have been applied.
-        self._no_room: set[StreamId] = set()
+        self._blocked_streams: set[StreamId] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._ended = asyncio.Event()
         self._wake_scheduled = False
@@ -146,13 +146,13 @@ class SessionDriver:
     async def run(self, incoming: AsyncIterator[sync_pb2.Frame]) -> Close:
         """Runs the session until either side closes it, and returns the reason."""
         with self._replica.changes.listen(self._on_applied):
-            self._execute(self.session.opened(monotonic_ms(), self._clock()))
+            self._execute(self.session.on_open(monotonic_ms(), self._read_clock()))
             receive_task = self.start_task(self._receive(incoming))
             self.start_task(self._tick())
             try:
                 await self._ended.wait()
                 # Wait for the peer to close, because cancelling a read cancels the RPC and drops unsent frames.
-                await asyncio.wait({receive_task}, timeout=self.allow_s(GOODBYE_TIMEOUT_S))
+                await asyncio.wait({receive_task}, timeout=self.link_timeout_s(GOODBYE_TIMEOUT_S))
             finally:
                 self._trace.end()
                 await cancel_and_wait(*self._tasks)
@@ -167,7 +167,7 @@ class SessionDriver:
             await self._may_have_frames.wait()
         return frame
 
-    def allow_s(self, work_s: float, size_bytes: int = 0) -> float:
+    def link_timeout_s(self, work_s: float, size_bytes: int = 0) -> float:
         """Returns a timeout of `work_s` plus the estimated time to transfer `size_bytes` over this link."""
         return work_s + min(self.session.transport.path.transfer_s(size_bytes), MAX_SILENCE_S)
 
@@ -199,12 +199,12 @@ class SessionDriver:
 
     def send(self, frame: sync_pb2.Frame) -> None:
         """Sends a frame that is not part of event replication."""
-        self._put(frame)
+        self._enqueue(frame)
 
     def advertise(self, addresses: ReplicaAddresses | None) -> None:
         """Sends this controller's replica addresses to the child, if they are known."""
         if addresses is not None:
-            self._put(sync_pb2.Frame(replicas=addresses))
+            self._enqueue(sync_pb2.Frame(replicas=addresses))
 
     def flush(self, duration_s: float = 0.0) -> None:
         """Sends all deferred changes to the child now, and suspends batching for `duration_s` seconds."""
@@ -224,38 +224,38 @@ class SessionDriver:
             self.session.peer_in_sync = False
             self.send(sync_pb2.Frame(flush={}))
 
-    def durable_above(self, domain: str, positions: Mapping[StreamId, int]) -> None:
+    def forward_acknowledgement(self, domain: str, positions: Mapping[StreamId, int]) -> None:
         """Forwards an ancestor's durability acknowledgement to the child."""
-        self._execute(self.session.durable_above(domain, positions, monotonic_ms()))
+        self._execute(self.session.forward_upstream_ack(domain, positions, monotonic_ms()))
 
-    def value_settled(self, chunk: ContentClaim) -> None:
+    def on_chunk_resolved(self, chunk: ContentClaim) -> None:
         """Notifies the session that a chunk is stored or lost, so events that reference it can be acknowledged."""
-        self._execute(self.session.value_settled(chunk, monotonic_ms()))
+        self._execute(self.session.on_chunk_resolved(chunk, monotonic_ms()))
 
     def set_fetching(self, is_fetching: bool) -> None:
         """Keeps the session open during an SBOM transfer, even if it would normally close once in sync."""
         self.session.is_fetching = is_fetching
         self._announce_in_sync()
 
-    def values_compared(self) -> None:
+    def on_chunk_scan_complete(self) -> None:
         """Notifies the session that previously received telemetry has been scanned for missing chunks."""
-        self._execute(self.session.values_compared(monotonic_ms()))
+        self._execute(self.session.on_blobs_checked(monotonic_ms()))
 
     def close(self, reason: int, message: str, retry_after_ms: int = 0) -> None:
         """Closes the session and sends the reason to the peer."""
         self._execute(self.session.close(reason, message, retry_after_ms))
-        self._end()
+        self._mark_closed()
 
     def _execute(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Send):
-                self._put(effect.frame, is_backlog=effect.is_backlog)
+                self._enqueue(effect.frame, is_backlog=effect.is_backlog)
             elif isinstance(effect, ReadLog):
                 self.start_task(self._read(effect))
             elif isinstance(effect, Ingest):
                 self.start_task(self._ingest(effect))
             elif isinstance(effect, Acknowledged):
-                self._links.acknowledged(self, effect.domain, effect.positions)
+                self._links.on_acknowledgement(self, effect.domain, effect.positions)
                 self._announce_in_sync()
             elif isinstance(effect, Compare):
                 self.start_task(self._compare(effect))
@@ -270,14 +270,14 @@ class SessionDriver:
                     self._links.on_frame(self, effect.frame)
             elif isinstance(effect, Live):
                 self.live.set()
-                self._links.live(self)
+                self._links.on_session_started(self)
                 self._schedule_wake()
             else:
                 self.closed = effect
-                self._end()
-        self._trace.note(self.session)
+                self._mark_closed()
+        self._trace.update_phase(self.session)
 
-    def _put(self, frame: sync_pb2.Frame, *, is_backlog: bool = False) -> None:
+    def _enqueue(self, frame: sync_pb2.Frame, *, is_backlog: bool = False) -> None:
         self._may_have_frames.set()
         try:
             self.session.transport.put(frame, is_backlog=is_backlog)
@@ -285,7 +285,7 @@ class SessionDriver:
             # Skip the goodbye frame, because it would queue behind all other frames.
             self.session.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, str(error))
             self.closed = Close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, str(error))
-            self._end()
+            self._mark_closed()
 
     async def _receive(self, incoming: AsyncIterator[sync_pb2.Frame]) -> None:
         """Receives frames until the peer closes its side of the stream."""
@@ -293,9 +293,9 @@ class SessionDriver:
         try:
             async for frame in incoming:
                 self.last_seen_ms = wall_ms()
-                self.heard_s = time.monotonic()
-                self._execute(self.session.received(frame, monotonic_ms(), self._clock()))
-                self._note_in_sync(self.heard_s)
+                self.last_frame_s = time.monotonic()
+                self._execute(self.session.on_frame(frame, monotonic_ms(), self._read_clock()))
+                self._update_in_sync_period(self.last_frame_s)
                 self._may_have_frames.set()
         except OSError as error:
             message = str(error)
@@ -303,16 +303,16 @@ class SessionDriver:
             self.close(sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR, f"malformed frame: {error}")
         self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message)
 
-    def _note_in_sync(self, now_s: float) -> None:
-        if self._first_heard_s is None:
-            self._first_heard_s = now_s
+    def _update_in_sync_period(self, now_s: float) -> None:
+        if self._first_frame_s is None:
+            self._first_frame_s = now_s
         if self.session.peer_in_sync:
             self.in_sync_period = InSyncPeriod(
                 self.in_sync_period.since_s if self.in_sync_period else now_s, now_s
             )
         elif (
             self.in_sync_period is None
-            and now_s - self._first_heard_s >= AUTONOMOUS_AFTER_S
+            and now_s - self._first_frame_s >= AUTONOMOUS_AFTER_S
             and not self.session.heartbeats.peer_has_backlog
         ):
             # A busy link always has events in flight, so treat it as in sync once the peer has no backlog.
@@ -321,7 +321,7 @@ class SessionDriver:
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
-            self._execute(self.session.tick(monotonic_ms(), self._clock()))
+            self._execute(self.session.tick(monotonic_ms(), self._read_clock()))
             self._announce_in_sync()
 
     async def _read(self, reading: ReadLog) -> None:
@@ -335,7 +335,7 @@ class SessionDriver:
         if not commits:
             self._fail(f"the log is missing commit {reading.first_offset}")
             return
-        self._execute(self.session.read(commits, monotonic_ms()))
+        self._execute(self.session.on_log_read(commits, monotonic_ms()))
         self._announce_in_sync()
 
     async def _ingest(self, effect: Ingest) -> None:
@@ -344,7 +344,9 @@ class SessionDriver:
         A sequence gap closes the session, so that the next handshake exchanges positions again.
         """
         scope = self.session.scope
-        self._links.arriving(self, [r for r in effect.runs if scope.may_hold(r.stream.domain)])
+        self._links.on_runs_received(
+            self, [r for r in effect.runs if scope.is_unambiguous(r.stream.domain)]
+        )
         verified_runs = [self._verifier.verify_run(run) for run in effect.runs]
 
         def receive(proposal: Proposal) -> list[Receipt]:
@@ -364,14 +366,14 @@ class SessionDriver:
             if receipt not in (Receipt.ACCEPTED, Receipt.DUPLICATE, Receipt.GAP):
                 self._quarantined.add(stream)
                 if receipt is Receipt.NO_SPACE:
-                    self._no_room.add(stream)
+                    self._blocked_streams.add(stream)
                 elif receipt is Receipt.KEY_AWAITED:
                     self.session.await_key(run.seal.key_id)
                     self._schedule_wake()
             elif receipt is Receipt.GAP and stream not in self._quarantined:
                 self._fail("gap in the received events; reconnecting to compare stream positions")
                 return
-        self._execute(self.session.ingested(streams, effect.size, monotonic_ms()))
+        self._execute(self.session.on_ingested(streams, effect.size, monotonic_ms()))
 
     async def _commit(
         self, receive: Callable[[Proposal], list[Receipt]], trace: str
@@ -396,25 +398,25 @@ class SessionDriver:
             self._fail(f"failed to compare streams: {error}", REPAIR_RECONNECT_DELAY_MS)
             return
         if may_continue:
-            self._execute(self.session.compared(monotonic_ms(), self._clock()))
+            self._execute(self.session.on_compared(monotonic_ms(), self._read_clock()))
             self._announce_in_sync()
 
     async def _on_compare_frame(self, frame: sync_pb2.Frame) -> None:
         try:
-            await self._comparison.take(frame)
+            await self._comparison.handle_frame(frame)
         except DataRestricted as error:
-            await self._links.note_refusal(self, "ShowRun", error)
+            await self._links.audit_denial(self, "ShowRun", error)
             self._fail(str(error))
         except (PeerError, JournalError, LogError, InvalidWrite) as error:
             self._fail(f"failed to compare streams: {error}", REPAIR_RECONNECT_DELAY_MS)
 
     def _on_applied(self, applied: AppliedCommit) -> None:
         # A domain spec includes the data policy, which determines whether observations are sent.
-        if applied.authority_changed or applied.of(DOMAIN_SPEC):
+        if applied.authority_changed or applied.keys_for(DOMAIN_SPEC):
             self._tree_changed = True
         self._only_reports = self._only_reports and has_only_reports(applied)
         if self.downstream is not None:
-            self.downstream.note(applied)
+            self.downstream.on_commit(applied)
         self._schedule_wake()
 
     def _schedule_wake(self) -> None:
@@ -428,32 +430,32 @@ class SessionDriver:
         tree_changed, self._tree_changed = self._tree_changed, False
         only_reports, self._only_reports = self._only_reports, True
         only_reports = only_reports and time.monotonic() >= self._unpaced_until_s
-        if self._no_room and not self._no_room <= self._replica.state.blocked:
+        if self._blocked_streams and not self._blocked_streams <= self._replica.state.blocked:
             self._fail("blocked streams can resume; reconnecting to compare stream positions")
             return
         self._execute(
-            self.session.advanced(
+            self.session.on_commit(
                 monotonic_ms(), tree_changed=tree_changed, only_reports=only_reports
             )
         )
         self._announce_in_sync()
 
     def _announce_in_sync(self) -> None:
-        self._execute(self.session.announce_in_sync(monotonic_ms(), self._clock()))
+        self._execute(self.session.announce_in_sync(monotonic_ms(), self._read_clock()))
 
     def _fail(self, message: str, retry_after_ms: int = 0) -> None:
         _log.info("closing sync session", extra={"peer": self.session.peer, "reason": message})
         self.close(sync_pb2.GOODBYE_REASON_UNSPECIFIED, message, retry_after_ms)
 
-    def _end(self) -> None:
+    def _mark_closed(self) -> None:
         if not self._ended.is_set():
             self._ended.set()
             self.session.transport.close()
             self._may_have_frames.set()
 
-    def _clock(self) -> int:
+    def _read_clock(self) -> int:
         """Returns the HLC timestamp to send to the peer. Children follow this clock, and the parent checks it."""
-        now_ms = self._replica.steady_clock.shown_ms() if self.is_child else wall_ms()
+        now_ms = self._replica.steady_clock.raw_ms() if self.is_child else wall_ms()
         return self._journal.clock.read(now_ms)
 
     def start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

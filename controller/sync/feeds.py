@@ -22,7 +22,7 @@ class BundledFeeds(Protocol):
     async def wanted(self) -> feeds_pb2.WantedFeeds:
         """Returns the feed request to include in a bundle for the parent."""
 
-    def heard(self, child: str, wanted: feeds_pb2.WantedFeeds) -> None:
+    def record_child_request(self, child: str, wanted: feeds_pb2.WantedFeeds) -> None:
         """Records the feed request from a child's newest bundle."""
 
     async def packs_for(
@@ -46,7 +46,7 @@ class ReplicaStamp(NamedTuple):
 
     address: str
     stamp: bytes
-    heard_s: float
+    received_s: float
 
 
 class FeedExchange:
@@ -72,9 +72,9 @@ class FeedExchange:
         if stamp != self._announced:
             self._announced = stamp
             for child in list(self._children.values()):
-                self.live(child)
+                self.send_stamp(child)
 
-    def live(self, child: SessionDriver) -> None:
+    def send_stamp(self, child: SessionDriver) -> None:
         """Sends the current stamp, if any, to a child."""
         if self._announced:
             child.send(sync_pb2.Frame(feeds=feeds_pb2.FeedNotice(stamp=self._announced)))
@@ -86,7 +86,7 @@ class FeedExchange:
             self.parent_notices += 1
             self.in_use.set()
 
-    def expect(self, addresses: Mapping[str, str]) -> None:
+    def set_replicas(self, addresses: Mapping[str, str]) -> None:
         """Updates the set of other replicas. A new replica is treated as if it had just responded."""
         initial_stamp = ReplicaStamp("", b"", time.monotonic())
         self.replicas = {
@@ -94,7 +94,7 @@ class FeedExchange:
             for replica, address in addresses.items()
         }
 
-    def heard(self, replica: str, stamp: bytes) -> None:
+    def record_replica_stamp(self, replica: str, stamp: bytes) -> None:
         """Records another replica's stamp."""
         if (previous := self.replicas.get(replica)) is not None:
             self.replicas[replica] = ReplicaStamp(previous.address, stamp, time.monotonic())

@@ -45,7 +45,7 @@ class LocalExecutor(Protocol):
     async def execute(self, method: str, request: bytes, caller: Caller) -> bytes:
         """Calls the handler for `method` and returns its serialised response. Handler errors propagate."""
 
-    async def note_refusal(
+    async def audit_denial(
         self, method: str, caller: Caller, error: ServiceError | AccessDenied
     ) -> None:
         """Records in the audit log that a peer's write or data request was denied."""
@@ -66,23 +66,23 @@ class WriteForwarder:
         self._replica = replica
         self._local = local
         self._next_hop = next_hop
-        self._waiting: dict[int, tuple[SessionDriver, asyncio.Future[sync_pb2.ForwardReply]]] = {}
-        self._next_number = 0
+        self._pending: dict[int, tuple[SessionDriver, asyncio.Future[sync_pb2.ForwardReply]]] = {}
+        self._last_forward_id = 0
         #: The number of peer writes currently being executed or relayed, by incoming session.
         self._serving: Counter[SessionDriver] = Counter()
 
     def is_busy(self, driver: SessionDriver) -> bool:
         """Returns whether a session has forwarded writes in flight in either direction."""
         return self._serving[driver] > 0 or any(
-            session is driver for session, _ in self._waiting.values()
+            session is driver for session, _ in self._pending.values()
         )
 
-    def ended(self, driver: SessionDriver) -> None:
+    def on_session_closed(self, driver: SessionDriver) -> None:
         """Fails all writes that are awaiting a response on a closed session with OUTCOME_UNKNOWN."""
-        for forward_id, (session, future) in list(self._waiting.items()):
+        for forward_id, (session, future) in list(self._pending.items()):
             if session is driver and not future.done():
                 future.set_exception(_outcome_unknown_error(driver.session.peer))
-                del self._waiting[forward_id]
+                del self._pending[forward_id]
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
         """Forwards a write to another controller, and returns the serialised response.
@@ -102,7 +102,7 @@ class WriteForwarder:
         driver = self._next_hop(controller)
         if driver is None:
             raise NoRoute(controller, own_controller)
-        if len(self._waiting) >= MAX_FORWARDS:
+        if len(self._pending) >= MAX_FORWARDS:
             raise _overloaded_error()
         if len(caller.via) >= MAX_HOPS or own_controller in caller.via:
             raise ServiceError(
@@ -121,11 +121,11 @@ class WriteForwarder:
             )
         timeout_s = caller.remaining_s
         if timeout_s is None:
-            timeout_s = driver.allow_s(FORWARD_TIMEOUT_S, len(request))
-        self._next_number += 1
-        forward_id = self._next_number
+            timeout_s = driver.link_timeout_s(FORWARD_TIMEOUT_S, len(request))
+        self._last_forward_id += 1
+        forward_id = self._last_forward_id
         future: asyncio.Future[sync_pb2.ForwardReply] = asyncio.get_running_loop().create_future()
-        self._waiting[forward_id] = (driver, future)
+        self._pending[forward_id] = (driver, future)
         driver.send(
             sync_pb2.Frame(
                 forward=sync_pb2.Forward(
@@ -149,7 +149,7 @@ class WriteForwarder:
         except TimeoutError as error:
             raise _outcome_unknown_error(controller) from error
         finally:
-            self._waiting.pop(forward_id, None)
+            self._pending.pop(forward_id, None)
         if reply.unroutable_at:
             raise NoRoute(controller, reply.unroutable_at)
         if reply.status_code != 0:
@@ -170,21 +170,23 @@ class WriteForwarder:
         )
         parent = parse(forward.traceparent)
         with self._replica.telemetry.span("sync.forward", kind="SERVER", parent=parent):
-            reply = await self._reply(driver, forward, caller)
+            reply = await self._execute_or_relay(driver, forward, caller)
         # Flush so that the client can read its own write. The events of a relayed write arrive after its reply, so
         # batching must stay suspended for a while.
         next_hop = self._next_hop(forward.to_controller)
         is_local = forward.to_controller == self._replica.config.controller.id
-        driver.flush(0.0 if is_local or next_hop is None else next_hop.allow_s(FORWARD_TIMEOUT_S))
+        driver.flush(
+            0.0 if is_local or next_hop is None else next_hop.link_timeout_s(FORWARD_TIMEOUT_S)
+        )
         driver.send(sync_pb2.Frame(forward_reply=reply))
 
-    async def _reply(
+    async def _execute_or_relay(
         self, driver: SessionDriver, forward: sync_pb2.Forward, caller: Caller
     ) -> sync_pb2.ForwardReply:
         reply = sync_pb2.ForwardReply(id=forward.id)
         self._serving[driver] += 1
         try:
-            await self._check(driver, forward, caller)
+            await self._admit(driver, forward, caller)
             if forward.to_controller == self._replica.config.controller.id:
                 response = await self._local.execute(forward.method, forward.request, caller)
                 if len(response) > MAX_FORWARD_BYTES:
@@ -197,7 +199,7 @@ class WriteForwarder:
                     )
                 reply.response = response
             else:
-                reply.response = await self._forward_further(forward, caller, reply)
+                reply.response = await self._relay(forward, caller, reply)
         except Exception as error:  # noqa: BLE001 every failure must reach the originating controller as a status
             status = error_to_status(error)
             reply.status_code = status.code
@@ -209,7 +211,7 @@ class WriteForwarder:
                 del self._serving[driver]
         return reply
 
-    async def _forward_further(
+    async def _relay(
         self, forward: sync_pb2.Forward, caller: Caller, reply: sync_pb2.ForwardReply
     ) -> bytes:
         """Relays a peer's write to the next hop.
@@ -225,7 +227,7 @@ class WriteForwarder:
             reply.unroutable_at = error.unroutable_at
             raise
 
-    async def _check(
+    async def _admit(
         self, driver: SessionDriver, forward: sync_pb2.Forward, caller: Caller
     ) -> None:
         """Raises `ServiceError` if too many writes are in flight, or if the peer's identity claims are invalid.
@@ -234,14 +236,14 @@ class WriteForwarder:
         """
         if self._serving.total() > MAX_FORWARDS:
             raise _overloaded_error()
-        error = self._invalid_claim(driver, forward)
+        error = self._validate_claims(driver, forward)
         if error is not None:
             # Attribute the audit entry to the peer, because the claimed user is not trusted.
             peer = Caller(caller.source, caller.source)
-            await self._local.note_refusal(forward.method[:MAX_METHOD_LENGTH], peer, error)
+            await self._local.audit_denial(forward.method[:MAX_METHOD_LENGTH], peer, error)
             raise error
 
-    def _invalid_claim(
+    def _validate_claims(
         self, driver: SessionDriver, forward: sync_pb2.Forward
     ) -> ServiceError | None:
         """Validates the principal and route that a peer claims for a write. Returns an error, or None if valid.
@@ -287,9 +289,9 @@ class WriteForwarder:
             )
         return None
 
-    def answered(self, driver: SessionDriver, reply: sync_pb2.ForwardReply) -> None:
+    def on_reply(self, driver: SessionDriver, reply: sync_pb2.ForwardReply) -> None:
         """Completes a pending write with a peer's reply. Unsolicited replies are ignored."""
-        pending = self._waiting.get(reply.id)
+        pending = self._pending.get(reply.id)
         if pending is not None and pending[0] is driver and not pending[1].done():
             pending[1].set_result(reply)
 

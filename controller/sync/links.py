@@ -76,7 +76,7 @@ class Links:
     _replica: Replica
     _local: LocalExecutor
     _blob_exchange: BlobExchange
-    _forwards: WriteForwarder
+    _forwarder: WriteForwarder
 
     def __init__(self) -> None:
         self.parent: SessionDriver | None = None
@@ -89,7 +89,7 @@ class Links:
         #: Each peer's most recent established session, retained after it closes for its acknowledged positions.
         self._last_session: dict[str, SyncSession] = {}
         #: The monotonic time of the last frame in each peer's most recent closed session.
-        self._heard_s: dict[str, float] = {}
+        self._last_frame_s: dict[str, float] = {}
         #: Each peer's in-sync periods from previous sessions.
         self._in_sync_periods: dict[str, list[InSyncPeriod]] = {}
         self.schedules = SyncSchedules()
@@ -107,13 +107,13 @@ class Links:
         self.grants = PendingGrants(replica)
         self.parent_addresses = ParentAddresses(replica)
         self._local = local
-        self._blob_exchange = BlobExchange(replica, blobs, self.budgets, self.note_refusal)
-        self.sboms = SbomExchange(replica, blobs, self.budgets, self.note_refusal)
-        self._forwards = WriteForwarder(replica, local, self._next_hop)
+        self._blob_exchange = BlobExchange(replica, blobs, self.budgets, self.audit_denial)
+        self.sboms = SbomExchange(replica, blobs, self.budgets, self.audit_denial)
+        self._forwarder = WriteForwarder(replica, local, self._next_hop)
 
     # Sessions.
 
-    def path_of(self, controller: str) -> PeerPath:
+    def peer_path(self, controller: str) -> PeerPath:
         """Returns a peer's link measurements and partial transfers, which are preserved across sessions."""
         return self._paths.setdefault(controller, PeerPath())
 
@@ -123,7 +123,7 @@ class Links:
         for child in list(self.children.values()):
             child.advertise(addresses)
 
-    def opened(self, driver: SessionDriver, role: PeerRole) -> None:
+    def on_session_opened(self, driver: SessionDriver, role: PeerRole) -> None:
         """Registers a new session. An existing parent session stays active until the new one is established."""
         has_parent_session = (
             self.parent is not None and self.parent.session.phase is SyncPhase.SYNCING
@@ -131,7 +131,7 @@ class Links:
         if role is PeerRole.PARENT and not has_parent_session:
             self.parent = driver
 
-    def ended(
+    def on_session_closed(
         self, driver: SessionDriver, message: str, next_attempt_ms: int | None = None
     ) -> None:
         """Unregisters a closed session. Forwarded writes that were pending on it fail with an unknown outcome."""
@@ -141,10 +141,10 @@ class Links:
             if child is driver:
                 del self.children[controller]
         peer = driver.session.peer
-        if self._last_session.get(peer) is driver.session and driver.heard_s is not None:
-            self._heard_s[peer] = driver.heard_s
+        if self._last_session.get(peer) is driver.session and driver.last_frame_s is not None:
+            self._last_frame_s[peer] = driver.last_frame_s
         period = driver.in_sync_period
-        if self.schedules.ended(self._replica, driver):
+        if self.schedules.on_session_closed(self._replica, driver):
             message = ""
             if period is not None:
                 # The session was brief, but the child's data covers the whole time since it became the leader.
@@ -160,11 +160,11 @@ class Links:
                 driver.last_in_sync_wall_ms or history.last_in_sync_ms,
                 next_attempt_ms,
             )
-        self._blob_exchange.ended(driver)
-        self.sboms.ended(driver)
-        self._forwards.ended(driver)
+        self._blob_exchange.on_session_closed(driver)
+        self.sboms.on_session_closed(driver)
+        self._forwarder.on_session_closed(driver)
 
-    def attempt_failed(self, controller: str, message: str, next_attempt_ms: int) -> None:
+    def record_failed_attempt(self, controller: str, message: str, next_attempt_ms: int) -> None:
         """Records that the parent could not be reached."""
         history = self._history.get(controller, _PeerHistory())
         self._history[controller] = _PeerHistory(
@@ -173,12 +173,12 @@ class Links:
 
     # Called by sessions.
 
-    def live(self, driver: SessionDriver) -> None:
+    def on_session_started(self, driver: SessionDriver) -> None:
         """Activates an established session. A child is also sent all upstream acknowledgements."""
         self._last_session[driver.session.peer] = driver.session
-        self._blob_exchange.live(driver)
-        self.sboms.live(driver)
-        self.schedules.began(self._replica, driver)
+        self._blob_exchange.on_session_started(driver)
+        self.sboms.on_session_started(driver)
+        self.schedules.on_session_started(self._replica, driver)
         if not driver.is_child:
             if self.parent is not None and self.parent is not driver:
                 driver.inherit_in_sync_period(self.parent)
@@ -186,14 +186,16 @@ class Links:
             return
         previous_driver = self.children.get(driver.session.peer)
         if previous_driver is not None and previous_driver is not driver:
-            self._replace(previous_driver, driver)
+            self._close_replaced_session(previous_driver, driver)
         self.children[driver.session.peer] = driver
         driver.advertise(self._advertised)
-        self.feeds.live(driver)
+        self.feeds.send_stamp(driver)
         for domain, positions in self._replica.durability.vectors().items():
-            driver.durable_above(domain, positions)
+            driver.forward_acknowledgement(domain, positions)
 
-    def _replace(self, previous_driver: SessionDriver, driver: SessionDriver) -> None:
+    def _close_replaced_session(
+        self, previous_driver: SessionDriver, driver: SessionDriver
+    ) -> None:
         """Closes a child's previous session.
 
         If the child is only switching certificates, the previous session gets a grace period, so that the child can
@@ -209,18 +211,21 @@ class Links:
             driver.inherit_in_sync_period(previous_driver)
             loop = asyncio.get_running_loop()
             loop.call_later(
-                previous_driver.allow_s(DRAIN_TIMEOUT_S), previous_driver.close, reason, message
+                previous_driver.link_timeout_s(DRAIN_TIMEOUT_S),
+                previous_driver.close,
+                reason,
+                message,
             )
 
     async def wait_until_drained(self, driver: SessionDriver) -> None:
         """Waits, with a timeout, until a replaced session has no forwarded writes in flight."""
         for _ in range(int(DRAIN_TIMEOUT_S / DRAIN_POLL_INTERVAL_S)):
             # Frames that the other side sent before it learned of the new session may still arrive.
-            await asyncio.sleep(driver.allow_s(DRAIN_POLL_INTERVAL_S))
-            if not self._forwards.is_busy(driver):
+            await asyncio.sleep(driver.link_timeout_s(DRAIN_POLL_INTERVAL_S))
+            if not self._forwarder.is_busy(driver):
                 return
 
-    def acknowledged(
+    def on_acknowledgement(
         self, driver: SessionDriver, domain: str, positions: Mapping[StreamId, int]
     ) -> None:
         """Records an acknowledgement from the parent, and forwards it to the children."""
@@ -234,18 +239,18 @@ class Links:
         """Records and forwards an acknowledgement. Children that connect later receive it when their session starts."""
         await self._replica.durability.advance(domain, positions)
         for child in list(self.children.values()):
-            child.durable_above(domain, positions)
+            child.forward_acknowledgement(domain, positions)
 
     def on_frame(self, driver: SessionDriver, frame: sync_pb2.Frame) -> None:
         """Dispatches frames that are not part of event replication."""
         kind = frame.WhichOneof("kind")
         exchange = self.sboms if frame.want_chunks.sbom or frame.chunk.sbom else self._blob_exchange
         if kind == "forward":
-            spawn(self._forwards.serve(driver, frame.forward), on_failure=driver.abort)
+            spawn(self._forwarder.serve(driver, frame.forward), on_failure=driver.abort)
         elif kind == "forward_reply":
-            self._forwards.answered(driver, frame.forward_reply)
+            self._forwarder.on_reply(driver, frame.forward_reply)
         elif kind == "want_chunks":
-            exchange.on_want(driver, frame.want_chunks)
+            exchange.on_chunk_request(driver, frame.want_chunks)
         elif kind == "chunk":
             exchange.on_chunk(driver, frame.chunk)
         elif kind == "feeds":
@@ -253,19 +258,19 @@ class Links:
         elif kind == "tunnel":
             self.on_tunnel(driver, frame.tunnel)
 
-    async def note_refusal(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
+    async def audit_denial(self, driver: SessionDriver, frame: str, error: AccessDenied) -> None:
         """Records in the audit log that a peer's request was denied. `frame` is its type, such as "WantChunks"."""
         session = driver.session
         caller = Caller(f"controller:{session.peer}", driver.address, issued_by=session.peer_domain)
-        await self._local.note_refusal(f"souverix.internal.v1.SyncService/{frame}", caller, error)
+        await self._local.audit_denial(f"souverix.internal.v1.SyncService/{frame}", caller, error)
 
-    def arriving(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
+    def on_runs_received(self, driver: SessionDriver, runs: Sequence[event_pb2.Run]) -> None:
         """Requests the blobs that incoming events reference."""
-        self._blob_exchange.arriving(driver, runs)
+        self._blob_exchange.on_runs_received(driver, runs)
 
     # Views.
 
-    def syncing(self) -> dict[str, SessionDriver]:
+    def active_sessions(self) -> dict[str, SessionDriver]:
         """Returns the established sessions, keyed by peer ID."""
         drivers = [*self.children.values(), *([self.parent] if self.parent is not None else [])]
         return {
@@ -282,21 +287,21 @@ class Links:
         """Returns whether the parent has sent back this controller's own events, or None if it is disconnected."""
         if self._replica.config.parent is None:
             return True
-        return self.parent.session.has_given_back if self.parent is not None else None
+        return self.parent.session.has_recovered_events if self.parent is not None else None
 
     def latest_clock_ms(self) -> int | None:
         """Returns the maximum of the local and connected peers' clocks, or None if no peer has reported its time."""
         clocks_ms = [
             clock_ms
-            for driver in self.syncing().values()
+            for driver in self.active_sessions().values()
             if (clock_ms := driver.peer_clock_ms) is not None
         ]
         return max(wall_ms(), *clocks_ms) if clocks_ms else None
 
-    def heard_s(self, controller: str) -> float | None:
+    def last_frame_s(self, controller: str) -> float | None:
         """Returns the monotonic time of a peer's last frame in an established session, or None if there was none."""
-        driver = self.syncing().get(controller)
-        return driver.heard_s if driver is not None else self._heard_s.get(controller)
+        driver = self.active_sessions().get(controller)
+        return driver.last_frame_s if driver is not None else self._last_frame_s.get(controller)
 
     def acknowledged_by(self, controller: str, incarnation: int) -> Mapping[StreamId, int]:
         """Returns the stream positions that a peer acknowledged in its most recent session with this process.
@@ -314,7 +319,7 @@ class Links:
         views = []
         if config.parent is not None:
             views.append(
-                self._view(
+                self._build_peer_view(
                     config.parent.controller,
                     "",
                     PeerRole.PARENT,
@@ -326,7 +331,7 @@ class Links:
         for controller in sorted(child_domains.keys() | self.children.keys()):
             driver = self.children.get(controller)
             domain = child_domains.get(controller) or (driver.session.peer_domain if driver else "")
-            views.append(self._view(controller, domain, PeerRole.CHILD, driver, ""))
+            views.append(self._build_peer_view(controller, domain, PeerRole.CHILD, driver, ""))
         return views
 
     async def sync_now(self, timeout_s: float) -> AsyncGenerator[PeerView, None]:
@@ -359,7 +364,7 @@ class Links:
     def _in_sync_ms(self, controller: str) -> int | None:
         return self._history.get(controller, _PeerHistory()).last_in_sync_ms
 
-    def _view(
+    def _build_peer_view(
         self,
         controller: str,
         domain: str,
@@ -383,11 +388,11 @@ class Links:
             history.last_in_sync_ms,
         )
         if role is PeerRole.CHILD:
-            budget, now_ms = self.budgets.of(controller), monotonic_ms()
-            uses, waits = budget.uses(now_ms), budget.waits(now_ms)
+            budget, now_ms = self.budgets.for_child(controller), monotonic_ms()
+            uses, waits = budget.usage(now_ms), budget.throttles(now_ms)
             view = replace(view, uses=uses, waits=[_to_wall_time(wait) for wait in waits])
         elif driver is not None:
-            view = replace(view, waits=[_to_wall_time(wait) for wait in driver.session.waits])
+            view = replace(view, waits=[_to_wall_time(wait) for wait in driver.session.throttles])
         if driver is None:
             due_in_s, error = (None, view.last_error)
             if not error:
@@ -409,7 +414,7 @@ class Links:
             last_seen_ms=driver.last_seen_ms or history.last_seen_ms,
             skew_ms=clock_ms - local_ms if clock_ms is not None else None,
             next_attempt_ms=None,
-            lacks_only_new_reports=is_debt_recent and not is_batching and driver.is_idle,
+            has_only_reports_pending=is_debt_recent and not is_batching and driver.is_idle,
             last_in_sync_ms=driver.last_in_sync_wall_ms or history.last_in_sync_ms,
         )
 
@@ -441,7 +446,7 @@ class Links:
         periods = [
             period
             for peer, peer_periods in self._in_sync_periods.items()
-            if self._leads_to(peer, domain)
+            if self._is_next_hop(peer, domain)
             for period in peer_periods
         ]
         driver = self._next_hop(controller)
@@ -451,7 +456,7 @@ class Links:
 
     async def forward(self, controller: str, method: str, request: bytes, caller: Caller) -> bytes:
         """Forwards the serialised `request` for `method` to `controller`. See `WriteForwarder.forward`."""
-        return await self._forwards.forward(controller, method, request, caller)
+        return await self._forwarder.forward(controller, method, request, caller)
 
     def _next_hop(self, controller: str) -> SessionDriver | None:
         replica = self._replica
@@ -473,7 +478,7 @@ class Links:
             )
         return driver if driver is not None and driver.session.phase is SyncPhase.SYNCING else None
 
-    def _leads_to(self, peer: str, domain: str | None) -> bool:
+    def _is_next_hop(self, peer: str, domain: str | None) -> bool:
         """Returns whether a peer is the next hop towards a domain."""
         replica = self._replica
         table = replica.state.authority

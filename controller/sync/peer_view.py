@@ -33,4 +33,4 @@ class PeerView:
     #: When the next periodic sync or downstream batch is due. None if nothing is scheduled or the sync is overdue.
     next_sync_ms: int | None = None
     #: True if the peer is missing only reports that are batched until the next tick.
-    lacks_only_new_reports: bool = False
+    has_only_reports_pending: bool = False

@@ -22,12 +22,12 @@ class SyncSchedules:
         #: Set when a periodic sync is complete.
         self.synced = asyncio.Event()
 
-    def began(self, replica: Replica, driver: SessionDriver) -> None:
+    def on_session_started(self, replica: Replica, driver: SessionDriver) -> None:
         """Clears a link's schedule if the link is no longer periodic."""
         if not _interval_s(replica, driver):
             self.next_syncs.pop(driver.session.peer, None)
 
-    def ended(self, replica: Replica, driver: SessionDriver) -> bool:
+    def on_session_closed(self, replica: Replica, driver: SessionDriver) -> bool:
         """Returns whether a session closed as planned, and if so, schedules the next periodic sync."""
         session, closed = driver.session, driver.closed
         interval_s = _interval_s(replica, driver)

@@ -60,7 +60,7 @@ class ReplayLimiter:
         self._replaying[controller] = self
         return None
 
-    def replayed(self, controller: str) -> None:
+    def release(self, controller: str) -> None:
         """Releases the child's slot when its backlog is complete or this session closes."""
         if self._replaying.get(controller) is self:
             del self._replaying[controller]
@@ -109,12 +109,12 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
                 lease_ttl_s=self._replica.lease_ttl_s,
                 stores_blobs=True,
                 peer_role=PeerRole.CHILD,
-                peers=self._possible_peers(),
+                peers=self._allowed_peers(),
                 replay_limit=replay_limit,
                 batch_events_of=downstream.batch_events,
-                is_held=downstream.is_held if downstream.may_hold else None,
-                budget_of=self._links.budgets.of,
-                path_of=self._links.path_of,
+                is_held=downstream.should_defer if downstream.may_defer else None,
+                budget_of=self._links.budgets.for_child,
+                path_of=self._links.peer_path,
             ),
         )
         client = current_client()
@@ -128,7 +128,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         )
         driver.downstream = downstream
         self._drivers.add(driver)
-        self._links.opened(driver, PeerRole.CHILD)
+        self._links.on_session_opened(driver, PeerRole.CHILD)
         frames = (request.frame async for request in request_iterator)
         session_task = spawn(self._run(driver, frames, replay_limit), on_failure=driver.abort)
         loop, call = asyncio.get_running_loop(), asyncio.current_task()
@@ -140,7 +140,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         def on_session_end(_: asyncio.Task[None]) -> None:
             # Otherwise, a peer that has stopped reading would keep the RPC open indefinitely.
             if call is not None:
-                loop.call_later(driver.allow_s(GOODBYE_TIMEOUT_S), call.cancel)
+                loop.call_later(driver.link_timeout_s(GOODBYE_TIMEOUT_S), call.cancel)
 
         context.add_done_callback(on_call_done)
         session_task.add_done_callback(on_session_end)
@@ -162,7 +162,7 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             return sync_pb2.PresentGrantResponse(rejection=str(error))
         return sync_pb2.PresentGrantResponse()
 
-    def _possible_peers(self) -> dict[str, str]:
+    def _allowed_peers(self) -> dict[str, str]:
         """Returns the children that the caller may identify as. With TLS, this is only the certificate's subject."""
         children = child_controllers(self._replica.config, self._replica.state)
         client = current_client()
@@ -189,24 +189,24 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
             await driver.run(frames)
         finally:
             self._drivers.discard(driver)
-            replay_limit.replayed(driver.session.peer)
+            replay_limit.release(driver.session.peer)
             message = driver.closed.message if driver.closed else "the connection was lost"
-            self._links.ended(driver, message)
+            self._links.on_session_closed(driver, message)
 
     async def run(self, journal: Journal) -> None:
         """Closes all sessions when leadership is lost, because this replica can no longer commit their events."""
         try:
             await asyncio.Event().wait()
         finally:
-            self._end_sessions(
+            self._close_sessions(
                 sync_pb2.GOODBYE_REASON_NOT_LEADER, "this replica is no longer the leader"
             )
 
     async def stop(self) -> None:
         """Closes all sessions at shutdown."""
-        self._end_sessions(sync_pb2.GOODBYE_REASON_SHUTDOWN, "the controller is shutting down")
+        self._close_sessions(sync_pb2.GOODBYE_REASON_SHUTDOWN, "the controller is shutting down")
 
-    def _end_sessions(self, reason: int, message: str) -> None:
+    def _close_sessions(self, reason: int, message: str) -> None:
         for driver in list(self._drivers):
             driver.close(reason, message)
 

@@ -29,13 +29,13 @@ class EffectiveSyncStrategy:
 
     mode: int
     #: 0 selects the default.
-    stated_frequency_s: float
+    configured_frequency_s: float
     batch_events: int
 
     @property
     def frequency_s(self) -> float:
         """The sync frequency in seconds, with the default applied."""
-        return self.stated_frequency_s or DEFAULT_FREQUENCY_S
+        return self.configured_frequency_s or DEFAULT_FREQUENCY_S
 
     @property
     def planned_absence_s(self) -> float:
@@ -46,7 +46,7 @@ class EffectiveSyncStrategy:
             case authority_pb2.SYNC_MODE_OPPORTUNISTIC:
                 return OVERDUE_INTERVALS * self.frequency_s
             case authority_pb2.SYNC_MODE_MANUAL:
-                return OVERDUE_INTERVALS * self.stated_frequency_s or math.inf
+                return OVERDUE_INTERVALS * self.configured_frequency_s or math.inf
         return 0.0
 
     @property

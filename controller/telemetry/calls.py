@@ -17,13 +17,13 @@ class CallTelemetry:
     def __init__(self, telemetry: Telemetry) -> None:
         self._telemetry = telemetry
         self._duration = telemetry.instrument(catalogue.RPC_DURATION)
-        self._refusals = telemetry.instrument(catalogue.RPC_REJECTIONS)
+        self._rejections = telemetry.instrument(catalogue.RPC_REJECTIONS)
 
-    def refused(self, reason: str) -> None:
+    def record_rejection(self, reason: str) -> None:
         """Counts a rejected RPC. There are only a few dozen reasons, so cardinality is low."""
-        self._refusals(1, reason)
+        self._rejections(1, reason)
 
-    def recorded(
+    def instrument(
         self, method: str, call: Callable[..., Any], *, spanned: bool = True
     ) -> Callable[..., Any]:
         """Wraps a handler to record its RPCs. Pass `spanned=False` for streams that can last for days.
@@ -50,7 +50,7 @@ class CallTelemetry:
                     code = _status_code_name(context)
                     span.set("rpc.response.status_code", code)
                     if code != "OK":
-                        span.failed(code)
+                        span.set_error(code)
                     self._duration(time.monotonic() - start_s, system, name, code)
 
         return handler

@@ -27,23 +27,23 @@ class CommandTraces:
         self._state = state
         self._controller = controller
 
-    def sent(self, target: DeliveryTarget, traceparent: str, attempt: int) -> str:
+    def record_send(self, target: DeliveryTarget, traceparent: str, attempt: int) -> str:
         """Records that a command is being sent to a node. Returns the trace context to send with it."""
         detail = {"souverix.command.attempt": attempt}
         return self._record("command.send", "PRODUCER", target, traceparent, detail)
 
-    def answered(self, target: DeliveryTarget, result: nodelink_pb2.CommandResult) -> None:
+    def record_result(self, target: DeliveryTarget, result: nodelink_pb2.CommandResult) -> None:
         """Records the result returned by a node."""
         detail = {
             "souverix.delivery.state": _TERMINAL_STATE_NAMES.get(result.state, str(result.state))
         }
         self._record("command.answer", "CONSUMER", target, result.traceparent, detail)
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Records a commit's final delivery states for commands that this controller issued."""
         # A command lists all its nodes and can be large, so decode it only once per commit.
         get_traceparent = cache(self._own_traceparent)
-        for key in applied.of(DELIVERY):
+        for key in applied.keys_for(DELIVERY):
             _, command_id, node = key.subject.split("/", 2)
             traceparent = get_traceparent(key.domain, command_id)
             delivery = key.read(self._state) if traceparent else None

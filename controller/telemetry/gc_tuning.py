@@ -49,21 +49,23 @@ class GcTuner:
 
     def __init__(self) -> None:
         self._saved_thresholds = gc.get_threshold()
-        self._end: asyncio.TimerHandle | None = None
+        self._restore_timer: asyncio.TimerHandle | None = None
 
-    def committed(self, size_bytes: int) -> None:
+    def record_commit(self, size_bytes: int) -> None:
         """Switches to the bulk thresholds temporarily if the commit is large."""
         if size_bytes < BULK_COMMIT_BYTES:
             return
-        if self._end is None:
+        if self._restore_timer is None:
             self._saved_thresholds = gc.get_threshold()
             gc.set_threshold(*BULK_THRESHOLDS)
         else:
-            self._end.cancel()
-        self._end = asyncio.get_running_loop().call_later(BULK_DURATION_S, self._restore_thresholds)
+            self._restore_timer.cancel()
+        self._restore_timer = asyncio.get_running_loop().call_later(
+            BULK_DURATION_S, self._restore_thresholds
+        )
 
     def _restore_thresholds(self) -> None:
-        self._end = None
+        self._restore_timer = None
         gc.set_threshold(*self._saved_thresholds)
 
 

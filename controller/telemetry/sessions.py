@@ -28,7 +28,7 @@ class SessionTrace:
             MAX_INGEST_SPANS_PER_S, MAX_INGEST_SPANS_PER_S, time.monotonic()
         )
 
-    def note(self, session: SyncSession) -> None:
+    def update_phase(self, session: SyncSession) -> None:
         """Starts a new span if the session's phase has changed."""
         if session.phase is self._phase:
             return

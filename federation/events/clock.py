@@ -39,22 +39,22 @@ class HybridClock:
 
     def tick(self, wall_ms: int) -> int:
         """Returns the timestamp of a new local event."""
-        self.last = max(self._bounded(wall_ms) + 1, ms_to_hlc(wall_ms))
+        self.last = max(self._clamp_last(wall_ms) + 1, ms_to_hlc(wall_ms))
         return self.last
 
     def read(self, wall_ms: int) -> int:
         """Returns the current timestamp without advancing the clock."""
-        return max(self._bounded(wall_ms), ms_to_hlc(wall_ms))
+        return max(self._clamp_last(wall_ms), ms_to_hlc(wall_ms))
 
     def observe(self, remote: int, wall_ms: int) -> None:
         """Advances the clock to a remote timestamp, but no more than `MAX_AHEAD_MS` past the wall clock."""
-        self.last = max(self._bounded(wall_ms), min(remote, _max_timestamp(wall_ms)))
+        self.last = max(self._clamp_last(wall_ms), min(remote, _max_timestamp(wall_ms)))
 
     def is_from_future(self, remote: int, wall_ms: int) -> bool:
         """Returns whether a remote timestamp is further ahead than normal clock skew can explain."""
         return remote > _max_timestamp(wall_ms)
 
-    def _bounded(self, wall_ms: int) -> int:
+    def _clamp_last(self, wall_ms: int) -> int:
         """Returns the last timestamp, clamped to the maximum allowed value if the wall clock has stepped back.
 
         Within the last allowed millisecond, the counter keeps increasing.

@@ -111,7 +111,7 @@ class Write(NamedTuple, Generic[B]):
         """Parses and returns the full event message."""
         return event_pb2.Event.FromString(self.raw)
 
-    def body(self) -> B:
+    def iter_body(self) -> B:
         """Returns the event's body message, with invalid values removed."""
         body: Any = getattr(_parse(self.raw), self.aspect)
         event_hash = hash(self.raw)
@@ -120,14 +120,14 @@ class Write(NamedTuple, Generic[B]):
         return body  # type: ignore[no-any-return]
 
     def unchecked_body(self) -> B:
-        """Like `body`, but ten times faster because it skips validation. The caller must check any value it uses."""
+        """Like `iter_body`, but ten times faster because it skips validation. The caller must check any value it uses."""
         return getattr(_parse(self.raw), self.aspect)  # type: ignore[no-any-return]
 
     def body_as(self, aspect: Aspect[_Body]) -> _Body:
-        """Like `body`, but typed for `aspect`. Raises `TypeError` if the write has a different aspect."""
+        """Like `iter_body`, but typed for `aspect`. Raises `TypeError` if the write has a different aspect."""
         if self.aspect != aspect:
             raise TypeError(f"cannot read a {self.aspect} write as {aspect}")
-        return self.body()  # type: ignore[return-value]
+        return self.iter_body()  # type: ignore[return-value]
 
 
 #: Hashes of events known to contain no invalid values. Most events are read several times, and validation costs more
@@ -177,7 +177,11 @@ class EventDecoder:
                 f"event {sequence} of {stream} is not a valid Event message"
             ) from error
         aspect = event_aspect(stream, event)
-        return None if aspect is None else self._write(stream.origin, sequence, event, aspect, raw)
+        return (
+            None
+            if aspect is None
+            else self._build_write(stream.origin, sequence, event, aspect, raw)
+        )
 
     def decode_run(
         self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]
@@ -211,7 +215,9 @@ class EventDecoder:
             aspect = lane_aspects.get(event.WhichOneof("body"))
             if aspect is None or not can_use_fast_path or (has_context and event.context):
                 aspect = event_aspect(stream, event)
-                writes.append(self._write(origin, sequence, event, aspect, raw) if aspect else None)
+                writes.append(
+                    self._build_write(origin, sequence, event, aspect, raw) if aspect else None
+                )
                 continue
             if event.term != term_list:
                 term_list = event.term[:]
@@ -242,9 +248,9 @@ class EventDecoder:
         event = _parse(raw)
         name = event.WhichOneof("body")
         aspect = ASPECTS[name] if name else UNKNOWN_ASPECTS.get(LANES.get(lane, Lane.AUDIT))
-        return self._write(origin, sequence, event, aspect, raw) if aspect else None
+        return self._build_write(origin, sequence, event, aspect, raw) if aspect else None
 
-    def origin(self, controller: str, incarnation: int) -> Origin:
+    def intern_origin(self, controller: str, incarnation: int) -> Origin:
         """Returns the interned `Origin` for a controller and incarnation."""
         name = (controller, incarnation)
         interned = self._origins.get(name)
@@ -252,11 +258,11 @@ class EventDecoder:
             interned = self._origins[name] = Origin(*name)
         return interned
 
-    def _write(
+    def _build_write(
         self, origin: Origin, sequence: int, event: event_pb2.Event, aspect: Aspect, raw: bytes
     ) -> Write:
         other_dots, own_seen, resolves = event.context, event.own_seen, event.resolves
-        context = self._dots(other_dots) if other_dots else EMPTY_CONTEXT
+        context = self._decode_dots(other_dots) if other_dots else EMPTY_CONTEXT
         if own_seen:
             own_dot = as_dot((origin, own_seen))
             context = tuple(sorted((*context, own_dot))) if context else (own_dot,)
@@ -272,13 +278,13 @@ class EventDecoder:
                 event.request_id,
                 event.principal,
                 event.unconfirmed,
-                self._dots(resolves) if resolves else EMPTY_CONTEXT,
+                self._decode_dots(resolves) if resolves else EMPTY_CONTEXT,
                 raw,
                 event.request_digest,
             ),
         )
 
-    def _dots(self, messages: Any) -> CausalContext:
+    def _decode_dots(self, messages: Any) -> CausalContext:
         origins = self._origins
         dots = []
         for message in messages:

@@ -64,13 +64,13 @@ def adopt_genesis(
     """If `write` is the valid genesis, installs the root domain's key and authority record, and returns True."""
     if write is None or write.aspect != GENESIS or write.sequence != 1:
         return False
-    genesis: facts_pb2.Genesis = write.body()
+    genesis: facts_pb2.Genesis = write.iter_body()
     if genesis.domain != stream.domain or genesis.key.controller != stream.origin.controller:
         return False
     if not keys.roots.is_genesis_valid(genesis):
         return False
     keys.roots.adopt(genesis)
-    keys.put(genesis.key)
+    keys.add_grant(genesis.key)
     table.put(genesis.authority)
     return True
 
@@ -91,9 +91,9 @@ def check_run(
     seal's signature has already been checked.
     """
     controller = stream.origin.controller
-    if not keys.knows(controller, seal.key_id):
+    if not keys.has_key(controller, seal.key_id):
         adopt_genesis(first, stream, keys, table)
-        if not keys.knows(controller, seal.key_id):
+        if not keys.has_key(controller, seal.key_id):
             is_genesis = first is not None and first.aspect == GENESIS
             return ROOT_UNKNOWN if is_genesis else KEY_UNKNOWN
     if not verified and not keys.is_seal_valid(stream, seal):
@@ -125,14 +125,14 @@ def find_anchor_key(
     """
     successions = []
     for write in writes:
-        if write is None or write.aspect != KEY_SUCCESSION or not write.body().restated:
+        if write is None or write.aspect != KEY_SUCCESSION or not write.iter_body().restated:
             break
         successions.append(write)
     controller, domain = stream.origin.controller, stream.domain
     proof = find_proof(
         KeyName(controller, domain, seal.key_id),
         [write.body().endorsement for write in reversed(successions)],
-        lambda key: keys.knows(controller, key.key_id),
+        lambda key: keys.has_key(controller, key.key_id),
     )
     if proof is None or not proof.endorsements:
         return ""
@@ -152,7 +152,7 @@ def _declared_parent(stream: StreamId, first: Write | None) -> str:
     """Returns the parent domain if `first` is the authority record of the stream's domain, or an empty string."""
     if stream.lane is not Lane.CONTROL or first is None or first.aspect != AUTHORITY:
         return ""
-    record: authority_pb2.AuthorityRecord = first.body()
+    record: authority_pb2.AuthorityRecord = first.iter_body()
     return record.parent if record.domain == stream.domain else ""
 
 
@@ -168,12 +168,12 @@ def check_event(
     if write.aspect in GRANTING_ASPECTS:
         reason = check_granting_write(stream, write, keys, table)
     elif write.aspect == ADMISSION:
-        reason = _check_timestamp_cap(stream, write.body(), keys, table)
+        reason = _check_timestamp_cap(stream, write.iter_body(), keys, table)
     elif write.aspect == KEY_SUCCESSION:
         reason = _check_succession(stream, write, seal, keys)
     elif write.aspect == ROOT_SUCCESSION:
-        reason = _check_root_succession(stream, write.body(), keys, table)
-    if not reason and not table.is_known(stream.domain, write.term):
+        reason = _check_root_succession(stream, write.iter_body(), keys, table)
+    if not reason and not table.is_term_known(stream.domain, write.term):
         return "TERM_UNKNOWN"
     return reason
 
@@ -192,7 +192,7 @@ def check_granting_write(
     author = stream.origin.controller
     if stream.domain in keys.domains_of(author) and not _is_root_ca_write(stream, write, table):
         return "SELF_GRANT"
-    body = write.body()
+    body = write.iter_body()
     if body.domain != stream.domain:
         return "WRONG_DOMAIN"
     if write.aspect == AUTHORITY:
@@ -252,7 +252,7 @@ def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal, keys
 
     A controller may rotate only its own key, and must specify the last event signed with the old key.
     """
-    body: facts_pb2.KeySuccession = write.body()
+    body: facts_pb2.KeySuccession = write.iter_body()
     end = index_stream_ends(body.controller, body.ends).get(stream)
     is_valid = (
         StreamId(body.domain, stream.origin, stream.lane) == stream

@@ -54,8 +54,8 @@ class WriteRoute(enum.Enum):
 class WriteDecision:
     """Where a write is executed, and the domain's master-of-record."""
 
-    place: WriteRoute
-    master: str
+    route: WriteRoute
+    master_of_record: str
 
 
 class AuthorityTable:
@@ -80,15 +80,15 @@ class AuthorityTable:
         self._paths: dict[str, tuple[str, ...] | None] = {}
         self._terms: dict[str, Term] = {}
         self._controllers: dict[str, tuple[str, ...]] = {}
-        self._represented: dict[str, frozenset[str]] = {}
-        self._served: dict[str, str] = {}
+        self._represented_domains: dict[str, frozenset[str]] = {}
+        self._domain_by_controller: dict[str, str] = {}
         self._children: dict[str, list[str]] = {}
 
     def put(self, record: authority_pb2.AuthorityRecord) -> None:
         """Makes `record` the active authority record of its domain."""
         domain = record.domain
         self.records[domain] = record
-        self.note_term(record)
+        self.observe_term(record)
         self._clear_caches()
         if domain in self.retirements or record.parent in self.retired:
             self._remove_subtree(domain)
@@ -115,17 +115,17 @@ class AuthorityTable:
         self._paths.clear()
         self._terms.clear()
         self._controllers.clear()
-        self._represented.clear()
-        self._served.clear()
+        self._represented_domains.clear()
+        self._domain_by_controller.clear()
         self._children.clear()
 
-    def note_term(self, record: authority_pb2.AuthorityRecord) -> None:
+    def observe_term(self, record: authority_pb2.AuthorityRecord) -> None:
         """Updates the domain's highest known term from `record`, which need not be the active record."""
         self.highest_terms[record.domain] = max(
             self.highest_terms.get(record.domain, 0), record.term
         )
 
-    def is_known(self, domain: str, term: Term) -> bool:
+    def is_term_known(self, domain: str, term: Term) -> bool:
         """Returns whether the authority records known to this controller can account for `term`.
 
         The term may exceed the active one: its writer may have seen a record that later lost a conflict, combined with
@@ -171,7 +171,7 @@ class AuthorityTable:
         self._terms[domain] = term
         return term
 
-    def controllers_above(self, domain: str) -> tuple[str, ...]:
+    def controllers_on_path(self, domain: str) -> tuple[str, ...]:
         """Returns the controllers of `domain` and its ancestors, nearest first.
 
         If the path to the root is unknown, only the domain's own controller is returned.
@@ -190,12 +190,12 @@ class AuthorityTable:
 
     def domains_represented_by(self, controller: str) -> frozenset[str]:
         """Returns the domains whose nearest controller, searching from the domain upwards, is `controller`."""
-        domains = self._represented.get(controller)
+        domains = self._represented_domains.get(controller)
         if domains is None:
-            domains = self._represented[controller] = frozenset(
+            domains = self._represented_domains[controller] = frozenset(
                 domain
                 for domain in self.records
-                if (self.controllers_above(domain) or ("",))[0] == controller
+                if (self.controllers_on_path(domain) or ("",))[0] == controller
             )
         return domains
 
@@ -244,12 +244,12 @@ class AuthorityTable:
 
     def domain_served_by(self, controller: str) -> str | None:
         """Returns the domain that a controller serves, or None if the controller is unknown."""
-        if not self._served:
+        if not self._domain_by_controller:
             records = [*self.records.values(), *self.retired.values()]
-            self._served = {r.controller: r.domain for r in reversed(records)}
-        return self._served.get(controller)
+            self._domain_by_controller = {r.controller: r.domain for r in reversed(records)}
+        return self._domain_by_controller.get(controller)
 
-    def is_decided_by(self, controller: str, domain: str) -> bool:
+    def is_master_of_record(self, controller: str, domain: str) -> bool:
         """Returns whether `controller` is the domain's master-of-record and no transfer is pending."""
         record = self.records.get(domain)
         return (

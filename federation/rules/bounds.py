@@ -64,7 +64,7 @@ class _Revocation(NamedTuple):
 class KnownInvalidations:
     """The records (serialized, by aspect), contradicted streams and truncations that invalidate events in a log."""
 
-    facts: dict[str, set[bytes]] = field(default_factory=dict)
+    records: dict[str, set[bytes]] = field(default_factory=dict)
     #: Streams whose local version differs from the version that the upstream controller's revocation specifies.
     contradicted: set[StreamId] = field(default_factory=set)
     #: Truncations made by fork repair, after which a stream continues with different events.
@@ -72,7 +72,7 @@ class KnownInvalidations:
 
     def add(self, aspect: Aspect, body: bytes) -> None:
         """Adds the serialized body of an invalidating record."""
-        self.facts.setdefault(aspect, set()).add(body)
+        self.records.setdefault(aspect, set()).add(body)
 
     def covers(self, other: KnownInvalidations) -> bool:
         """Returns whether these invalidations are a superset of `other`."""
@@ -80,13 +80,14 @@ class KnownInvalidations:
             other.contradicted <= self.contradicted
             and other.truncations <= self.truncations
             and all(
-                bodies <= self.facts.get(aspect, set()) for aspect, bodies in other.facts.items()
+                bodies <= self.records.get(aspect, set())
+                for aspect, bodies in other.records.items()
             )
         )
 
     def bodies(self, aspect: Aspect) -> Iterator[Any]:
         """Yields the parsed records of one aspect, in a deterministic order."""
-        for body in sorted(self.facts.get(aspect, ())):
+        for body in sorted(self.records.get(aspect, ())):
             yield aspect.message.FromString(body)
 
 
@@ -94,20 +95,20 @@ class StreamRestrictions:
     """The stream revocations and decisions that a replay applies."""
 
     def __init__(self) -> None:
-        self._sealed: dict[str, list[_Revocation]] = {}
+        self._revocations: dict[str, list[_Revocation]] = {}
         self._decisions: dict[StreamId, list[RangeDecision]] = {}
         self._contradicted: set[StreamId] = set()
 
-    def seal(self, record: facts_pb2.StreamSealed) -> None:
+    def add_revocation(self, record: facts_pb2.StreamSealed) -> None:
         """Adds a revocation, which specifies the last valid event in each of a controller's streams."""
         entry = _Revocation(
             record.domain, record.incarnation, index_stream_ends(record.controller, record.streams)
         )
-        revocations = self._sealed.setdefault(record.controller, [])
+        revocations = self._revocations.setdefault(record.controller, [])
         if entry not in revocations:
             revocations.append(entry)
 
-    def decide(self, record: facts_pb2.UnappliedBatchDecision) -> StreamId:
+    def add_decision(self, record: facts_pb2.UnappliedBatchDecision) -> StreamId:
         """Adds an accept or discard decision, and returns the stream that it applies to."""
         stream = decision_stream(record)
         entry = RangeDecision(
@@ -121,14 +122,14 @@ class StreamRestrictions:
             decisions.append(entry)
         return stream
 
-    def contradict(self, stream: StreamId) -> None:
+    def mark_contradicted(self, stream: StreamId) -> None:
         """Invalidates all local events of a stream, because they differ from the version in its revocation."""
         self._contradicted.add(stream)
 
-    def concern(self, stream: StreamId) -> bool:
+    def affects(self, stream: StreamId) -> bool:
         """Returns whether any revocation, decision or contradiction may affect the stream."""
         return (
-            stream.origin.controller in self._sealed
+            stream.origin.controller in self._revocations
             or stream in self._decisions
             or stream in self._contradicted
         )
@@ -144,7 +145,7 @@ class StreamRestrictions:
 
         Unlike `limit`, this ignores whether the local version of the stream matches the revocation.
         """
-        revocations = self._sealed.get(stream.origin.controller)
+        revocations = self._revocations.get(stream.origin.controller)
         if revocations is None:
             return None
         lowest_limit: StreamLimit | None = None
@@ -162,10 +163,11 @@ class StreamRestrictions:
             lowest_limit = limit if lowest_limit is None else min(lowest_limit, limit)
         return lowest_limit
 
-    def sealed_incarnation(self, controller: str) -> int:
+    def revoked_incarnation(self, controller: str) -> int:
         """Returns the highest revoked incarnation of a controller, or 0."""
         return max(
-            (revocation.incarnation for revocation in self._sealed.get(controller, ())), default=0
+            (revocation.incarnation for revocation in self._revocations.get(controller, ())),
+            default=0,
         )
 
     def decisions(self, stream: StreamId) -> list[RangeDecision]:

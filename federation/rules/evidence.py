@@ -20,18 +20,18 @@ MAX_EVIDENCE_STREAMS = 1_024
 class RejectedRuns(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
     """The rejected runs in the log, by stream and chain hash."""
 
-    def wants(self, run: event_pb2.Run) -> bool:
+    def should_store(self, run: event_pb2.Run) -> bool:
         """Returns whether a rejected run should be stored: it is not a duplicate, and no limit has been reached."""
         runs = self.get(stream_from_message(run.stream))
         if runs is None:
             return len(self) < MAX_EVIDENCE_STREAMS
         return len(runs) < MAX_EVIDENCE_PER_STREAM and run.seal.chain_hash not in runs
 
-    def undecided(self, stream: StreamId) -> int:
+    def count_undecided(self, stream: StreamId) -> int:
         """Returns the number of the stream's rejected runs that an operator has not discarded yet."""
         return sum(not run.discarded for run in self.get(stream, {}).values())
 
-    def keep(
+    def add(
         self,
         stream: StreamId,
         quarantined: event_pb2.QuarantinedRun,

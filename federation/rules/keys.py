@@ -63,36 +63,36 @@ class KeyRing:
         self.roots = RootChain(verifier, root_key, root_chain)
         self._keys: dict[_Key, bytes] = {}
         #: Grants by key, then by domain and first incarnation.
-        self._granted: dict[_Key, dict[tuple[str, int], facts_pb2.KeyGrant]] = {}
+        self._grants: dict[_Key, dict[tuple[str, int], facts_pb2.KeyGrant]] = {}
         self._domains: dict[str, frozenset[str]] = {}
         #: Successions by their new key.
         self._successions: dict[_Key, dict[bytes, facts_pb2.KeySuccession]] = {}
         #: Successions by their old key.
-        self._ended: dict[_Key, list[_Succession]] = {}
+        self._successions_by_old_key: dict[_Key, list[_Succession]] = {}
         #: controller -> (domain, highest revoked incarnation).
-        self._sealed: dict[str, set[tuple[str, int]]] = {}
+        self._revocations: dict[str, set[tuple[str, int]]] = {}
         #: Controllers whose keys are restricted by a succession, a revocation or a minimum incarnation.
-        self._bounded: set[str] = set()
+        self._restricted_controllers: set[str] = set()
         self._entitlements: dict[_Key, tuple[Entitlement, ...]] = {}
 
     # Updates.
 
-    def put(self, grant: facts_pb2.KeyGrant) -> None:
+    def add_grant(self, grant: facts_pb2.KeyGrant) -> None:
         """Adds a granted key. Ignores the grant if its key_id does not match the key."""
         if grant.key_id != compute_key_id(grant.public_key):
             return
         controller = grant.controller
         key = (controller, grant.key_id)
         self._keys[key] = grant.public_key
-        grants, scope = self._granted.setdefault(key, {}), (grant.domain, grant.first_incarnation)
+        grants, scope = self._grants.setdefault(key, {}), (grant.domain, grant.first_incarnation)
         # Duplicate grants differ only in their endorsements. Pick one regardless of arrival order.
         grants[scope] = max(grant, grants.get(scope, grant), key=lambda g: g.endorsement.signature)
         self._domains[controller] = self.domains_of(controller) | {grant.domain}
         if grant.first_incarnation:
-            self._bounded.add(controller)
+            self._restricted_controllers.add(controller)
         self._entitlements.clear()
 
-    def succeed(self, succession: facts_pb2.KeySuccession) -> None:
+    def add_successor(self, succession: facts_pb2.KeySuccession) -> None:
         """Adds the new key of a succession. Call `retire_old_key` to retire the key that it replaces."""
         if succession.key_id != compute_key_id(succession.public_key):
             return
@@ -100,28 +100,28 @@ class KeyRing:
         self._keys[key] = succession.public_key
         digest = succession.SerializeToString(deterministic=True)
         self._successions.setdefault(key, {})[digest] = succession
-        self._bounded.add(succession.controller)
+        self._restricted_controllers.add(succession.controller)
         self._entitlements.clear()
 
-    def end(self, succession: facts_pb2.KeySuccession) -> None:
+    def retire_old_key(self, succession: facts_pb2.KeySuccession) -> None:
         """Retires the key that a succession replaces."""
         key = (succession.controller, succession.old_key_id)
         entry = _parse_succession(succession)
-        successions = self._ended.setdefault(key, [])
+        successions = self._successions_by_old_key.setdefault(key, [])
         if entry not in successions:
             successions.append(entry)
-        self._bounded.add(succession.controller)
+        self._restricted_controllers.add(succession.controller)
 
-    def seal(self, controller: str, domain: str, incarnation: int) -> None:
+    def add_revocation(self, controller: str, domain: str, incarnation: int) -> None:
         """Records that a controller's streams in a subtree are revoked, up to and including `incarnation`."""
-        self._sealed.setdefault(controller, set()).add((domain, incarnation))
-        self._bounded.add(controller)
+        self._revocations.setdefault(controller, set()).add((domain, incarnation))
+        self._restricted_controllers.add(controller)
 
     # Queries.
 
     def grants(self) -> Iterator[facts_pb2.KeyGrant]:
         """Yields one grant for each combination of key, domain and first incarnation."""
-        for grants_by_scope in self._granted.values():
+        for grants_by_scope in self._grants.values():
             yield from (grants_by_scope[scope] for scope in sorted(grants_by_scope))
 
     def successions(self) -> Iterator[facts_pb2.KeySuccession]:
@@ -143,7 +143,7 @@ class KeyRing:
             entitlement.domain for entitlement in self.entitlements(controller, key_id)
         )
 
-    def knows(self, controller: str, key_id: str) -> bool:
+    def has_key(self, controller: str, key_id: str) -> bool:
         """Returns whether the key ring contains the controller's key."""
         return (controller, key_id) in self._keys
 
@@ -151,17 +151,17 @@ class KeyRing:
         """Returns the number of known keys for a controller."""
         return sum(owner == controller for owner, _ in self._keys)
 
-    def is_bounded(self, controller: str) -> bool:
+    def has_restrictions(self, controller: str) -> bool:
         """Returns whether a controller's keys are restricted, for example by a succession or a revocation."""
-        return controller in self._bounded
+        return controller in self._restricted_controllers
 
-    def has_ended(self, controller: str, key_id: str) -> bool:
+    def is_retired(self, controller: str, key_id: str) -> bool:
         """Returns whether the controller has rotated away from this key."""
-        return (controller, key_id) in self._ended
+        return (controller, key_id) in self._successions_by_old_key
 
     def is_replaced(self, stream: StreamId, key_id: str, table: AuthorityTable) -> bool:
         """Returns whether the stream's writer has rotated away from this key in the stream's domain."""
-        successions = self._ended.get((stream.origin.controller, key_id), ())
+        successions = self._successions_by_old_key.get((stream.origin.controller, key_id), ())
         return any(table.is_within(stream.domain, succession.domain) for succession in successions)
 
     def is_revoked(self, controller: str, domain: str, key_id: str, table: AuthorityTable) -> bool:
@@ -172,7 +172,7 @@ class KeyRing:
         )
         return any(
             first_incarnation <= incarnation and table.is_within(domain, revoked_domain)
-            for revoked_domain, incarnation in self._sealed.get(controller, ())
+            for revoked_domain, incarnation in self._revocations.get(controller, ())
         )
 
     def unrevoked_keys(self, domain: str, table: AuthorityTable) -> Iterator[tuple[str, bytes]]:
@@ -188,7 +188,7 @@ class KeyRing:
         """Returns the key's endorsement for `domain`, or None if it has none, as with a controller's first key."""
         key = (controller, key_id)
         records: list[facts_pb2.KeyGrant | facts_pb2.KeySuccession]
-        records = [*self._granted.get(key, {}).values(), *self._successions.get(key, {}).values()]
+        records = [*self._grants.get(key, {}).values(), *self._successions.get(key, {}).values()]
         for record in records:
             if record.domain == domain and record.HasField("endorsement"):
                 return record.endorsement
@@ -227,11 +227,11 @@ class KeyRing:
         ]
         if not in_scope:
             return OUT_OF_SCOPE
-        if controller not in self._bounded:
+        if controller not in self._restricted_controllers:
             return ""
-        if self._is_ended(stream, domain, last, key_id, table):
+        if self._is_retired_before(stream, domain, last, key_id, table):
             return KEY_SUPERSEDED
-        revocations = self._sealed.get(controller, ())
+        revocations = self._revocations.get(controller, ())
         for entitlement in in_scope:
             first_incarnation = entitlement.first_incarnation
             if first_incarnation > incarnation:
@@ -249,12 +249,12 @@ class KeyRing:
                 return ""
         return KEY_NOT_VALID
 
-    def _is_ended(
+    def _is_retired_before(
         self, stream: StreamId, domain: str, last: int, key_id: str, table: AuthorityTable
     ) -> bool:
         """Returns whether the key was retired before event `last` of the stream."""
         controller, incarnation = stream.origin
-        for succession in self._ended.get((controller, key_id), ()):
+        for succession in self._successions_by_old_key.get((controller, key_id), ()):
             if not table.is_within(domain, succession.domain):
                 continue
             rotation_incarnation = succession.incarnation
@@ -291,7 +291,7 @@ class KeyRing:
 
     def _own_entitlements(self, key: _Key) -> Iterator[Entitlement]:
         controller, _ = key
-        for domain, incarnation in sorted(self._granted.get(key, ())):
+        for domain, incarnation in sorted(self._grants.get(key, ())):
             yield Entitlement(domain, incarnation)
         for succession in self._successions.get(key, {}).values():
             if not succession.restated and self._derives_from_grant(controller, succession):
@@ -305,7 +305,7 @@ class KeyRing:
         pending = [(succession.old_key_id, succession.incarnation)]
         while pending:
             key_id, incarnation = pending.pop()
-            grants = self._granted.get((controller, key_id), ())
+            grants = self._grants.get((controller, key_id), ())
             if any(
                 domain == succession.domain and first <= incarnation for domain, first in grants
             ):

@@ -219,14 +219,14 @@ class RootChain:
             return None if is_same else RejectionReason.FORKED
         return None if predecessors else self._check_first(succession)
 
-    def take(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
+    def add(self, succession: signing_key_pb2.RootSuccession) -> RejectionReason | None:
         """Appends a succession unless it is already known. Returns the rejection reason, or None if it is valid."""
         rejection = self.rejection_reason(succession)
         if rejection is None and succession.number > len(self._chain):
             self._chain.append(succession)
         return rejection
 
-    def difference(
+    def find_mismatch(
         self, other: Sequence[signing_key_pb2.RootSuccession]
     ) -> RootChainMismatch | None:
         """Returns how `other` conflicts with this chain, or None. `other` must already have passed `check_chain`."""

@@ -33,7 +33,7 @@ class StreamIndex:
         """Appends a run from the commit at `offset`. `stamp` is the HLC timestamp of the run's last event."""
         # Clamp timestamps from a writer whose clock is ahead.
         max_stamp = ms_to_hlc(time_ms + MAX_AHEAD_MS)
-        self._stamp.append(max(self.made_by(len(self) - 1), min(stamp, max_stamp)))
+        self._stamp.append(max(self.run_timestamp(len(self) - 1), min(stamp, max_stamp)))
         self._last.append(last_sequence)
         self._offset.append(offset)
         self._time_ms.append(time_ms)
@@ -47,30 +47,30 @@ class StreamIndex:
     def _columns(self) -> tuple[array[int], ...]:
         return (self._last, self._offset, self._time_ms, self._stamp, *self._counts.values())
 
-    def last_of(self, run: int) -> int:
+    def last_sequence(self, run: int) -> int:
         """Returns the last sequence number of the run at the zero-based index `run`."""
         return self._last[run]
 
-    def run_of(self, sequence: int) -> int:
+    def find_run(self, sequence: int) -> int:
         """Returns the index of the run that contains an event, or the number of runs if no run contains it."""
         return bisect_left(self._last, sequence)
 
-    def run_made_after(self, stamp: int) -> int:
+    def first_run_after(self, stamp: int) -> int:
         """Returns the index of the first run written after `stamp`, or the number of runs if there is none."""
         return bisect_right(self._stamp, stamp)
 
-    def made_by(self, run: int) -> int:
+    def run_timestamp(self, run: int) -> int:
         """Returns the highest timestamp up to the end of the run at index `run`, or 0 for a negative index.
 
         The result never decreases from one run to the next, even if a clock stepped back.
         """
         return self._stamp[run] if run >= 0 else 0
 
-    def made_at(self, run: int, stamp: int) -> int:
+    def clamp_timestamp(self, run: int, stamp: int) -> int:
         """Clamps an event's timestamp to the time range of the run that contains it."""
-        return min(max(stamp, self.made_by(run - 1)), self.made_by(run))
+        return min(max(stamp, self.run_timestamp(run - 1)), self.run_timestamp(run))
 
-    def end_at(self, sequence: int) -> int:
+    def floor_run_end(self, sequence: int) -> int:
         """Rounds `sequence` down to the end of a run. Returns 0 if no run ends at or before it."""
         index = bisect_right(self._last, sequence)
         return self._last[index - 1] if index else 0
@@ -84,16 +84,16 @@ class StreamIndex:
         for column, values in zip(self._columns, columns, strict=True):
             column.extend(values)
 
-    def offset_of(self, sequence: int) -> int | None:
+    def find_offset(self, sequence: int) -> int | None:
         """Returns the offset of the commit that contains an event, or None if the event is not in the log."""
         index = bisect_left(self._last, sequence)
         return self._offset[index] if index < len(self._last) else None
 
-    def offset_holding(self, sequence: int) -> int:
+    def require_offset(self, sequence: int) -> int:
         """Returns the offset of the commit that contains an event. Raises `IndexError` if it is not in the log."""
         return self._offset[bisect_left(self._last, sequence)]
 
-    def last_at(self, offset: int) -> int | None:
+    def last_sequence_in_commit(self, offset: int) -> int | None:
         """Returns the stream's last sequence number in the commit at `offset`, or None if it has no events there."""
         index = bisect_right(self._offset, offset) - 1
         return self._last[index] if index >= 0 and self._offset[index] == offset else None
@@ -120,7 +120,7 @@ class StreamIndex:
             index -= 1
         return (self._last[index - 1] if index else 0) + 1
 
-    def time_ms_of(self, sequence: int) -> int | None:
+    def commit_time_ms(self, sequence: int) -> int | None:
         """Returns an event's local commit time, or None if the event is not in the log."""
         index = bisect_left(self._last, sequence)
         return self._time_ms[index] if index < len(self._last) else None

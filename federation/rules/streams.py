@@ -26,7 +26,7 @@ class ReceivedRun(NamedTuple):
     writes: Sequence[Write | None]
     verified: bool
     #: The chain hash before the first event, and the serialized events. Set only if the run may need rechecking.
-    follows: bytes = b""
+    previous_hash: bytes = b""
     events: Sequence[bytes] = ()
 
     @property
@@ -34,7 +34,7 @@ class ReceivedRun(NamedTuple):
         """The sequence number of the first event."""
         return self.seal.sequence - len(self.writes) + 1
 
-    def kinds(self) -> dict[str, int]:
+    def count_by_kind(self) -> dict[str, int]:
         """Counts the events by backlog kind. Pruned and invalid events are counted as messages."""
         aspects = [write.aspect for write in self.writes if write]
         kinds = {"message": len(self.writes) - len(aspects)}
@@ -45,7 +45,7 @@ class ReceivedRun(NamedTuple):
 
     def with_events(self, events: Sequence[bytes], previous_hash: bytes) -> ReceivedRun:
         """Returns a copy that carries the serialized events and preceding chain hash, so that it can be rechecked."""
-        return self._replace(events=tuple(events), follows=previous_hash)
+        return self._replace(events=tuple(events), previous_hash=previous_hash)
 
 
 @dataclass(slots=True)
@@ -70,7 +70,7 @@ class StreamState:
         """The total size of the events that are waiting to be applied."""
         return sum(sum(map(len, run.events)) for run in self.waiting)
 
-    def note_key(self, key_id: str) -> None:
+    def record_signing_key(self, key_id: str) -> None:
         """Records the signing key of the events that are about to be applied."""
         if not self.keys or self.keys[-1][1] != key_id:
             self.keys.append((self.applied + 1, key_id))
@@ -102,12 +102,12 @@ class StreamState:
         for run in self.waiting:
             if run.seal.sequence == sequence:
                 return run.seal.chain_hash
-            if run.first_sequence <= sequence < run.seal.sequence and run.follows:
+            if run.first_sequence <= sequence < run.seal.sequence and run.previous_hash:
                 events = run.events[: sequence - run.first_sequence + 1]
-                return claimed if REMOVED in events else extend_chain(run.follows, events)
+                return claimed if REMOVED in events else extend_chain(run.previous_hash, events)
         return None
 
-    def is_at(self, sequence: int, chain_hash: bytes) -> bool:
+    def is_consistent_with(self, sequence: int, chain_hash: bytes) -> bool:
         """Returns whether the chain hash after event `sequence` matches, or the event has not been received yet."""
         return sequence > self.received or self.chain_hash_at(sequence, chain_hash) == chain_hash
 

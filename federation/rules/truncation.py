@@ -41,7 +41,7 @@ class Truncation(NamedTuple):
 class Truncations(dict[StreamId, list[Truncation]]):
     """All truncations of one log, by stream."""
 
-    def follow(self, stream: StreamId, peer: str) -> bool:
+    def has_adopted_from(self, stream: StreamId, peer: str) -> bool:
         """Returns whether the stream has already been truncated in favour of this peer's version."""
         return any(truncation.peer == peer for truncation in self.get(stream, ()))
 
@@ -49,7 +49,7 @@ class Truncations(dict[StreamId, list[Truncation]]):
         """Returns whether this log has dropped a version of the stream that ended with `chain_hash`."""
         return any(truncation.dropped_hash == chain_hash for truncation in self.get(stream, ()))
 
-    def adopted_from_child(self, stream: StreamId) -> bool:
+    def has_adopted_from_child(self, stream: StreamId) -> bool:
         """Returns whether this log has adopted a child's version of a stream that was written upstream."""
         return any(truncation.adopted_offset is not None for truncation in self.get(stream, ()))
 
@@ -61,7 +61,7 @@ class Truncations(dict[StreamId, list[Truncation]]):
                 stream_truncations.append(truncation)
                 stream_truncations.sort(key=lambda entry: entry.offset)
 
-    def replacing(self, stream: StreamId, sequence: int, seen: int) -> Iterator[Truncation]:
+    def find_covering(self, stream: StreamId, sequence: int, seen: int) -> Iterator[Truncation]:
         """Yields the truncations whose dropped range includes all events from `sequence` to `seen`.
 
         A writer whose causal context ends at `seen` may have seen those dropped events instead of their replacements.
@@ -155,30 +155,30 @@ class ReappendQueue:
         self._offsets: deque[int] = deque()
         self._events_done = 0
         #: Offset of the commit that truncated the streams.
-        self.by = 0
+        self.truncation_offset = 0
         self.masked: dict[Key, MaskedWrite] = {}
 
     def __bool__(self) -> bool:
         return bool(self._offsets or self.masked)
 
-    def dropped(self, offset: int, truncation_offset: int) -> None:
+    def record_dropped(self, offset: int, truncation_offset: int) -> None:
         """Records that the truncation at `truncation_offset` drops a local run from the commit at `offset`."""
         offsets = self._waiting.setdefault(truncation_offset, [])
         if not offsets or offsets[-1] != offset:
             offsets.append(offset)
 
-    def truncated(self, truncation_offset: int) -> None:
+    def start(self, truncation_offset: int) -> None:
         """Queues the events that a truncation dropped. Called when replay reaches the truncation's commit."""
         self._offsets = deque(self._waiting.pop(truncation_offset, ()))
-        self.by, self._events_done = truncation_offset, 0
+        self.truncation_offset, self._events_done = truncation_offset, 0
 
-    def done(self, offset: int, events: int) -> None:
+    def record_progress(self, offset: int, events: int) -> None:
         """Records that all commits before `offset`, and the first `events` events at `offset`, are reappended."""
         while self._offsets and self._offsets[0] < offset:
             self._offsets.popleft()
         self._events_done = events
 
-    def next(self, count: int) -> list[int]:
+    def next_offsets(self, count: int) -> list[int]:
         """Returns the offsets of up to `count` commits to reappend next."""
         return list(islice(self._offsets, count))
 

@@ -43,7 +43,7 @@ class RunSegment(NamedTuple):
     #: True if the events are skipped.
     skipped: bool = False
     #: True if an upstream controller has certified the events, so their signing key need not be checked.
-    vouched: bool = False
+    is_certified: bool = False
 
 
 class ValidityChecker:
@@ -56,7 +56,7 @@ class ValidityChecker:
         authority: AuthorityTable,
         streams: Mapping[StreamId, StreamState],
     ) -> None:
-        self.bounds = StreamRestrictions()
+        self.restrictions = StreamRestrictions()
         #: The truncations that determine which events replay must drop.
         self.truncations = Truncations()
         #: Streams with a truncation that was not preloaded. Their later runs are ignored until the rebuild.
@@ -78,22 +78,22 @@ class ValidityChecker:
         """Loads invalidations ahead of a replay. Must be called before any commit is applied."""
         self.preloaded = invalidations
         self.discovered.contradicted.update(invalidations.contradicted)
-        self._put_all(invalidations)
+        self._load_invalidations(invalidations)
 
     def restore(self, discovered: KnownInvalidations, *, needs_rebuild: bool) -> None:
         """Restores the discovered invalidations from a checkpoint."""
         self.discovered = discovered
         self.needs_rebuild = needs_rebuild
-        self._put_all(discovered)
+        self._load_invalidations(discovered)
 
-    def take(self, aspect: Aspect, body: Any) -> None:
+    def add_invalidation(self, aspect: Aspect, body: Any) -> None:
         """Adds a record of one of the `INVALIDATING_ASPECTS`, and requests a rebuild if it affects applied events."""
         raw = body.SerializeToString(deterministic=True)
         self.discovered.add(aspect, raw)
         if aspect == KEY_SUCCESSION:
-            self._keys.succeed(body)
-        if raw not in self.preloaded.facts.get(aspect, ()):
-            self._put(aspect, body)
+            self._keys.add_successor(body)
+        if raw not in self.preloaded.records.get(aspect, ()):
+            self._load_record(aspect, body)
             self.needs_rebuild = self.needs_rebuild or self._has_invalid_events(body.controller)
 
     def truncate(self, truncations: Iterable[Truncation]) -> None:
@@ -110,7 +110,7 @@ class ValidityChecker:
                 self.needs_rebuild = True
                 self.truncated_late.add(truncation.stream)
 
-    def masked(
+    def find_masked_writes(
         self, stream: StreamId, merged: Siblings, siblings: Siblings
     ) -> Iterator[MaskedWrite]:
         """Yields the local writes that a merge wrongly treated as superseded after a truncation.
@@ -128,7 +128,7 @@ class ValidityChecker:
                     continue
                 seen_sequence = dict(other.context).get(write.origin, 0)
                 others = [s for s in siblings if s is not other]
-                for truncation in self.truncations.replacing(
+                for truncation in self.truncations.find_covering(
                     local_stream, write.sequence, seen_sequence
                 ):
                     if self._may_have_seen(truncation, local_stream, write, other, others):
@@ -150,8 +150,8 @@ class ValidityChecker:
         `others`.
         """
         other_stream = local_stream._replace(origin=other.origin)
-        other_offset = self._streams[other_stream].index.offset_holding(other.sequence)
-        replacement_offset = self._streams[local_stream].index.offset_holding(replacement.sequence)
+        other_offset = self._streams[other_stream].index.require_offset(other.sequence)
+        replacement_offset = self._streams[local_stream].index.require_offset(replacement.sequence)
         # A truncation takes effect after the runs in its own commit.
         arrived_earlier = other_offset <= truncation.offset or other_offset < replacement_offset
         # If the other stream was also truncated, it may have arrived together with the replacement.
@@ -164,24 +164,26 @@ class ValidityChecker:
         """Whether a completed replay depends only on the log's contents, so that no further replay is needed."""
         return not self.needs_rebuild and self.discovered.covers(self.preloaded)
 
-    def to_preload(self) -> KnownInvalidations:
+    def invalidations_to_preload(self) -> KnownInvalidations:
         """Returns the invalidations to preload for the next replay, if the state is not final.
 
         If the records or truncations have changed, contradicted streams are omitted so that they are re-evaluated.
         """
         is_unchanged = (
-            self.discovered.facts == self.preloaded.facts
+            self.discovered.records == self.preloaded.records
             and self.discovered.truncations == self.preloaded.truncations
         )
         contradicted = self.discovered.contradicted if is_unchanged else set()
-        return KnownInvalidations(self.discovered.facts, contradicted, self.discovered.truncations)
+        return KnownInvalidations(
+            self.discovered.records, contradicted, self.discovered.truncations
+        )
 
     # Stream limits.
 
     def limit(self, stream: StreamId) -> StreamLimit | None:
         """Returns the stream's last valid event, or None if the stream is unrestricted."""
-        restrictions, is_within = self.bounds, self._authority.is_within
-        if not restrictions.concern(stream) or self._authority.path_of(stream.domain) is not None:
+        restrictions, is_within = self.restrictions, self._authority.is_within
+        if not restrictions.affects(stream) or self._authority.path_of(stream.domain) is not None:
             return restrictions.limit(stream, is_within)
         # The domain is not in the tree yet, so assume that it descends from the domains that its writer serves.
         # Revocations always apply to local events, which may have been written before the tree was known.
@@ -195,7 +197,7 @@ class ValidityChecker:
             ),
         )
 
-    def next_part(
+    def next_segment(
         self, stream: StreamId, stream_state: StreamState, run: ReceivedRun
     ) -> RunSegment:
         """Decides how to handle the next events of `run`, in a stream that has a revocation or decisions."""
@@ -211,15 +213,17 @@ class ValidityChecker:
             is_certified = (
                 stream_state.chain_hash_at(limit.last, limit.chain_hash) == limit.chain_hash
             )
-        decision = self._decision_on(stream, stream_state, next_sequence)
+        decision = self._find_decision(stream, stream_state, next_sequence)
         if decision is not None and decision.discards:
             if stream_state.chain_hash_at(decision.last, decision.chain_hash) is None:
                 return RunSegment(reason="DECISION_AHEAD")
             return RunSegment(min(end, decision.last), skipped=True)
         if decision is not None:
-            return RunSegment(min(end, decision.last), vouched=True)
-        boundaries = [d.first - 1 for d in self.bounds.decisions(stream) if d.first > next_sequence]
-        return RunSegment(min([end, *boundaries]), vouched=is_certified)
+            return RunSegment(min(end, decision.last), is_certified=True)
+        boundaries = [
+            d.first - 1 for d in self.restrictions.decisions(stream) if d.first > next_sequence
+        ]
+        return RunSegment(min([end, *boundaries]), is_certified=is_certified)
 
     def _check_limit(
         self, stream: StreamId, stream_state: StreamState, run: ReceivedRun, limit: StreamLimit
@@ -233,20 +237,20 @@ class ValidityChecker:
         if limit.chain_hash and run.seal.sequence >= limit.last:
             local_hash = stream_state.chain_hash_at(limit.last, limit.chain_hash)
             if local_hash is not None and local_hash != limit.chain_hash:
-                self.bounds.contradict(stream)
+                self.restrictions.mark_contradicted(stream)
                 self.discovered.contradicted.add(stream)
                 self.needs_rebuild = self.needs_rebuild or stream_state.applied > 0
                 return CHAIN_CONFLICT
         return ""
 
-    def _decision_on(
+    def _find_decision(
         self, stream: StreamId, stream_state: StreamState, sequence: int
     ) -> RangeDecision | None:
         """Returns the decision that covers an event and matches the stream's chain hash, or None.
 
         A discard is also returned if the hash cannot be checked yet.
         """
-        for decision in self.bounds.decisions(stream):
+        for decision in self.restrictions.decisions(stream):
             if decision.first <= sequence <= decision.last:
                 local_hash = stream_state.chain_hash_at(decision.last, decision.chain_hash)
                 if local_hash == decision.chain_hash or (local_hash is None and decision.discards):
@@ -255,22 +259,22 @@ class ValidityChecker:
 
     # Invalidated events.
 
-    def _put_all(self, invalidations: KnownInvalidations) -> None:
+    def _load_invalidations(self, invalidations: KnownInvalidations) -> None:
         self.truncations.add(invalidations.truncations)
         for aspect in INVALIDATING_ASPECTS:
             for body in invalidations.bodies(aspect):
-                self._put(aspect, body)
+                self._load_record(aspect, body)
         for stream in invalidations.contradicted:
-            self.bounds.contradict(stream)
+            self.restrictions.mark_contradicted(stream)
 
-    def _put(self, aspect: Aspect, body: Any) -> None:
+    def _load_record(self, aspect: Aspect, body: Any) -> None:
         if aspect == KEY_SUCCESSION:
-            self._keys.end(body)
+            self._keys.retire_old_key(body)
         elif aspect == aspects.STREAM_SEALED:
-            self.bounds.seal(body)
-            self._keys.seal(body.controller, body.domain, body.incarnation)
+            self.restrictions.add_revocation(body)
+            self._keys.add_revocation(body.controller, body.domain, body.incarnation)
         else:
-            self.bounds.decide(body)
+            self.restrictions.add_decision(body)
 
     def _has_invalid_events(self, controller: str) -> bool:
         """Returns whether any applied event from `controller` has become invalid."""
@@ -284,7 +288,10 @@ class ValidityChecker:
         limit = self.limit(stream)
         if limit is not None and (
             stream_state.applied > limit.last
-            or (limit.chain_hash and not stream_state.is_at(limit.last, limit.chain_hash))
+            or (
+                limit.chain_hash
+                and not stream_state.is_consistent_with(limit.last, limit.chain_hash)
+            )
         ):
             return True
         if any(
@@ -294,7 +301,7 @@ class ValidityChecker:
             # Only the last event's hash is in memory. Checking an earlier event requires a replay.
             and stream_state.chain_hash_at(decision.last, decision.chain_hash)
             in (None, decision.chain_hash)
-            for decision in self.bounds.decisions(stream)
+            for decision in self.restrictions.decisions(stream)
         ):
             return True
         return stream.origin.controller != self._controller and any(

@@ -88,33 +88,33 @@ class AppliedCommit:
     _groups: _KeyGroups | None = field(default=None, init=False, repr=False)
 
     @overload
-    def of(self, aspect: Aspect[B], /) -> list[Key[B]]: ...
+    def keys_for(self, aspect: Aspect[B], /) -> list[Key[B]]: ...
 
     @overload
-    def of(self, *aspects: Aspect) -> list[Key]: ...
+    def keys_for(self, *aspects: Aspect) -> list[Key]: ...
 
-    def of(self, *aspects: Aspect) -> list[Key]:
+    def keys_for(self, *aspects: Aspect) -> list[Key]:
         """Returns the changed keys that have one of the given aspects."""
-        by_aspect = self._grouped().by_aspect
+        by_aspect = self._group_keys().by_aspect
         return [key for aspect in aspects for key in by_aspect.get(aspect, ())]
 
     def nodes(self, without: Container[Aspect] = ()) -> list[str]:
         """Returns the subjects of changed nodes, ignoring the aspects in `without`. May contain duplicates."""
         node_subjects: list[str] = []
-        for aspect, subjects in self._grouped().nodes.items():
+        for aspect, subjects in self._group_keys().nodes.items():
             if aspect not in without:
                 node_subjects += subjects
         return node_subjects
 
     def nodes_with(self, aspect: Aspect) -> list[str]:
         """Returns the subjects of the nodes for which `aspect` changed. Do not modify the result."""
-        return self._grouped().nodes.get(aspect, [])
+        return self._group_keys().nodes.get(aspect, [])
 
-    def except_nodes(self) -> list[Key]:
+    def non_node_keys(self) -> list[Key]:
         """Returns the changed keys whose subject is not a node. Do not modify the result."""
-        return self._grouped().others
+        return self._group_keys().others
 
-    def _grouped(self) -> _KeyGroups:
+    def _group_keys(self) -> _KeyGroups:
         """Groups the keys by aspect, caching the result for all subscribers. Large commits are mostly node keys."""
         if self._groups is None:
             by_aspect, nodes, others = self._groups = _KeyGroups(

@@ -96,7 +96,9 @@ class AuditGapFinder:
         writes = self._unmatched[stream.origin.controller, event.audit_stamp]
         writes[stream.domain, event.subject] = _AuditedWrite(
             hlc_to_ms(
-                stream_state.index.made_at(stream_state.index.run_of(sequence), event.audit_stamp)
+                stream_state.index.clamp_timestamp(
+                    stream_state.index.find_run(sequence), event.audit_stamp
+                )
             ),
             stream.domain,
             stream.origin,

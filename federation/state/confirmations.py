@@ -18,22 +18,22 @@ class Confirmations:
 
     def __init__(self) -> None:
         #: Last event of each stream that the master-of-record has confirmed.
-        self.reached: dict[StreamId, int] = {}
+        self.confirmed_sequences: dict[StreamId, int] = {}
         #: For each stream, the keys with unconfirmed writes and the sequence number of each key's latest write.
-        self.waiting: dict[StreamId, dict[Key, int]] = {}
+        self.unconfirmed: dict[StreamId, dict[Key, int]] = {}
         #: Incremented on every change, so that checkpoints can skip unchanged data.
-        self.changes = 0
+        self.change_count = 0
 
     def is_confirmed(self, domain: str, write: Write) -> bool:
         """Returns whether the master-of-record has confirmed an autonomous write."""
         stream = own_stream(domain, write.origin, write.aspect)
-        return write.sequence <= self.reached.get(stream, 0)
+        return write.sequence <= self.confirmed_sequences.get(stream, 0)
 
     def record_unconfirmed(self, stream: StreamId, key: Key, write: Write) -> None:
         """Tracks an applied autonomous write until it is confirmed."""
-        if write.sequence > self.reached.get(stream, 0):
-            self.waiting.setdefault(stream, {})[key] = write.sequence
-            self.changes += 1
+        if write.sequence > self.confirmed_sequences.get(stream, 0):
+            self.unconfirmed.setdefault(stream, {})[key] = write.sequence
+            self.change_count += 1
 
     def record_confirmation(self, domain: str, confirmation: facts_pb2.Confirmation) -> list[Key]:
         """Applies a confirmation written in a domain. Returns the keys that are now confirmed."""
@@ -44,14 +44,16 @@ class Confirmations:
             Origin(confirmation.controller, confirmation.incarnation),
             Lane(confirmation.lane),
         )
-        self.reached[stream] = max(confirmation.sequence, self.reached.get(stream, 0))
-        self.changes += 1
-        unconfirmed = self.waiting.pop(stream, {})
+        self.confirmed_sequences[stream] = max(
+            confirmation.sequence, self.confirmed_sequences.get(stream, 0)
+        )
+        self.change_count += 1
+        unconfirmed = self.unconfirmed.pop(stream, {})
         remaining = {
             key: sequence
             for key, sequence in unconfirmed.items()
             if sequence > confirmation.sequence
         }
         if remaining:
-            self.waiting[stream] = remaining
+            self.unconfirmed[stream] = remaining
         return [key for key in unconfirmed if key not in remaining]

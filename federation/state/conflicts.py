@@ -41,19 +41,19 @@ class UnrecordedConflict:
     dots: tuple[Dot, ...]
     siblings: dict[Dot, Write] = field(default_factory=dict)
     #: Values that were superseded locally before the conflict was detected, so their content is unavailable.
-    gone: set[Dot] = field(default_factory=set)
+    unavailable: set[Dot] = field(default_factory=set)
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether every conflicting value has either arrived or is known to be unavailable."""
-        return len(self.siblings) + len(self.gone - self.siblings.keys()) == len(self.dots)
+        return len(self.siblings) + len(self.unavailable - self.siblings.keys()) == len(self.dots)
 
 
 class ConflictLedger:
     """The recorded and unrecorded conflicts, by conflict ID."""
 
     def __init__(self) -> None:
-        self.due: dict[str, UnrecordedConflict] = {}
+        self.unrecorded: dict[str, UnrecordedConflict] = {}
         #: The conflicting key and the record's event, by conflict ID, oldest first.
         self.recorded: dict[str, tuple[Key, Write]] = {}
         #: The conflict ID of each key that currently has conflicting values.
@@ -61,7 +61,7 @@ class ConflictLedger:
         #: Total number of conflict records applied.
         self.records_seen = 0
         self._awaited: dict[tuple[Key, Dot], set[str]] = {}
-        self._due_of_key: dict[Key, set[str]] = {}
+        self._unrecorded_by_key: dict[Key, set[str]] = {}
         self._recorded_dots: dict[Key, list[frozenset[Dot]]] = {}
 
     def record_concurrent(self, key: Key, concurrent: Siblings) -> None:
@@ -72,7 +72,7 @@ class ConflictLedger:
         by_dot = {write.dot: write for write in concurrent}
         conflict_id = compute_conflict_id(key, tuple(by_dot))
         self.open_keys[key] = conflict_id
-        conflict = self._due(key, conflict_id, tuple(by_dot))
+        conflict = self._get_or_create(key, conflict_id, tuple(by_dot))
         if conflict is not None:
             conflict.siblings.update(by_dot)
 
@@ -85,9 +85,9 @@ class ConflictLedger:
         locally.
         """
         conflict_id = compute_conflict_id(key, write.resolves)
-        if conflict_id in self.due:
+        if conflict_id in self.unrecorded:
             return
-        conflict = self._due(key, conflict_id, write.resolves)
+        conflict = self._get_or_create(key, conflict_id, write.resolves)
         if conflict is None:
             return
         for sibling in siblings:
@@ -97,17 +97,17 @@ class ConflictLedger:
             if dot in conflict.siblings:
                 continue
             if was_applied(key, dot):
-                conflict.gone.add(dot)
+                conflict.unavailable.add(dot)
             else:
                 self._awaited.setdefault((key, dot), set()).add(conflict_id)
 
     def record_superseded(self, key: Key, write: Write) -> None:
         """Passes a write that was superseded on arrival to any unrecorded conflicts that are waiting for it."""
         for conflict_id in self._awaited.pop((key, write.dot), ()):
-            if conflict_id in self.due:
-                self.due[conflict_id].siblings[write.dot] = write
+            if conflict_id in self.unrecorded:
+                self.unrecorded[conflict_id].siblings[write.dot] = write
 
-    def take_record(self, write: Write) -> None:
+    def add_record_event(self, write: Write) -> None:
         """Decodes a conflict record event and passes it to `add_record`."""
         record = write.body_as(CONFLICT)
         key = Key(record.domain, record.subject, aspect_by_name(record.aspect))
@@ -128,40 +128,42 @@ class ConflictLedger:
         self.records_seen += 1
         recorded_dots = frozenset(dots)
         self._recorded_dots.setdefault(key, []).append(recorded_dots)
-        for unrecorded_id in list(self._due_of_key.get(key, ())):
+        for unrecorded_id in list(self._unrecorded_by_key.get(key, ())):
             if unrecorded_id == conflict_id or recorded_dots.issuperset(
-                self.due[unrecorded_id].dots
+                self.unrecorded[unrecorded_id].dots
             ):
-                self._settle(self.due[unrecorded_id])
+                self._remove_unrecorded(self.unrecorded[unrecorded_id])
 
-    def restore_due(self, conflict: UnrecordedConflict) -> None:
+    def restore_unrecorded(self, conflict: UnrecordedConflict) -> None:
         """Restores an unrecorded conflict from a checkpoint."""
-        self.due[conflict.conflict_id] = conflict
-        self._due_of_key.setdefault(conflict.key, set()).add(conflict.conflict_id)
+        self.unrecorded[conflict.conflict_id] = conflict
+        self._unrecorded_by_key.setdefault(conflict.key, set()).add(conflict.conflict_id)
         for dot in conflict.dots:
-            if dot not in conflict.siblings and dot not in conflict.gone:
+            if dot not in conflict.siblings and dot not in conflict.unavailable:
                 self._awaited.setdefault((conflict.key, dot), set()).add(conflict.conflict_id)
 
-    def _due(self, key: Key, conflict_id: str, dots: Collection[Dot]) -> UnrecordedConflict | None:
+    def _get_or_create(
+        self, key: Key, conflict_id: str, dots: Collection[Dot]
+    ) -> UnrecordedConflict | None:
         """Gets or creates the unrecorded conflict between `dots`. Returns None if a record already covers them."""
         if conflict_id in self.recorded or any(
             recorded_dots.issuperset(dots) for recorded_dots in self._recorded_dots.get(key, ())
         ):
             return None
-        conflict = self.due.get(conflict_id)
+        conflict = self.unrecorded.get(conflict_id)
         if conflict is None:
-            conflict = self.due[conflict_id] = UnrecordedConflict(
+            conflict = self.unrecorded[conflict_id] = UnrecordedConflict(
                 key, conflict_id, tuple(sorted(dots))
             )
-            self._due_of_key.setdefault(key, set()).add(conflict_id)
+            self._unrecorded_by_key.setdefault(key, set()).add(conflict_id)
         return conflict
 
-    def _settle(self, conflict: UnrecordedConflict) -> None:
-        del self.due[conflict.conflict_id]
-        key_conflict_ids = self._due_of_key[conflict.key]
+    def _remove_unrecorded(self, conflict: UnrecordedConflict) -> None:
+        del self.unrecorded[conflict.conflict_id]
+        key_conflict_ids = self._unrecorded_by_key[conflict.key]
         key_conflict_ids.discard(conflict.conflict_id)
         if not key_conflict_ids:
-            del self._due_of_key[conflict.key]
+            del self._unrecorded_by_key[conflict.key]
         for dot in conflict.dots:
             waiting_ids = self._awaited.get((conflict.key, dot))
             if waiting_ids is not None:
@@ -169,9 +171,9 @@ class ConflictLedger:
                 if not waiting_ids:
                     del self._awaited[(conflict.key, dot)]
 
-    def records_due(self) -> list[UnrecordedConflict]:
+    def ready_to_record(self) -> list[UnrecordedConflict]:
         """Returns the unrecorded conflicts that are no longer waiting for values."""
-        return [conflict for conflict in self.due.values() if conflict.complete]
+        return [conflict for conflict in self.unrecorded.values() if conflict.is_complete]
 
 
 def conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts_pb2.RecordedValue]:

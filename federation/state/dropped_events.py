@@ -49,7 +49,7 @@ class DroppedEvents:
         #: The missing events of each domain, in the order dropped. A domain's entry remains when it becomes empty.
         self.missing: dict[str, dict[EventIdentity, None]] = {}
         #: Incremented on every change, so that checkpoints can skip unchanged data.
-        self.changes = 0
+        self.change_count = 0
 
     def add(self, domain: str, writes: Iterable[Write | None]) -> None:
         """Starts tracking events that a truncation has dropped."""
@@ -60,7 +60,7 @@ class DroppedEvents:
             missing[_event_identity(write)] = None
             if len(missing) > MAX_TRACKED_EVENTS:
                 del missing[next(iter(missing))]
-        self.changes += 1
+        self.change_count += 1
 
     def record_applied(self, domain: str, writes: Iterable[Write | None]) -> None:
         """Stops tracking any dropped events that have reappeared in `writes`."""
@@ -68,9 +68,9 @@ class DroppedEvents:
         if missing:
             for identity in missing.keys() & map(_event_identity, filter(None, writes)):
                 del missing[identity]
-                self.changes += 1
+                self.change_count += 1
 
-    def record(self, domain: str) -> facts_pb2.DroppedEvents:
+    def build_record(self, domain: str) -> facts_pb2.DroppedEvents:
         """Builds a domain's record, listing up to `MAX_LISTED_EVENTS`: desired-state writes first, then the newest."""
         missing = self.missing[domain]
         listed_events = heapq.nlargest(
@@ -78,7 +78,7 @@ class DroppedEvents:
         )
         return _to_message(domain, len(missing), listed_events)
 
-    def stored(self) -> bytes:
+    def serialize(self) -> bytes:
         """Serializes all missing events for a checkpoint."""
         domains = [
             _to_message(domain, len(events), events) for domain, events in self.missing.items()

@@ -51,7 +51,7 @@ def moves_in_domain(state: FederationState, domain: str) -> Iterator[DomainMove]
     """
     for subject in state.subjects_of(domain, COLLECTION):
         for write in state.siblings(Key(domain, subject, DOMAIN_MOVE)):
-            move = write.body()
+            move = write.iter_body()
             participants = (move.source, move.parent, move.successor)
             known_participants = (
                 participant
@@ -144,10 +144,10 @@ def is_before_cutoff(move: DomainMove | None, write: Write) -> bool:
 
 def read_reply(state: FederationState, move: DomainMove, domain: str) -> MoveReply:
     """Returns the reply to a move from the controller of `domain`, or an empty message if it has not replied."""
-    controller = next(iter(state.authority.controllers_above(domain)), "")
+    controller = next(iter(state.authority.controllers_on_path(domain)), "")
     for write in state.siblings(reply_key(domain, move)):
-        if write.origin.controller == controller and write.body().order_id == move.order_id:
-            return write.body()
+        if write.origin.controller == controller and write.iter_body().order_id == move.order_id:
+            return write.iter_body()
     return MoveReply()
 
 

@@ -56,7 +56,7 @@ def merge_plain(
         return
     domain, origin, _ = stream
     term, last_applied = state.authority.term_of(domain), state.streams[stream].applied
-    get_aspects, changed_keys = state.table.aspects_to_change, applied.keys
+    get_aspects, changed_keys = state.table.mutable_aspects, applied.keys
     values: Siblings
     for write in writes:
         _, sequence, _, subject, aspect, _, seen_term, request, _, unconfirmed, resolves, raw, _ = (
@@ -94,4 +94,4 @@ def merge_plain(
         if aspect in TRANSITION_ASPECTS:
             applied.transitions.append((as_key((domain, subject, aspect)), write))
         if request:
-            state.requests.note(stream, write, applied.offset)
+            state.requests.add(stream, write, applied.offset)

@@ -85,26 +85,26 @@ class RunApplier:
         last = run.seal.sequence
         base_sequence = last - len(run.writes)
         term_of = self.authority.term_of
-        is_restricted = self.validity.bounds.concern(stream)
+        is_restricted = self.validity.restrictions.affects(stream)
         while (applied_count := state.applied - base_sequence) < len(run.writes):
             end, is_certified = last, False
             if is_restricted:
-                segment = self.validity.next_part(stream, state, run)
+                segment = self.validity.next_segment(stream, state, run)
                 if segment.reason:
                     return segment.reason
                 if segment.skipped:
                     state.skip_to(segment.last)
                     continue
-                end, is_certified = segment.last, segment.vouched
+                end, is_certified = segment.last, segment.is_certified
             if is_certified:
-                state.note_key("")
+                state.record_signing_key("")
             elif not is_local and (reason := self._check_signer(stream, state, run, applied_count)):
                 key_id = find_anchor_key(
                     stream, run.seal, run.writes[applied_count:], self.keys, self.authority
                 )
                 if not key_id:
                     return reason
-                state.note_key(key_id)
+                state.record_signing_key(key_id)
                 end = state.applied + 1
             writes = filter(None, run.writes[applied_count : end - base_sequence])
             for write in merges.plain(stream, writes, applied):
@@ -134,5 +134,5 @@ class RunApplier:
             verified=run.verified,
         )
         if not reason:
-            state.note_key(run.seal.key_id)
+            state.record_signing_key(run.seal.key_id)
         return reason

@@ -48,13 +48,13 @@ class IdempotencyCache:
     """The outcomes of the most recent requests, by principal and request ID. Each entry uses about 200 bytes."""
 
     def __init__(self, capacity: int = MAX_CACHED_REQUESTS) -> None:
-        self._bound = capacity
+        self._capacity = capacity
         self._outcomes: dict[bytes, bytes] = {}
         self._order: deque[bytes] = deque()
-        self._places: list[_Location] = []
-        self._numbers: dict[_Location, int] = {}
+        self._locations: list[_Location] = []
+        self._location_indexes: dict[_Location, int] = {}
         #: Total number of evicted entries.
-        self.forgotten = 0
+        self.evicted_count = 0
 
     def __len__(self) -> int:
         return len(self._outcomes)
@@ -68,14 +68,14 @@ class IdempotencyCache:
         if not request_id:
             return None
         packed = self._outcomes.get(_cache_key(*request))
-        return self.unpacked(packed) if packed is not None else None
+        return self.unpack(packed) if packed is not None else None
 
-    def earlier(self, request: tuple[str, str]) -> bytes | None:
+    def get_digest(self, request: tuple[str, str]) -> bytes | None:
         """Like `get`, but returns only the request digest, for comparison with a retry."""
         outcome = self.get(request)
         return outcome.request_digest if outcome else None
 
-    def note(self, stream: StreamId, write: Write, offset: int) -> None:
+    def add(self, stream: StreamId, write: Write, offset: int) -> None:
         """Caches a write from the commit at `offset` as its request's outcome, unless the request is already cached."""
         digest = _cache_key(write.principal, write.request_id)
         if digest not in self._outcomes:
@@ -84,36 +84,36 @@ class IdempotencyCache:
                 (write.subject, write.aspect, stream, write.sequence, offset, write.request_digest),
             )
 
-    def packed(self, count: int) -> list[tuple[bytes, bytes]]:
+    def newest_entries(self, count: int) -> list[tuple[bytes, bytes]]:
         """Returns digests and packed outcomes of the `count` newest requests, oldest first."""
         outcomes = self._outcomes
         return [(d, outcomes[d]) for d in [*islice(reversed(self._order), count)][::-1]]
 
     @property
-    def seen(self) -> int:
+    def total_count(self) -> int:
         """The total number of requests added, including evicted ones."""
-        return self.forgotten + len(self._order)
+        return self.evicted_count + len(self._order)
 
     def restore(self, digest: bytes, outcome: tuple[str, str, StreamId, int, int, bytes]) -> None:
         """Inserts an entry, given the fields of its `RequestOutcome`. Entries must be inserted oldest first."""
         subject, aspect, stream, sequence, offset, content_digest = outcome
         location = (stream, aspect)
-        location_index = self._numbers.get(location)
+        location_index = self._location_indexes.get(location)
         if location_index is None:
-            location_index = self._numbers[location] = len(self._places)
-            self._places.append(location)
+            location_index = self._location_indexes[location] = len(self._locations)
+            self._locations.append(location)
         self._outcomes[digest] = (
             _HEADER.pack(sequence, offset, location_index, content_digest) + subject.encode()
         )
         self._order.append(digest)
-        if len(self._order) > self._bound:
+        if len(self._order) > self._capacity:
             del self._outcomes[self._order.popleft()]
-            self.forgotten += 1
+            self.evicted_count += 1
 
-    def unpacked(self, packed: bytes) -> RequestOutcome:
+    def unpack(self, packed: bytes) -> RequestOutcome:
         """Decodes a packed outcome. Safe to call from any thread."""
         sequence, offset, location_index, content_digest = _HEADER.unpack_from(packed)
-        stream, aspect = self._places[location_index]
+        stream, aspect = self._locations[location_index]
         subject = packed[_HEADER.size :].decode()
         return RequestOutcome(subject, aspect, stream, sequence, offset, content_digest)
 

@@ -34,7 +34,7 @@ def domains_retired_after(state: FederationState, time_ms: int) -> list[str]:
     def was_already_retired(domain: str) -> bool:
         for write in state.siblings(retirement_key(domain)):
             index = state.streams[StreamId(domain, write.origin, Lane.CONTROL)].index
-            if (index.time_ms_of(write.sequence) or 0) <= time_ms:
+            if (index.commit_time_ms(write.sequence) or 0) <= time_ms:
                 return True
         return False
 
@@ -59,7 +59,7 @@ def retirement_message(state: FederationState, domain: str) -> str:
 def _format_received(state: FederationState, domain: str) -> str:
     table = state.authority
     arrivals_ms = (
-        stream_state.index.time_ms_of(stream_state.received) or 0
+        stream_state.index.commit_time_ms(stream_state.received) or 0
         for stream, stream_state in state.streams.items()
         if table.is_within(table.domain_served_by(stream.origin.controller) or "", domain)
     )

@@ -21,7 +21,7 @@ class StateScan:
 
     def __init__(self, state: FederationState, ahead: Iterable[str] = ()) -> None:
         self.state = state
-        self._ahead = state.table.peek_all(ahead)
+        self._prefetched = state.table.peek_all(ahead)
         self._domain = self._subject = ""
         self._aspects: Aspects = {}
 
@@ -32,10 +32,10 @@ class StateScan:
 
     def aspects(self, domain: str, subject: str) -> Aspects:
         """Returns a subject's aspects, or an empty dict if the subject is unknown. Do not modify the result."""
-        aspects = self.state.table.hot(domain, subject)
+        aspects = self.state.table.get_if_hot(domain, subject)
         if aspects is None:
             if subject != self._subject or domain != self._domain:
-                prefetched = self._ahead.get((domain, subject))
+                prefetched = self._prefetched.get((domain, subject))
                 self._aspects = (
                     self.state.table.peek(domain, subject) if prefetched is None else prefetched
                 )

@@ -117,17 +117,17 @@ class FederationState:
         self.control_offsets = array("Q")
         self.evidence = RejectedRuns()
         #: Local events that a fork repair dropped and that must be reappended.
-        self.reappending = ReappendQueue()
+        self.reappend_queue = ReappendQueue()
         self.dropped = DroppedEvents()
         #: For each domain, the timestamp of the authority record that started the master-of-record's tenure.
         self.term_start_stamps: dict[str, int] = {}
         #: True if a newly applied control record may have unblocked a stream.
-        self._recheck = False
+        self._needs_recheck = False
         #: Detects events that have been invalidated retroactively.
         self.validity = ValidityChecker(controller, self.keys, self.authority, self.streams)
-        self._progress = RunApplier(controller, self.keys, self.authority, self.validity)
+        self._applier = RunApplier(controller, self.keys, self.authority, self.validity)
         #: Streams to recheck whenever control records change.
-        self.blocked = self._progress.blocked
+        self.blocked = self._applier.blocked
         if known_invalidations is not None:
             self.validity.preload(known_invalidations)
 
@@ -176,7 +176,11 @@ class FederationState:
         for lane in (Lane.CONTROL, Lane.STATE, Lane.TELEMETRY):
             lane_stream = StreamId(stream.domain, stream.origin, lane)
             stream_state = self.streams.get(lane_stream)
-            last = stream_state.index.last_at(offset) if stream_state is not None else None
+            last = (
+                stream_state.index.last_sequence_in_commit(offset)
+                if stream_state is not None
+                else None
+            )
             if last is not None:
                 positions.append((lane_stream, last))
         return tuple(positions)
@@ -196,7 +200,10 @@ class FederationState:
             if truncation.stream.origin.controller == self.controller
         ]
         return max(
-            [self.validity.bounds.sealed_incarnation(self.controller), *truncated_incarnations]
+            [
+                self.validity.restrictions.revoked_incarnation(self.controller),
+                *truncated_incarnations,
+            ]
         )
 
     def own_incarnation(self) -> int:
@@ -223,14 +230,14 @@ class FederationState:
         """Returns the subjects of one kind ("nodes", "policies", …) that were ever written in a domain."""
         return iter(self.table.subjects.get((domain, kind), ()))
 
-    def subjects_everywhere(self, kind: str) -> Iterator[tuple[str, str]]:
+    def subjects_in_all_domains(self, kind: str) -> Iterator[tuple[str, str]]:
         """Yields (domain, subject) for every subject of one kind, across all domains."""
         for (domain, subject_kind), subjects in list(self.table.subjects.items()):
             if subject_kind == kind:
                 for subject in subjects:
                     yield domain, subject
 
-    def take_over(self, other: FederationState) -> None:
+    def replace_with(self, other: FederationState) -> None:
         """Replaces this state in place with another state of the same controller. Do not use `other` afterwards."""
         vars(self).update(vars(other))
 
@@ -255,7 +262,7 @@ class FederationState:
             )
         applied = AppliedCommit(offset)
         if commit.clock < self.clock:
-            self.timestamp_caps.note_clock_set_back(self.own_streams(), commit)
+            self.timestamp_caps.handle_clock_regression(self.own_streams(), commit)
         self.clock = commit.clock
         truncations, truncated_late = self.validity.truncations, self.validity.truncated_late
         for run, dropped_by in truncations.runs(commit):
@@ -264,7 +271,7 @@ class FederationState:
                 continue
             if dropped_by is not None:
                 if stream.origin.controller == self.controller:
-                    self.reappending.dropped(offset, dropped_by)
+                    self.reappend_queue.record_dropped(offset, dropped_by)
                 else:
                     self.dropped.add(stream.domain, decode_run(self.decoder, stream, run).writes)
                 continue
@@ -274,24 +281,24 @@ class FederationState:
             self._append_run(stream, run, received_run, commit, applied)
         for rejected in commit.quarantined:
             stream = stream_from_message(rejected.run.stream)
-            decisions = self.validity.bounds.decisions(stream)
-            self.evidence.keep(stream, rejected, offset, commit.time_ms, decisions)
+            decisions = self.validity.restrictions.decisions(stream)
+            self.evidence.add(stream, rejected, offset, commit.time_ms, decisions)
             applied.quarantined.append((stream, rejected.reason))
         if commit.HasField("repair"):
-            self._repair(commit, applied)
+            self._apply_repair(commit, applied)
         applied.keys = list(dict.fromkeys(applied.keys))
         self.next_offset = offset + 1
         return applied
 
-    def _repair(self, commit: event_pb2.Commit, applied: AppliedCommit) -> None:
+    def _apply_repair(self, commit: event_pb2.Commit, applied: AppliedCommit) -> None:
         repair = commit.repair
         if repair.truncations:
             self.validity.truncate(parse_truncations(commit))
-            self.reappending.truncated(commit.offset)
+            self.reappend_queue.start(commit.offset)
             applied.authority_changed = True
         if repair.HasField("reappended"):
-            self.reappending.done(repair.reappended.offset, repair.reappended.events)
-            applied.authority_changed |= not self.reappending
+            self.reappend_queue.record_progress(repair.reappended.offset, repair.reappended.events)
+            applied.authority_changed |= not self.reappend_queue
 
     def _append_run(
         self,
@@ -315,16 +322,16 @@ class FederationState:
         state.chain_hash = run.seal.chain_hash
         last_write = received_run.writes[-1]
         stamp = last_write.stamp if last_write is not None else run.removed_stamp
-        state.index.add(state.received, offset, commit.time_ms, received_run.kinds(), stamp)
-        if self.validity.bounds.concern(stream):
+        state.index.add(state.received, offset, commit.time_ms, received_run.count_by_kind(), stamp)
+        if self.validity.restrictions.affects(stream):
             received_run = received_run.with_events(run.events, previous_hash)
         state.waiting.append(received_run)
         if stream.origin.controller == self.controller:
-            self.timestamp_caps.note_copies(
+            self.timestamp_caps.track_future_copies(
                 stream, run.seal.chain_hash, received_run.writes, commit
             )
         else:
-            self.timestamp_caps.note_ahead(
+            self.timestamp_caps.track_future_events(
                 stream, run.seal.chain_hash, received_run.writes, commit.time_ms, commit.clock
             )
             self.dropped.record_applied(stream.domain, received_run.writes)
@@ -333,13 +340,13 @@ class FederationState:
         if stream.lane is Lane.CONTROL and not (control_offsets and control_offsets[-1] == offset):
             control_offsets.append(offset)
         merges = MergeFunctions(self._merge_plain, self._merge)
-        self._progress.advance(stream, state, applied, merges)
+        self._applier.advance(stream, state, applied, merges)
         if state.waiting and state.waiting[-1] is received_run:
             state.waiting[-1] = received_run.with_events(run.events, previous_hash)
-        while self._recheck:
-            self._recheck = False
+        while self._needs_recheck:
+            self._needs_recheck = False
             for blocked in sorted(self.blocked, key=lambda s: (s.lane, s)):
-                self._progress.advance(blocked, self.streams[blocked], applied, merges)
+                self._applier.advance(blocked, self.streams[blocked], applied, merges)
 
     def _merge_plain(
         self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
@@ -361,19 +368,21 @@ class FederationState:
             # Track superseded writes too. A controller that has not received the superseding write is still waiting for
             # the confirmation.
             self.confirmations.record_unconfirmed(stream, key, write)
-        aspects = self.table.aspects_to_change(domain, subject)
+        aspects = self.table.mutable_aspects(domain, subject)
         previous = aspects.get(aspect)
         if self.validity.truncations and write.origin.controller == self.controller:
-            self.reappending.record_applied(key, write)
+            self.reappend_queue.record_applied(key, write)
         if previous is None:
             aspects[aspect] = (write,)
         else:
             siblings = merge(previous, write)
             if self.validity.truncations:
-                for masked in self.validity.masked(stream, (*previous, write), siblings):
-                    self.reappending.masked[key] = masked
+                for masked in self.validity.find_masked_writes(
+                    stream, (*previous, write), siblings
+                ):
+                    self.reappend_queue.masked[key] = masked
             if siblings is previous:
-                self._note_covered(stream, key, write, previous, applied)
+                self._handle_superseded_write(stream, key, write, previous, applied)
                 return
             aspects[aspect] = siblings
             if len(previous) > 1 or len(siblings) > 1:
@@ -382,25 +391,25 @@ class FederationState:
             self.conflicts.record_resolution(key, write, previous or (), self._is_applied)
         applied.keys.append(key)
         if write.request_id:
-            self.requests.note(stream, write, applied.offset)
+            self.requests.add(stream, write, applied.offset)
         if aspect.contested:
             if write.term < self.authority.term_of(domain):
-                self._note_superseded(key, write, applied)
+                self._report_late_write(key, write, applied)
             # A write cannot be concurrent with a deletion by the same origin.
             existence = aspects.get(EXISTENCE, ())
             has_other_writer = len(existence) > 1 or (
                 existence and existence[0].origin != write.origin
             )
             if has_other_writer or aspect == EXISTENCE:
-                self._note_lost_changes(key, aspects)
+                self._update_lost_changes(key, aspects)
         if stream.lane is Lane.CONTROL:
-            self._control(stream, key, write, applied)
+            self._apply_control_record(stream, key, write, applied)
         elif aspect == CONFLICT:
-            self.conflicts.take_record(write)
+            self.conflicts.add_record_event(write)
         elif aspect == CONFIRMATION:
-            applied.keys += self.confirmations.record_confirmation(stream.domain, write.body())
+            applied.keys += self.confirmations.record_confirmation(stream.domain, write.iter_body())
 
-    def _note_covered(
+    def _handle_superseded_write(
         self, stream: StreamId, key: Key, write: Write, siblings: Siblings, applied: AppliedCommit
     ) -> None:
         """Handles a write that is already superseded when it arrives.
@@ -411,11 +420,11 @@ class FederationState:
         if write.resolves:
             self.conflicts.record_resolution(key, write, siblings, self._is_applied)
         if write.request_id:
-            self.requests.note(stream, write, applied.offset)
+            self.requests.add(stream, write, applied.offset)
         if write.aspect in ACCUMULATING_ASPECTS:
-            self._control(stream, key, write, applied)
+            self._apply_control_record(stream, key, write, applied)
 
-    def _note_superseded(self, key: Key, write: Write, applied: AppliedCommit) -> None:
+    def _report_late_write(self, key: Key, write: Write, applied: AppliedCommit) -> None:
         """Reports `write` if a former master-of-record made it after the successor's tenure started.
 
         Writes made before the transfer are legitimate, however late they arrive.
@@ -427,7 +436,7 @@ class FederationState:
         if is_outranked and write.stamp > self.term_start_stamps.get(key.domain, 0):
             applied.superseded.append((key, write))
 
-    def _note_lost_changes(self, key: Key, aspects: Aspects) -> None:
+    def _update_lost_changes(self, key: Key, aspects: Aspects) -> None:
         if find_lost_values(aspects):
             self.lost_changes.add((key.domain, key.subject))
         else:
@@ -438,14 +447,16 @@ class FederationState:
         stream = self.streams.get(StreamId(key.domain, dot.origin, lane))
         return stream is not None and dot.sequence <= stream.applied
 
-    def _control(self, stream: StreamId, key: Key, write: Write, applied: AppliedCommit) -> None:
+    def _apply_control_record(
+        self, stream: StreamId, key: Key, write: Write, applied: AppliedCommit
+    ) -> None:
         """Applies a control record's side effects on authority, signing keys and validity.
 
         Blocked streams are rechecked only after the current run, because the record's own stream may be among them.
         """
         aspect = write.aspect
         if aspect == ADMISSION:
-            capped_stream = self.timestamp_caps.put(stream.domain, write.body())
+            capped_stream = self.timestamp_caps.put(stream.domain, write.iter_body())
             self._recheck_winners(capped_stream, applied)
             return
         if aspect == NAME_COLLISION:
@@ -455,31 +466,31 @@ class FederationState:
                 applied.keys.append(placement)
             return
         if aspect == AUTHORITY:
-            self._put_authority(key, applied)
+            self._update_authority(key, applied)
         elif aspect == RETIREMENT:
             # A retired controller only loses its uplink. It still treats its own domain as active.
             own_domain = self.authority.domain_served_by(self.controller) or ""
             if not self.authority.is_within(own_domain, key.domain):
                 self.authority.retire(key.domain)
         elif aspect == KEY_GRANT:
-            self.keys.put(write.body())
+            self.keys.add_grant(write.iter_body())
         elif aspect == GENESIS:
             adopt_genesis(write, stream, self.keys, self.authority)
         elif aspect == ROOT_SUCCESSION:
-            self.keys.roots.take(write.body())
+            self.keys.roots.add(write.iter_body())
         elif aspect in INVALIDATING_ASPECTS:
-            self._bound(stream, write)
+            self._apply_invalidation(stream, write)
         else:
             return
         applied.authority_changed = True
-        self._recheck = True
+        self._needs_recheck = True
 
-    def _bound(self, stream: StreamId, write: Write) -> None:
+    def _apply_invalidation(self, stream: StreamId, write: Write) -> None:
         """Applies a record of one of the `INVALIDATING_ASPECTS`.
 
         An unauthorized decision is ignored, even if this controller wrote it.
         """
-        aspect, body = write.aspect, write.body()
+        aspect, body = write.aspect, write.iter_body()
         # After a repair, this controller's decisions about a domain can precede the domain's declaration in the log.
         # They were checked when they were written, and must remain effective.
         precedes_domain = (
@@ -489,13 +500,13 @@ class FederationState:
         needs_check = aspect in BATCH_DECISION_ASPECTS and not precedes_domain
         if needs_check and check_granting_write(stream, write, self.keys, self.authority):
             return
-        self.validity.take(aspect, body)
+        self.validity.add_invalidation(aspect, body)
         if aspect == RUN_DECISION and body.decision == controller_pb2.BATCH_DECISION_DISCARD:
             self.evidence.discard(decision_stream(body), body.chain_hash)
 
-    def _put_authority(self, key: Key, applied: AppliedCommit) -> None:
+    def _update_authority(self, key: Key, applied: AppliedCommit) -> None:
         for write in self.siblings(key):
-            self.authority.note_term(write.body())
+            self.authority.observe_term(write.iter_body())
         winner = self.winner(key)
         if winner is None:
             return
@@ -519,6 +530,6 @@ class FederationState:
             self.term_start_stamps[capped_stream.domain] = self.effective_stamp(authority, record)
             applied.authority_changed = True
         if authority in self.conflicts.open_keys and capped_stream.lane is Lane.CONTROL:
-            self._put_authority(authority, applied)
+            self._update_authority(authority, applied)
             applied.authority_changed = True
-            self._recheck = True
+            self._needs_recheck = True

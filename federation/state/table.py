@@ -52,7 +52,7 @@ class SubjectTable:
         self.subjects: dict[tuple[str, str], list[str]] = {}
         #: The domains in which each subject has been written. The tuples are interned.
         self.domains_of_subject: dict[str, tuple[str, ...]] = {}
-        self._domains_shared: dict[tuple[str, ...], tuple[str, ...]] = {}
+        self._interned_domains: dict[tuple[str, ...], tuple[str, ...]] = {}
 
     def attach(self, cold: ColdSubjects) -> None:
         """Sets the store that holds the cold subjects."""
@@ -70,10 +70,10 @@ class SubjectTable:
         if not isinstance(aspects, dict):
             if aspects is None:
                 return ()
-            aspects = self._warm(domain, subject)
+            aspects = self._load(domain, subject)
         return aspects.get(aspect, ())
 
-    def hot(self, domain: str, subject: str) -> Aspects | None:
+    def get_if_hot(self, domain: str, subject: str) -> Aspects | None:
         """Returns the aspects of a hot subject, or None if it is cold or unknown. Do not modify the result."""
         subjects = self._by_domain.get(domain)
         aspects = subjects.get(subject) if subjects is not None else None
@@ -87,7 +87,7 @@ class SubjectTable:
 
     def peek(self, domain: str, subject: str) -> Aspects:
         """Returns a subject's aspects (empty if unknown) without making it hot. Do not modify the result."""
-        aspects = self.hot(domain, subject)
+        aspects = self.get_if_hot(domain, subject)
         if aspects is not None:
             return aspects
         if subject not in self._by_domain.get(domain, ()):
@@ -119,7 +119,7 @@ class SubjectTable:
 
     # Updates.
 
-    def aspects_to_change(self, domain: str, subject: str) -> Aspects:
+    def mutable_aspects(self, domain: str, subject: str) -> Aspects:
         """Returns a subject's aspects for the caller to modify, loading or creating the subject if necessary."""
         subjects = self._by_domain.get(domain)
         if subjects is None:
@@ -128,9 +128,9 @@ class SubjectTable:
         if isinstance(aspects, dict):
             return aspects
         if aspects is not None:
-            return self._warm(domain, subject)
+            return self._load(domain, subject)
         aspects = subjects[subject] = {}
-        self._note_subject(domain, subject)
+        self._index_subject(domain, subject)
         return aspects
 
     def put_cold(self, domain: str, subject: str, mark: int = 0) -> None:
@@ -138,16 +138,16 @@ class SubjectTable:
         subjects = self._by_domain.setdefault(domain, {})
         if subject not in subjects:
             subjects[subject] = mark
-            self._note_subject(domain, subject)
+            self._index_subject(domain, subject)
 
-    def cool(self, domain: str, subject: str, mark: int = 0) -> bool:
+    def evict(self, domain: str, subject: str, mark: int = 0) -> bool:
         """Evicts a subject's aspects from memory, and returns whether the subject is now cold.
 
         The store must already have the current aspects. A subject with concurrent values is not evicted, because its
         winner may still change and open conflicts are read often. `mark` must be between 0 and 255, because CPython
         shares these small integers and they use no extra memory.
         """
-        aspects = self.hot(domain, subject)
+        aspects = self.get_if_hot(domain, subject)
         if aspects is None:
             return self.mark(domain, subject) is not None
         if any(len(siblings) > 1 for siblings in aspects.values()):
@@ -155,15 +155,15 @@ class SubjectTable:
         self._by_domain[domain][subject] = mark
         return True
 
-    def _warm(self, domain: str, subject: str) -> Aspects:
+    def _load(self, domain: str, subject: str) -> Aspects:
         aspects = self._by_domain[domain][subject] = self._cold.load(domain, subject)
         return aspects
 
-    def _note_subject(self, domain: str, subject: str) -> None:
+    def _index_subject(self, domain: str, subject: str) -> None:
         kind = subject.partition("/")[0]
         subjects = self.subjects.get((domain, kind))
         if subjects is None:
             subjects = self.subjects[domain, kind] = []
         subjects.append(subject)
         domains = (*self.domains_of_subject.get(subject, ()), domain)
-        self.domains_of_subject[subject] = self._domains_shared.setdefault(domains, domains)
+        self.domains_of_subject[subject] = self._interned_domains.setdefault(domains, domains)

@@ -81,7 +81,9 @@ def caps_for_future_events(
 def original_time_ms(stream_state: StreamState, record: facts_pb2.Admission) -> int:
     """Returns the original time, in milliseconds since the epoch, of the local events that a pending cap covers."""
     return (
-        hlc_to_ms(record.copied_stamp) or stream_state.index.time_ms_of(record.last_sequence) or 0
+        hlc_to_ms(record.copied_stamp)
+        or stream_state.index.commit_time_ms(record.last_sequence)
+        or 0
     )
 
 
@@ -101,10 +103,10 @@ class TimestampCaps:
         ranges = self.ranges.setdefault(stream, [])
         if entry not in ranges:
             ranges.append(entry)
-        self._settle(stream, *entry)
+        self._remove_covered(stream, *entry)
         return stream
 
-    def note_ahead(
+    def track_future_events(
         self,
         stream: StreamId,
         chain_hash: bytes,
@@ -127,11 +129,11 @@ class TimestampCaps:
         ]
         if not future_sequences:
             return
-        self._add_waiting(
+        self._add_pending(
             stream, build_cap(stream, future_sequences, chain_hash, max(clock, ms_to_hlc(time_ms)))
         )
 
-    def note_copies(
+    def track_future_copies(
         self,
         stream: StreamId,
         chain_hash: bytes,
@@ -159,9 +161,9 @@ class TimestampCaps:
                 stream, list(stamps), chain_hash, max(commit.clock, ms_to_hlc(commit.time_ms))
             )
             record.copied_stamp = max(stamps.values())
-            self._add_waiting(stream, record)
+            self._add_pending(stream, record)
 
-    def note_clock_set_back(
+    def handle_clock_regression(
         self, local_streams: Mapping[StreamId, StreamState], commit: event_pb2.Commit
     ) -> None:
         """Updates the pending caps on local streams when a commit's clock is lower than the previous commit's.
@@ -195,7 +197,7 @@ class TimestampCaps:
             [write.stamp, *(cap for first, last, cap in ranges if first <= write.sequence <= last)]
         )
 
-    def _add_waiting(self, stream: StreamId, record: facts_pb2.Admission) -> None:
+    def _add_pending(self, stream: StreamId, record: facts_pb2.Admission) -> None:
         pending = self.uncapped.setdefault(stream, [])
         if len(pending) < MAX_UNCAPPED_PER_STREAM:
             pending.append(record)
@@ -204,7 +206,7 @@ class TimestampCaps:
             pending[-1].received_stamp = record.received_stamp
             pending[-1].copied_stamp = max(pending[-1].copied_stamp, record.copied_stamp)
 
-    def _settle(self, stream: StreamId, first: int, last: int, cap: int) -> None:
+    def _remove_covered(self, stream: StreamId, first: int, last: int, cap: int) -> None:
         """Removes the pending caps that a recorded cap covers with an equal or lower timestamp."""
         pending = self.uncapped.get(stream)
         if pending is None:

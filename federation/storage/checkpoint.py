@@ -52,9 +52,9 @@ class CheckpointRecorder:
 
     def __init__(self, state: FederationState) -> None:
         self._state = state
-        self._numbers: dict[StreamId, int] = {}
-        self._changed: set[StreamId] = set(state.streams)
-        self._indexed: dict[StreamId, int] = {}
+        self._stream_numbers: dict[StreamId, int] = {}
+        self._dirty_streams: set[StreamId] = set(state.streams)
+        self._stored_run_counts: dict[StreamId, int] = {}
         self._waiting: dict[StreamId, set[int]] = {}
         self._blocked: frozenset[StreamId] = frozenset()
         self._authority_changed = True
@@ -62,8 +62,8 @@ class CheckpointRecorder:
         self._timestamp_caps = b""
         self._offsets = 0
         self._records = 0
-        self._due: dict[str, tuple[int, int]] = {}
-        self._open: dict[Key, str] = {}
+        self._unrecorded_conflicts: dict[str, tuple[int, int]] = {}
+        self._open_conflicts: dict[Key, str] = {}
         self._confirmations = 0
         self._lost_changes: set[tuple[str, str]] = set()
         self._dropped = 0
@@ -74,20 +74,20 @@ class CheckpointRecorder:
 
     def record_commit(self, applied: AppliedCommit) -> None:
         """Marks the data that an applied commit changed as dirty."""
-        self._changed |= applied.streams
-        self._changed |= self._blocked
+        self._dirty_streams |= applied.streams
+        self._dirty_streams |= self._blocked
         self._blocked = frozenset(self._state.blocked)
         self._authority_changed |= applied.authority_changed
         if applied.quarantined:
             self._evidence_changed = True
-            self._changed.update(stream for stream, _ in applied.quarantined)
+            self._dirty_streams.update(stream for stream, _ in applied.quarantined)
 
-    def is_stored(self, numbers: dict[StreamId, int]) -> None:
+    def mark_stored(self, numbers: dict[StreamId, int]) -> None:
         """Marks a freshly restored state as checkpointed. `numbers` maps streams to their numbers in part names."""
         state = self._state
-        self._numbers = numbers
-        self._changed.clear()
-        self._indexed = {
+        self._stream_numbers = numbers
+        self._dirty_streams.clear()
+        self._stored_run_counts = {
             stream: len(stream_state.index) for stream, stream_state in state.streams.items()
         }
         self._waiting = {
@@ -100,27 +100,29 @@ class CheckpointRecorder:
         self._timestamp_caps = _encode_timestamp_caps(state)
         self._offsets = len(state.control_offsets)
         self._records = state.conflicts.records_seen
-        self._due = {i: _value_counts(due) for i, due in state.conflicts.due.items()}
-        self._open = dict(state.conflicts.open_keys)
-        self._confirmations = state.confirmations.changes
+        self._unrecorded_conflicts = {
+            i: _value_counts(due) for i, due in state.conflicts.unrecorded.items()
+        }
+        self._open_conflicts = dict(state.conflicts.open_keys)
+        self._confirmations = state.confirmations.change_count
         self._lost_changes = set(state.lost_changes)
-        self._dropped = state.dropped.changes
-        self._requests = state.requests.seen
-        self._requests_dropped = state.requests.forgotten // REQUESTS_PER_PART
+        self._dropped = state.dropped.change_count
+        self._requests = state.requests.total_count
+        self._requests_dropped = state.requests.evicted_count // REQUESTS_PER_PART
         self._audits = state.audits_seen
         self._audits_dropped = (state.audits_seen - len(state.audits)) // AUDITS_PER_PART
 
-    def changed(self) -> CheckpointDelta:
+    def collect_changes(self) -> CheckpointDelta:
         """Returns the parts that have changed since the previous call."""
         state = self._state
         parts = CheckpointDelta({}, {}, [])
         position = snapshot_pb2.Position(next_offset=state.next_offset, clock=state.clock)
         parts.put["position"] = position.SerializeToString()
-        for stream in self._changed:
+        for stream in self._dirty_streams:
             stream_state = state.streams.get(stream)
             if stream_state is not None:
                 self._put_stream(parts, stream, stream_state)
-        self._changed.clear()
+        self._dirty_streams.clear()
         if self._authority_changed:
             # A new decision may have discarded a rejected run.
             self._evidence_changed = self._evidence_changed or bool(state.evidence)
@@ -133,8 +135,8 @@ class CheckpointRecorder:
             self._timestamp_caps = parts.put["admissions"] = timestamp_caps
         self._put_control_offsets(parts)
         self._put_conflicts(parts)
-        if state.confirmations.changes != self._confirmations:
-            self._confirmations = state.confirmations.changes
+        if state.confirmations.change_count != self._confirmations:
+            self._confirmations = state.confirmations.change_count
             parts.put["confirmations"] = _encode_confirmations(state.confirmations)
         if state.lost_changes != self._lost_changes:
             self._lost_changes = set(state.lost_changes)
@@ -143,9 +145,9 @@ class CheckpointRecorder:
                 for domain, subject in sorted(self._lost_changes)
             ]
             parts.put["lost"] = snapshot_pb2.LostChanges(subjects=subjects).SerializeToString()
-        if state.dropped.changes != self._dropped:
-            self._dropped = state.dropped.changes
-            parts.put["dropped"] = state.dropped.stored()
+        if state.dropped.change_count != self._dropped:
+            self._dropped = state.dropped.change_count
+            parts.put["dropped"] = state.dropped.serialize()
         self._put_requests(parts)
         self._put_audits(parts)
         return parts
@@ -153,7 +155,7 @@ class CheckpointRecorder:
     def _put_stream(
         self, parts: CheckpointDelta, stream: StreamId, stream_state: StreamState
     ) -> None:
-        number = self._numbers.setdefault(stream, len(self._numbers))
+        number = self._stream_numbers.setdefault(stream, len(self._stream_numbers))
         parts.put[f"stream/{number:08}"] = snapshot_pb2.StoredPosition(
             stream=stream_to_message(stream),
             received=stream_state.received,
@@ -173,11 +175,11 @@ class CheckpointRecorder:
         ).SerializeToString()
         self._put_waiting(parts, stream, stream_state, number)
         end = len(stream_state.index)
-        for first in _part_starts(self._indexed.get(stream, 0), end, RUNS_PER_PART):
+        for first in _part_starts(self._stored_run_counts.get(stream, 0), end, RUNS_PER_PART):
             columns = stream_state.index.columns(first, min(end, first + RUNS_PER_PART))
             name = f"index/{number:08}/{first:012}"
             parts.encode[name] = partial(_encode_index_part, stream, first, columns)
-        self._indexed[stream] = end
+        self._stored_run_counts[stream] = end
 
     def _put_waiting(
         self, parts: CheckpointDelta, stream: StreamId, stream_state: StreamState, number: int
@@ -193,7 +195,7 @@ class CheckpointRecorder:
                     seal=run.seal,
                     events=run.events,
                     verified=run.verified,
-                    follows=run.follows,
+                    follows=run.previous_hash,
                 ).SerializeToString()
         parts.dropped.extend(
             f"waiting/{number:08}/{s:012}" for s in stored_sequences - waiting_runs.keys()
@@ -219,33 +221,36 @@ class CheckpointRecorder:
             ).SerializeToString()
         self._records = conflicts.records_seen
         value_counts = {
-            conflict_id: _value_counts(conflict) for conflict_id, conflict in conflicts.due.items()
+            conflict_id: _value_counts(conflict)
+            for conflict_id, conflict in conflicts.unrecorded.items()
         }
-        if value_counts != self._due:
+        if value_counts != self._unrecorded_conflicts:
             for conflict_id, counts in value_counts.items():
-                if self._due.get(conflict_id) != counts:
+                if self._unrecorded_conflicts.get(conflict_id) != counts:
                     parts.put[f"due/{conflict_id}"] = _encode_unrecorded_conflict(
-                        conflicts.due[conflict_id]
+                        conflicts.unrecorded[conflict_id]
                     )
-            parts.dropped.extend(f"due/{i}" for i in self._due.keys() - value_counts.keys())
-            self._due = value_counts
-        if conflicts.open_keys != self._open:
-            self._open = dict(conflicts.open_keys)
-            keys = [_conflict_key(i, key) for key, i in self._open.items()]
+            parts.dropped.extend(
+                f"due/{i}" for i in self._unrecorded_conflicts.keys() - value_counts.keys()
+            )
+            self._unrecorded_conflicts = value_counts
+        if conflicts.open_keys != self._open_conflicts:
+            self._open_conflicts = dict(conflicts.open_keys)
+            keys = [_conflict_key(i, key) for key, i in self._open_conflicts.items()]
             parts.put["open"] = snapshot_pb2.OpenConflicts(keys=keys).SerializeToString()
 
     def _put_requests(self, parts: CheckpointDelta) -> None:
         requests = self._state.requests
-        if requests.seen == self._requests:
+        if requests.total_count == self._requests:
             return
-        start = max(self._requests // REQUESTS_PER_PART * REQUESTS_PER_PART, requests.forgotten)
-        entries = requests.packed(requests.seen - start)
-        for first, end in _part_ranges(start, requests.seen, REQUESTS_PER_PART):
+        start = max(self._requests // REQUESTS_PER_PART * REQUESTS_PER_PART, requests.evicted_count)
+        entries = requests.newest_entries(requests.total_count - start)
+        for first, end in _part_ranges(start, requests.total_count, REQUESTS_PER_PART):
             batch = entries[first - start : end - start]
             name = f"requests/{first // REQUESTS_PER_PART:012}"
             parts.encode[name] = partial(_encode_requests_part, requests, first, batch)
-        self._requests = requests.seen
-        evicted_parts = requests.forgotten // REQUESTS_PER_PART
+        self._requests = requests.total_count
+        evicted_parts = requests.evicted_count // REQUESTS_PER_PART
         parts.dropped.extend(
             f"requests/{n:012}" for n in range(self._requests_dropped, evicted_parts)
         )
@@ -308,7 +313,7 @@ def _encode_requests_part(
     part = snapshot_pb2.RequestsPart(first=first)
     numbers: dict[StreamId, int] = {}
     for digest, packed in entries:
-        outcome = requests.unpacked(packed)
+        outcome = requests.unpack(packed)
         part.requests.add(
             digest=digest,
             subject=outcome.subject,
@@ -341,7 +346,7 @@ def _encode_authorities(state: FederationState) -> bytes:
         bounds=_invalidations_to_message(state.validity.discovered),
         foreknown=_invalidations_to_message(state.validity.preloaded),
         # The reappend queue is not checkpointed, and can be recovered only by replaying the log.
-        outdated=state.validity.needs_rebuild or bool(state.reappending),
+        outdated=state.validity.needs_rebuild or bool(state.reappend_queue),
         root_chain=signing_key_pb2.RootChain(successions=state.keys.roots.successions),
         genesis_hash=state.keys.roots.genesis_hash,
     ).SerializeToString()
@@ -387,15 +392,17 @@ def _encode_confirmations(confirmations: Confirmations) -> bytes:
         streams=[
             snapshot_pb2.ConfirmedStream(
                 stream=stream_to_message(stream),
-                reached=confirmations.reached.get(stream, 0),
+                reached=confirmations.confirmed_sequences.get(stream, 0),
                 waiting=[
                     snapshot_pb2.UnconfirmedWrite(
                         subject=key.subject, aspect=key.aspect, sequence=sequence
                     )
-                    for key, sequence in confirmations.waiting.get(stream, {}).items()
+                    for key, sequence in confirmations.unconfirmed.get(stream, {}).items()
                 ],
             )
-            for stream in sorted(confirmations.reached.keys() | confirmations.waiting.keys())
+            for stream in sorted(
+                confirmations.confirmed_sequences.keys() | confirmations.unconfirmed.keys()
+            )
         ]
     ).SerializeToString()
 
@@ -419,7 +426,7 @@ def _conflict_key(conflict_id: str, key: Key) -> snapshot_pb2.ConflictKey:
 
 def _value_counts(conflict: UnrecordedConflict) -> tuple[int, int]:
     """Returns a conflict's numbers of received and unavailable values, which are used to detect changes."""
-    return len(conflict.siblings), len(conflict.gone)
+    return len(conflict.siblings), len(conflict.unavailable)
 
 
 def _encode_unrecorded_conflict(conflict: UnrecordedConflict) -> bytes:
@@ -427,5 +434,5 @@ def _encode_unrecorded_conflict(conflict: UnrecordedConflict) -> bytes:
         key=_conflict_key(conflict.conflict_id, conflict.key),
         dots=[dot_to_message(dot) for dot in conflict.dots],
         siblings=pack_writes(conflict.siblings.values()),
-        gone=[dot_to_message(dot) for dot in sorted(conflict.gone)],
+        gone=[dot_to_message(dot) for dot in sorted(conflict.unavailable)],
     ).SerializeToString()

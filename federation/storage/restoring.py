@@ -42,17 +42,17 @@ class _Restorer:
     def __init__(self, state: FederationState, parts: Mapping[str, bytes]) -> None:
         self._state = state
         self._parts = parts
-        self._kinds: dict[str, list[str]] = {}
+        self._names_by_kind: dict[str, list[str]] = {}
         for name in sorted(parts):
-            self._kinds.setdefault(name.partition("/")[0], []).append(name)
+            self._names_by_kind.setdefault(name.partition("/")[0], []).append(name)
 
     def run(self) -> dict[StreamId, int]:
         state = self._state
         position = snapshot_pb2.Position.FromString(self._parts["position"])
         state.next_offset, state.clock = position.next_offset, position.clock
-        self._authorities()
-        numbers = self._streams()
-        for part in self._each("index", snapshot_pb2.StreamIndexPart):
+        self._restore_authorities()
+        numbers = self._restore_streams()
+        for part in self._read_parts("index", snapshot_pb2.StreamIndexPart):
             index = state.streams[stream_from_message(part.stream)].index
             if len(index) != part.first:
                 raise CorruptStore(
@@ -60,27 +60,27 @@ class _Restorer:
                 )
             counts = (column.events for column in part.counts)
             index.extend([part.last_sequence, part.offset, part.time_ms, part.stamp, *counts])
-        for part in self._each("control", snapshot_pb2.ControlOffsetsPart):
+        for part in self._read_parts("control", snapshot_pb2.ControlOffsetsPart):
             state.control_offsets.extend(part.offsets)
-        self._timestamp_caps()
-        self._conflicts()
-        self._confirmations()
-        for lost in self._each("lost", snapshot_pb2.LostChanges):
+        self._restore_timestamp_caps()
+        self._restore_conflicts()
+        self._restore_confirmations()
+        for lost in self._read_parts("lost", snapshot_pb2.LostChanges):
             state.lost_changes.update((entry.domain, entry.subject) for entry in lost.subjects)
-        for dropped in self._each("dropped", snapshot_pb2.AllDroppedEvents):
+        for dropped in self._read_parts("dropped", snapshot_pb2.AllDroppedEvents):
             state.dropped.restore(dropped)
-        self._requests()
-        self._audits()
+        self._restore_requests()
+        self._restore_audits()
         return numbers
 
-    def _each(self, kind: str, message_type: Any) -> Iterable[Any]:
+    def _read_parts(self, kind: str, message_type: Any) -> Iterable[Any]:
         """Parses and yields the parts of one kind, sorted by name."""
-        for name in self._kinds.get(kind, ()):
+        for name in self._names_by_kind.get(kind, ()):
             yield message_type.FromString(self._parts[name])
 
-    def _authorities(self) -> None:
+    def _restore_authorities(self) -> None:
         state = self._state
-        for part in self._each("authority", snapshot_pb2.Authorities):
+        for part in self._read_parts("authority", snapshot_pb2.Authorities):
             for record in part.records:
                 copy = authority_pb2.AuthorityRecord()
                 copy.CopyFrom(record)
@@ -91,20 +91,20 @@ class _Restorer:
             state.authority.highest_terms.update(part.highest_terms)
             state.keys.roots.genesis_hash = part.genesis_hash
             for root in part.root_chain.successions:
-                state.keys.roots.take(root)
+                state.keys.roots.add(root)
             for grant in part.grants:
-                state.keys.put(grant)
+                state.keys.add_grant(grant)
             for succession in part.successions:
-                state.keys.succeed(succession)
+                state.keys.add_successor(succession)
             state.validity.preload(_invalidations_from_message(part.foreknown))
             state.validity.restore(
                 _invalidations_from_message(part.bounds), needs_rebuild=part.outdated
             )
 
-    def _streams(self) -> dict[StreamId, int]:
+    def _restore_streams(self) -> dict[StreamId, int]:
         state = self._state
         numbers = {}
-        for name in self._kinds.get("stream", ()):
+        for name in self._names_by_kind.get("stream", ()):
             part = snapshot_pb2.StoredPosition.FromString(self._parts[name])
             stream = stream_from_message(part.stream)
             numbers[stream] = int(name.partition("/")[2])
@@ -119,15 +119,15 @@ class _Restorer:
             )
             if part.blocked:
                 state.blocked.add(stream)
-        for run in self._each("waiting", snapshot_pb2.WaitingRun):
-            self._wait(run)
-        for part in self._each("evidence", snapshot_pb2.AllEvidence):
+        for run in self._read_parts("waiting", snapshot_pb2.WaitingRun):
+            self._restore_waiting_run(run)
+        for part in self._read_parts("evidence", snapshot_pb2.AllEvidence):
             for evidence in part.streams:
                 runs = {run.chain_hash: run for run in evidence.runs}
                 state.evidence[stream_from_message(evidence.stream)] = runs
         return numbers
 
-    def _wait(self, run: snapshot_pb2.WaitingRun) -> None:
+    def _restore_waiting_run(self, run: snapshot_pb2.WaitingRun) -> None:
         stream = stream_from_message(run.stream)
         first = run.seal.sequence - len(run.events) + 1
         writes = [
@@ -137,9 +137,9 @@ class _Restorer:
         waiting = self._state.streams[stream].waiting
         waiting.append(ReceivedRun(run.seal, writes, run.verified, run.follows, tuple(run.events)))
 
-    def _timestamp_caps(self) -> None:
+    def _restore_timestamp_caps(self) -> None:
         timestamp_caps = self._state.timestamp_caps
-        for all_caps in self._each("admissions", snapshot_pb2.AllAdmissions):
+        for all_caps in self._read_parts("admissions", snapshot_pb2.AllAdmissions):
             for part in all_caps.streams:
                 stream = stream_from_message(part.stream)
                 if part.ranges:
@@ -150,51 +150,51 @@ class _Restorer:
                 if part.unadmitted:
                     timestamp_caps.uncapped[stream] = list(part.unadmitted)
 
-    def _conflicts(self) -> None:
+    def _restore_conflicts(self) -> None:
         conflicts, decoder = self._state.conflicts, self._state.decoder
-        for part in self._each("recorded", snapshot_pb2.RecordedConflict):
+        for part in self._read_parts("recorded", snapshot_pb2.RecordedConflict):
             [write] = unpack_writes(part.record, decoder)
             conflicts.add_record(
                 part.key.conflict_id,
                 _key_from_message(part.key),
                 write,
-                self._dots(write.body_as(CONFLICT).siblings),
+                self._decode_dots(write.body_as(CONFLICT).siblings),
             )
-        for part in self._each("due", snapshot_pb2.DueConflict):
+        for part in self._read_parts("due", snapshot_pb2.DueConflict):
             siblings = unpack_writes(part.siblings, decoder)
-            conflicts.restore_due(
+            conflicts.restore_unrecorded(
                 UnrecordedConflict(
                     _key_from_message(part.key),
                     part.key.conflict_id,
-                    self._dots(part.dots),
+                    self._decode_dots(part.dots),
                     {write.dot: write for write in siblings},
-                    set(self._dots(part.gone)),
+                    set(self._decode_dots(part.gone)),
                 )
             )
-        for part in self._each("open", snapshot_pb2.OpenConflicts):
+        for part in self._read_parts("open", snapshot_pb2.OpenConflicts):
             for key in part.keys:
                 conflicts.open_keys[_key_from_message(key)] = key.conflict_id
 
-    def _confirmations(self) -> None:
+    def _restore_confirmations(self) -> None:
         confirmations = self._state.confirmations
-        for all_confirmations in self._each("confirmations", snapshot_pb2.Confirmations):
+        for all_confirmations in self._read_parts("confirmations", snapshot_pb2.Confirmations):
             for part in all_confirmations.streams:
                 stream = stream_from_message(part.stream)
                 if part.reached:
-                    confirmations.reached[stream] = part.reached
+                    confirmations.confirmed_sequences[stream] = part.reached
                 if part.waiting:
-                    confirmations.waiting[stream] = {
+                    confirmations.unconfirmed[stream] = {
                         Key(
                             stream.domain, write.subject, aspect_by_name(write.aspect)
                         ): write.sequence
                         for write in part.waiting
                     }
 
-    def _requests(self) -> None:
+    def _restore_requests(self) -> None:
         requests = self._state.requests
-        for part in self._each("requests", snapshot_pb2.RequestsPart):
-            if not requests.seen:
-                requests.forgotten = part.first
+        for part in self._read_parts("requests", snapshot_pb2.RequestsPart):
+            if not requests.total_count:
+                requests.evicted_count = part.first
             streams = [stream_from_message(stream) for stream in part.streams]
             for request in part.requests:
                 stream = streams[request.stream]
@@ -208,9 +208,9 @@ class _Restorer:
                 )
                 requests.restore(request.digest, outcome)
 
-    def _audits(self) -> None:
+    def _restore_audits(self) -> None:
         state = self._state
-        for part in self._each("audit", snapshot_pb2.AuditPart):
+        for part in self._read_parts("audit", snapshot_pb2.AuditPart):
             if not state.audits:
                 state.audits_seen = part.first
             streams = [stream_from_message(stream) for stream in part.streams]
@@ -218,8 +218,8 @@ class _Restorer:
                 state.audits.append(AuditItem(streams[entry.origin], entry.sequence, entry.event))
             state.audits_seen += len(part.entries)
 
-    def _dots(self, messages: Iterable[Any]) -> tuple[Dot, ...]:
-        origin = self._state.decoder.origin
+    def _decode_dots(self, messages: Iterable[Any]) -> tuple[Dot, ...]:
+        origin = self._state.decoder.intern_origin
         return tuple(Dot(origin(m.controller, m.incarnation), m.sequence) for m in messages)
 
 

@@ -56,7 +56,7 @@ def can_prune_stream(state: FederationState, own_domain: str, stream: StreamId) 
         and stream_state.applied == stream_state.received
         and not stream_state.skipped
         and stream not in validity.truncations
-        and not validity.bounds.concern(stream)
+        and not validity.restrictions.affects(stream)
     )
 
 
@@ -68,8 +68,8 @@ class SupersededEventFinder:
     """
 
     def __init__(self, is_prunable: Callable[[StreamId], bool], is_expired: IsExpired) -> None:
-        self._may_shorten = is_prunable
-        self._is_old = is_expired
+        self._is_prunable = is_prunable
+        self._is_expired = is_expired
         #: For each (domain, subject, aspect, origin), the highest sequence number superseded by an expired event.
         self._seen: dict[tuple[str, str, Aspect, Origin], int] = {}
         #: Sequence numbers of the removable events, by stream.
@@ -79,7 +79,7 @@ class SupersededEventFinder:
         """Scans one commit. Commits must be passed in reverse log order."""
         for run in reversed(commit.runs):
             stream = stream_from_message(run.stream)
-            if self._may_shorten(stream):
+            if self._is_prunable(stream):
                 self._scan_run(stream, run, commit.time_ms)
 
     def _scan_run(self, stream: StreamId, run: event_pb2.Run, time_ms: int) -> None:
@@ -95,7 +95,7 @@ class SupersededEventFinder:
                 aspect = event_aspect(stream, event)
             except InvalidWrite:
                 continue
-            if aspect is None or not self._is_old(stream, event, aspect, time_ms):
+            if aspect is None or not self._is_expired(stream, event, aspect, time_ms):
                 continue
             subject = event.subject
             register = (domain, subject, aspect, writer)

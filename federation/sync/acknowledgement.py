@@ -52,7 +52,7 @@ class PendingAcknowledgements:
                 missing = self._events.setdefault(stream, {})
                 missing[sequence] = missing.get(sequence, 0) + 1
 
-    def settle(self, chunk: Hashable) -> set[StreamId]:
+    def resolve(self, chunk: Hashable) -> set[StreamId]:
         """Stops waiting for a chunk that has arrived or is lost. Returns the streams with an unblocked event."""
         unblocked_streams = set()
         for stream, sequence in self._waiting.pop(chunk, ()):
@@ -65,7 +65,7 @@ class PendingAcknowledgements:
                 del self._events[stream]
         return unblocked_streams
 
-    def durable(self, stream: StreamId, received: int) -> int:
+    def durable_sequence(self, stream: StreamId, received: int) -> int:
         """Returns the last sequence number that can be acknowledged in a stream received up to `received`."""
         if stream.lane is not Lane.TELEMETRY:
             return received
@@ -104,18 +104,18 @@ class Acknowledgements:
 
     # Incoming acknowledgements.
 
-    def position(self, stream: StreamId, sequence: int) -> None:
+    def record_peer_position(self, stream: StreamId, sequence: int) -> None:
         """Records that the peer has a stream up to `sequence`. For telemetry, it may still be missing blobs."""
-        self._outbox.peer_holds(stream, sequence)
+        self._outbox.record_peer_position(stream, sequence)
         if stream.lane is not Lane.TELEMETRY:
             self._advance(stream, sequence)
 
-    def peer_sent(self, stream: StreamId, sequence: int) -> None:
+    def record_received(self, stream: StreamId, sequence: int) -> None:
         """Records that the peer sent a stream up to `sequence`, which implies that it has the events and blobs."""
-        self._outbox.peer_holds(stream, sequence)
+        self._outbox.record_peer_position(stream, sequence)
         self._advance(stream, sequence)
 
-    def take(self, ack: sync_pb2.Ack, peer_domain: str, now_ms: int) -> dict[StreamId, int]:
+    def handle_ack(self, ack: sync_pb2.Ack, peer_domain: str, now_ms: int) -> dict[StreamId, int]:
         """Processes an acknowledgement, and returns its positions clamped to the local log.
 
         Raises:
@@ -134,7 +134,7 @@ class Acknowledgements:
                 self._advance(stream, sequence)
         return positions
 
-    def agree_on(self, domain: str) -> bool:
+    def has_common_control_stream(self, domain: str) -> bool:
         """Returns whether both sides share a control stream of `domain`, which rules out an ID collision."""
         return any(self._state.received(stream) for stream in self._acked_control.get(domain, ()))
 
@@ -151,14 +151,14 @@ class Acknowledgements:
         """Whether the peer has acknowledged every event sent, and no events are being withheld."""
         if any(map(self._is_unacknowledged, self.withheld)):
             return False
-        lanes = self._outbox.held_lanes
+        lanes = self._outbox.paused_lanes
         if lanes and any(
             s.lane in lanes and self._is_unacknowledged(s) for s in self._state.streams
         ):
             return False
         return all(
             self.acked.get(stream, 0) >= min(sent, self._last_valid(stream))
-            or not self._scope.may_hold(stream.domain)
+            or not self._scope.is_unambiguous(stream.domain)
             for stream, sent in self._outbox.sent.items()
         )
 
@@ -174,15 +174,15 @@ class Acknowledgements:
 
     # Outgoing acknowledgements.
 
-    def frames(self, streams: Iterable[StreamId]) -> list[sync_pb2.Frame]:
+    def build_ack_frames(self, streams: Iterable[StreamId]) -> list[sync_pb2.Frame]:
         """Builds frames that acknowledge `streams` up to the point where their events and blobs are durable."""
-        return self._frames(
+        return self._build_frames(
             self._domain,
             {
-                stream: self.pending.durable(stream, self._state.received(stream))
+                stream: self.pending.durable_sequence(stream, self._state.received(stream))
                 for stream in streams
                 # Skip colliding domain IDs, where the local stream is not the one that the peer sent.
-                if self._scope.may_hold(stream.domain)
+                if self._scope.is_unambiguous(stream.domain)
             },
         )
 
@@ -190,7 +190,7 @@ class Acknowledgements:
         """Builds acknowledgements for all telemetry streams, or none if missing blobs are not identified yet."""
         if not self.pending.known:
             return []
-        return self.frames(
+        return self.build_ack_frames(
             stream
             for stream in self._state.streams
             if stream.lane is Lane.TELEMETRY and self._scope.is_shared(stream.domain)
@@ -204,11 +204,14 @@ class Acknowledgements:
         subtree_positions = {
             stream: sequence
             for stream, sequence in positions.items()
-            if table.is_within(stream.domain, child_domain) and self._scope.may_hold(stream.domain)
+            if table.is_within(stream.domain, child_domain)
+            and self._scope.is_unambiguous(stream.domain)
         }
-        return self._frames(domain, subtree_positions)
+        return self._build_frames(domain, subtree_positions)
 
-    def _frames(self, durable_at: str, positions: Mapping[StreamId, int]) -> list[sync_pb2.Frame]:
+    def _build_frames(
+        self, durable_at: str, positions: Mapping[StreamId, int]
+    ) -> list[sync_pb2.Frame]:
         acks = [
             sync_pb2.StreamAck(stream=stream_to_message(stream), sequence=sequence)
             for stream, sequence in positions.items()

@@ -46,7 +46,7 @@ class _StreamVersion:
     def index_of(self, sequence: int) -> int:
         return bisect_left(self.runs, sequence, key=lambda run: run.seal.sequence)
 
-    def holds(self, point: sync_pb2.StreamPosition) -> bool:
+    def contains(self, point: sync_pb2.StreamPosition) -> bool:
         if point.sequence <= self.base.sequence:
             return True
         index = self.index_of(point.sequence)
@@ -77,7 +77,7 @@ class ChildVersions:
         #: The child's version of each stream, or None if the volume's runs do not connect to the local log.
         self._versions: dict[StreamId, _StreamVersion | None] = {}
 
-    def begin(
+    def start(
         self, positions: Iterable[sync_pb2.StreamPosition], rejected: Iterable[RejectedVersion]
     ) -> LogQuery[None]:
         """Compares the positions in the manifest. `rejected` is the result of the child's previous volume."""
@@ -105,7 +105,7 @@ class ChildVersions:
         """Returns whether the child's version of a stream may contradict this log without failing the import."""
         return stream in self.rejected or self._versions.get(stream) is not None
 
-    def take(self, run: event_pb2.Run) -> LogQuery[None]:
+    def add_run(self, run: event_pb2.Run) -> LogQuery[None]:
         """Processes the next run of the volume."""
         state, stream = self._state, stream_from_message(run.stream)
         if stream not in self._heads:
@@ -124,7 +124,8 @@ class ChildVersions:
         # A stream can be truncated only where a run ends in this log.
         stream_state = state.streams.get(stream)
         is_boundary = (
-            stream_state is not None and stream_state.index.end_at(end.sequence) == end.sequence
+            stream_state is not None
+            and stream_state.index.floor_run_end(end.sequence) == end.sequence
         )
         if is_boundary and (yield from has_position(state, end)):
             self._versions[stream] = _StreamVersion(end)
@@ -152,7 +153,7 @@ class ChildVersions:
                     reply = yield request
         except StopIteration as done:
             result: ForkResult = done.value
-        for stream, last in result.there.items():
+        for stream, last in result.peer_truncations.items():
             self._reject(self._heads[stream], last)
         return result
 
@@ -182,7 +183,7 @@ def _answer_find_fork(
     for entry in query.streams:
         version = versions[stream_from_message(entry.stream)]
         if entry.points:
-            common = (point.sequence for point in entry.points if version.holds(point))
+            common = (point.sequence for point in entry.points if version.contains(point))
             response.streams.add(stream=entry.stream, sequence=max(common, default=0))
         else:
             response.seals.append(version.runs[-1].seal)

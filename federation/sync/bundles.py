@@ -37,21 +37,21 @@ class BundleSelection:
     ) -> None:
         self._outbox = Outbox(state, is_selected, 0, max_deferred_bytes=None)
         for stream, sequence in peer_positions.items():
-            self._outbox.peer_holds(stream, min(sequence, state.received(stream)))
+            self._outbox.record_peer_position(stream, min(sequence, state.received(stream)))
         self._outbox.reposition()
         #: Later commits go into the next bundle. Otherwise, exporting a busy log would never finish.
         self._end_offset = state.next_offset
 
-    def next_reading(self) -> ReadLog | None:
+    def next_read(self) -> ReadLog | None:
         """Returns the next log read to perform, or None when the selection is complete."""
-        reading = self._outbox.next_reading()
+        reading = self._outbox.next_read()
         if reading is None or reading.first_offset >= self._end_offset:
             return None
         return reading
 
-    def take(self, reading: ReadLog, commits: Sequence[event_pb2.Commit]) -> None:
+    def add_commits(self, reading: ReadLog, commits: Sequence[event_pb2.Commit]) -> None:
         """Adds the commits that a log read returned."""
-        self._outbox.take(reading, [c for c in commits if c.offset < self._end_offset])
+        self._outbox.add_commits(reading, [c for c in commits if c.offset < self._end_offset])
 
     def runs(self) -> Iterator[event_pb2.Run]:
         """Removes and yields the runs that are ready to be written."""
@@ -113,13 +113,13 @@ class BundleChecker:
         self.new_events = 0
         #: Number of declined events, and whether any of them reveals an unrecorded ID collision.
         self.declined_events = 0
-        self.shows_clash = False
+        self.has_new_collision = False
         self._state = scope.state
         self._scope = scope
         #: For each stream with new runs, the position after the last run checked.
         self._heads: dict[StreamId, StreamHead] = {}
         #: For each stream with new runs, the position in the local log.
-        self._held: dict[StreamId, StreamHead] = {}
+        self._local_heads: dict[StreamId, StreamHead] = {}
         #: Each public key as of its first use in the bundle, or None if it was unknown. Used to verify seals.
         self._keys: dict[tuple[str, str], bytes | None] = {}
 
@@ -129,9 +129,11 @@ class BundleChecker:
         validate_run(stream, run)
         if self._scope.is_forbidden(stream):
             return RunStatus.OUT_OF_SCOPE
-        if not self._scope.may_hold(stream.domain):
+        if not self._scope.is_unambiguous(stream.domain):
             self.declined_events += len(run.events)
-            self.shows_clash |= not is_declined(self._state, self._scope.link, stream.domain)
+            self.has_new_collision |= not is_declined(
+                self._state, self._scope.child_domain, stream.domain
+            )
             return RunStatus.DECLINED
         bundle_head = self._heads.get(stream)
         received, chain_hash = bundle_head or (
@@ -149,7 +151,7 @@ class BundleChecker:
         if bundle_head is None:
             if not matches_seal(chain_hash, trim_run(run, received)):
                 return RunStatus.ROLLBACK
-            self._held[stream] = StreamHead(received, chain_hash)
+            self._local_heads[stream] = StreamHead(received, chain_hash)
         if not self._seal_may_be_valid(stream, run.seal):
             return RunStatus.FORGED
         self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
@@ -165,7 +167,7 @@ class BundleChecker:
 
     def second_pass(self) -> SecondPassVerifier:
         """Returns a verifier that reuses these results for the import pass. Call it only if all runs passed."""
-        return SecondPassVerifier(self._state, dict(self._held), self._keys)
+        return SecondPassVerifier(self._state, dict(self._local_heads), self._keys)
 
 
 @dataclass(slots=True)
@@ -179,7 +181,7 @@ class SecondPassVerifier:
     #: The position of each stream with new runs. It starts at the local log's position and advances with each run.
     heads: dict[StreamId, StreamHead]
     #: The public keys that verified the seals in the first pass.
-    proven: Mapping[tuple[str, str], bytes | None]
+    verified_keys: Mapping[tuple[str, str], bytes | None]
 
     def verify_run(self, run: event_pb2.Run) -> RunVerification | None:
         """Returns the next run's verification, or None if the log already had part of it in the first pass."""
@@ -193,14 +195,14 @@ class SecondPassVerifier:
             return None
         keys, name = self.state.keys, (stream.origin.controller, run.seal.key_id)
         public_key = keys.public_key(*name)
-        was_verified = public_key is not None and self.proven.get(name) == public_key
+        was_verified = public_key is not None and self.verified_keys.get(name) == public_key
         return RunVerification(
             run,
             previous_hash,
             is_chain_valid=True,
             is_seal_valid=was_verified or keys.is_seal_valid(stream, run.seal),
             writes=try_decode_run(stream, run, run.events[:], self.state.decoder),
-            is_whole=not has_removed_events(run),
+            is_intact=not has_removed_events(run),
         )
 
 

@@ -78,7 +78,7 @@ def read_child_limit(state: FederationState, parent: str, child: str) -> child_l
     """Returns the limits that the domain `parent` sets for `child`, or an empty message if there are none."""
     spec = state.winner(Key(parent, f"domains/{parent}", DOMAIN_SPEC))
     limits_by_domain = (
-        {limit.domain: limit for limit in spec.body().child_limits} if spec is not None else {}
+        {limit.domain: limit for limit in spec.iter_body().child_limits} if spec is not None else {}
     )
     return limits_by_domain.get(child) or limits_by_domain.get("") or child_limit_pb2.ChildLimit()
 
@@ -98,19 +98,19 @@ class ChildBudget:
     ) -> None:
         self._limit = limit
         self._used = dict(used)
-        self._emptied_ms = now_ms
-        self._waiting: set[DataCategory] = set()
+        self._last_drain_ms = now_ms
+        self._throttled: set[DataCategory] = set()
 
-    def take(self, data: DataCategory, events: int, size_bytes: int) -> None:
+    def charge(self, data: DataCategory, events: int, size_bytes: int) -> None:
         """Charges received data against the limits."""
         for in_bytes, amount in ((False, events), (True, size_bytes)):
             measure = LimitMeasure(data, in_bytes)
             self._used[measure] = self._used.get(measure, 0.0) + amount
 
-    def uses(self, now_ms: int) -> list[LimitUsage]:
+    def usage(self, now_ms: int) -> list[LimitUsage]:
         """Drains the buckets up to `now_ms`, and returns the usage of each limit."""
-        elapsed_ms = max(0, now_ms - self._emptied_ms)
-        self._emptied_ms = now_ms
+        elapsed_ms = max(0, now_ms - self._last_drain_ms)
+        self._last_drain_ms = now_ms
         usages = []
         for measure, limit in self._limits().items():
             used = max(0.0, self._used.get(measure, 0.0) - limit * elapsed_ms / DAY_MS)
@@ -118,18 +118,18 @@ class ChildBudget:
         self._used = {usage.measure: usage.used for usage in usages}
         return usages
 
-    def waits(self, now_ms: int) -> list[ChildThrottle]:
+    def throttles(self, now_ms: int) -> list[ChildThrottle]:
         """Returns the data categories that the child must currently stop sending."""
         throttles: dict[DataCategory, ChildThrottle] = {}
-        for (data, in_bytes), used, limit in self.uses(now_ms):
+        for (data, in_bytes), used, limit in self.usage(now_ms):
             excess = used - limit * (1 - RESUME_FRACTION)
-            if used >= limit or (data in self._waiting and excess > 0):
+            if used >= limit or (data in self._throttled and excess > 0):
                 until_ms = now_ms + int(excess / limit * DAY_MS) + 1
                 if data not in throttles or until_ms > throttles[data].until_ms:
                     unit = "bytes" if in_bytes else "events"
                     reason = f"daily limit of {limit} {unit} reached for {_DESCRIPTIONS[data]}"
                     throttles[data] = ChildThrottle(data, until_ms, reason)
-        self._waiting = set(throttles)
+        self._throttled = set(throttles)
         return list(throttles.values())
 
     def _limits(self) -> dict[LimitMeasure, int]:

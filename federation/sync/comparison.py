@@ -31,7 +31,7 @@ class LogComparison:
         self._digests: dict[str, bytes] = {}
         #: The positions from which the digests were computed. The log may grow before the peer's digests arrive.
         self._positions: dict[StreamId, int] = {}
-        self._equal: set[str] = set()
+        self._matching_domains: set[str] = set()
 
     def digests(self) -> list[sync_pb2.HaveDigests]:
         """Computes the local digests and returns them in pages. Must be called only once."""
@@ -57,9 +57,9 @@ class LogComparison:
         pages = _paginate(entries)
         return [sync_pb2.HaveDigests(digests=page, last=page is pages[-1]) for page in pages]
 
-    def take_digests(self, page: sync_pb2.HaveDigests) -> bool:
+    def add_peer_digests(self, page: sync_pb2.HaveDigests) -> bool:
         """Adds a page of the peer's digests. Returns True after the last page."""
-        self._equal.update(
+        self._matching_domains.update(
             entry.domain
             for entry in page.digests
             if self._digests.get(entry.domain) == entry.digest
@@ -68,7 +68,7 @@ class LogComparison:
 
     def equal_positions(self) -> Mapping[StreamId, int]:
         """Returns the stream positions in the domains whose digests match on both sides."""
-        return {s: n for s, n in self._positions.items() if s.domain in self._equal}
+        return {s: n for s, n in self._positions.items() if s.domain in self._matching_domains}
 
     def positions(self) -> list[sync_pb2.HavePositions]:
         """Returns pages of local positions, for audit streams and for the domains whose digests differ."""
@@ -77,11 +77,11 @@ class LogComparison:
                 stream=stream_to_message(stream),
                 sequence=stream_state.received,
                 chain_hash=stream_state.chain_hash,
-                stamp=stream_state.index.made_by(len(stream_state.index) - 1),
+                stamp=stream_state.index.run_timestamp(len(stream_state.index) - 1),
             )
             for stream, stream_state in self._state.streams.items()
             if self._is_shared(stream.domain)
-            and (stream.lane is Lane.AUDIT or stream.domain not in self._equal)
+            and (stream.lane is Lane.AUDIT or stream.domain not in self._matching_domains)
         ]
         pages = _paginate(entries)
         return [sync_pb2.HavePositions(positions=page, last=page is pages[-1]) for page in pages]

@@ -40,7 +40,7 @@ class DivergenceTracker:
         self._scope = scope
         self._state = scope.state
 
-    def note_position(self, stream: StreamId, position: sync_pb2.StreamPosition) -> None:
+    def record_position(self, stream: StreamId, position: sync_pb2.StreamPosition) -> None:
         """Compares one of the peer's positions with the local log, and records any difference."""
         state = self._state
         local_position = state.received(stream), state.chain_hash(stream)
@@ -61,7 +61,7 @@ class DivergenceTracker:
                 self._ahead.setdefault(writer, []).append(self.differing[-1])
                 if writer not in self._key_counts:
                     self._key_counts[writer] = state.keys.key_count(writer)
-        elif state.received(stream) and not self._is_kept_below(stream):
+        elif state.received(stream) and not self._is_restricted(stream):
             self._others[stream] = peer_position(stream, position), self._revocation(stream)
 
     @property
@@ -69,30 +69,31 @@ class DivergenceTracker:
         """The differing positions whose forks are resolved by this controller or by a revocation."""
         return [*self.differing, *(position for position, end in self._others.values() if end)]
 
-    def note_ingested(self, streams: Iterable[StreamId]) -> None:
+    def record_ingested(self, streams: Iterable[StreamId]) -> None:
         """Checks the streams of newly ingested runs for ID collisions that were not recorded."""
         scope = self._scope
         self._has_unrecorded_clash |= any(
             scope.is_foreign(stream.domain)
-            and not is_declined(self._state, scope.link, stream.domain)
+            and not is_declined(self._state, scope.child_domain, stream.domain)
             for stream in streams
         )
 
     @property
-    def is_given_back(self) -> bool:
+    def has_caught_up(self) -> bool:
         """Whether the local log has caught up with all differing positions, ignoring declined domains."""
         return all(
-            self._state.received(stream) >= sequence or not self._scope.may_hold(stream.domain)
+            self._state.received(stream) >= sequence
+            or not self._scope.is_unambiguous(stream.domain)
             for stream, sequence, *_ in self.differing
         )
 
-    def can_be_settled(self, *, tree_changed: bool) -> bool:
+    def needs_new_comparison(self, *, tree_changed: bool) -> bool:
         """Returns whether new keys, domains or revocations require the positions to be compared again."""
         keys, controller = self._state.keys, self._state.controller
         return (
-            self._is_due_from_child()
+            self._has_new_upstream_writer()
             or self._has_new_upstream_key()
-            or any(keys.knows(controller, key_id) for key_id in self.awaited_keys)
+            or any(keys.has_key(controller, key_id) for key_id in self.awaited_keys)
             or (tree_changed and self._has_unrecorded_clash)
             or (tree_changed and self._has_new_revocation())
         )
@@ -111,7 +112,7 @@ class DivergenceTracker:
     def _revocation(self, stream: StreamId) -> StreamLimit | None:
         return deciding_revocation(self._state, stream, self._scope.peer)
 
-    def _is_kept_below(self, stream: StreamId) -> bool:
+    def _is_restricted(self, stream: StreamId) -> bool:
         return stream.lane is Lane.TELEMETRY and bool(
             restricting_domain(self._state, OBSERVATIONS, stream.domain, self._scope.own_domain)
         )
@@ -128,7 +129,7 @@ class DivergenceTracker:
             state.keys.key_count(writer) > self._key_counts[writer] for writer in self._ahead
         )
 
-    def _is_due_from_child(self) -> bool:
+    def _has_new_upstream_writer(self) -> bool:
         """Returns whether a previously unknown writer has turned out to be outside the child's subtree.
 
         The child may then have the only copy of that writer's events.
@@ -139,7 +140,7 @@ class DivergenceTracker:
         }
         unknown_writers -= identified_streams
         return any(
-            self._scope.may_hold(stream.domain)
+            self._scope.is_unambiguous(stream.domain)
             and resolves_forks(state, stream, self._scope.peer, with_parent=False)
             for stream in identified_streams
         )

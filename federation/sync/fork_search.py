@@ -85,11 +85,11 @@ class ForkResult:
     #: which proves a rollback. The value is the highest such incarnation.
     forgotten_incarnation: int = 0
     #: Streams to truncate locally in favour of the peer's version, with the last event to keep.
-    here: dict[StreamId, int] = field(default_factory=dict)
+    local_truncations: dict[StreamId, int] = field(default_factory=dict)
     #: Offset of the first commit that contains part of the peer's version, or None if none is stored yet.
     adopted_offset: int | None = None
     #: Streams that the peer must truncate, with the last event to keep.
-    there: dict[StreamId, int] = field(default_factory=dict)
+    peer_truncations: dict[StreamId, int] = field(default_factory=dict)
     #: Revoked streams that must not be sent, because they do not continue the peer's version.
     withheld: set[StreamId] = field(default_factory=set)
 
@@ -104,11 +104,11 @@ class _SearchRange:
 
     stream: StreamId
     common: int
-    other: int
+    divergent: int
 
     def points(self) -> list[int]:
         """Returns evenly spaced run indexes to probe, ending with the last run in the range."""
-        unknown_count = self.other - self.common - 1
+        unknown_count = self.divergent - self.common - 1
         count = min(unknown_count, POINTS_PER_QUERY)
         return [self.common + unknown_count * n // count for n in range(1, count + 1)]
 
@@ -150,7 +150,7 @@ def has_position(state: FederationState, position: PeerPosition) -> LogQuery[boo
     stream_state = state.streams.get(stream)
     if stream_state is None or sequence > stream_state.received:
         return False
-    return stamp <= stream_state.index.made_by(stream_state.index.run_of(sequence))
+    return stamp <= stream_state.index.run_timestamp(stream_state.index.find_run(sequence))
 
 
 def answer_find_fork(
@@ -213,7 +213,7 @@ def _last_seal(state: FederationState, stream: StreamId) -> LogQuery[event_pb2.S
 
 def read_run(index: StreamIndex, stream: StreamId, sequence: int) -> LogQuery[event_pb2.Run]:
     """Reads the run that contains an event. Pruning may have moved it to a later commit than the indexed one."""
-    offset = index.offset_holding(sequence)
+    offset = index.require_offset(sequence)
     while True:
         commit = yield offset
         for run in commit.runs:
@@ -258,7 +258,7 @@ def deciding_revocation(state: FederationState, stream: StreamId, peer: str) -> 
     """Returns the end of a stream's valid version if it is revoked and neither side of the link wrote it."""
     if stream.origin.controller in (state.controller, peer):
         return None
-    return state.validity.bounds.revoked_end(stream, state.authority.is_within)
+    return state.validity.restrictions.revoked_end(stream, state.authority.is_within)
 
 
 def compare(
@@ -338,13 +338,13 @@ def compare(
         if with_parent:
             if is_fork:
                 index = state.streams[stream].index
-                end = min(sequence, index.last_of(index.run_of(last_sequence + 1)))
+                end = min(sequence, index.last_sequence(index.find_run(last_sequence + 1)))
                 to_adopt.append((stream, last_sequence, end))
             continue
         if position in old_keys and (
             is_fork or _is_superseded(state, position, old_keys[position])
         ):
-            result.there[stream] = last_sequence
+            result.peer_truncations[stream] = last_sequence
             continue
         is_own = stream.origin.controller == state.controller
         was_dropped = truncations.has_dropped(stream, chain_hash)
@@ -354,14 +354,14 @@ def compare(
             continue
         if (
             was_dropped
-            or truncations.follow(stream, peer)
+            or truncations.has_adopted_from(stream, peer)
             # Only one child's version of an upstream stream is adopted, until the writer resolves the fork.
-            or (is_fork and not is_own and truncations.adopted_from_child(stream))
+            or (is_fork and not is_own and truncations.has_adopted_from_child(stream))
         ):
-            result.there[stream] = last_sequence
+            result.peer_truncations[stream] = last_sequence
         else:
             to_adopt.append((stream, last_sequence, sequence))
-    result.here = {stream: last_sequence for stream, last_sequence, _ in to_adopt}
+    result.local_truncations = {stream: last_sequence for stream, last_sequence, _ in to_adopt}
     result.adopted_offset = yield from _adopt(state, to_adopt, with_parent=with_parent)
     for position, limit in revoked.items():
         yield from _compare_revoked(state, position, limit, result)
@@ -385,7 +385,7 @@ def _compare_revoked(
         return
     if not (yield from _fetch_revoked(state, stream, common, end, adopt_into=result)):
         raise PeerError(f"the peer changed its version of {stream} during the comparison")
-    result.here[stream] = common
+    result.local_truncations[stream] = common
 
 
 def _fetch_revoked(
@@ -403,7 +403,7 @@ def _fetch_revoked(
     chain_hash = yield from chain_hash_at(state, stream, after)
     while chain_hash and after < end.last:
         run = yield from _fetch_run_after(stream, after)
-        is_key_known = state.keys.knows(stream.origin.controller, run.seal.key_id)
+        is_key_known = state.keys.has_key(stream.origin.controller, run.seal.key_id)
         if (
             REMOVED in run.events
             or not _is_continuation(run, stream, after, chain_hash)
@@ -461,7 +461,7 @@ def _adopt(
         chain_hash = yield from chain_hash_at(state, stream, last)
         while last < end:
             run = yield from _fetch_run_after(stream, last)
-            if with_parent and not state.keys.knows(stream.origin.controller, run.seal.key_id):
+            if with_parent and not state.keys.has_key(stream.origin.controller, run.seal.key_id):
                 break
             if not (
                 _is_continuation(run, stream, last, chain_hash or b"")
@@ -498,7 +498,7 @@ def _verify_positions(
         for position, seal in zip(batch, response.seals, strict=True):
             writer = position.stream.origin.controller
             matches = (seal.sequence, seal.chain_hash) == (position.sequence, position.chain_hash)
-            is_key_known = state.keys.knows(writer, seal.key_id)
+            is_key_known = state.keys.has_key(writer, seal.key_id)
             if matches and is_key_known and state.keys.is_seal_valid(position.stream, seal):
                 key_ids[position] = seal.key_id
             elif writer == state.controller and state.authority.record_of(position.stream.domain):
@@ -541,7 +541,7 @@ def plan_parent_truncations(
         stream_state = state.streams.get(stream)
         if stream_state is not None and stream_state.received > position.sequence:
             streams[stream] = yield from _round_to_run_end(
-                state, stream, stream_state.index.end_at(position.sequence)
+                state, stream, stream_state.index.floor_run_end(position.sequence)
             )
     return streams
 
@@ -567,10 +567,10 @@ def _find_forks(
             index = state.streams[bracket.stream].index
             points = query.streams.add(stream=stream_to_message(bracket.stream))
             for run in bracket.points():
-                sequence = index.last_of(run)
+                sequence = index.last_sequence(run)
                 chain_hash = yield from chain_hash_at(state, bracket.stream, sequence)
                 points.points.add(
-                    sequence=sequence, chain_hash=chain_hash, stamp=index.made_by(run)
+                    sequence=sequence, chain_hash=chain_hash, stamp=index.run_timestamp(run)
                 )
         response = yield query
         if not isinstance(response, sync_pb2.ForkFound) or len(response.streams) != len(batch):
@@ -579,9 +579,9 @@ def _find_forks(
             )
         for bracket, position in zip(batch, response.streams, strict=True):
             _narrow(state, bracket, position.sequence)
-            if bracket.other - bracket.common == 1:
+            if bracket.divergent - bracket.common == 1:
                 index = state.streams[bracket.stream].index
-                last = index.last_of(bracket.common) if bracket.common >= 0 else 0
+                last = index.last_sequence(bracket.common) if bracket.common >= 0 else 0
                 forks[bracket.stream] = yield from _round_to_run_end(state, bracket.stream, last)
         unresolved = [bracket for bracket in unresolved if bracket.stream not in forks]
     return forks
@@ -590,7 +590,7 @@ def _find_forks(
 def _narrow(state: FederationState, bracket: _SearchRange, sequence: int) -> None:
     index = state.streams[bracket.stream].index
     for run in bracket.points():
-        if index.last_of(run) > sequence:
-            bracket.other = run
+        if index.last_sequence(run) > sequence:
+            bracket.divergent = run
             return
         bracket.common = run

@@ -47,26 +47,26 @@ class ReplaySlot:
     def __init__(self, limit: ReplayLimit | None, peer: str, events: int, now_ms: int) -> None:
         self._limit = limit
         self._peer = peer
-        self._events = events
+        self._remaining_events = events
         self._busy_ms = now_ms
 
-    def arrived(self, events: int, waiting_bytes: int, now_ms: int) -> None:
+    def record_events(self, events: int, waiting_bytes: int, now_ms: int) -> None:
         """Deducts received events from the backlog. `waiting_bytes` is the amount received but not yet durable."""
-        self._events -= events
+        self._remaining_events -= events
         if waiting_bytes >= MAX_JOINED_BYTES:
             self._busy_ms = now_ms
-        if self._events <= 0:
-            self.end()
+        if self._remaining_events <= 0:
+            self.release()
 
     def tick(self, waiting_bytes: int, now_ms: int) -> None:
         """Releases the slot if the child is limited by a slow link."""
         if waiting_bytes < MAX_JOINED_BYTES and now_ms - self._busy_ms >= SLOW_LINK_AFTER_MS:
-            self.end()
+            self.release()
 
-    def end(self) -> None:
+    def release(self) -> None:
         """Releases the slot."""
         if self._limit is not None:
-            self._limit.replayed(self._peer)
+            self._limit.release(self._peer)
 
 
 class Inbox:
@@ -74,9 +74,9 @@ class Inbox:
 
     def __init__(self, scope: LinkScope) -> None:
         self._scope = scope
-        self._named: set[StreamId] = set()
+        self._seen_streams: set[StreamId] = set()
 
-    def take(self, runs: sync_pb2.Runs) -> list[tuple[StreamId, event_pb2.Run]]:
+    def parse_runs(self, runs: sync_pb2.Runs) -> list[tuple[StreamId, event_pb2.Run]]:
         """Returns the runs in a frame, each with its stream ID.
 
         Raises:
@@ -84,13 +84,13 @@ class Inbox:
             InvalidWrite: If a stream ID is malformed.
         """
         limit = len(self._scope.state.streams) + MAX_STREAMS
-        parsed_runs = [self._resolve(run) for run in runs.runs]
-        self._named.update(stream for stream, _ in parsed_runs)
-        if len(self._named) > limit:
+        parsed_runs = [self._parse_run(run) for run in runs.runs]
+        self._seen_streams.update(stream for stream, _ in parsed_runs)
+        if len(self._seen_streams) > limit:
             raise PeerError(f"the peer sent too many distinct streams (limit {limit})")
         return parsed_runs
 
-    def _resolve(self, run: event_pb2.Run) -> tuple[StreamId, event_pb2.Run]:
+    def _parse_run(self, run: event_pb2.Run) -> tuple[StreamId, event_pb2.Run]:
         stream = stream_from_message(run.stream)
         if self._scope.is_forbidden(stream):
             raise PeerError(f"the peer is not allowed to send events for domain {stream.domain}")
@@ -124,12 +124,12 @@ class IntakeLimiter:
         #: The throttled categories that were last reported to the child.
         self._announced: set[DataCategory] = set()
 
-    def opened(self, controller: str) -> None:
+    def start(self, controller: str) -> None:
         """Starts enforcing the limits of the peer `controller`."""
         if self._budget_of is not None:
             self._budget = self._budget_of(controller)
 
-    def accepted(self, runs: Sequence[ArrivedRun], now_ms: int) -> list[ArrivedRun]:
+    def admit_runs(self, runs: Sequence[ArrivedRun], now_ms: int) -> list[ArrivedRun]:
         """Returns the runs that are not throttled, and charges their new events against the limits.
 
         A single frame may overshoot a limit. Upstream events that the child is returning after a log rollback are
@@ -137,10 +137,10 @@ class IntakeLimiter:
         """
         if self._budget is None:
             return list(runs)
-        throttled = {wait.data for wait in self._budget.waits(now_ms)}
+        throttled = {wait.data for wait in self._budget.throttles(now_ms)}
         accepted_runs = []
         for stream, run in runs:
-            if self._scope.is_from_below(stream):
+            if self._scope.is_from_downstream(stream):
                 category = CATEGORY_BY_LANE[stream.lane]
                 if category in throttled:
                     continue
@@ -148,15 +148,15 @@ class IntakeLimiter:
                     max(0, self._state.received(stream) + 1 - run.first_sequence) :
                 ]
                 # Do not count the empty placeholders of pruned events.
-                self._budget.take(
+                self._budget.charge(
                     category, len(new_events) - new_events.count(b""), sum(map(len, new_events))
                 )
             accepted_runs.append((stream, run))
         return accepted_runs
 
-    def credit(self, size: int, now_ms: int) -> sync_pb2.Frame:
+    def build_credit_frame(self, size: int, now_ms: int) -> sync_pb2.Frame:
         """Builds a frame that returns `size` bytes of credit and lists the active throttles."""
-        waits = self._budget.waits(now_ms) if self._budget is not None else []
+        waits = self._budget.throttles(now_ms) if self._budget is not None else []
         self._announced = {wait.data for wait in waits}
         return sync_pb2.Frame(
             credit=sync_pb2.Credit(
@@ -172,12 +172,12 @@ class IntakeLimiter:
             )
         )
 
-    def wait_updates(self, now_ms: int) -> list[sync_pb2.Frame]:
+    def throttle_updates(self, now_ms: int) -> list[sync_pb2.Frame]:
         """Returns a frame to notify the child if the throttled categories have changed."""
         if self._budget is None:
             return []
-        throttled = {wait.data for wait in self._budget.waits(now_ms)}
-        return [self.credit(0, now_ms)] if throttled != self._announced else []
+        throttled = {wait.data for wait in self._budget.throttles(now_ms)}
+        return [self.build_credit_frame(0, now_ms)] if throttled != self._announced else []
 
 
 def parse_throttles(credit: sync_pb2.Credit, now_ms: int) -> tuple[ChildThrottle, ...]:

@@ -84,7 +84,7 @@ def compute_sync_debt(
             continue
         for kind, count in stream_state.index.counts_after(acked_sequence).items():
             by_kind[kind] += count
-        time_ms = stream_state.index.time_ms_of(acked_sequence + 1)
+        time_ms = stream_state.index.commit_time_ms(acked_sequence + 1)
         if time_ms is not None and (oldest_ms is None or time_ms < oldest_ms):
             oldest_ms = time_ms
     return sync_debt(oldest_ms, by_kind, rate_events_per_s, now_ms)

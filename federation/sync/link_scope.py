@@ -42,48 +42,48 @@ class LinkScope:
         return self.state.authority
 
     @property
-    def link(self) -> str:
+    def child_domain(self) -> str:
         """The domain at the child end of the link."""
         return self.own_domain if self.peer_role is PeerRole.PARENT else self.peer_domain
 
     @property
-    def above(self) -> tuple[str, ...]:
+    def ancestors(self) -> tuple[str, ...]:
         """The child's known ancestors. After a rollback, a parent that does not know the child uses its own path."""
-        path = self.table.path_of(self.link)
+        path = self.table.path_of(self.child_domain)
         return path[:-1] if path else self.table.path_of(self.own_domain) or ()
 
     @property
     def is_retired(self) -> bool:
         """Whether the child's domain is retired."""
-        return self.link in self.table.retired
+        return self.child_domain in self.table.retired
 
     def is_shared(self, domain: str) -> bool:
         """Returns whether a domain's events are replicated on this link in either direction."""
-        return self._is_in_line(domain) and not is_declined(self.state, self.link, domain)
+        return self._is_on_branch(domain) and not is_declined(self.state, self.child_domain, domain)
 
-    def _is_in_line(self, domain: str) -> bool:
+    def _is_on_branch(self, domain: str) -> bool:
         """Returns whether `domain` is the child's domain, or an ancestor or descendant of it."""
-        child = self.link
+        child = self.child_domain
         return domain in (self.table.path_of(child) or ()) or self.table.is_within(domain, child)
 
     def is_foreign(self, domain: str) -> bool:
         """Returns whether the peer is a child and the ID `domain` belongs to a different subtree."""
         return (
             self.peer_role is PeerRole.CHILD
-            and not self._is_in_line(domain)
-            and domain not in self.above
+            and not self._is_on_branch(domain)
+            and domain not in self.ancestors
             and self.table.path_of(domain) is not None
         )
 
-    def may_hold(self, domain: str) -> bool:
+    def is_unambiguous(self, domain: str) -> bool:
         """Returns whether the ID `domain` can refer to the same domain on both sides of the link."""
-        return not (self.is_foreign(domain) or is_declined(self.state, self.link, domain))
+        return not (self.is_foreign(domain) or is_declined(self.state, self.child_domain, domain))
 
     def is_sent(self, stream: StreamId) -> bool:
         """Returns whether the stream is sent to the peer."""
         if self.is_retired or is_stranded(self.state, stream):
             return False
-        if is_declined(self.state, self.link, stream.domain):
+        if is_declined(self.state, self.child_domain, stream.domain):
             return False
         if stream.origin.controller == self.peer:
             return self.is_shared(stream.domain)
@@ -93,25 +93,27 @@ class LinkScope:
                 and restricting_domain(self.state, OBSERVATIONS, stream.domain, self.peer_domain)
             )
         return self.is_shared(stream.domain) and (
-            stream.lane is not Lane.AUDIT or self._wrote_below(stream.origin.controller)
+            stream.lane is not Lane.AUDIT or self._is_in_child_subtree(stream.origin.controller)
         )
 
-    def is_from_below(self, stream: StreamId) -> bool:
+    def is_from_downstream(self, stream: StreamId) -> bool:
         """Returns whether the stream's writer is in the child's subtree, assuming so if the writer is unknown."""
         domain = self.table.domain_served_by(stream.origin.controller)
         return domain is None or self.table.is_within(domain, self.peer_domain)
 
-    def _wrote_below(self, controller: str) -> bool:
+    def _is_in_child_subtree(self, controller: str) -> bool:
         """Returns whether `controller` is known to be in the child's subtree."""
         domain = self.table.domain_served_by(controller)
         return domain is not None and self.table.is_within(domain, self.peer_domain)
 
-    def may_bring(self, stream: StreamId) -> bool:
+    def is_accepted(self, stream: StreamId) -> bool:
         """Returns whether the peer may supply this stream. A child is normally limited to its own subtree.
 
         Streams from a parent, and streams of unknown domains, are checked later by `federation.rules.acceptance`.
         """
-        return self.may_hold(stream.domain) and not (self.is_forbidden(stream) or self.is_retired)
+        return self.is_unambiguous(stream.domain) and not (
+            self.is_forbidden(stream) or self.is_retired
+        )
 
     def is_forbidden(self, stream: StreamId) -> bool:
         """Returns whether sending this stream is a protocol violation by the peer.
@@ -121,5 +123,5 @@ class LinkScope:
         return (
             self.peer_role is PeerRole.CHILD
             and stream.origin.controller != self.own_controller
-            and stream.domain in self.above
+            and stream.domain in self.ancestors
         )

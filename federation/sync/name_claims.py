@@ -44,7 +44,7 @@ def receive_on_link(
     stream, state = stream_from_message(run.stream), proposal.state
     if scope.is_retired or (stream not in state.streams and not _has_valid_ids(stream)):
         return Receipt.DECLINED
-    if stream.domain == scope.link or stream.domain in scope.above:
+    if stream.domain == scope.child_domain or stream.domain in scope.ancestors:
         return proposal.receive(scope.peer, run, verification)
     if _has_collision_record(proposal, scope, stream.domain):
         return Receipt.DECLINED
@@ -52,13 +52,13 @@ def receive_on_link(
     collision = _find_collision(proposal, scope, stream, claims)
     if (
         collision is not None
-        and state.authority.path_of(scope.link)
+        and state.authority.path_of(scope.child_domain)
         and not proposal.signing_blocked
     ):
         collision.time.FromMilliseconds(proposal.wall_ms)
-        key = collision_key(scope.link, f"domains/{stream.domain}")
+        key = collision_key(scope.child_domain, f"domains/{stream.domain}")
         proposal.write(*key, collision, principal=f"controller:{state.controller}")
-    if collision is not None or is_declined(state, scope.link, stream.domain):
+    if collision is not None or is_declined(state, scope.child_domain, stream.domain):
         return Receipt.DECLINED
     if claims:
         # Apply these claims before checking those of any other peer.
@@ -72,7 +72,7 @@ def _has_valid_ids(stream: StreamId) -> bool:
 
 
 def _has_collision_record(proposal: Proposal, scope: LinkScope, domain: str) -> bool:
-    return bool(proposal.siblings(collision_key(scope.link, f"domains/{domain}")))
+    return bool(proposal.siblings(collision_key(scope.child_domain, f"domains/{domain}")))
 
 
 def _extract_claims(
@@ -100,14 +100,14 @@ def _find_collision(
     if parent:
         if any(known_parent != parent for known_parent in _known_parents(state, domain)):
             return facts_pb2.NameCollision()
-        is_parent_declined = _has_collision_record(proposal, scope, parent) or not scope.may_hold(
-            parent
-        )
+        is_parent_declined = _has_collision_record(
+            proposal, scope, parent
+        ) or not scope.is_unambiguous(parent)
         if is_parent_declined and state.authority.record_of(domain) is None:
             return facts_pb2.NameCollision(declined_parent=parent)
     if scope.peer_role is PeerRole.CHILD:
         for claim in claims:
-            if serves_other_domain(state, controller := claim.body().controller, domain):
+            if serves_other_domain(state, controller := claim.iter_body().controller, domain):
                 return facts_pb2.NameCollision(controller=controller)
     return None
 
@@ -155,9 +155,11 @@ def pending_withdrawals(
             continue
         existence = state.winner(Key(domain, losing_subject, EXISTENCE))
         is_gone = (
-            existence is None or not existence.body().exists or domain in state.authority.retired
+            existence is None
+            or not existence.iter_body().exists
+            or domain in state.authority.retired
         )
-        collision: facts_pb2.NameCollision = write.body()
+        collision: facts_pb2.NameCollision = write.iter_body()
         if collision.given_up != is_gone and not collision.declined_parent:
             collision.given_up = is_gone
             updates.append((key, collision))
@@ -169,5 +171,5 @@ def write_withdrawals(proposal: Proposal) -> None:
     identity = proposal.identity
     for key, collision in pending_withdrawals(proposal.state, identity.domain):
         proposal.write(*key, collision, principal=f"controller:{identity.controller}")
-        if proposal.full:
+        if proposal.is_full:
             return

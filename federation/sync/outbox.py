@@ -94,35 +94,35 @@ class _JoinedRun:
     events: list[bytes] = field(default_factory=list)
     size: int = 0
     #: Split points in order, at least `PART_BYTES` apart.
-    cuts: list[_SplitPoint] = field(default_factory=list)
+    split_points: list[_SplitPoint] = field(default_factory=list)
     #: True if the run is pruned. Pruned and intact runs are never joined, because the intact events could then no
     #: longer be verified.
-    lacks_events: bool = False
+    is_pruned: bool = False
     removed_stamp: int = 0
 
     def append(self, events: list[bytes], size: int, run: event_pb2.Run) -> None:
         """Appends `events`, which must be a suffix of `run`."""
         if (
-            not self.lacks_events
-            and self.size - (self.cuts[-1].size if self.cuts else 0) >= PART_BYTES
+            not self.is_pruned
+            and self.size - (self.split_points[-1].size if self.split_points else 0) >= PART_BYTES
         ):
-            self.cuts.append(_SplitPoint(len(self.events), self.size, self.seal))
+            self.split_points.append(_SplitPoint(len(self.events), self.size, self.seal))
         self.events += events
         self.size += size
         self.seal, self.removed_stamp = run.seal, run.removed_stamp
 
-    def take_part(self) -> _JoinedRun:
+    def pop_part(self) -> _JoinedRun:
         """Removes and returns the events before the first split point."""
-        split = self.cuts.pop(0)
+        split = self.split_points.pop(0)
         part = _JoinedRun(
             self.stream, self.first_sequence, split.seal, self.events[: split.events], split.size
         )
         self.first_sequence += split.events
         self.events = self.events[split.events :]
         self.size -= split.size
-        self.cuts = [
+        self.split_points = [
             _SplitPoint(point.events - split.events, point.size - split.size, point.seal)
-            for point in self.cuts
+            for point in self.split_points
         ]
         return part
 
@@ -146,7 +146,7 @@ class _RunQueue:
     def pop_frame_runs(self, max_bytes: int = MAX_JOINED_BYTES) -> list[_JoinedRun]:
         """Removes and returns the runs for one frame. If the first run is too large, returns its first part."""
         if self.runs[0].size > max_bytes:
-            return self.next_part()
+            return self.pop_part()
         frame_runs = [self.runs.popleft()]
         size = frame_runs[0].size
         while (
@@ -159,10 +159,10 @@ class _RunQueue:
         self.size -= size
         return frame_runs
 
-    def next_part(self) -> list[_JoinedRun]:
+    def pop_part(self) -> list[_JoinedRun]:
         """Removes and returns the first part of the first run, or the whole run if it cannot be split."""
         first = self.runs[0]
-        part = first.take_part() if first.cuts else self.runs.popleft()
+        part = first.pop_part() if first.split_points else self.runs.popleft()
         self.size -= part.size
         return [part]
 
@@ -193,12 +193,12 @@ class Outbox:
         #: Maximum events per joined run, or 0 for the default.
         self.batch_events = batch_events
         #: Lanes that the peer is currently throttling.
-        self.held_lanes: frozenset[Lane] = frozenset()
+        self.paused_lanes: frozenset[Lane] = frozenset()
         self._live_from = state.next_offset
         self._control_cursor = state.next_offset
         self._cursor = state.next_offset
 
-    def peer_holds(self, stream: StreamId, sequence: int) -> None:
+    def record_peer_position(self, stream: StreamId, sequence: int) -> None:
         """Records that the peer has a stream up to `sequence`, so that those events are not sent."""
         if self.sent.get(stream, 0) < sequence:
             self.sent[stream] = sequence
@@ -207,24 +207,24 @@ class Outbox:
         """Rewinds the cursors to the first event that the peer is missing. Call it whenever the selection grows."""
         for stream, stream_state in self._state.streams.items():
             sent = self.sent.get(stream, 0)
-            if sent >= stream_state.received or sent >= self._last_sent(stream):
+            if sent >= stream_state.received or sent >= self._send_limit(stream):
                 continue
-            offset = stream_state.index.offset_of(sent + 1)
+            offset = stream_state.index.find_offset(sent + 1)
             if offset is None:
                 continue
             self._cursor = min(self._cursor, offset)
             if stream.lane is Lane.CONTROL:
                 self._control_cursor = min(self._control_cursor, offset)
 
-    def hold_back(self, lanes: frozenset[Lane], acked: Mapping[StreamId, int]) -> None:
+    def pause_lanes(self, lanes: frozenset[Lane], acked: Mapping[StreamId, int]) -> None:
         """Pauses sending in `lanes`, and resumes all other lanes.
 
         The peer may have dropped unacknowledged events, so the affected streams are rewound to their positions in
         `acked`.
         """
-        if lanes == self.held_lanes:
+        if lanes == self.paused_lanes:
             return
-        affected_lanes, self.held_lanes = self.held_lanes | lanes, lanes
+        affected_lanes, self.paused_lanes = self.paused_lanes | lanes, lanes
         for queue in (self._ready, self._deferred):
             queue.drop(affected_lanes)
         for stream in self.sent:
@@ -233,7 +233,7 @@ class Outbox:
         self.reposition()
 
     @property
-    def exhausted(self) -> bool:
+    def is_drained(self) -> bool:
         """Whether the whole log has been read and no runs remain queued."""
         end = self._state.next_offset
         return not (self._ready.runs or self._deferred.runs) and self._cursor >= end
@@ -241,7 +241,7 @@ class Outbox:
     @property
     def has_backlog(self) -> bool:
         """Whether any events have been read but not sent yet."""
-        return bool(self._ready.runs or self._deferred.runs) or self._waits_in_transport
+        return bool(self._ready.runs or self._deferred.runs) or self._has_transport_backlog
 
     def next_frame(
         self, in_flight_bytes: int, *, control_is_live: bool = False
@@ -251,21 +251,21 @@ class Outbox:
         `in_flight_bytes` is the amount sent but not acknowledged. Set `control_is_live` if more control events are
         expected shortly.
         """
-        is_slow = self._is_thin
+        is_slow = self._is_slow_link
         max_bytes = PART_BYTES if is_slow else MAX_JOINED_BYTES
         if self._ready.runs:
-            return self._frame(self._ready.pop_frame_runs(max_bytes), is_backlog=False)
+            return self._build_frame(self._ready.pop_frame_runs(max_bytes), is_backlog=False)
         if not self._deferred.runs:
             return None
         # On a slow link, the transport prioritizes control events, so it is enough to reserve credit for them.
         if control_is_live and not is_slow:
             if in_flight_bytes:
                 return None
-            return self._frame(self._deferred.next_part(), is_backlog=True)
+            return self._build_frame(self._deferred.pop_part(), is_backlog=True)
         has_unread_control = self._control_position() < self._state.next_offset
         if in_flight_bytes >= LEAD_BYTES and (is_slow or has_unread_control):
             return None
-        return self._frame(self._deferred.pop_frame_runs(max_bytes), is_backlog=True)
+        return self._build_frame(self._deferred.pop_frame_runs(max_bytes), is_backlog=True)
 
     def ready_runs(self) -> Iterator[event_pb2.Run]:
         """Removes and yields the runs that are ready to be written to a bundle."""
@@ -279,7 +279,7 @@ class Outbox:
                     removed_stamp=run.removed_stamp,
                 )
 
-    def next_reading(self) -> ReadLog | None:
+    def next_read(self) -> ReadLog | None:
         """Returns the next log read, or None. The read is control-only if too many other events are deferred."""
         end = self._state.next_offset
         if self._ready.runs:
@@ -295,7 +295,7 @@ class Outbox:
             return ReadLog(control_offset, control_only=True)
         return ReadLog(self._cursor, control_only=False) if may_defer else None
 
-    def take(self, reading: ReadLog, commits: Sequence[event_pb2.Commit]) -> bool:
+    def add_commits(self, reading: ReadLog, commits: Sequence[event_pb2.Commit]) -> bool:
         """Queues the runs from a log read, and advances the cursors unless `reposition` has moved them.
 
         Returns whether control events written during this session are overtaking a backlog.
@@ -308,7 +308,7 @@ class Outbox:
         overtaking = self._max_deferred_bytes is not None and (
             bool(self._deferred.runs)
             or self._cursor < self._state.next_offset
-            or self._waits_in_transport
+            or self._has_transport_backlog
         )
         joined: dict[StreamId, _JoinedRun] = {}
         send_limits: dict[StreamId, float] = {}
@@ -320,7 +320,7 @@ class Outbox:
                 stream = stream_from_message(run.stream)
                 last = send_limits.get(stream)
                 if last is None:
-                    last = send_limits[stream] = self._last_sent(stream)
+                    last = send_limits[stream] = self._send_limit(stream)
                 self._join(stream, run, last, joined, overtaking)
         for stream in list(joined):
             self._flush(joined, stream, overtaking)
@@ -328,11 +328,11 @@ class Outbox:
         return is_behind and bool(self._ready.runs) and next_offset > self._live_from
 
     @property
-    def _waits_in_transport(self) -> bool:
-        return self._transport is not None and self._transport.holds_events
+    def _has_transport_backlog(self) -> bool:
+        return self._transport is not None and self._transport.has_queued_events
 
     @property
-    def _is_thin(self) -> bool:
+    def _is_slow_link(self) -> bool:
         if self._transport is None:
             return False
         rate = self._transport.path.bytes_per_s or 0.0
@@ -344,12 +344,12 @@ class Outbox:
         at = bisect_left(offsets, self._control_cursor)
         return offsets[at] if at < len(offsets) else self._state.next_offset
 
-    def _last_sent(self, stream: StreamId) -> float:
+    def _send_limit(self, stream: StreamId) -> float:
         """Returns the highest sequence number that may be sent from a stream, or 0 if nothing may be sent.
 
         Events beyond a stream's limit are invalid, and a peer that knows the limit would reject them.
         """
-        if stream.lane in self.held_lanes or not self._is_selected(stream):
+        if stream.lane in self.paused_lanes or not self._is_selected(stream):
             return 0
         limit = self._state.limit(stream)
         return math.inf if limit is None else limit.last
@@ -378,7 +378,7 @@ class Outbox:
         batch = joined.get(stream)
         if batch is not None and (
             batch.seal.key_id != seal.key_id
-            or batch.lacks_events != is_pruned
+            or batch.is_pruned != is_pruned
             or batch.size + size > MAX_JOINED_BYTES
             or len(batch.events) + len(events) > (self.batch_events or DEFAULT_BATCH_EVENTS)
         ):
@@ -388,7 +388,7 @@ class Outbox:
                 self._flush(joined, flushed_stream, overtaking)
             batch = None
         if batch is None:
-            batch = joined[stream] = _JoinedRun(stream, first, seal, lacks_events=is_pruned)
+            batch = joined[stream] = _JoinedRun(stream, first, seal, is_pruned=is_pruned)
         batch.append(events, size, run)
         self.sent[stream] = sequence
 
@@ -402,7 +402,7 @@ class Outbox:
         )
         (self._deferred if must_defer else self._ready).put(run)
 
-    def _frame(self, joined: list[_JoinedRun], *, is_backlog: bool) -> RunsFrame:
+    def _build_frame(self, joined: list[_JoinedRun], *, is_backlog: bool) -> RunsFrame:
         frame = sync_pb2.Frame()
         for run in joined:
             frame.runs.runs.add(

@@ -22,7 +22,7 @@ BURST = 4
 
 def has_only_reports(applied: AppliedCommit) -> bool:
     """Returns whether a commit contains only node reports, and so may be delayed until the next tick."""
-    return not applied.audits and 0 < len(applied.keys) == len(applied.of(*REPORTS))
+    return not applied.audits and 0 < len(applied.keys) == len(applied.keys_for(*REPORTS))
 
 
 class Pacer:
@@ -33,19 +33,19 @@ class Pacer:
 
     def __init__(self, is_held: Callable[[], bool] | None = None) -> None:
         self._is_held = is_held
-        self._released = 0
+        self._released_offset = 0
         self._burst = BURST
 
     def may_read(self, offset: int) -> bool:
         """Returns whether a log read may start at `offset`. The read may include commits not yet released."""
-        return offset < self._released
+        return offset < self._released_offset
 
     def release(self, end: int) -> None:
         """Releases all commits before `end`, unless sending is on hold."""
         if self._is_held is None or not self._is_held():
-            self._released = end
+            self._released_offset = end
 
-    def reported(self, end: int) -> None:
+    def on_reports(self, end: int) -> None:
         """Releases new report-only commits immediately if the burst allowance permits."""
         if self._burst:
             self._burst -= 1
@@ -53,6 +53,6 @@ class Pacer:
 
     def tick(self, end: int) -> None:
         """Releases the delayed commits, and refills the burst allowance if there were none."""
-        if self._released == end:
+        if self._released_offset == end:
             self._burst = min(BURST, self._burst + 1)
         self.release(end)

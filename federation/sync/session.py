@@ -85,7 +85,7 @@ class SyncSession:
         #: Set by the driver while it is fetching an SBOM, which keeps this side from reporting that it is in sync.
         self.is_fetching = False
         #: The data categories that the parent is currently throttling.
-        self.waits: tuple[ChildThrottle, ...] = ()
+        self.throttles: tuple[ChildThrottle, ...] = ()
         #: The driver queues outgoing frames here, and polls it for data to write to the connection.
         self.transport = Transport(settings.path_of)
         self.heartbeats = Heartbeats(
@@ -106,7 +106,7 @@ class SyncSession:
             MAX_DEFERRED_BYTES[settings.peer_role],
             self.transport,
         )
-        self._reading: ReadLog | None = None
+        self._pending_read: ReadLog | None = None
         self._credit = FlowControl()
         #: Until this time, the backlog is sent in small parts because more control events are expected.
         self._control_live_until_ms = 0
@@ -132,29 +132,31 @@ class SyncSession:
 
     # Inputs.
 
-    def opened(self, now_ms: int, clock: int) -> list[Effect]:
+    def on_open(self, now_ms: int, clock: int) -> list[Effect]:
         """Starts the session on a new connection. The child sends the first hello."""
-        self.heartbeats.opened(now_ms)
+        self.heartbeats.start(now_ms)
         if self._settings.peer_role is PeerRole.PARENT:
-            return [self._hello(next(iter(self._settings.peers)), now_ms, clock)]
+            return [self._build_hello(next(iter(self._settings.peers)), now_ms, clock)]
         return []
 
-    def received(self, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
+    def on_frame(self, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
         """Handles an incoming frame. A frame that is not allowed in the current phase closes the session."""
         if self.phase is SyncPhase.CLOSED:
             return []
-        self.heartbeats.heard(now_ms)
+        self.heartbeats.record_activity(now_ms)
         if not (self.transport.is_open and frame.HasField("packet")):
-            return self._take(frame, now_ms, clock)
+            return self._process_frame(frame, now_ms, clock)
         try:
             frames = self.transport.unpack(frame.packet, now_ms)
         except PeerError as error:
             return self._protocol_error(str(error))
         return [
-            effect for inner_frame in frames for effect in self._take(inner_frame, now_ms, clock)
+            effect
+            for inner_frame in frames
+            for effect in self._process_frame(inner_frame, now_ms, clock)
         ]
 
-    def _take(self, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
+    def _process_frame(self, frame: sync_pb2.Frame, now_ms: int, clock: int) -> list[Effect]:
         if self.phase is SyncPhase.CLOSED:
             return []
         kind = frame.WhichOneof("kind") or "none"
@@ -181,16 +183,16 @@ class SyncSession:
         except (PeerError, InvalidWrite) as error:
             return self._protocol_error(str(error))
 
-    def read(self, commits: Sequence[event_pb2.Commit], now_ms: int) -> list[Effect]:
+    def on_log_read(self, commits: Sequence[event_pb2.Commit], now_ms: int) -> list[Effect]:
         """Handles the commits that a `ReadLog` effect requested."""
-        reading, self._reading = self._reading, None
+        reading, self._pending_read = self._pending_read, None
         if reading is None or self.phase is not SyncPhase.SYNCING:
             return []
-        if self._outbox.take(reading, commits):
+        if self._outbox.add_commits(reading, commits):
             self._control_live_until_ms = now_ms + CONTROL_LIVE_MS
         return self._pump(now_ms)
 
-    def advanced(
+    def on_commit(
         self, now_ms: int, *, tree_changed: bool = False, only_reports: bool = False
     ) -> list[Effect]:
         """Handles new local commits. With `only_reports`, sending may be delayed until the next tick."""
@@ -198,7 +200,7 @@ class SyncSession:
             return self.close(rejection.reason, rejection.message)
         if self.phase is not SyncPhase.SYNCING:
             return []
-        if self._divergence.can_be_settled(tree_changed=tree_changed):
+        if self._divergence.needs_new_comparison(tree_changed=tree_changed):
             message = (
                 "received new keys, domains or revocations; reconnecting to compare positions again"
             )
@@ -206,29 +208,29 @@ class SyncSession:
         if tree_changed:
             self._outbox.reposition()
         if only_reports and self._settings.keep_open:
-            self._pacer.reported(self._state.next_offset)
+            self._pacer.on_reports(self._state.next_offset)
         else:
             self._pacer.release(self._state.next_offset)
         return self._pump(now_ms)
 
-    def compared(self, now_ms: int, clock: int) -> list[Effect]:
+    def on_compared(self, now_ms: int, clock: int) -> list[Effect]:
         """Starts streaming after a `Compare` effect found no forks, and processes the buffered frames."""
         frames, self._buffered_frames = self._buffered_frames or [], None
         if self.phase is not SyncPhase.SYNCING:
             return []
         effects = self._start_streaming(now_ms)
         for frame in frames:
-            effects.extend(self._take(frame, now_ms, clock))
+            effects.extend(self._process_frame(frame, now_ms, clock))
         return effects
 
-    def ingested(self, streams: Collection[StreamId], size: int, now_ms: int) -> list[Effect]:
+    def on_ingested(self, streams: Collection[StreamId], size: int, now_ms: int) -> list[Effect]:
         """Acknowledges the runs of a completed `Ingest` effect, and returns their credit to the peer."""
         if self.phase is SyncPhase.CLOSED:
             return []
-        self._divergence.note_ingested(streams)
-        self._credit.granted(size)
-        credit = self._intake.credit(size, now_ms)
-        return send_effects([*self._acknowledgements.frames(streams), credit])
+        self._divergence.record_ingested(streams)
+        self._credit.grant(size)
+        credit = self._intake.build_credit_frame(size, now_ms)
+        return send_effects([*self._acknowledgements.build_ack_frames(streams), credit])
 
     def await_key(self, key_id: str) -> None:
         """Restarts the session once the log has this controller's key `key_id`, so the peer resends its events."""
@@ -238,29 +240,29 @@ class SyncSession:
         """Excludes the streams in `ForkResult.withheld` from sending. Must be called before `on_compared`."""
         self._acknowledgements.withheld.update(streams)
 
-    def shares(self, domain: str) -> bool:
+    def is_shared(self, domain: str) -> bool:
         """Returns whether a domain's data is replicated on this link."""
         return self.scope.is_shared(domain)
 
-    def hold(self, stream: StreamId, sequence: int, chunks: Iterable[Hashable]) -> None:
+    def delay_ack(self, stream: StreamId, sequence: int, chunks: Iterable[Hashable]) -> None:
         """Delays the acknowledgement of a telemetry event until its missing blob chunks are resolved."""
         self._acknowledgements.pending.hold(stream, sequence, chunks)
 
-    def value_settled(self, chunk: Hashable, now_ms: int) -> list[Effect]:
+    def on_chunk_resolved(self, chunk: Hashable, now_ms: int) -> list[Effect]:
         """Acknowledges the events that were waiting for a chunk that is now stored, or that the peer has lost."""
-        streams = self._acknowledgements.pending.settle(chunk)
+        streams = self._acknowledgements.pending.resolve(chunk)
         if not streams or self.phase is not SyncPhase.SYNCING:
             return []
-        return send_effects(self._acknowledgements.frames(sorted(streams)))
+        return send_effects(self._acknowledgements.build_ack_frames(sorted(streams)))
 
-    def values_compared(self, now_ms: int) -> list[Effect]:
+    def on_blobs_checked(self, now_ms: int) -> list[Effect]:
         """Starts acknowledging telemetry. Call it once earlier telemetry has been checked for missing chunks."""
         self._acknowledgements.pending.known = True
         if self.phase is not SyncPhase.SYNCING:
             return []
         return send_effects(self._acknowledgements.telemetry_frames())
 
-    def durable_above(
+    def forward_upstream_ack(
         self, domain: str, positions: Mapping[StreamId, int], now_ms: int
     ) -> list[Effect]:
         """Forwards the upstream `domain`'s acknowledgements to a child, for the streams in the child's subtree."""
@@ -273,7 +275,7 @@ class SyncSession:
         """Runs the timers: closes the session if the peer has timed out, and sends delayed frames and heartbeats."""
         if self.phase is SyncPhase.CLOSED:
             return []
-        if (silent_ms := self.heartbeats.timed_out(now_ms)) is not None:
+        if (silent_ms := self.heartbeats.check_timeout(now_ms)) is not None:
             self._transition(SyncTrigger.TIMED_OUT)
             return [
                 Close(
@@ -285,42 +287,44 @@ class SyncSession:
         self._replay.tick(self._credit.waiting_bytes, now_ms)
         if self.phase is SyncPhase.SYNCING:
             self._pacer.tick(self._state.next_offset)
-            effects = [*send_effects(self._intake.wait_updates(now_ms)), *self._pump(now_ms)]
+            effects = [*send_effects(self._intake.throttle_updates(now_ms)), *self._pump(now_ms)]
         if self.heartbeats.is_due(now_ms) and self.phase is not SyncPhase.HANDSHAKE:
-            effects.append(Send(self._heartbeat(clock, now_ms)))
+            effects.append(Send(self._build_heartbeat(clock, now_ms)))
         return effects
 
     def announce_in_sync(self, now_ms: int, clock: int) -> list[Effect]:
         """Sends an immediate heartbeat if this side has just finished sending all its events."""
         if self.phase is not SyncPhase.SYNCING or self._announced_in_sync or not self.is_in_sync:
             return []
-        heartbeat = Send(self._heartbeat(clock, now_ms))
-        return [heartbeat, *self._end_if_in_sync(now_ms)]
+        heartbeat = Send(self._build_heartbeat(clock, now_ms))
+        return [heartbeat, *self._close_if_in_sync(now_ms)]
 
     def close(self, reason: int, message: str, retry_after_ms: int = 0) -> list[Effect]:
         """Closes the session. The peer may reconnect after `retry_after_ms`."""
         if self.phase is SyncPhase.CLOSED:
             return []
-        return self._end(SyncTrigger.CLOSED_LOCALLY, Close(reason, message, retry_after_ms))
+        return self._close_with_goodbye(
+            SyncTrigger.CLOSED_LOCALLY, Close(reason, message, retry_after_ms)
+        )
 
     # Status.
 
     @property
     def is_in_sync(self) -> bool:
         """Whether the peer has acknowledged every event that this side has to send."""
-        is_done = self._outbox.exhausted and not self.is_fetching
+        is_done = self._outbox.is_drained and not self.is_fetching
         return self._is_live and is_done and self._acknowledgements.all_acknowledged
 
     @property
     def is_idle(self) -> bool:
         """Like `is_in_sync`, but ignores commits that the pacer is delaying."""
-        is_busy = self._reading or self._outbox.has_backlog or not self._credit.may_send
+        is_busy = self._pending_read or self._outbox.has_backlog or not self._credit.can_send
         return self._is_live and not is_busy and self._acknowledgements.all_acknowledged
 
     @property
-    def has_given_back(self) -> bool:
+    def has_recovered_events(self) -> bool:
         """Whether this controller has recovered all its own events that the peer had when the session started."""
-        return self._is_live and self._divergence.is_given_back
+        return self._is_live and self._divergence.has_caught_up
 
     @property
     def _is_live(self) -> bool:
@@ -349,51 +353,51 @@ class SyncSession:
         if kind == "ack":
             return self._on_ack(frame.ack, now_ms)
         if kind == "credit":
-            self._credit.replenished(frame.credit.bytes)
-            self._hold_back(frame.credit, now_ms)
+            self._credit.replenish(frame.credit.bytes)
+            self._apply_throttles(frame.credit, now_ms)
             return self._pump(now_ms)
         if kind == "heartbeat":
-            self.heartbeats.take(frame.heartbeat, now_ms)
+            self.heartbeats.handle_heartbeat(frame.heartbeat, now_ms)
             self.peer_in_sync = frame.heartbeat.level
             if self.peer_in_sync:
-                self._replay.end()
-            return self._end_if_in_sync(now_ms)
+                self._replay.release()
+            return self._close_if_in_sync(now_ms)
         return [Deliver(frame)]
 
-    def _hello(self, peer: str, now_ms: int, clock: int) -> Send:
+    def _build_hello(self, peer: str, now_ms: int, clock: int) -> Send:
         hello = build_hello(self._state, self._settings, clock)
         self.transport.offer(peer, hello)
-        self.heartbeats.greet(hello, now_ms)
+        self.heartbeats.mark_hello(hello, now_ms)
         return Send(sync_pb2.Frame(hello=hello))
 
     def _on_hello(self, hello: sync_pb2.Hello, now_ms: int, clock: int) -> list[Effect]:
         if (rejection := check_hello(hello, self._settings, self._state)) is not None:
-            return self._end(SyncTrigger.REJECTED, rejection)
+            return self._close_with_goodbye(SyncTrigger.REJECTED, rejection)
         self.peer, self.peer_hello = hello.controller, hello
         self.peer_domain = hello.domain
         self.peer_replica = hello.replica
         self.scope.peer, self.scope.peer_domain = hello.controller, hello.domain
         self._outbox.batch_events = self._settings.batch_events_of(self.peer)
-        self._credit.opened(hello.credit_bytes)
-        self._intake.opened(hello.controller)
+        self._credit.set_initial(hello.credit_bytes)
+        self._intake.start(hello.controller)
         self._replay = ReplaySlot(
             self._settings.replay_limit, self.peer, hello.backlog_events, now_ms
         )
-        self.heartbeats.take_hello(hello, now_ms)
+        self.heartbeats.handle_hello(hello, now_ms)
         self.transport.accept(hello)
         self._transition(SyncTrigger.ADMITTED)
         is_response = self.peer_role is PeerRole.PARENT
-        effects: list[Effect] = [] if is_response else [self._hello(self.peer, now_ms, clock)]
+        effects: list[Effect] = [] if is_response else [self._build_hello(self.peer, now_ms, clock)]
         effects.extend(
             Send(sync_pb2.Frame(have_digests=page)) for page in self._comparison.digests()
         )
         return effects
 
     def _on_digests(self, message: sync_pb2.HaveDigests) -> list[Effect]:
-        if not self._comparison.take_digests(message):
+        if not self._comparison.add_peer_digests(message):
             return []
         for stream, position in self._comparison.equal_positions().items():
-            self._acknowledgements.position(stream, position)
+            self._acknowledgements.record_peer_position(stream, position)
         self._transition(SyncTrigger.COMPARED)
         return [Send(sync_pb2.Frame(have_positions=page)) for page in self._comparison.positions()]
 
@@ -401,9 +405,9 @@ class SyncSession:
         for position in message.positions:
             stream = stream_from_message(position.stream)
             can_track = stream in self._state.streams or len(self._outbox.sent) < MAX_STREAMS
-            if can_track and self.scope.may_hold(stream.domain):
-                self._acknowledgements.position(stream, position.sequence)
-                self._divergence.note_position(stream, position)
+            if can_track and self.scope.is_unambiguous(stream.domain):
+                self._acknowledgements.record_peer_position(stream, position.sequence)
+                self._divergence.record_position(stream, position)
         if not message.last:
             return []
         self._transition(SyncTrigger.POSITIONED)
@@ -421,31 +425,31 @@ class SyncSession:
 
     def _on_runs(self, runs: sync_pb2.Runs, now_ms: int) -> list[Effect]:
         self.peer_in_sync = False
-        received_runs = self._inbox.take(runs)
+        received_runs = self._inbox.parse_runs(runs)
         if not received_runs:
             raise PeerError("the peer sent an empty event frame")
         size = sum(sum(map(len, run.events[:])) for _, run in received_runs)
-        self._credit.received(size)
-        accepted_runs = self._intake.accepted(received_runs, now_ms)
+        self._credit.record_received(size)
+        accepted_runs = self._intake.admit_runs(received_runs, now_ms)
         for stream, run in accepted_runs:
-            self._acknowledgements.peer_sent(stream, run.seal.sequence)
+            self._acknowledgements.record_received(stream, run.seal.sequence)
         event_count = sum(len(run.events) for _, run in received_runs)
-        self._replay.arrived(event_count, self._credit.waiting_bytes, now_ms)
+        self._replay.record_events(event_count, self._credit.waiting_bytes, now_ms)
         if len(accepted_runs) < len(received_runs):
-            self._replay.end()
+            self._replay.release()
         if not accepted_runs:
-            return self.ingested((), size, now_ms)
+            return self.on_ingested((), size, now_ms)
         return [Ingest([run for _, run in accepted_runs], size)]
 
-    def _hold_back(self, credit: sync_pb2.Credit, now_ms: int) -> None:
+    def _apply_throttles(self, credit: sync_pb2.Credit, now_ms: int) -> None:
         """Pauses the lanes that the parent is throttling, and resumes the others."""
         if self._settings.peer_role is PeerRole.PARENT:
-            self.waits = parse_throttles(credit, now_ms)
-            self._outbox.hold_back(throttled_lanes(self.waits), self._acknowledgements.acked)
+            self.throttles = parse_throttles(credit, now_ms)
+            self._outbox.pause_lanes(throttled_lanes(self.throttles), self._acknowledgements.acked)
 
     def _on_ack(self, ack: sync_pb2.Ack, now_ms: int) -> list[Effect]:
         previous_stream_count = len(self.acked)
-        positions = self._acknowledgements.take(ack, self.peer_domain, now_ms)
+        positions = self._acknowledgements.handle_ack(ack, self.peer_domain, now_ms)
         effects: list[Effect] = [Acknowledged(ack.durable_at, positions)]
         if len(self.acked) > previous_stream_count and self.peer_role is PeerRole.PARENT:
             self._outbox.reposition()
@@ -465,8 +469,8 @@ class SyncSession:
         return self.scope.is_sent(stream) and (
             self.peer_role is PeerRole.CHILD
             or stream.lane is Lane.CONTROL
-            or self._acknowledgements.agree_on(stream.domain)
-            or stream.domain in (self.scope.link, *self.scope.above)
+            or self._acknowledgements.has_common_control_stream(stream.domain)
+            or stream.domain in (self.scope.child_domain, *self.scope.ancestors)
         )
 
     def _pump(self, now_ms: int) -> list[Effect]:
@@ -475,42 +479,42 @@ class SyncSession:
         if self._buffered_frames is not None:
             return effects
         credit = self._credit
-        while credit.may_send:
+        while credit.can_send:
             outgoing = self._outbox.next_frame(
                 credit.in_flight_bytes, control_is_live=now_ms < self._control_live_until_ms
             )
             if outgoing is None:
                 break
-            credit.sent(outgoing.size)
+            credit.record_sent(outgoing.size)
             self._announced_in_sync = False
             effects.append(Send(outgoing.frame, outgoing.is_backlog))
-        if self._reading is None and credit.may_send:
-            reading = self._outbox.next_reading()
+        if self._pending_read is None and credit.can_send:
+            reading = self._outbox.next_read()
             if reading is not None and self._pacer.may_read(reading.first_offset):
-                self._reading = reading
+                self._pending_read = reading
                 effects.append(reading)
         return effects
 
-    def _end_if_in_sync(self, now_ms: int) -> list[Effect]:
+    def _close_if_in_sync(self, now_ms: int) -> list[Effect]:
         if not (self.is_in_sync and self.peer_in_sync):
             return []
         self.last_in_sync_ms = now_ms
         if self._settings.keep_open:
             return []
         close = Close(sync_pb2.GOODBYE_REASON_IN_SYNC, "both sides are in sync")
-        return self._end(SyncTrigger.IN_SYNC, close)
+        return self._close_with_goodbye(SyncTrigger.IN_SYNC, close)
 
-    def _heartbeat(self, clock: int, now_ms: int) -> sync_pb2.Frame:
+    def _build_heartbeat(self, clock: int, now_ms: int) -> sync_pb2.Frame:
         in_sync = self._announced_in_sync = self.is_in_sync
-        has_backlog = self._outbox.has_backlog or not self._credit.may_send
-        return self.heartbeats.frame(now_ms, clock, in_sync=in_sync, has_backlog=has_backlog)
+        has_backlog = self._outbox.has_backlog or not self._credit.can_send
+        return self.heartbeats.build_frame(now_ms, clock, in_sync=in_sync, has_backlog=has_backlog)
 
     def _protocol_error(self, message: str) -> list[Effect]:
-        return self._end(
+        return self._close_with_goodbye(
             SyncTrigger.PROTOCOL_ERROR, Close(sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR, message)
         )
 
-    def _end(self, trigger: SyncTrigger, close: Close) -> list[Effect]:
+    def _close_with_goodbye(self, trigger: SyncTrigger, close: Close) -> list[Effect]:
         self._transition(trigger)
         goodbye = sync_pb2.Goodbye(
             reason=close.reason,  # type: ignore[arg-type]

@@ -27,7 +27,7 @@ class ReplayLimit(Protocol):
     def try_admit(self, controller: str, backlog_events: int) -> int | None:
         """Acquires a replay slot. Returns None on success, or the number of milliseconds to wait before retrying."""
 
-    def replayed(self, controller: str) -> None:
+    def release(self, controller: str) -> None:
         """Releases the peer's replay slot."""
 
 

@@ -53,18 +53,18 @@ class ConflictStrategyCache:
 
     def __init__(self, state: FederationState) -> None:
         self._state = state
-        self._known: dict[str, domain_pb2.ConflictStrategy] = {}
+        self._strategies: dict[str, domain_pb2.ConflictStrategy] = {}
 
     def is_last_write_wins(self, domain: str, aspect: Aspect) -> bool:
         """Returns whether conflicts on `aspect` in `domain` are resolved by last-write-wins."""
         if aspect not in STRATEGY_ASPECTS:
             return False
-        if domain not in self._known:
+        if domain not in self._strategies:
             spec = self._state.winner(Key(domain, f"domains/{domain}", DOMAIN_SPEC))
-            self._known[domain] = effective_conflict_strategy(
-                spec.body() if spec else domain_pb2.DomainSpec()
+            self._strategies[domain] = effective_conflict_strategy(
+                spec.iter_body() if spec else domain_pb2.DomainSpec()
             )
-        return self._known[domain] == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+        return self._strategies[domain] == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 
 
 @dataclass(frozen=True, slots=True)

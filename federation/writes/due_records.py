@@ -24,7 +24,7 @@ def write_confirmations(proposal: Proposal) -> None:
     controller = proposal.identity.controller
     for key, confirmation in pending_confirmations(proposal.state, controller):
         proposal.write(*key, confirmation, principal=f"controller:{controller}")
-        if proposal.full:
+        if proposal.is_full:
             return
 
 
@@ -32,8 +32,8 @@ def pending_confirmations(
     state: FederationState, controller: str
 ) -> Iterator[tuple[Key, facts_pb2.Confirmation]]:
     """Yields the confirmations that `controller` must write as master-of-record, skipping domains in transfer."""
-    for stream, unconfirmed in state.confirmations.waiting.items():
-        if not state.authority.is_decided_by(controller, stream.domain):
+    for stream, unconfirmed in state.confirmations.unconfirmed.items():
+        if not state.authority.is_master_of_record(controller, stream.domain):
             continue
         (writer, incarnation), lane = stream.origin, stream.lane
         subject = f"streams/{writer}.{incarnation}.{lane.name.lower()}"
@@ -50,10 +50,10 @@ def pending_confirmations(
 
 def conflicts_to_record(state: FederationState, controller: str) -> list[UnrecordedConflict]:
     """Returns the conflicts that `controller` must record as the master-of-record of their domains."""
-    is_master_of_record = state.authority.is_decided_by
+    is_master_of_record = state.authority.is_master_of_record
     return [
         conflict
-        for conflict in state.conflicts.records_due()
+        for conflict in state.conflicts.ready_to_record()
         if is_master_of_record(controller, conflict.key.domain)
     ]
 
@@ -70,9 +70,9 @@ def pending_drop_records(
     for domain in state.dropped.missing:
         record_domain = domain if state.authority.is_within(domain, own_domain) else own_domain
         key = Key(record_domain, f"drops/{state.controller}/{domain}", DROPPED_EVENTS)
-        record, stored_write = state.dropped.record(domain), state.winner(key)
+        record, stored_write = state.dropped.build_record(domain), state.winner(key)
         stored_record = (
-            stored_write.body()
+            stored_write.iter_body()
             if stored_write is not None
             else facts_pb2.DroppedEvents(domain=domain)
         )

@@ -16,7 +16,7 @@ RequestKey = tuple[str, str]
 
 
 class _ForwardedRequest(NamedTuple):
-    master: str
+    destination: str
     #: Number of attempts that may have reached the master-of-record.
     attempts: int
 
@@ -27,12 +27,12 @@ class ForwardedRequests:
     def __init__(self) -> None:
         self._requests: OrderedDict[RequestKey, _ForwardedRequest] = OrderedDict()
 
-    def master_of(self, request: RequestKey) -> str | None:
+    def forwarded_to(self, request: RequestKey) -> str | None:
         """Returns the controller that may have executed a request, or None."""
         forwarded = self._requests.get(request)
-        return forwarded.master if forwarded is not None else None
+        return forwarded.destination if forwarded is not None else None
 
-    def sending(self, request: RequestKey, destination: str) -> None:
+    def record_attempt(self, request: RequestKey, destination: str) -> None:
         """Records that an attempt is about to be sent."""
         _, request_id = request
         if not request_id:
@@ -44,7 +44,7 @@ class ForwardedRequests:
         if len(self._requests) > MAX_TRACKED_REQUESTS:
             self._requests.popitem(last=False)
 
-    def not_executed(self, request: RequestKey) -> None:
+    def cancel_attempt(self, request: RequestKey) -> None:
         """Records that one attempt was definitely not executed. The request stays tracked if others may have been."""
         forwarded = self._requests.get(request)
         if forwarded is None:

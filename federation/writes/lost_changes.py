@@ -21,14 +21,14 @@ def pending_lost_changes(state: FederationState, controller: str) -> list[tuple[
     return [
         (domain, subject)
         for domain, subject in state.lost_changes
-        if state.authority.is_decided_by(controller, domain)
+        if state.authority.is_master_of_record(controller, domain)
     ]
 
 
 def write_deletion_conflicts(proposal: Proposal) -> None:
     """Creates a conflict for each lost update, until the proposal is full."""
     for domain, subject in pending_lost_changes(proposal.state, proposal.identity.controller):
-        if proposal.full:
+        if proposal.is_full:
             return
         _write_deletion_conflict(proposal, domain, subject)
 

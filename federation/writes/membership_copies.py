@@ -89,35 +89,37 @@ class MembershipCopies:
         #: Decisions about domains that are missing from the tree, by the key of their copy.
         self._orphans: dict[Key, MembershipDecision] = {}
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Queues the decisions and copies that a commit has changed.
 
         Key distribution waits for the queue, so the writes of a downstream controller must not be able to fill it.
         """
         if not self._is_loaded:
             return
-        for key in applied.of(*_COLLECTIONS):
+        for key in applied.keys_for(*_COLLECTIONS):
             is_copy = key.aspect == MEMBERSHIP_COPY
-            is_relevant = key.domain == self._own_domain if is_copy else bool(self._uncopied(key))
+            is_relevant = (
+                key.domain == self._own_domain if is_copy else bool(self._find_uncopied(key))
+            )
             if is_relevant:
                 self._pending[key] = None
-        if applied.authority_changed or applied.of(MEMBERSHIP_COPY):
+        if applied.authority_changed or applied.keys_for(MEMBERSHIP_COPY):
             for copy, (key, _) in self._orphans.items():
                 if key.aspect == RETIREMENT or self._state.authority.path_of(key.domain):
                     self._pending[copy] = None
 
     def has_work(self) -> bool:
         """Returns whether `write_pending` must be called. Until then, the state may trust a revoked controller."""
-        return bool(self._due() or self._pending)
+        return bool(self._next_batch() or self._pending)
 
-    def write_due(self, proposal: Proposal) -> list[MembershipDecision]:
+    def write_pending(self, proposal: Proposal) -> list[MembershipDecision]:
         """Writes a batch of copies and lost decisions to `proposal`, and returns the reinstated decisions.
 
         Errors from `Proposal.write` are propagated.
         """
         reinstated = []
-        for key, decisions in self._due().items():
-            if proposal.full:
+        for key, decisions in self._next_batch().items():
+            if proposal.is_full:
                 break
             for decision in decisions:
                 if key.aspect == MEMBERSHIP_COPY:
@@ -130,28 +132,28 @@ class MembershipCopies:
     def lost_members(self) -> list[authority_pb2.AuthorityRecord]:
         """Returns the authority records of domains whose join was lost. Complete once `has_work` is false."""
         joins = (write for key, write in self._orphans.values() if key.aspect == AUTHORITY)
-        records = {record.domain: record for record in map(Write.body, joins)}
+        records = {record.domain: record for record in map(Write.iter_body, joins)}
         return [records[d] for d in sorted(records) if not self._state.authority.record_of(d)]
 
-    def _due(self) -> dict[Key, list[MembershipDecision]]:
+    def _next_batch(self) -> dict[Key, list[MembershipDecision]]:
         """Examines a batch of pending keys. A key stays pending until the state shows that its write is committed."""
         if not self._is_loaded:
             self._is_loaded = True
             self._pending = {
                 Key(domain, subject, aspect): None
                 for aspect, collection in _COLLECTIONS.items()
-                for domain, subject in self._state.subjects_everywhere(collection)
+                for domain, subject in self._state.subjects_in_all_domains(collection)
             }
         batch = {}
         for key in list(islice(self._pending, BATCH_SIZE)):
-            find = self._lost if key.aspect == MEMBERSHIP_COPY else self._uncopied
+            find = self._find_lost if key.aspect == MEMBERSHIP_COPY else self._find_uncopied
             if decisions := find(key):
                 batch[key] = decisions
             else:
                 del self._pending[key]
         return batch
 
-    def _is_below(self, domain: str) -> bool:
+    def _is_descendant(self, domain: str) -> bool:
         return self._own_domain in (self._state.authority.path_of(domain) or ())[:-1]
 
     def _copy_keys(self, key: Key, stamp: int = 0) -> Iterator[Key]:
@@ -162,18 +164,18 @@ class MembershipCopies:
 
     # Copying.
 
-    def _uncopied(self, key: Key) -> list[MembershipDecision]:
+    def _find_uncopied(self, key: Key) -> list[MembershipDecision]:
         """Returns the values of `key` that need a copy.
 
         Downstream controllers copy their own decisions. Copying them here would let one zone flood its siblings.
         """
-        if not self._is_below(key.domain):
+        if not self._is_descendant(key.domain):
             return []
         state = self._state
         return [
             MembershipDecision(key, write)
             for write in state.siblings(key)
-            if write.origin.controller in state.authority.controllers_above(self._own_domain)
+            if write.origin.controller in state.authority.controllers_on_path(self._own_domain)
             and len(write.raw) <= MAX_DECISION_BYTES
             and _is_decision(write)
             and not any(map(state.siblings, self._copy_keys(key, write.stamp)))
@@ -192,7 +194,7 @@ class MembershipCopies:
 
     # Reinstating.
 
-    def _lost(self, copy: Key) -> list[MembershipDecision]:
+    def _find_lost(self, copy: Key) -> list[MembershipDecision]:
         """Returns the lost decisions that must be reinstated from `copy`."""
         self._orphans.pop(copy, None)
         decision = self._read(copy)
@@ -200,7 +202,7 @@ class MembershipCopies:
             return []
         domain, _, aspect = decision.key
         if self._state.authority.path_of(domain) is not None:
-            can_reinstate = aspect != AUTHORITY and self._is_below(domain)
+            can_reinstate = aspect != AUTHORITY and self._is_descendant(domain)
             return (
                 [decision]
                 if can_reinstate and _is_lost(self._state, self._own_domain, decision)
@@ -217,7 +219,7 @@ class MembershipCopies:
         """Returns the copied authority record of an unknown domain, provided that its parent is known."""
         tree = self._state.authority
         for decision in filter(None, map(self._read, self._copy_keys(authority_key(domain)))):
-            if self._own_domain in (tree.path_of(decision.write.body().parent) or ()):
+            if self._own_domain in (tree.path_of(decision.write.iter_body().parent) or ()):
                 return decision
         return None
 
@@ -236,8 +238,8 @@ class MembershipCopies:
 def _is_decision(write: Write) -> bool:
     """Returns whether a write of a copied aspect adds a controller or withdraws trust."""
     if write.aspect == AUTHORITY:
-        return bool(write.body().controller)
-    return write.aspect != CERTIFICATE_AUTHORITY or bool(write.body().withdrawn)
+        return bool(write.iter_body().controller)
+    return write.aspect != CERTIFICATE_AUTHORITY or bool(write.iter_body().withdrawn)
 
 
 def _is_invalidated(state: FederationState, decision: MembershipDecision) -> bool:
@@ -253,7 +255,7 @@ def _is_lost(state: FederationState, own_domain: str, decision: MembershipDecisi
     values = state.siblings(key)
     if key.aspect.grow_only:
         # A downstream controller can forge a value with the same timestamp.
-        trusted = state.authority.controllers_above(own_domain)
+        trusted = state.authority.controllers_on_path(own_domain)
         return all(
             value.stamp != write.stamp for value in values if value.origin.controller in trusted
         )
@@ -267,5 +269,5 @@ def _reinstate(proposal: Proposal, decision: MembershipDecision) -> None:
     key, write = decision
     context = join([(write.context, write.dot)])
     proposal.write(
-        *key, write.body(), principal=write.principal, stamp=write.stamp, context=context
+        *key, write.iter_body(), principal=write.principal, stamp=write.stamp, context=context
     )

@@ -97,7 +97,7 @@ def nodes_to_move(reader: ValueReader, move: DomainMove, subjects: Iterable[str]
     return [
         subject
         for subject, write in placements
-        if write and write.body().domain == move.source and is_before_cutoff(move, write)
+        if write and write.iter_body().domain == move.source and is_before_cutoff(move, write)
     ]
 
 
@@ -174,7 +174,7 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
     """Copies as many declarations as fit, records the progress in `move.copied`, and returns the number copied."""
     state, count = proposal.state, 0
     for key, write in declarations_to_copy(state, move):
-        if count and proposal.full:
+        if count and proposal.is_full:
             break
         is_domain_record = key.subject == f"domains/{move.source}"
         subject = f"domains/{move.successor}" if is_domain_record else key.subject
@@ -198,7 +198,7 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
             new_key,
             context,
             demoted=demoted,
-            body=rewrite_for_successor(write.body(), move),
+            body=rewrite_for_successor(write.iter_body(), move),
         )
         move.copied[_stream_key(write)] = write.sequence
         count += 1

@@ -155,7 +155,9 @@ def is_source_drained(state: FederationState, move: DomainMove) -> bool:
         reply.HasField("closed")
         and has_applied(
             state,
-            index_stream_ends(state.authority.controllers_above(move.source)[0], reply.closed.ends),
+            index_stream_ends(
+                state.authority.controllers_on_path(move.source)[0], reply.closed.ends
+            ),
         )
         and is_fully_processed(state, move.source)
     )
@@ -223,7 +225,7 @@ def _is_writer_finished(state: FederationState, move: DomainMove, writer: str) -
     retirement = find_retirement(state, domain)
     return (
         retirement is not None
-        and table.controllers_above(retirement.domain)[1:2] == (move.coordinator,)
+        and table.controllers_on_path(retirement.domain)[1:2] == (move.coordinator,)
         and is_fully_processed(state, move.source)
     )
 
@@ -238,7 +240,7 @@ def close_writers(proposal: Proposal, move: DomainMove, writers: Collection[str]
 def _classify_writers(proposal: Proposal, move: DomainMove) -> None:
     state = proposal.state
     old_ancestors, new_ancestors = (
-        state.authority.controllers_above(d)[1:] for d in (move.source, move.successor)
+        state.authority.controllers_on_path(d)[1:] for d in (move.source, move.successor)
     )
     move.end_time.FromMilliseconds(proposal.wall_ms)
     move.open_writers[:] = [writer for writer in old_ancestors if writer not in new_ancestors]
@@ -348,7 +350,7 @@ def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
     master_of_record = source.master_of_record
     if master_of_record == source.controller:
         master_of_record = controller
-    elif master_of_record not in table.controllers_above(move.parent):
+    elif master_of_record not in table.controllers_on_path(move.parent):
         master_of_record = move.offer.controller
     spec = DOMAIN_SPEC.read(proposal.state, move.source, f"domains/{move.source}")
     declaration = DomainDeclaration(

@@ -183,7 +183,9 @@ def _first_seen_offset(state: FederationState, domain: str, subject: str) -> int
     The existence record is included because moves overwrite the placement record.
     """
     offsets = (
-        state.streams[StreamId(domain, write.origin, Lane.CONTROL)].index.offset_of(write.sequence)
+        state.streams[StreamId(domain, write.origin, Lane.CONTROL)].index.find_offset(
+            write.sequence
+        )
         for aspect in (EXISTENCE, PLACEMENT)
         for write in state.siblings(Key(domain, subject, aspect))
     )
@@ -218,11 +220,11 @@ def pending_collisions(state: FederationState, subject: str) -> list[Key]:
     (owner_domain, owner), *others = claimants
     if has_lost_collision(state, subject, owner):
         return []
-    owner_controllers = table.controllers_above(owner_domain)
+    owner_controllers = table.controllers_on_path(owner_domain)
     return [
         collision_key(home, subject)
         for home, chain in others
-        if next((c for c in table.controllers_above(home) if c in owner_controllers), "")
+        if next((c for c in table.controllers_on_path(home) if c in owner_controllers), "")
         == controller
         and not has_lost_collision(state, subject, chain)
         # Equal chain IDs mean the same node, with a move that has not replicated yet.

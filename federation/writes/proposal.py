@@ -92,7 +92,7 @@ class Savepoint(NamedTuple):
 
     drafts: int
     received: int
-    refused: int
+    rejected: int
     size: int
     closed: bool
     repair: bytes = b""
@@ -145,9 +145,9 @@ class Proposal:
         self._signer = signer
         self._overlay: dict[Key, Siblings] = {}
         self._drafts: list[_Draft] = []
-        self._next: dict[StreamId, int] = {}
+        self._next_sequences: dict[StreamId, int] = {}
         self._received: list[_StagedRun] = []
-        self._refused: list[event_pb2.QuarantinedRun] = []
+        self._rejected: list[event_pb2.QuarantinedRun] = []
         self._prepared: dict[tuple[StreamId, int], ReceivedRun] = {}
         self._heads: dict[StreamId, StreamHead] = {}
         self._requests: dict[tuple[str, str], bytes] = {}
@@ -167,12 +167,12 @@ class Proposal:
     # Reading through the overlay.
 
     @property
-    def empty(self) -> bool:
+    def is_empty(self) -> bool:
         """Whether the proposal has nothing to commit."""
-        return not (self._drafts or self._received or self._refused or self.repair.ByteSize())
+        return not (self._drafts or self._received or self._rejected or self.repair.ByteSize())
 
     @property
-    def full(self) -> bool:
+    def is_full(self) -> bool:
         """Whether further requests must wait for the next commit.
 
         This is the case if the commit is large, or contains a grant or a truncation. Later decisions depend on the
@@ -199,7 +199,7 @@ class Proposal:
     def earlier_request(self, principal: str, request_id: str) -> bytes | None:
         """Returns the digest of a staged or committed request with the same principal and ID, or None."""
         request = (principal, request_id)
-        return self._requests.get(request, self.state.requests.earlier(request))
+        return self._requests.get(request, self.state.requests.get_digest(request))
 
     def drafts_since(self, mark: Savepoint) -> list[tuple[StreamId, Write]]:
         """Returns the local writes staged since the savepoint `mark`, in order."""
@@ -255,7 +255,9 @@ class Proposal:
         """
         if self.signing_blocked:
             raise signing_blocked_error(self.signing_blocked)
-        if self._changes_key and not (isinstance(body, facts_pb2.KeySuccession) and body.restated):
+        if self._is_rotating_key and not (
+            isinstance(body, facts_pb2.KeySuccession) and body.restated
+        ):
             raise WrongState("the controller's signing key is being rotated; retry the request")
         key = as_key((domain, subject, aspect))
         stream = own_stream(domain, self._origin, aspect)
@@ -263,8 +265,8 @@ class Proposal:
         causal_context = (
             context_after(() if aspect.grow_only else siblings) if context is None else context
         )
-        resolves = self._resolved(key, siblings, causal_context) if len(siblings) > 1 else ()
-        sequence = self._next.get(stream) or self.state.received(stream) + 1
+        resolves = self._resolved_dots(key, siblings, causal_context) if len(siblings) > 1 else ()
+        sequence = self._next_sequences.get(stream) or self.state.received(stream) + 1
         term = self._terms.get(domain) or self.state.authority.term_of(domain)
         if stamp is None:
             stamp = self._clock.tick(self._clock_ms)
@@ -288,7 +290,7 @@ class Proposal:
             request_digest=request_digest,
             deletes=deletion_context(self.siblings, domain, subject) if is_deletion else None,
             last_write_wins=last_write_wins,
-            is_master=self.state.authority.is_decided_by(self._origin.controller, domain),
+            is_master=self.state.authority.is_master_of_record(self._origin.controller, domain),
         )
         if len(raw) > MAX_EVENT_BYTES:
             raise InvalidWrite(
@@ -318,12 +320,12 @@ class Proposal:
             )
         )
         request = self.request_mark if report is None else None
-        self._put(
+        self._add_draft(
             _Draft(stream, write, key, self._overlay.get(key), self._is_first(write), request)
         )
         self._overlay[key] = merge(siblings, write) if siblings else (write,)
         if stream.lane is Lane.CONTROL:
-            self._note_control(domain, aspect, body)
+            self._track_control_write(domain, aspect, body)
         return write
 
     def _is_first(self, write: Write) -> bool:
@@ -331,7 +333,7 @@ class Proposal:
         request = (write.principal, write.request_id)
         return bool(write.request_id) and request not in self._requests
 
-    def _put(self, draft: _Draft) -> None:
+    def _add_draft(self, draft: _Draft) -> None:
         """Appends a draft to its stream and updates the size estimate."""
         stream, write = draft.stream, draft.write
         if draft.is_first:
@@ -339,12 +341,12 @@ class Proposal:
         self.size += len(write.raw) + EVENT_OVERHEAD_BYTES
         if draft.request is not None:
             self.size += AUDIT_STAMP_BYTES
-        if stream not in self._next:
+        if stream not in self._next_sequences:
             self.size += RUN_OVERHEAD_BYTES
-        self._next[stream] = write.sequence + 1
+        self._next_sequences[stream] = write.sequence + 1
         self._drafts.append(draft)
 
-    def _note_control(self, domain: str, aspect: Aspect, body: Any) -> None:
+    def _track_control_write(self, domain: str, aspect: Aspect, body: Any) -> None:
         """Closes the proposal if the aspect requires it, and tracks any authority term that the write starts."""
         self._closed = self._closed or aspect in CLOSING_ASPECTS
         if aspect == AUTHORITY:
@@ -364,7 +366,7 @@ class Proposal:
         sign_endorsement(endorsement, self._signer)
         return endorsement
 
-    def succeed(self, public_key: bytes, *, principal: str) -> Write:
+    def rotate_signing_key(self, public_key: bytes, *, principal: str) -> Write:
         """Stages a signing key rotation, which must be the commit's last event, and returns the write.
 
         The caller must sign with the new key from the next commit on.
@@ -404,7 +406,7 @@ class Proposal:
             if s.origin == origin
         }
         last_sequences |= {
-            stream: next_sequence - 1 for stream, next_sequence in self._next.items()
+            stream: next_sequence - 1 for stream, next_sequence in self._next_sequences.items()
         }
         last_sequences[control_stream] = last_sequences.get(control_stream, 0) + 1 + remaining
         for stream, sequence in sorted(last_sequences.items()):
@@ -418,7 +420,7 @@ class Proposal:
         subject = f"controllers/{origin.controller}"
         return self.write(domain, subject, KEY_SUCCESSION, succession, principal=principal)
 
-    def _resolved(self, key: Key, siblings: Siblings, context: CausalContext) -> CausalContext:
+    def _resolved_dots(self, key: Key, siblings: Siblings, context: CausalContext) -> CausalContext:
         """Returns the dots of the conflict that a write resolves, or none unless `context` covers all siblings."""
         if not all(covers(context, sibling.dot) for sibling in siblings):
             return ()
@@ -426,7 +428,7 @@ class Proposal:
 
     # Fork repair.
 
-    def head_of(self, stream: StreamId) -> StreamHead:
+    def stream_head(self, stream: StreamId) -> StreamHead:
         """Returns a stream's position, including the runs received in this proposal."""
         head = self._heads.get(stream)
         return head or StreamHead(self.state.received(stream), self.state.chain_hash(stream))
@@ -462,13 +464,15 @@ class Proposal:
         context = tuple(
             sorted(Dot(origin, last) for origin, last in seen_sequences.items() if last)
         )
-        sequence = self._next.get(new_stream) or self.state.received(new_stream) + 1
-        resolves = self._resolved(key, siblings, context) if len(siblings) > 1 else ()
+        sequence = self._next_sequences.get(new_stream) or self.state.received(new_stream) + 1
+        resolves = self._resolved_dots(key, siblings, context) if len(siblings) > 1 else ()
         raw = with_context(lost.raw, self._origin, context, resolves)
         write = lost._replace(
             origin=self._origin, sequence=sequence, context=context, resolves=resolves, raw=raw
         )
-        self._put(_Draft(new_stream, write, key, self._overlay.get(key), self._is_first(write)))
+        self._add_draft(
+            _Draft(new_stream, write, key, self._overlay.get(key), self._is_first(write))
+        )
         self._overlay[key] = merge(siblings, write) if siblings else (write,)
         self._closed = self._closed or lost.aspect in CLOSING_ASPECTS
 
@@ -477,7 +481,7 @@ class Proposal:
         return Savepoint(
             len(self._drafts),
             len(self._received),
-            len(self._refused),
+            len(self._rejected),
             self.size,
             self._closed,
             self.repair.SerializeToString(),
@@ -486,7 +490,7 @@ class Proposal:
     def revert(self, mark: Savepoint) -> None:
         """Discards everything written or received since the savepoint `mark`."""
         for stream, write, key, before, is_first, _ in reversed(self._drafts[mark.drafts :]):
-            self._next[stream] = write.sequence
+            self._next_sequences[stream] = write.sequence
             if write.aspect in (AUTHORITY, GENESIS):
                 self._terms.pop(key.domain, None)
             if is_first:
@@ -503,7 +507,7 @@ class Proposal:
                 self._heads[stream] = head
         del self._drafts[mark.drafts :]
         del self._received[mark.received :]
-        del self._refused[mark.refused :]
+        del self._rejected[mark.rejected :]
         self.size = mark.size
         self._closed = mark.closed
         self.repair = event_pb2.LogRepair.FromString(mark.repair)
@@ -521,12 +525,12 @@ class Proposal:
             InvalidWrite: If the run is malformed or too large.
         """
         stream = stream_from_message(run.stream)
-        previous_head, head = self._heads.get(stream), self.head_of(stream)
+        previous_head, head = self._heads.get(stream), self.stream_head(stream)
         receipt, run, reason, writes, verified = check_received_run(
             peer, self._origin, stream, run, head, self.state, verification
         )
         if receipt is Receipt.QUARANTINED:
-            self._keep_evidence(peer, run, reason)
+            self._store_evidence(peer, run, reason)
         if receipt is not Receipt.ACCEPTED:
             return receipt
         self._heads[stream] = StreamHead(run.seal.sequence, run.seal.chain_hash)
@@ -536,10 +540,10 @@ class Proposal:
         self._observe_stamps(stream, run, writes)
         return receipt
 
-    def _keep_evidence(self, peer: str, run: event_pb2.Run, reason: str) -> None:
+    def _store_evidence(self, peer: str, run: event_pb2.Run, reason: str) -> None:
         evidence = event_pb2.QuarantinedRun(run=run, reason=reason, peer=peer)
-        if self.state.evidence.wants(run) and evidence not in self._refused:
-            self._refused.append(evidence)
+        if self.state.evidence.should_store(run) and evidence not in self._rejected:
+            self._rejected.append(evidence)
             self.size += evidence.ByteSize() + EVENT_OVERHEAD_BYTES
 
     def _observe_stamps(
@@ -552,7 +556,7 @@ class Proposal:
             return
         writer_domain = self.state.keys.domain_of(stream.origin.controller)
         can_cap = can_cap_stream(self.state.authority, self.identity.domain, writer_domain, stream)
-        if not can_cap or self.signing_blocked or self._changes_key:
+        if not can_cap or self.signing_blocked or self._is_rotating_key:
             return
         future_sequences = [
             w.sequence
@@ -566,7 +570,7 @@ class Proposal:
         self.write(*cap_key(stream.domain, record), record, principal=principal)
 
     @property
-    def _changes_key(self) -> bool:
+    def _is_rotating_key(self) -> bool:
         return bool(self._drafts) and self._drafts[-1].write.aspect == KEY_SUCCESSION
 
     # Building the commit.
@@ -605,7 +609,7 @@ class Proposal:
             replica=replica,
             fencing_token=fencing_token,
             runs=[*(received.run for received in self._received), *own_runs],
-            quarantined=self._refused,
+            quarantined=self._rejected,
             clock=self._clock.read(self._clock_ms),
             repair=self.repair if self.repair.ByteSize() else None,
         )

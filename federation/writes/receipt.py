@@ -115,10 +115,10 @@ def check_received_run(
     if (
         verification is None
         or verification.run is not run
-        or verification.follows != head.chain_hash
+        or verification.previous_hash != head.chain_hash
     ):
         verification = verify_run(stream, run, head.chain_hash, keys, state.decoder)
-    if not verification.is_whole and not _may_send_pruned(peer, stream, state):
+    if not verification.is_intact and not _may_send_pruned(peer, stream, state):
         # Until the domain is in the tree, it is impossible to tell whether the peer is responsible for it.
         is_domain_known = state.authority.path_of(stream.domain) is not None
         return RunDecision(
@@ -126,7 +126,7 @@ def check_received_run(
         )
     if not verification.is_chain_valid:
         return _check_other_version(peer, stream, run, state, CHAIN_MISMATCH)
-    verified = keys.knows(stream.origin.controller, run.seal.key_id)
+    verified = keys.has_key(stream.origin.controller, run.seal.key_id)
     if verified and not verification.is_seal_valid and not keys.is_seal_valid(stream, run.seal):
         return RunDecision(Receipt.QUARANTINED, run, "SEAL_INVALID")
     if not verified and is_own_stream:
@@ -161,7 +161,7 @@ def _check_duplicate(
     is_last = run.seal.sequence == head.received
     if is_last and run.seal.chain_hash == head.chain_hash:
         return RunDecision(Receipt.DUPLICATE, run)
-    if state.validity.truncations.follow(stream, peer):
+    if state.validity.truncations.has_adopted_from(stream, peer):
         return RunDecision(Receipt.GAP, run)
     if (
         is_last
@@ -180,7 +180,7 @@ def _check_other_version(
     An unknown key is tolerated if the run comes from the writer itself or from upstream.
     """
     keys, writer = state.keys, stream.origin.controller
-    if keys.knows(writer, run.seal.key_id):
+    if keys.has_key(writer, run.seal.key_id):
         is_genuine = keys.is_seal_valid(stream, run.seal)
     else:
         own_domains, peer_domains = keys.domains_of(state.controller), keys.domains_of(peer)
@@ -248,14 +248,14 @@ def _permanent_rejection_reason(
     keys, table = state.keys, state.authority
     first, last, key_id = run.first_sequence, run.seal.sequence, run.seal.key_id
     controller = stream.origin.controller
-    if not keys.is_bounded(controller) or not keys.knows(controller, key_id):
+    if not keys.has_restrictions(controller) or not keys.has_key(controller, key_id):
         return ""
     if table.path_of(stream.domain) is None:
         return ""
     reason = keys.check_entitlement(stream, stream.domain, first, last, key_id, table)
     if reason not in (KEY_SUPERSEDED, KEY_NOT_VALID):
         return ""
-    decisions = state.validity.bounds.decisions(stream)
+    decisions = state.validity.restrictions.decisions(stream)
     return "" if any(d.first <= first and last <= d.last for d in decisions) else reason
 
 

@@ -37,7 +37,7 @@ def truncate(
     repair = proposal.repair
     repair.incarnation, repair.peer = proposal.identity.incarnation, peer
     for stream, last in sorted(streams.items()):
-        head = proposal.head_of(stream)
+        head = proposal.stream_head(stream)
         repair.truncations.add(
             stream=stream_to_message(stream),
             last_sequence=last,
@@ -71,8 +71,8 @@ def reappend_masked(proposal: Proposal) -> None:
 
     Raises `SigningKeyNotActive` if this controller cannot sign.
     """
-    for stream, write, common in list(proposal.state.reappending.masked.values()):
-        if proposal.full:
+    for stream, write, common in list(proposal.state.reappend_queue.masked.values()):
+        if proposal.is_full:
             return
         proposal.reappend(stream, write, common, supersedes_reappended=False)
 
@@ -81,8 +81,8 @@ def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None
     """Reappends one commit's dropped events. Returns None when finished, or the count so far if out of space."""
     state = proposal.state
     truncation_offset, done_before = (
-        state.reappending.by,
-        state.reappending.events_done(commit.offset),
+        state.reappend_queue.truncation_offset,
+        state.reappend_queue.events_done(commit.offset),
     )
     truncations, event_count = state.validity.truncations, 0
     for run, dropped_by in truncations.runs(commit):
@@ -94,7 +94,7 @@ def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None
             event_count += 1
             if event_count <= done_before:
                 continue
-            if proposal.full:
+            if proposal.is_full:
                 return event_count - 1
             write = state.decoder.decode(stream, sequence, raw)
             # A key succession refers to sequence numbers in the truncated streams, so the leader restates it instead.

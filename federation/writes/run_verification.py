@@ -25,14 +25,14 @@ class RunVerification:
 
     run: event_pb2.Run
     #: The preceding chain hash against which the events were verified.
-    follows: bytes
+    previous_hash: bytes
     is_chain_valid: bool
     #: False if the signature is invalid, or if its key was unknown at the time of verification.
     is_seal_valid: bool
     #: The decoded events, or None if any of them is invalid.
     writes: list[Write | None] | None
     #: False if the run is pruned, in which case its events could not be verified against the hash chain.
-    is_whole: bool = True
+    is_intact: bool = True
 
 
 def verify_run(
@@ -51,7 +51,7 @@ def verify_run(
         is_chain_valid=True,
         is_seal_valid=keys.is_seal_valid(stream, run.seal),
         writes=try_decode_run(stream, run, events, decoder),
-        is_whole=is_intact,
+        is_intact=is_intact,
     )
 
 

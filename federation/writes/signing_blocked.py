@@ -51,12 +51,12 @@ def check_signing_key(state: FederationState, origin: Origin, domain: str, key_i
 
     Until the controller's first grant arrives, it may sign with any key that it has not rotated away from.
     """
-    if state.validity.bounds.sealed_incarnation(origin.controller) >= origin.incarnation:
+    if state.validity.restrictions.revoked_incarnation(origin.controller) >= origin.incarnation:
         return STREAM_SEALED
     keys = state.keys
     if not keys.domains_of(origin.controller):
-        return KEY_SUPERSEDED if keys.has_ended(origin.controller, key_id) else ""
-    if not keys.knows(origin.controller, key_id):
+        return KEY_SUPERSEDED if keys.is_retired(origin.controller, key_id) else ""
+    if not keys.has_key(origin.controller, key_id):
         return KEY_UNKNOWN
     stream = StreamId(domain, origin, Lane.CONTROL)
     next_sequence = state.received(stream) + 1

@@ -65,7 +65,7 @@ def last_incarnation(state: FederationState, controller: str) -> int:
         1,
         *granted_incarnations,
         *used_incarnations,
-        state.validity.bounds.sealed_incarnation(controller),
+        state.validity.restrictions.revoked_incarnation(controller),
     )
     return min(incarnation_block(highest) * INCARNATIONS_PER_BLOCK, _MAX_INCARNATION)
 
@@ -87,7 +87,7 @@ def last_valid_position(stream_state: StreamState) -> Position:
     """
     if stream_state.waiting:
         first_run = stream_state.waiting[0]
-        return first_run.first_sequence - 1, first_run.follows
+        return first_run.first_sequence - 1, first_run.previous_hash
     if stream_state.applied < stream_state.received:
         return stream_state.applied, b""
     return stream_state.received, stream_state.chain_hash
@@ -153,7 +153,7 @@ def build_key_grant(
     Raises:
         WrongState: If the key has already been granted.
     """
-    revoked_incarnation = state.validity.bounds.sealed_incarnation(controller)
+    revoked_incarnation = state.validity.restrictions.revoked_incarnation(controller)
     valid_from = first_incarnation or (revoked_incarnation + 1 if revoked_incarnation else 0)
     key_id = compute_key_id(public_key)
     for entitlement in state.keys.entitlements(controller, key_id):

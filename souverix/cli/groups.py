@@ -20,10 +20,10 @@ class Group(DeferringGroup):
         """Resolves the subcommand in `args`. Raises `click.UsageError` if it does not exist."""
         is_unknown = args[0][:1].isalnum() and self.get_command(ctx, args[0]) is None
         if is_unknown and not ctx.resilient_parsing:
-            self.refuse(ctx, args[0], suggest(ctx, args))
+            self.reject_unknown_command(ctx, args[0], suggest(ctx, args))
         return super().resolve_command(ctx, args)
 
-    def refuse(self, ctx: click.Context, word: str, suggestion: str) -> None:
+    def reject_unknown_command(self, ctx: click.Context, word: str, suggestion: str) -> None:
         """Raises `click.UsageError` with a suggestion for an unknown command. Without one, click reports the error."""
         if suggestion:
             ctx.fail(f"No such command {word!r}. {suggestion}")

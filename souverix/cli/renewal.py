@@ -199,7 +199,7 @@ def _renew(context: Context, credentials: Credentials) -> Credentials:
         *(certificate.not_valid_before_utc for certificate in new_credentials.certificates),
         credentials.leaf.not_valid_before_utc,
     )
-    chain = new_credentials.verified(verify_time)
+    chain = new_credentials.verify(verify_time)
     if (chain.identity, chain.path, chain.leaf.public_key()) != (
         credentials.identity,
         credentials.path,
@@ -218,7 +218,7 @@ def _find_issuer_context(context: Context, credentials: Credentials) -> Context:
     if context.server_name in ("", name):
         return context
     file = ContextsFile.read()
-    for fields in map(file.fields_of, file.contexts):
+    for fields in map(file.get_fields, file.contexts):
         if fields.get("server_name") == name:
             return replace(context, server=fields.get("server", ""), server_name=name)
     raise BadInput(

@@ -127,7 +127,7 @@ class Resource:
         wrapper = (
             self.request_type("Update") or messages[f"Get{self.message.DESCRIPTOR.name}Response"]
         )
-        return self._field(GetMessageClass(wrapper)())
+        return self._find_resource_field(GetMessageClass(wrapper)())
 
     @property
     def json_parts(self) -> list[str]:
@@ -142,7 +142,7 @@ class Resource:
             part: value for part, value in normalize_numbers(as_document(declared)).items() if value
         }
 
-    def creation(self, resource: Any) -> Any:
+    def build_create_request(self, resource: Any) -> Any:
         """Builds the Create request for a resource, whose full name must be set."""
         request = self.request("Create")
         *parent_ids, id = options.parse_resource_ids(self.names, resource.name, self.listed_by)
@@ -154,14 +154,14 @@ class Resource:
                 getattr(request, part).CopyFrom(getattr(resource, part))
         return request
 
-    def resource_in(self, reply: Message) -> Any:
+    def extract_resource(self, reply: Message) -> Any:
         """Returns the resource in a reply."""
-        return getattr(reply, self._field(reply))
+        return getattr(reply, self._find_resource_field(reply))
 
     def fetch(self, session: Session, name: str, **fields: Any) -> tuple[Any, Any]:
         """Fetches a resource by full name and returns (reply, resource). Raises `ApiError`."""
         reply = session.connection.call(self.get_request(name, **fields))
-        return reply, self.resource_in(reply)
+        return reply, self.extract_resource(reply)
 
     def update(
         self, session: Session, changed: Any, paths: Iterable[str], option_values: Mapping[str, Any]
@@ -191,7 +191,7 @@ class Resource:
             self.confirm_write(session, request, changed.name, fetch_versions, option_values)
         return send(session, request, option_values)
 
-    def changed_nodes(self, before: Any, after: Any) -> Subtree | None:
+    def affected_nodes(self, before: Any, after: Any) -> Subtree | None:
         """Returns the nodes that a write can change, or None if it changes none.
 
         `before` is None for a creation, and `after` for a deletion.
@@ -233,7 +233,7 @@ class Resource:
                 count = Subtree(_resource_domain(name)).count(session)
                 if count is not None and count <= MAX_NODES_WITHOUT_PROMPT:
                     return count
-                affected_nodes = self.changed_nodes(*versions())
+                affected_nodes = self.affected_nodes(*versions())
                 return affected_nodes.count(session) if affected_nodes else 0
             except ApiError:
                 return None
@@ -263,7 +263,7 @@ class Resource:
         has_get = self.request_type("Get") is not None
 
         def run(session: Session, name: str = "", **option_values: Any) -> None:
-            if name and not self.watches_one(option_values):
+            if name and not self.is_single_watch(option_values):
                 reply, resource = self.fetch(session, name)
                 present_rows(session, reply, self.columns, [resource])
                 return
@@ -290,7 +290,7 @@ class Resource:
         )
 
     @staticmethod
-    def watches_one(option_values: Mapping[str, Any], *allowed: str) -> bool:
+    def is_single_watch(option_values: Mapping[str, Any], *allowed: str) -> bool:
         """Returns whether `get` with a resource name was given -w.
 
         Raises `BadInput` if a list option outside `allowed` is set.
@@ -312,8 +312,8 @@ class Resource:
         """Adds `create KIND NAME`, which builds the resource from options, a file or both."""
 
         def run(session: Session, **option_values: Any) -> None:
-            resource = self.draft(session, option_values)
-            request = self.creation(resource)
+            resource = self.build_from_options(session, option_values)
+            request = self.build_create_request(resource)
             if self.confirmation_options("Create"):
                 self.confirm_write(
                     session, request, resource.name, lambda: (None, resource), option_values
@@ -336,7 +336,7 @@ class Resource:
         """The parameters that define a complete resource: name, file and spec options."""
         return combined(self.optional_argument, self._file, *self.spec_options)
 
-    def draft(self, session: Session, option_values: dict[str, Any]) -> Any:
+    def build_from_options(self, session: Session, option_values: dict[str, Any]) -> Any:
         """Builds a resource from the `draft_options`, removing "name" and "file" from `option_values`.
 
         Raises `BadInput`.
@@ -518,7 +518,7 @@ class Resource:
             noun = f"{noun[:-1]}ies" if noun[-1] == "y" and noun[-2] != "e" else f"{noun}s"
         return descriptor.file.message_types_by_name.get(f"{method}{noun}Request")
 
-    def _field(self, message: Message) -> str:
+    def _find_resource_field(self, message: Message) -> str:
         """Returns the name of the field that holds resources of this kind."""
         fields = message.DESCRIPTOR.fields
         return next(f.name for f in fields if f.message_type == self.message.DESCRIPTOR)

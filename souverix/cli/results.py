@@ -160,7 +160,7 @@ def show_table(
             session.output.name(item.name)
     else:
         visible_columns = {
-            name: source for name, source in columns.items() if session.output.shows(name)
+            name: source for name, source in columns.items() if session.output.shows_column(name)
         }
         session.output.table(
             tuple(visible_columns), format_rows(visible_columns, items), empty_note

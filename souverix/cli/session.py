@@ -89,12 +89,12 @@ class Session:
         endpoint = str(self._settings.get("otlp_endpoint") or "")
         trace = new_trace() if traceparent == NEW_TRACE and not endpoint else parent_trace
         if endpoint:
-            trace = self._begin_span(endpoint, parent_trace)
+            trace = self._start_span(endpoint, parent_trace)
         if trace and not parent_trace:
             self.output.note(f"trace {trace.split('-')[1]}")
         return trace
 
-    def _begin_span(self, endpoint: str, parent: str) -> str:
+    def _start_span(self, endpoint: str, parent: str) -> str:
         """Starts a span that covers the whole invocation. Raises BadInput."""
         try:
             settings = from_table(TelemetrySettings, {"endpoint": endpoint}, "--otlp-")
@@ -115,7 +115,7 @@ class Session:
             self.connection.close()
         error = sys.exception()
         if error is not None:
-            self._span.failed(type(error).__name__)
+            self._span.set_error(type(error).__name__)
         self._span.end()
         self._telemetry.stop()
 
@@ -159,7 +159,7 @@ class Verb(click.Command):
         """Invokes the command's callback. `client` is recorded in the audit log. Raises `ClientError`."""
         verb: Any = self.callback
         try:
-            with audit_reason(self._reason(ctx), client):
+            with audit_reason(self._get_reason(ctx), client):
                 verb(session, **ctx.params)
         except ApiError as error:
             field = error.metadata.get("field", "").rpartition(".")[2]
@@ -170,7 +170,7 @@ class Verb(click.Command):
                     error.next_step = f"correct the value of {option.opts[0]}"
             raise
 
-    def _reason(self, ctx: click.Context) -> str:
+    def _get_reason(self, ctx: click.Context) -> str:
         """Returns the value of --reason, whether or not the request has a field for it."""
         name = next((str(option.name) for option in self.params if "--reason" in option.opts), "")
         return str(ctx.params.get(name) or ctx.meta.get(REASON) or "")

@@ -34,7 +34,7 @@ class ResourceVerb(Verbs):
                     return self.commands[form]
         return None
 
-    def refuse(self, ctx: click.Context, word: str, suggestion: str) -> None:
+    def reject_unknown_command(self, ctx: click.Context, word: str, suggestion: str) -> None:
         """Raises `click.UsageError` for a kind that does not exist, or that the verb does not apply to."""
         if word in KINDS:
             ctx.fail(f"`{self.name}` does not apply to {word!r}. {suggestion}")

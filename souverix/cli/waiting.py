@@ -42,8 +42,10 @@ def check_fields(kind: Resource, client: Client, name: str, conditions: Sequence
     Raises `BadInput` and `ApiError`.
     """
     comparisons = [_Comparison(kind.message.DESCRIPTOR, text) for text in conditions]
-    resource = kind.resource_in(client.call(kind.get_request(name)))
-    return ", ".join(filter(None, (comparison.mismatch(resource) for comparison in comparisons)))
+    resource = kind.extract_resource(client.call(kind.get_request(name)))
+    return ", ".join(
+        filter(None, (comparison.describe_mismatch(resource) for comparison in comparisons))
+    )
 
 
 def add_wait(
@@ -186,9 +188,9 @@ class _Comparison:
                     "use a string, number, boolean or enum field",
                 )
         if field.enum_type is not None or field.type == field.TYPE_BOOL:
-            self._value = self._choice(field.enum_type)
+            self._value = self._normalize_choice(field.enum_type)
 
-    def _choice(self, enum: Any) -> str:
+    def _normalize_choice(self, enum: Any) -> str:
         """Validates the expected value and returns its canonical spelling. `enum` is None for a boolean field."""
         choices = {"true": "true", "false": "false"}
         if enum is not None:
@@ -207,7 +209,7 @@ class _Comparison:
             )
         return choices[options.to_kebab_case(self._value)]
 
-    def mismatch(self, resource: Any) -> str:
+    def describe_mismatch(self, resource: Any) -> str:
         """Describes the actual value, or returns an empty string if the condition is met.
 
         An unset field satisfies neither = nor !=.

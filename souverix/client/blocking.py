@@ -28,7 +28,7 @@ class _BlockingCalls(AsyncClient):
     _is_blocking = True
     _sleep = staticmethod(time.sleep)
 
-    async def _begins(self, call: Any, limit_s: float) -> bool:
+    async def _wait_for_headers(self, call: Any, limit_s: float) -> bool:
         start_s = time.monotonic()
         timer = threading.Timer(limit_s, call.cancel)
         timer.start()

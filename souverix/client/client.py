@@ -130,7 +130,9 @@ class AsyncClient:
         assigned one, so that it is applied at most once. For a client-streaming RPC, pass a function that returns the
         requests. The function is called for each attempt, and no timeout applies.
         """
-        replies: list[T] = [reply async for reply in self._replies(request, None, is_unary=True)]
+        replies: list[T] = [
+            reply async for reply in self._call_with_retries(request, None, is_unary=True)
+        ]
         return replies[0]
 
     def stream(
@@ -142,7 +144,7 @@ class AsyncClient:
 
         The client fails over to other addresses only until the first reply arrives.
         """
-        return self._replies(request, limit_s)
+        return self._call_with_retries(request, limit_s)
 
     async def watch(
         self,
@@ -165,7 +167,7 @@ class AsyncClient:
             remaining_s = None if limit_s is None else deadline_s - time.monotonic()
             opened()
             try:
-                async with aclosing(self._replies(watch_request, remaining_s)) as replies:
+                async with aclosing(self._call_with_retries(watch_request, remaining_s)) as replies:
                     async for reply in replies:
                         failures = 0
                         for deletion in items.update(reply):
@@ -213,7 +215,10 @@ class AsyncClient:
         while merged is None or (merged.next_page_token and (not limit or count < limit)):
             start_s = time.monotonic()
             (page,) = [
-                reply async for reply in self._replies(page_request, None, is_unary=True, fit=fit)
+                reply
+                async for reply in self._call_with_retries(
+                    page_request, None, is_unary=True, fit=fit
+                )
             ]
             elapsed_s = max(time.monotonic() - start_s, 0.001)
             size = int(size * min(max((PAGE_S + self.handshake_s) / elapsed_s, 0.5), 2)) + 1
@@ -237,7 +242,7 @@ class AsyncClient:
         """Issues a command to nodes. Raises ApiError."""
         return AsyncCommand(self, (await self.call(request)).command)
 
-    async def _replies(
+    async def _call_with_retries(
         self,
         request: Any,
         limit_s: float | None,
@@ -273,7 +278,7 @@ class AsyncClient:
                             f"{failed_route[0]}: {failed_route[1]}; trying {connection.route}"
                         )
                     fit(request, connection.handshake_s)
-                    attempt = self._attempt(
+                    attempt = self._call_once(
                         connection, sample, request, metadata, deadline_s, is_unary
                     )
                     async with aclosing(attempt):
@@ -293,7 +298,7 @@ class AsyncClient:
                     break
                 failed_route = (connection.route, last_error.reason or last_error.code.name)
                 leader_address = last_error.metadata.get("leader_address", "")
-                has_other_route = self._connections.leave(connection, leader_address)
+                has_other_route = self._connections.abandon(connection, leader_address)
                 # Retry a timed-out write once. If it was applied, the controller returns the original result.
                 if is_timeout and (timed_out or not request_id):
                     break
@@ -305,10 +310,12 @@ class AsyncClient:
             )
             if not has_other_route:
                 rounds += 1
-                if not await self._pause(last_error, rounds, first_failure_s, deadline_s):
+                if not await self._back_off(last_error, rounds, first_failure_s, deadline_s):
                     break
         if unreachable is not None and not unreachable.timed_out:
-            advice = await self._connections.advice(unreachable, time.monotonic() - start_s)
+            advice = await self._connections.diagnose_failure(
+                unreachable, time.monotonic() - start_s
+            )
             last_error.next_step = advice or last_error.next_step
         # A rejected retry proves nothing about an earlier attempt: permissions and load are checked before the request
         # ID, and a new leader does not know which writes its predecessor forwarded.
@@ -323,7 +330,7 @@ class AsyncClient:
             last_error.next_step = "; ".join(filter(None, [last_error.next_step, hint]))
         raise last_error
 
-    async def _attempt(
+    async def _call_once(
         self,
         connection: Connection,
         sample: Message,
@@ -355,7 +362,9 @@ class AsyncClient:
         call = start(payload, timeout=limit_s, metadata=metadata)
         replies, is_first = _iterate(call), True
         try:
-            if header_timeout_s is not None and not await self._begins(call, header_timeout_s):
+            if header_timeout_s is not None and not await self._wait_for_headers(
+                call, header_timeout_s
+            ):
                 raise ApiError(StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded", method, address)
             async for reply in replies:
                 if is_first:
@@ -368,7 +377,7 @@ class AsyncClient:
             call.cancel()
             await replies.aclose()
 
-    async def _begins(self, call: Any, limit_s: float) -> bool:
+    async def _wait_for_headers(self, call: Any, limit_s: float) -> bool:
         """Waits for the response headers. Returns False on timeout."""
         try:
             async with asyncio.timeout(limit_s):
@@ -377,7 +386,7 @@ class AsyncClient:
             return False
         return True
 
-    async def _pause(
+    async def _back_off(
         self, error: ApiError, rounds: int, first_failure_s: float, deadline_s: float
     ) -> bool:
         """Sleeps after all routes have failed. Returns False, without sleeping, if there is no time left to retry."""

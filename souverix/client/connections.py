@@ -69,7 +69,7 @@ class Connections:
             _ThreadLock() if is_blocking else asyncio.Lock()
         )
         self._current: Connection | None = None
-        self._calls: Counter[Connection] = Counter()
+        self._active_calls: Counter[Connection] = Counter()
 
     @asynccontextmanager
     async def use(self, limit_s: float) -> AsyncIterator[Connection]:
@@ -77,21 +77,23 @@ class Connections:
         async with self._lock:
             if self._current is None or not self._current.is_ready():
                 self._current = None
-                for unused in [candidate for candidate, calls in self._calls.items() if not calls]:
-                    del self._calls[unused]
+                for unused in [
+                    candidate for candidate, calls in self._active_calls.items() if not calls
+                ]:
+                    del self._active_calls[unused]
                     await unused.close()
                 timeout_s = min(limit_s, self._timeout_s)
                 self._current = await self._dialer.open(self._addresses, self._tls, timeout_s)
             connection = self._current
             self.address, self.handshake_s = connection.route.address, connection.handshake_s
-            self._calls[connection] += 1
+            self._active_calls[connection] += 1
         try:
             yield connection
         finally:
-            if connection in self._calls:
-                self._calls[connection] -= 1
+            if connection in self._active_calls:
+                self._active_calls[connection] -= 1
 
-    def leave(self, connection: Connection, hint: str) -> bool:
+    def abandon(self, connection: Connection, hint: str) -> bool:
         """Stops using a connection. Returns whether another route can be tried immediately.
 
         `hint` is the leader address that the server reported, if any.
@@ -99,16 +101,16 @@ class Connections:
         if connection is not self._current:
             return True  # Another RPC has already switched connections.
         self._current = None
-        return self._dialer.refused(connection.route, hint)
+        return self._dialer.record_rejection(connection.route, hint)
 
     async def close(self) -> None:
         """Closes all connections."""
         self._current = None
         await self._dialer.close()
-        while self._calls:
-            await self._calls.popitem()[0].close()
+        while self._active_calls:
+            await self._active_calls.popitem()[0].close()
 
-    async def advice(self, failure: Unreachable, elapsed_s: float) -> str:
+    async def diagnose_failure(self, failure: Unreachable, elapsed_s: float) -> str:
         """Returns a troubleshooting hint for a failed connection attempt, or an empty string.
 
         Probes the server with one unverified TLS handshake, over which no data is sent. The probe's timeout is based on
@@ -123,7 +125,7 @@ class Connections:
         try:
             async with Dialer(is_blocking=self._is_blocking) as dialer:
                 timeout_s = PROBE_TIMEOUT_S + 2 * elapsed_s
-                route, _ = await dialer.certificate(self._addresses, timeout_s)
+                route, _ = await dialer.fetch_certificate(self._addresses, timeout_s)
         except Unreachable as error:
             plaintext_routes = [route for route, cause in error.causes.items() if cause == NO_TLS]
             if plaintext_routes and self._tls:

@@ -206,18 +206,18 @@ class ContextsFile(NamedTuple):
             raise BadInput(f"{path}: {error}", "see docs/use/api.md for the file format") from error
         return cls(path, str(document.get("default", "")), contexts)
 
-    def describe_lack(self, entry: str) -> str:
+    def describe_missing(self, entry: str) -> str:
         """Returns an error message stating that `entry`, or the file itself, is missing."""
         if self.path.exists():
             return f"{self.path} has no {entry}"
         origin = f" ({CONTEXTS_VARIABLE})" if os.environ.get(CONTEXTS_VARIABLE) else ""
         return f"the contexts file {self.path}{origin} does not exist"
 
-    def fields_of(self, name: str) -> dict[str, Any]:
+    def get_fields(self, name: str) -> dict[str, Any]:
         """Returns the fields of a context. Raises `BadInput` if it does not exist, or has an invalid field."""
         if name not in self.contexts:
             raise BadInput(
-                self.describe_lack(f"context {name!r}"),
+                self.describe_missing(f"context {name!r}"),
                 f"available contexts: {', '.join(self.contexts) or 'none'}; add one with `souverixctl "
                 "config set-context`",
             )
@@ -249,18 +249,18 @@ def resolve_context(name: str, overrides: Mapping[str, Any]) -> dict[str, Any]:
     """
     values = {"traceparent": os.environ.get("TRACEPARENT", "")}
     if name or _read_variable("context"):
-        return values | ContextsFile.read().fields_of(active_context_name(name)) | dict(overrides)
+        return values | ContextsFile.read().get_fields(active_context_name(name)) | dict(overrides)
     values |= _read_environment() | dict(overrides)
     if values.get("server"):
         return values
     file = ContextsFile.read()
     if not file.default:
         raise BadInput(
-            f"no server address specified, and {file.describe_lack('default context')}",
+            f"no server address specified, and {file.describe_missing('default context')}",
             "set `server` or SOUVERIX_SERVER to an address such as 127.0.0.1:7400, or see "
             "`souverixctl config --help`",
         )
-    return file.fields_of(file.default) | values
+    return file.get_fields(file.default) | values
 
 
 def _read_variable(field: str) -> str:

@@ -138,7 +138,7 @@ class OidcClient:
         )
         id_token = str(response.get("id_token", ""))
         try:
-            key = parse_keys(jwks).of(jwt.get_unverified_header(id_token))
+            key = parse_keys(jwks).find_key(jwt.get_unverified_header(id_token))
             claims = jwt.decode(
                 id_token,
                 key,

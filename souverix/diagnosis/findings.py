@@ -45,7 +45,7 @@ class Finding:
     subject: str = "this host"
 
     @property
-    def is_of_network(self) -> bool:
+    def is_network_check(self) -> bool:
         """Whether this is a DNS, routing or proxy check, which runs before the server is reached."""
         return self.step in (CheckStep.NAME, CheckStep.ROUTE, CheckStep.PROXY)
 

@@ -64,23 +64,27 @@ class Redaction:
         self._secrets: set[str] = set()
         self._public: set[str] = set()
 
-    def settings(self, kind: type, table: Mapping[str, Any]) -> dict[str, Any]:
+    def redact_settings(self, kind: type, table: Mapping[str, Any]) -> dict[str, Any]:
         """Returns a redacted copy of a configuration table for the dataclass `kind`. The table may be invalid."""
         hints = get_type_hints(kind, include_extras=True)
         return {
-            name: self._setting(hints[name], value) if name in hints else self._withhold(value)
+            name: self._redact_setting(hints[name], value)
+            if name in hints
+            else self._withhold(value)
             for name, value in table.items()
         }
 
-    def _setting(self, hint: Any, value: Any, is_entry: bool = False) -> Any:
+    def _redact_setting(self, hint: Any, value: Any, is_entry: bool = False) -> Any:
         """Redacts one value. `is_entry` is true in tables with user-defined keys, such as environment variables."""
         kind, items, rules = split_annotation(hint)
         if isinstance(value, dict) and is_dataclass(kind):
-            return self.settings(kind, value)  # type: ignore[arg-type]
+            return self.redact_settings(kind, value)  # type: ignore[arg-type]
         if isinstance(value, dict) and kind is dict:
-            return {name: self._setting(items[1], item, True) for name, item in value.items()}
+            return {
+                name: self._redact_setting(items[1], item, True) for name, item in value.items()
+            }
         if isinstance(value, list) and kind is tuple:
-            return [self._setting(items[0], item) for item in value]
+            return [self._redact_setting(items[0], item) for item in value]
         if isinstance(value, int | float) and kind in (bool, int, float):
             return value
         if not isinstance(value, str):

@@ -87,32 +87,32 @@ class RouteTest:
     def run(self) -> RouteTest:
         """Runs the checks until one fails. A failure is always the last finding."""
         try:
-            for finding in self._steps():
+            for finding in self._run_checks():
                 self.findings.append(finding)
         except CheckFailed as failure:
             self.findings.append(failure.finding)
         return self
 
-    def _steps(self) -> Iterator[Finding]:
+    def _run_checks(self) -> Iterator[Finding]:
         start_s, tls = time.monotonic(), self.destination.tls
         with self._connect() as connection:
-            yield from self._connected(time.monotonic() - start_s)
+            yield from self._report_connection(time.monotonic() - start_s)
             if tls is None:
                 yield Finding(CheckStep.TLS, CheckOutcome.UNTESTED, "TLS is not configured")
             else:
-                certificate = self._shake_hands(connection, tls)
+                certificate = self._perform_handshake(connection, tls)
                 yield self._check_name(certificate, tls)
                 _check_validity_period(certificate)
                 self._check_own_certificate(tls)
         if self.destination.check_role is not None:
-            yield from self._ask(self.destination.check_role, time.monotonic() - start_s)
+            yield from self._check_whoami(self.destination.check_role, time.monotonic() - start_s)
 
     def _connect(self) -> socket.socket:
         route, setting = self.route, self.destination.setting
         try:
             return attempts.connect(route, self.timeout_s)
         except OSError as error:
-            cause = self._cause(error)
+            cause = self._describe_error(error)
             if route.proxy is not None:
                 fix = "check https_proxy and the proxy's access rules, or add the host to no_proxy"
                 raise CheckFailed(
@@ -131,7 +131,7 @@ class RouteTest:
                 )
             raise CheckFailed(CheckStep.ROUTE, f"{route.target}: {cause}", fix) from error
 
-    def _connected(self, elapsed_s: float) -> Iterator[Finding]:
+    def _report_connection(self, elapsed_s: float) -> Iterator[Finding]:
         message = f"connected to {self.route.target} in {format_duration(elapsed_s)}"
         if self.route.proxy is None:
             yield Finding(CheckStep.ROUTE, CheckOutcome.OK, message)
@@ -140,12 +140,12 @@ class RouteTest:
                 CheckStep.PROXY, CheckOutcome.OK, f"proxy {self.route.proxy.address} {message}"
             )
 
-    def _cause(self, error: OSError) -> str:
+    def _describe_error(self, error: OSError) -> str:
         if isinstance(error, TimeoutError):
             return f"no response within {self.timeout_s:g} s"
         return attempts.describe_connect_error(error)
 
-    def _shake_hands(self, connection: socket.socket, tls: ClientTls) -> x509.Certificate:
+    def _perform_handshake(self, connection: socket.socket, tls: ClientTls) -> x509.Certificate:
         """Performs a TLS handshake and returns the server certificate. Verifies its chain, but not names or dates."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
@@ -171,7 +171,7 @@ class RouteTest:
                     "check whether the server is hung or packets are being dropped (firewall, MTU); "
                     "on a very slow link, increase --timeout"
                 )
-            raise CheckFailed(CheckStep.TLS, self._cause(error), fix) from error
+            raise CheckFailed(CheckStep.TLS, self._describe_error(error), fix) from error
 
     def _check_name(self, certificate: x509.Certificate, tls: ClientTls) -> Finding:
         expected_name = tls.server_name or split_host_port(self.route.address)[0]
@@ -195,7 +195,7 @@ class RouteTest:
             fix = f"{_SET_CLOCK}; if this host's clock is correct, {self.destination.renewal}"
             raise CheckFailed(CheckStep.CLOCK, f"{problem} (local time is {_format_now()})", fix)
 
-    def _ask(
+    def _check_whoami(
         self, check_role: Callable[[Answer], Finding], handshake_s: float
     ) -> Iterator[Finding]:
         destination = self.destination
@@ -210,7 +210,7 @@ class RouteTest:
                 )
                 response_time_s = time.time()
         except grpc.RpcError as error:
-            raise self._refusal(error) from error
+            raise self._diagnose_rpc_error(error) from error
         yield _check_clock(answer, request_time_s, response_time_s)
         if destination.tls is None:
             yield Finding(
@@ -222,7 +222,7 @@ class RouteTest:
             )
         yield check_role(answer)
 
-    def _refusal(self, error: Any) -> CheckFailed:
+    def _diagnose_rpc_error(self, error: Any) -> CheckFailed:
         destination, tls = self.destination, self.destination.tls
         if error.code() is grpc.StatusCode.UNIMPLEMENTED:
             fix = f"correct the port in {destination.setting}: use the controller's listen.address"

@@ -29,7 +29,7 @@ DIRECTORY = "souverix-support"
 def read_redacted_settings(file: Path, kind: type, redaction: Redaction) -> dict[str, Any]:
     """Returns the redacted contents of a configuration file, or an error entry if it cannot be read."""
     try:
-        return redaction.settings(kind, read_toml(file))
+        return redaction.redact_settings(kind, read_toml(file))
     except ValueError as error:
         return {"error": f"{file} {error}"}
 

@@ -32,11 +32,14 @@ class AddressTest:
         self._destination = destination
         self._subject = f"{destination.name} {address}"
         #: Findings from name resolution and proxy selection, which precede the route tests.
-        self._name = Finding(
+        self._dns_finding = Finding(
             CheckStep.NAME, CheckOutcome.OK, "no DNS lookup needed for an IP address"
         )
         self._unusable_proxy: list[Finding] = []
-        routes = [*self._direct_routes(address, timeout_s), *self._proxied(address, environment)]
+        routes = [
+            *self._direct_routes(address, timeout_s),
+            *self._proxy_routes(address, environment),
+        ]
         # After a redirect, the leader's certificate must be valid for the standby's address.
         tests = [
             RouteTest(destination, replace(route, address=hinted_by or address), timeout_s)
@@ -52,7 +55,7 @@ class AddressTest:
         except OSError as error:
             cause = error.strerror or f"no response within {timeout_s:g} s"
             fix = f"check the host name in {self._destination.setting} and this host's DNS configuration"
-            self._name = Finding(
+            self._dns_finding = Finding(
                 CheckStep.NAME, CheckOutcome.FAILED, f"failed to resolve {host}: {cause}", fix
             )
             return []
@@ -60,12 +63,12 @@ class AddressTest:
             ip_addresses = ", ".join(
                 dict.fromkeys(split_host_port(target)[0] for target in targets)
             )
-            self._name = Finding(
+            self._dns_finding = Finding(
                 CheckStep.NAME, CheckOutcome.OK, f"{host} resolves to {ip_addresses}"
             )
         return routes_to(address, targets)
 
-    def _proxied(self, address: str, environment: Mapping[str, str]) -> list[Route]:
+    def _proxy_routes(self, address: str, environment: Mapping[str, str]) -> list[Route]:
         try:
             proxy = proxy_for(address, environment) if self._destination.tls else None
         except ProxyInvalid as error:
@@ -76,11 +79,11 @@ class AddressTest:
 
     def findings(self) -> list[Finding]:
         """Returns the findings for the most successful route, plus any problems with the other routes."""
-        results = [self._name, *self._unusable_proxy]
+        results = [self._dns_finding, *self._unusable_proxy]
         if self.tests:
             best, *others = self.tests
             if best.route.proxy is not None:
-                results = [self._without_proxy(others), *best.findings]
+                results = [self._summarize_direct_routes(others), *best.findings]
             else:
                 results += best.findings
                 results += (
@@ -94,15 +97,15 @@ class AddressTest:
             ]
         return [
             replace(finding, subject=self._subject)
-            for finding in (*results, *self._left_out(results))
+            for finding in (*results, *self._skipped_checks(results))
         ]
 
-    def _without_proxy(self, direct: Sequence[RouteTest]) -> Finding:
+    def _summarize_direct_routes(self, direct: Sequence[RouteTest]) -> Finding:
         if any(test.has_passed for test in direct):
             return Finding(CheckStep.ROUTE, CheckOutcome.OK, "a direct connection also works")
-        return _report_no_direct_route([self._name, *(test.findings[-1] for test in direct)])
+        return _report_no_direct_route([self._dns_finding, *(test.findings[-1] for test in direct)])
 
-    def _left_out(self, findings: Sequence[Finding]) -> Iterator[Finding]:
+    def _skipped_checks(self, findings: Sequence[Finding]) -> Iterator[Finding]:
         """Yields an UNTESTED finding for each check that was skipped after a failure."""
         if findings[-1].outcome is CheckOutcome.FAILED:
             steps = [CheckStep.TLS]

@@ -161,7 +161,7 @@ class Dialer:
             raise
         return Connection(attempt, route, time.monotonic() - since_s)
 
-    async def certificate(
+    async def fetch_certificate(
         self, addresses: Sequence[str], timeout_s: float = CONNECT_TIMEOUT_S
     ) -> tuple[Route, bytes]:
         """Returns the route to the first server that responds, and its unverified DER certificate. Raises
@@ -174,7 +174,7 @@ class Dialer:
         route, attempt = await self._race(addresses, True, start, CertificateAttempt, timeout_s)
         return route, attempt.certificate.result()
 
-    def refused(self, route: Route, hint: str = "") -> bool:
+    def record_rejection(self, route: Route, hint: str = "") -> bool:
         """Records that a server rejected the caller. `hint` is the leader address that the server suggested, if any.
 
         Returns True if this round has an untried route, in which case the caller should reconnect without backoff.
@@ -186,13 +186,13 @@ class Dialer:
         if len({known.address for known in configured}) > 1:
             is_usable &= any(hint in (known.address, known.target) for known in configured)
         usable_hint = hint if is_usable else ""
-        return self._history.refused(route, usable_hint, self._routes)
+        return self._history.record_rejection(route, usable_hint, self._routes)
 
-    def ended(self, route: Route) -> None:
+    def record_disconnect(self, route: Route) -> None:
         """Records that an established link has closed. The next connection starts a new round."""
-        self._history.ended(route)
+        self._history.record_disconnect(route)
 
-    async def ask(
+    async def call_with_failover(
         self,
         addresses: Sequence[str],
         tls: Tls | None,
@@ -204,7 +204,7 @@ class Dialer:
                 try:
                     return await call(connection)
                 except grpc.RpcError:
-                    if not self.refused(connection.route):
+                    if not self.record_rejection(connection.route):
                         raise
 
     async def close(self) -> None:
@@ -224,25 +224,25 @@ class Dialer:
         start_s, self._uses_tls = time.monotonic(), uses_tls
         race = ConnectionRace(self._history, timeout_s / 4)
         causes: dict[str, str] = {}
-        lookups = self._look_up(addresses)
-        running = await self._take_over(addresses, purpose)
+        lookups = self._start_lookups(addresses)
+        running = await self._reuse_overtaken(addresses, purpose)
         try:
             while (now_s := time.monotonic()) < start_s + timeout_s:
                 is_resolved = all(lookup.done() for lookup in lookups.values())
-                routes = self._routes = self._routes_of(lookups, uses_tls, causes)
+                routes = self._routes = self._collect_routes(lookups, uses_tls, causes)
                 for route, (attempt, since_s, _) in list(running.items()):
                     outcome = attempt.outcome()
                     if outcome:
-                        self._won(route, running, now_s - since_s, since_s >= start_s)
+                        self._record_winner(route, running, now_s - since_s, since_s >= start_s)
                         return route, attempt
                     if outcome is not None:
                         causes[str(route)] = await attempt.failure()
                         await running.pop(route).attempt.close()
-                        race.failed(route)
+                        race.record_failure(route)
                 # A slow DNS lookup delays the other addresses no longer than a hanging connection would.
                 if is_resolved or now_s > start_s + min(self._history.stagger_s, timeout_s / 4):
                     start_times = {route: pending.since_s for route, pending in running.items()}
-                    if (next_route := race.next(routes, start_times, now_s)) is not None:
+                    if (next_route := race.next_route(routes, start_times, now_s)) is not None:
                         running[next_route] = _RunningAttempt(start(next_route), now_s, purpose)
                         continue
                     if is_resolved and not running:
@@ -256,7 +256,7 @@ class Dialer:
             for pending in running.values():
                 await pending.attempt.close()
 
-    def _won(
+    def _record_winner(
         self, route: Route, running: dict[Route, _RunningAttempt], elapsed_s: float, is_timed: bool
     ) -> None:
         """Removes the winner from `running`, and sets aside the earlier attempts that it overtook."""
@@ -264,11 +264,11 @@ class Dialer:
             if earlier == route:
                 break
             self._overtaken[earlier] = running.pop(earlier)
-            self._history.overtaken(earlier)
+            self._history.record_overtaken(earlier)
         del running[route]
-        self._history.connected(route, elapsed_s if is_timed else self._history.handshake_s)
+        self._history.record_success(route, elapsed_s if is_timed else self._history.handshake_s)
 
-    async def _take_over(
+    async def _reuse_overtaken(
         self, addresses: Sequence[str], purpose: object
     ) -> dict[Route, _RunningAttempt]:
         """Returns the overtaken attempts that may still succeed, and closes the rest."""
@@ -284,7 +284,9 @@ class Dialer:
         await self.close()
         return reusable
 
-    def _look_up(self, addresses: Sequence[str]) -> dict[tuple[str, str, bool], Future[list[str]]]:
+    def _start_lookups(
+        self, addresses: Sequence[str]
+    ) -> dict[tuple[str, str, bool], Future[list[str]]]:
         """Starts resolving the addresses and the leader hint. Keys are (name, configured address, `is_hinted`)."""
         names = [(address, address, False) for address in addresses]
         if (hint := self._history.hint) is not None:
@@ -298,7 +300,7 @@ class Dialer:
                 self._lookups[name] = resolve(name)
         return {key: self._lookups[key[0]] for key in names}
 
-    def _routes_of(
+    def _collect_routes(
         self,
         lookups: Mapping[tuple[str, str, bool], Future[list[str]]],
         uses_tls: bool,

@@ -53,7 +53,7 @@ class Route:
     is_hinted: bool = False
 
     @property
-    def way(self) -> str:
+    def transport(self) -> str:
         """The transport: "proxy", "IPv4" or "IPv6". All transports for a host name usually reach the same servers."""
         return "proxy" if self.proxy else "IPv6" if self.target.startswith("[") else "IPv4"
 
@@ -67,7 +67,7 @@ def routes_to(address: str, targets: Sequence[str], is_hinted: bool = False) -> 
     by_transport: dict[str, list[Route]] = {}
     for target in dict.fromkeys(targets):
         route = Route(address, target, None, is_hinted)
-        by_transport.setdefault(route.way, []).append(route)
+        by_transport.setdefault(route.transport, []).append(route)
     interleaved = itertools.chain.from_iterable(itertools.zip_longest(*by_transport.values()))
     return list(filter(None, interleaved))[:MAX_TARGETS]
 
@@ -108,26 +108,26 @@ class RouteHistory:
         self.handshake_s = 0.0
         #: The leader address that a standby suggested, and the configured address of that standby.
         self.hint: tuple[str, str] | None = None
-        self._ways: dict[str, str] = {}
+        self._working_transports: dict[str, str] = {}
         self._counter = itertools.count(1)
-        self._refusals: dict[Route | str, int] = {}
+        self._rejections: dict[Route | str, int] = {}
         self._failures: dict[Route | str, int] = {}
         self._round: set[Route] = set()
-        self._round_goes_on = False
+        self._round_continues = False
 
     @property
     def stagger_s(self) -> float:
         """The delay in seconds before the second attempt starts."""
         return min(max(2 * self.handshake_s, MIN_STAGGER_S), MAX_STAGGER_S)
 
-    def begin(self) -> frozenset[Route]:
+    def start_connection(self) -> frozenset[Route]:
         """Starts a new connection and returns the routes already tried in this round."""
-        if not self._round_goes_on:
+        if not self._round_continues:
             self._round.clear()
-        self._round_goes_on = False
+        self._round_continues = False
         return frozenset(self._round)
 
-    def ordered(self, routes: Sequence[Route]) -> list[Route]:
+    def sort_routes(self, routes: Sequence[Route]) -> list[Route]:
         """Returns the routes sorted with the most promising first. The sort is stable.
 
         A configured route that matches the leader hint comes first. Any other hinted route comes after the configured
@@ -140,49 +140,49 @@ class RouteHistory:
             is_leader = route.target in hinted and not route.is_hinted
             return (
                 not (is_leader and not self._is_detour(route)),
-                0 if route.is_hinted else self._refusals.get(route.address, 0),
+                0 if route.is_hinted else self._rejections.get(route.address, 0),
                 route.is_hinted,
                 self._failures.get(route.address, 0),
                 self._is_detour(route),
-                route.way != self._ways.get(route.address),
-                self._refusals.get(route, 0),
+                route.transport != self._working_transports.get(route.address),
+                self._rejections.get(route, 0),
                 self._failures.get(route, 0),
             )
 
         return sorted((r for r in routes if not (r.is_hinted and r.target in configured)), key=rank)
 
-    def is_other_way(self, route: Route, running: Route) -> bool:
+    def is_other_transport(self, route: Route, running: Route) -> bool:
         """Returns whether `running` uses the last working transport and `route` uses another one to the same
         address.
         """
         return route.address == running.address and (
-            route.way != running.way == self._ways.get(running.address)
+            route.transport != running.transport == self._working_transports.get(running.address)
         )
 
-    def connected(self, route: Route, handshake_s: float) -> None:
+    def record_success(self, route: Route, handshake_s: float) -> None:
         """Records a successful handshake."""
         self.handshake_s = handshake_s
-        self._ways[route.address] = route.way
+        self._working_transports[route.address] = route.transport
         self._failures.pop(route, None)
         self._failures.pop(route.address, None)
 
-    def failed(self, route: Route) -> None:
+    def record_failure(self, route: Route) -> None:
         """Records a failed connection attempt."""
-        self._note(self._failures, route)
+        self._record(self._failures, route)
         self._round.add(route)
 
-    def overtaken(self, route: Route) -> None:
+    def record_overtaken(self, route: Route) -> None:
         """Records that a route lost to an attempt that started later. The route can still be used in this round."""
-        self._note(self._failures, route)
+        self._record(self._failures, route)
 
-    def ended(self, route: Route) -> None:
+    def record_disconnect(self, route: Route) -> None:
         """Records that an established connection closed. Its route is demoted, as the server may have lost
         leadership.
         """
         self.hint = None
-        self._note(self._refusals, route)
+        self._record(self._rejections, route)
 
-    def refused(self, route: Route, hint: str, routes: Sequence[Route]) -> bool:
+    def record_rejection(self, route: Route, hint: str, routes: Sequence[Route]) -> bool:
         """Records a rejection by a server. Returns whether any of `routes`, or the hint, is still untried in this
         round.
         """
@@ -191,21 +191,21 @@ class RouteHistory:
         hint = "" if route.is_hinted else hint
         is_new_hint = bool(hint) and (self.hint is None or self.hint[0] != hint)
         self.hint = (hint, route.address) if hint else None
-        self._note(self._refusals, route)
+        self._record(self._rejections, route)
         self._round.add(route)
         is_new_hint &= not any(hint in (tried.address, tried.target) for tried in self._round)
         has_untried_route = any(
             candidate not in self._round and not self._is_detour(candidate)
-            for candidate in self.ordered(routes)
+            for candidate in self.sort_routes(routes)
         )
-        self._round_goes_on = not is_repeated and (has_untried_route or is_new_hint)
-        return self._round_goes_on
+        self._round_continues = not is_repeated and (has_untried_route or is_new_hint)
+        return self._round_continues
 
     def _is_detour(self, route: Route) -> bool:
         """Returns whether the route uses a proxy although the address is reached directly, or vice versa."""
-        return bool(route.proxy) != (self._ways.get(route.address) == "proxy")
+        return bool(route.proxy) != (self._working_transports.get(route.address) == "proxy")
 
-    def _note(self, table: dict[Route | str, int], route: Route) -> None:
+    def _record(self, table: dict[Route | str, int], route: Route) -> None:
         if len(table) >= MAX_HISTORY_ENTRIES:
             table.clear()
         table[route] = table[route.address] = next(self._counter)
@@ -222,17 +222,17 @@ class ConnectionRace:
         self._stagger_s = min(history.stagger_s, max_stagger_s)
         self._max_stagger_s = min(max(self._stagger_s, MAX_STAGGER_S / 2), max_stagger_s)
         #: Routes already tried, oldest first.
-        self._done = dict.fromkeys(history.begin())
+        self._tried = dict.fromkeys(history.start_connection())
         self._next_s: float | None = None
         self._has_failure = False
 
-    def failed(self, route: Route) -> None:
+    def record_failure(self, route: Route) -> None:
         """Records a failed attempt, which lets the next route start immediately."""
-        self._history.failed(route)
-        self._done[route] = None
+        self._history.record_failure(route)
+        self._tried[route] = None
         self._has_failure = True
 
-    def next(
+    def next_route(
         self, routes: Sequence[Route], running: Mapping[Route, float], now_s: float
     ) -> Route | None:
         """Returns the route to dial now, or None. `running` maps each running attempt to its start time.
@@ -240,7 +240,7 @@ class ConnectionRace:
         Routes that were already tried are retried while another attempt hangs, because a standby may have become the
         leader. The connection has failed if this returns None and no attempt is running.
         """
-        ordered = self._history.ordered(routes)
+        ordered = self._history.sort_routes(routes)
         if self._next_s is None:
             # If the best route has an attempt left over from the previous race, give that attempt its head start.
             is_best_running = bool(ordered) and ordered[0] in running
@@ -251,22 +251,22 @@ class ConnectionRace:
             candidates += [
                 candidate
                 for candidate in ordered
-                if candidate not in self._done and candidate not in running
+                if candidate not in self._tried and candidate not in running
             ]
         if is_due and running:
             candidates += [
                 candidate
-                for candidate in self._done
+                for candidate in self._tried
                 if candidate in ordered and candidate not in running
             ]
         protected = [
             active for active, at_s in running.items() if now_s < at_s + OTHER_TRANSPORT_DELAY_S
         ]
         for route in candidates:
-            if not any(self._history.is_other_way(route, active) for active in protected):
+            if not any(self._history.is_other_transport(route, active) for active in protected):
                 if running and is_due:
                     self._stagger_s = min(2 * self._stagger_s, self._max_stagger_s)
                 self._next_s, self._has_failure = now_s + self._stagger_s, False
-                self._done.pop(route, None)
+                self._tried.pop(route, None)
                 return route
         return None

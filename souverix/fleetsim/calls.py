@@ -127,16 +127,16 @@ class RelayedCall:
 
         Raises `asyncio.InvalidStateError` if the stream has ended or the relay is full.
         """
-        if self._stream.is_over:
+        if self._stream.is_closed:
             raise asyncio.InvalidStateError("the stream has ended")
-        await self._upstream.wait_for_room()
+        await self._upstream.wait_for_capacity()
         if self._index is None:
             try:
                 self._index = self._session.open(self._stream, request)
             except RelaySessionFull as error:
-                self._stream.ended()
+                self._stream.close()
                 raise asyncio.InvalidStateError(str(error)) from error
-        elif self._session.carries(self._index, self._stream):
+        elif self._session.has_stream(self._index, self._stream):
             self._session.send(self._index, request)
 
     async def done_writing(self) -> None:
@@ -145,7 +145,7 @@ class RelayedCall:
 
     def cancel(self) -> None:
         """Closes the stream."""
-        if self._index is not None and self._session.carries(self._index, self._stream):
+        if self._index is not None and self._session.has_stream(self._index, self._stream):
             self._session.close(self._index)
 
 

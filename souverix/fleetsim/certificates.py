@@ -21,12 +21,12 @@ class SimulatedCertificates:
 
     def __init__(self, ca_dir: Path) -> None:
         try:
-            self._authority: IssuingCa = read_ca(ca_dir, None, datetime.now(UTC))
+            self._ca: IssuingCa = read_ca(ca_dir, None, datetime.now(UTC))
         except (TrustError, CertificateRejected) as error:
             raise SettingsInvalid(f"failed to load the CA: {error}") from error
         self._issued: dict[tuple[Kind, str], Credentials] = {}
 
-    def of(self, name: str, kind: Kind = Kind.NODE) -> Credentials:
+    def get_or_issue(self, name: str, kind: Kind = Kind.NODE) -> Credentials:
         """Returns the credentials for a node or user, reissuing them once half of their lifetime has passed."""
         now = datetime.now(UTC)
         current = self._issued.get((kind, name))
@@ -38,8 +38,8 @@ class SimulatedCertificates:
             if now < not_before + (not_after - not_before) / 2:
                 return current
         key = new_tls_key()
-        leaf = self._authority.issue(key.public_key(), kind, name, now)
-        chain = (leaf, *self._authority.intermediates)
-        credentials = Credentials(key, chain, self._authority.certificates[-1:])
+        leaf = self._ca.issue(key.public_key(), kind, name, now)
+        chain = (leaf, *self._ca.intermediates)
+        credentials = Credentials(key, chain, self._ca.certificates[-1:])
         self._issued[kind, name] = credentials
         return credentials

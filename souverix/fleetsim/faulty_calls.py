@@ -38,7 +38,7 @@ class FleetCounters:
     commands: int = 0
     upgrades: int = 0
     violations: int = 0
-    sent_away: int = 0
+    goodbyes: int = 0
 
 
 class FaultyCall:
@@ -86,7 +86,7 @@ class FaultyCall:
             case "command":
                 self._tally.commands += 1
             case "goodbye":
-                self._tally.sent_away += 1
+                self._tally.goodbyes += 1
 
     async def write(self, request: nodelink_pb2.ConnectRequest) -> None:
         """Sends a frame, applying the node's misbehaviour."""

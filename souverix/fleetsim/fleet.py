@@ -95,19 +95,19 @@ class SimulatedNode:
             host,
             Clock(),
             SystemRandom().random,
-            self._describe,
+            self._set_reported_version,
             dialler,
             credentials=credentials,
         )
 
-    def labelled(self, shared: node_pb2.NodeSpec) -> node_pb2.NodeSpec:
+    def build_spec(self, shared: node_pb2.NodeSpec) -> node_pb2.NodeSpec:
         """Returns a copy of the shared spec, labelled with this node's misbehaviour, if any."""
         spec = deepcopy(shared)
         if self.faults.misbehaviour is not Misbehaviour.NONE:
             spec.labels[LABEL] = self.faults.misbehaviour.value
         return spec
 
-    def _describe(self, state: node_pb2.ActualState) -> None:
+    def _set_reported_version(self, state: node_pb2.ActualState) -> None:
         for component in state.components:
             if component.name == self._component:
                 component.version = self.version
@@ -158,13 +158,13 @@ class Fleet:
         self._start_s = self._now_s()
         self._nodes: dict[str, SimulatedNode] = {}
         names = relay_names(settings.nodes, settings.relays)
-        self._certificate = self._certificate_of(names[0] if names else "")
+        self._certificate = self._load_relay_certificate(names[0] if names else "")
         ca_dir = settings.ca_dir
         self._certificates = SimulatedCertificates(ca_dir) if ca_dir is not None else None
 
     async def run(self, stop: asyncio.Event) -> None:
         """Runs the fleet until `stop` is set."""
-        async with self._diallers(stop) as get_dialler:
+        async with self._open_diallers(stop) as get_dialler:
             scenario = SCENARIOS[self._settings.scenario]
             for number, node in enumerate(self._settings.nodes):
                 faults = generate_faults(scenario, self._settings.seed, node)
@@ -175,21 +175,23 @@ class Fleet:
                     self._database,
                     self._directory / "nodes" / node / "config",
                     with_faults(get_dialler(number), faults, self._tally, self._age_s),
-                    partial(self._certificates.of, node) if self._certificates else None,
+                    partial(self._certificates.get_or_issue, node) if self._certificates else None,
                 )
                 if number % STARTS_PER_S == 0:
                     await asyncio.sleep(0)
             if (spec := self._settings.registered_spec) is not None:
-                specs = {node: simulated.labelled(spec) for node, simulated in self._nodes.items()}
+                specs = {
+                    node: simulated.build_spec(spec) for node, simulated in self._nodes.items()
+                }
                 await register(self._settings.shared.controllers, specs, self._log, self._tls())
             self._start_s = self._now_s()
-            await self._live(stop)
+            await self._run_agents(stop)
 
-    async def _live(self, stop: asyncio.Event) -> None:
+    async def _run_agents(self, stop: asyncio.Event) -> None:
         spread_s = max(START_SPREAD_S, len(self._nodes) / STARTS_PER_S)
         random = SystemRandom().random
         printer = spawn(self._print_progress(stop), on_failure=None)
-        upgrader = spawn(self._follow(stop), on_failure=None)
+        upgrader = spawn(self._run_upgrades(stop), on_failure=None)
         try:
             async with asyncio.TaskGroup() as tasks:
                 for node in self._nodes.values():
@@ -204,7 +206,7 @@ class Fleet:
 
     # Connections to the controller.
 
-    def _certificate_of(self, relay: str) -> AgentCertificate | None:
+    def _load_relay_certificate(self, relay: str) -> AgentCertificate | None:
         directory = self._settings.tls
         if directory is None:
             return None
@@ -218,11 +220,11 @@ class Fleet:
         """Returns TLS settings with a user certificate, because relay certificates cannot call the API."""
         if self._certificates is None:
             return None
-        credentials = self._certificates.of(USER, Kind.USER)
-        return ClientTls.of(credentials, credentials.controller_name())
+        credentials = self._certificates.get_or_issue(USER, Kind.USER)
+        return ClientTls.from_credentials(credentials, credentials.controller_name())
 
     @asynccontextmanager
-    async def _diallers(self, stop: asyncio.Event) -> AsyncIterator[Callable[[int], Dialler]]:
+    async def _open_diallers(self, stop: asyncio.Event) -> AsyncIterator[Callable[[int], Dialler]]:
         """Yields a function that returns the dialler for the node with a given number."""
         controllers = self._settings.shared.controllers
         if not self._settings.relays:
@@ -234,7 +236,11 @@ class Fleet:
             return
         relays = [
             SimulatedRelay(
-                name, controllers, Clock(), SystemRandom().random, self._certificate_of(name)
+                name,
+                controllers,
+                Clock(),
+                SystemRandom().random,
+                self._load_relay_certificate(name),
             )
             for name in relay_names(self._settings.nodes, self._settings.relays)
         ]
@@ -248,7 +254,7 @@ class Fleet:
 
     # Upgrades.
 
-    async def _follow(self, stop: asyncio.Event) -> None:
+    async def _run_upgrades(self, stop: asyncio.Event) -> None:
         if not SCENARIOS[self._settings.scenario].upgrades:
             return
         async with asyncio.TaskGroup() as tasks:
@@ -277,10 +283,10 @@ class Fleet:
             await wait_for_any(stop, timeout_s=PROGRESS_S)
             elapsed_s = max(self._now_s() - since_s, 1e-3)
             self._settings.echo(
-                self._progress((self._tally.heartbeats - previous_heartbeats) / elapsed_s)
+                self._format_progress((self._tally.heartbeats - previous_heartbeats) / elapsed_s)
             )
 
-    def _progress(self, heartbeats_per_s: float) -> str:
+    def _format_progress(self, heartbeats_per_s: float) -> str:
         tally = self._tally
         age_s = self._age_s()
         offline_count = sum(
@@ -297,7 +303,7 @@ class Fleet:
             "offline": offline_count,
             "upgraded": tally.upgrades,
             "violations": tally.violations,
-            "closed by controller": tally.sent_away,
+            "closed by controller": tally.goodbyes,
         }
         parts += [f"{label} {count}" for label, count in optional_counts.items() if count]
         return "  ".join(parts)

@@ -66,7 +66,7 @@ async def register(
 
     try:
         async with Dialer() as dialer:
-            await dialer.ask(controllers, tls, create)
+            await dialer.call_with_failover(controllers, tls, create)
     except grpc.aio.AioRpcError as error:
         cause = f"{error.code().name} {error.details()}"
         raise RegistrationFailed(
@@ -96,7 +96,7 @@ async def follow_versions(
     async with Dialer() as dialer:
         while True:
             try:
-                await dialer.ask(controllers, tls_now(), follow)
+                await dialer.call_with_failover(controllers, tls_now(), follow)
             except grpc.aio.AioRpcError as error:
                 addresses = ",".join(controllers)
                 log.warning("version_check_failed", controller=addresses, cause=error.code().name)

@@ -84,11 +84,11 @@ class PinnedRoots:
     since: datetime | None = None
 
     @classmethod
-    def by(cls, token: Token) -> PinnedRoots:
+    def from_token(cls, token: Token) -> PinnedRoots:
         """Returns the root fingerprint and domain path pinned by a token."""
         return cls(fingerprint=token.details.root_sha256.hex(), path=tuple(token.details.path))
 
-    def of(
+    def select_trusted(
         self, offered: Sequence[x509.Certificate], successions: Sequence[Succession] = ()
     ) -> tuple[x509.Certificate, ...]:
         """Returns the offered root CAs that are pinned or are successors of a pinned root.
@@ -162,7 +162,7 @@ async def call_controller(
         failure: JoinRejected | JoinUnavailable | None = None
         while True:
             try:
-                route, presented = await dialer.certificate(addresses)
+                route, presented = await dialer.fetch_certificate(addresses)
             except Unreachable as error:
                 raise failure or JoinUnavailable(str(error)) from error
             verified = None
@@ -174,7 +174,7 @@ async def call_controller(
                 # Only a rejection by the verified controller is final. An untrusted server at one address must not
                 # prevent trying the other addresses.
                 is_final = verified is not None and isinstance(error, JoinRejected)
-                if is_final or not dialer.refused(route):
+                if is_final or not dialer.record_rejection(route):
                     raise
                 failure = error
 
@@ -183,7 +183,7 @@ async def call_token_issuer(
     token: Token, call: Callable[[VerifiedController, Any], Awaitable[T]], wait_s: float
 ) -> T:
     """Like `call_controller`, but calls the controller that issued `token` and retries for `wait_s` seconds."""
-    addresses, pinned = token.details.enrollment_addresses, PinnedRoots.by(token)
+    addresses, pinned = token.details.enrollment_addresses, PinnedRoots.from_token(token)
     return await retry_until_available(
         time.monotonic() + wait_s, lambda: call_controller(addresses, token.domain, pinned, call)
     )
@@ -203,7 +203,7 @@ async def _verify_controller(
             reply = await call_join_method(
                 route, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest()
             )
-        roots = pinned.of([parse_der(root) for root in reply.roots], reply.successions)
+        roots = pinned.select_trusted([parse_der(root) for root in reply.roots], reply.successions)
         chain = verify_chain([parse_der(c) for c in reply.certificates], roots, now)
     except TrustError as error:
         raise JoinRejected(f"failed to verify the certificate of {route}: {error}") from error

@@ -66,7 +66,7 @@ class Token:
         encoded = base64.urlsafe_b64encode(self.details.SerializeToString())
         return f"{self.secret}.{encoded.decode().rstrip('=')}"
 
-    def require(self, *kinds: enrollment_pb2.EnrollmentKind) -> None:
+    def require_kind(self, *kinds: enrollment_pb2.EnrollmentKind) -> None:
         """Raises `JoinRejected` unless the token is of one of these kinds."""
         if self.details.kind not in kinds:
             command = COMMANDS.get(self.details.kind)

@@ -141,7 +141,7 @@ class Agent:
         self._link_watch = LinkWatch(self._link, clock.monotonic_s())
         self._connection = LinkConnection(
             self._link,
-            self._apply,
+            self._apply_effect,
             self._build_frame,
             self._sign_frame,
             self._open_frame,
@@ -168,7 +168,7 @@ class Agent:
             components=self._components,
             max_report_age_s=settings.max_report_age_s,
             describe=describe,
-            collected_logs=logs.kept,
+            collected_logs=logs.read_archive,
         )
         self._attestations = Attestations(
             state_dir / KEY_FILE,
@@ -182,12 +182,12 @@ class Agent:
             credentials,
             ready=self._on_attested,
         )
-        self._visits = ConnectionSchedule(
+        self._schedule = ConnectionSchedule(
             settings.connect_interval_s,
             self._connection,
             chance,
             self._is_working,
-            self._has_unconfirmed,
+            self._has_unacknowledged,
             self._report_change,
         )
         self._fetch_payload = fetch_payload or partial(
@@ -204,7 +204,7 @@ class Agent:
         hooks = DecommissionHooks(settings.decommissioning, state_dir, node)
         scripts = Scripts(settings.scripts, state_dir)
         workers = Workers(self._applier, hooks, scripts, logs, self._restart)
-        self._commands = Commands(self._ledger, workers, self._result_ready, telemetry)
+        self._commands = Commands(self._ledger, workers, self._on_result_ready, telemetry)
         telemetry.gauge(BACKLOG, lambda: [(self._backlog.waiting,)])
         telemetry.gauge(LINKED, lambda: [(int(self._is_linked()),)])
 
@@ -217,15 +217,15 @@ class Agent:
 
     def _is_working(self) -> bool:
         workers = (self._applier, self._attestations, self._reporter)
-        is_busy = self._ledger.open_commands() > 0 or any(worker.is_working for worker in workers)
+        is_busy = self._ledger.count_open() > 0 or any(worker.is_working for worker in workers)
         return is_busy or self._components.is_updating()
 
-    def _has_unconfirmed(self) -> bool:
+    def _has_unacknowledged(self) -> bool:
         # An isolated node cannot send its backlog, so only count the backlog while linked.
         return bool((self._backlog.waiting and self._is_linked()) or self._ledger.unacknowledged())
 
     async def _fetch(self, digest: str, directory: Path) -> object:
-        await self._visits.wait_for_visit()
+        await self._schedule.wait_until_active()
         return await self._fetch_payload(digest, directory)
 
     async def run(self, stop: asyncio.Event, renew: Renew = keep_pause) -> None:
@@ -243,7 +243,7 @@ class Agent:
         )
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._connection.run(stop))
-            tasks.create_task(self._visits.run(stop, renew))
+            tasks.create_task(self._schedule.run(stop, renew))
             tasks.create_task(self._commands.run(stop))
             tasks.create_task(self._applier.run(stop))
             tasks.create_task(self._applier.secrets.run(stop, self._report_change))
@@ -281,17 +281,17 @@ class Agent:
             "component_updated", update.reason, values, INFO if update.has_come_up else WARNING
         )
 
-    def _apply(self, effect: effects.Effect) -> None:
+    def _apply_effect(self, effect: effects.Effect) -> None:
         if isinstance(effect, effects.LinkClosed):
-            self._link_watch.closed(effect, self._clock.monotonic_s())
+            self._link_watch.record_close(effect, self._clock.monotonic_s())
             if self._tunnels is not None:
-                self._tunnels.end_all()
+                self._tunnels.close_all()
         match effect:
             case effects.FrameAccepted():
                 self._handle_frame(effect.frame, effect.delay_s)
             case effects.StoreFence():
                 self._identity.store_fence(effect.fence)
-                self._link.fence_stored(effect.fence)
+                self._link.on_fence_stored(effect.fence)
                 self._log.info("fence_stored", fence=format_fence(effect.fence))
             case effects.LinkClosed(trigger=LinkTrigger.SCHEDULED_DISCONNECT):
                 self._log.info(
@@ -301,11 +301,11 @@ class Agent:
                 self._replay = None
                 is_rejected = effect.trigger in (LinkTrigger.STALE_FENCE, LinkTrigger.NOT_AUTHENTIC)
                 if is_rejected:
-                    self._try_write(self._identity.count_refused_frame)
+                    self._try_write(self._identity.count_rejected_frame)
                 if effect.was_established:
-                    self._reporter.events.outage_began(effect.detail)
-                elif self._certificate is not None and effect.may_be_refusal:
-                    self._certificate.is_in_doubt.set()
+                    self._reporter.events.start_outage(effect.detail)
+                elif self._certificate is not None and effect.may_be_certificate_error:
+                    self._certificate.is_connect_failing.set()
                 is_lost = effect.was_established and effect.detail != effects.CERTIFICATE_RENEWED
                 log = self._log.warning if is_lost or is_rejected else self._log.info
                 log(
@@ -332,8 +332,8 @@ class Agent:
             case "replicas" if self._learn is not None:
                 self._learn(frame.replicas)
             case "trust" if self._certificate is not None:
-                self._certificate.refuse(frame.trust.withdrawn_keys)
-                self._certificate.follow(frame.trust)
+                self._certificate.store_withdrawn_keys(frame.trust.withdrawn_keys)
+                self._certificate.apply_trust_bundle(frame.trust)
             case "tunnel" if self._tunnels is not None:
                 self._tunnels.receive(frame.tunnel)
             case "custody_offer":
@@ -347,12 +347,12 @@ class Agent:
                 self._replay = None
                 self._log.info("lock_released", backlog=self._backlog.waiting)
                 self._reporter.on_reconnected()
-                self._announce_results()
+                self._queue_results()
             case "isolated":
                 self._replay = None
                 isolated = frame.isolated
                 self._log.error("isolated", reason=isolated.reason, cause=isolated.message)
-                self._announce_results()
+                self._queue_results()
             case "report_ack":
                 self._try_write(lambda: self._backlog.acknowledge(frame.report_ack.sequence))
             case "command":
@@ -368,9 +368,11 @@ class Agent:
             case "result_ack":
                 self._try_write(lambda: self._ledger.acknowledge(frame.result_ack.command_id))
             case "leave_answer":
-                self._visits.answered(frame.leave_answer)
+                self._schedule.on_leave_answer(frame.leave_answer)
             case "attestation_challenge":
-                self._attestations.challenged(frame.fence.controller, frame.attestation_challenge)
+                self._attestations.receive_challenge(
+                    frame.fence.controller, frame.attestation_challenge
+                )
 
     async def _build_frame(self, send: effects.Send) -> nodelink_pb2.ConnectRequest | None:
         match send:
@@ -401,7 +403,7 @@ class Agent:
                 report = self._try_write(lambda: self._backlog.next_after(send.after))
                 return _build_request(report=report)
             case effects.SendChunk():
-                data = self._backlog.chunk(send.digest)
+                data = self._backlog.get_chunk(send.digest)
                 if data is None:
                     self._log.error("chunk_missing", digest=send.digest)
                     return None
@@ -452,7 +454,7 @@ class Agent:
             clock=timestamp(self._clock.wall_us()),
             public_key=self._identity.public_key,
             run=self.run_id,
-            held_commands=self._ledger.held(),
+            held_commands=self._ledger.list_outstanding_ids(),
             has_desired_state=self._applier.has_desired_state,
             desired_state_digest=self._applier.desired_state_digest,
             highest_fence=self._identity.fence,
@@ -466,15 +468,15 @@ class Agent:
         if self._settings.connect_interval_s:
             hello.connect_interval.CopyFrom(duration(self._settings.connect_interval_s))
         if self._certificate is not None:
-            hello.trust.CopyFrom(self._certificate.held())
+            hello.trust.CopyFrom(self._certificate.installed_trust())
         if self._authenticator is not None:
-            self._authenticator.complete(hello)
+            self._authenticator.add_exchange_key(hello)
         return hello
 
     def _on_welcome(self, welcome: nodelink_pb2.Welcome) -> None:
         self._welcome = welcome
         if self._certificate is not None:
-            self._certificate.is_in_doubt.clear()
+            self._certificate.is_connect_failing.clear()
         acknowledged_count = welcome.reports_acknowledged
         if not self._backlog.acknowledged <= acknowledged_count <= self._backlog.numbered:
             expected = f"{self._backlog.acknowledged} to {self._backlog.numbered}"
@@ -489,25 +491,25 @@ class Agent:
         self._identity.store_domain(welcome.domain)
         self._identity.store_linked_program(PROGRAM)
         self._on_linked(self._link.address)
-        self._visits.welcomed()
-        results, backlog = self._announce_results(), self._backlog.waiting
+        self._schedule.on_welcome()
+        results, backlog = self._queue_results(), self._backlog.waiting
         self._log.info("linked", domain=welcome.domain, backlog=backlog, results=results)
         if not welcome.locked:
             self._reporter.on_reconnected()
 
-    def _announce_results(self) -> int:
+    def _queue_results(self) -> int:
         """Queues all command results that the controller has not acknowledged, and returns their count."""
         unacknowledged = self._ledger.unacknowledged()
         for command_id in unacknowledged:
-            self._link.result_ready(command_id)
+            self._link.queue_result(command_id)
         return len(unacknowledged)
 
     def _on_attested(self, nonce: bytes) -> None:
-        self._link.attested(nonce)
+        self._link.on_attested(nonce)
         self._connection.wake_writer()
 
-    def _result_ready(self, command_id: str) -> None:
-        self._link.result_ready(command_id)
+    def _on_result_ready(self, command_id: str) -> None:
+        self._link.queue_result(command_id)
         self._connection.wake_writer()
 
 

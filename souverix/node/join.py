@@ -133,7 +133,7 @@ def join(
     uses_tpm, join_token = tpm or tpm_device is not None, None
     if token or token_file or not uses_tpm:
         join_token = read_token_options(token, token_file)
-        join_token.require(enrollment_pb2.ENROLLMENT_KIND_NODE)
+        join_token.require_kind(enrollment_pb2.ENROLLMENT_KIND_NODE)
         if root_fingerprint:
             raise click.UsageError(
                 "--root-fingerprint cannot be used with a token, which already contains the fingerprint"
@@ -163,13 +163,13 @@ def join(
                 tpm_device,
                 settings,
                 directory,
-                PinnedRoots.by(join_token),
+                PinnedRoots.from_token(join_token),
                 join_token.secret,
                 replace,
                 wait_s,
             )
         elif replace or not _has_joined(files, join_token, settings.node, settings.enrollment):
-            pinned = PinnedRoots.by(join_token)
+            pinned = PinnedRoots.from_token(join_token)
             asyncio.run(
                 enroll_into(
                     directory, settings.enrollment, join_token.secret, settings.node, pinned, wait_s
@@ -264,7 +264,7 @@ def _has_joined(files: TrustFiles, token: Token, node: str, enrollment: Sequence
     """
     if not files.certificate.exists():
         return False
-    credentials, pinned = files.read(), PinnedRoots.by(token)
+    credentials, pinned = files.read(), PinnedRoots.from_token(token)
     is_same_federation = pinned.fingerprint in map(fingerprint, credentials.roots)
     if not is_same_federation or (credentials.path, credentials.identity.name) != (
         pinned.path,

@@ -68,7 +68,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
 
     async def run(state: StateDir, stop: StopEvent) -> None:
         node = resolve_node_id(settings, state.nodes())
-        state.claim(node)
+        state.require_owner(node)
         certificate = None
         if settings.tls is not None:
             certificate = load_agent_certificate(settings.tls, node, AGENT_KINDS)
@@ -93,7 +93,11 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 asyncio.TaskGroup() as tasks,
             ):
                 renew: Renew = keep_pause
-                if settings.takes_components and not settings.use_updater_service and settings_file:
+                if (
+                    settings.manages_components
+                    and not settings.use_updater_service
+                    and settings_file
+                ):
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))
                 if certificate is not None:
                     to_server, addresses = certificate.agent_tls, address_book.controllers
@@ -214,7 +218,7 @@ def create_host_agent(
 def _load_encryption_key(secrets: NodeSecrets) -> bytes | None:
     """Returns the node's public key for encrypting secrets, or None if it cannot be read or created."""
     try:
-        return secrets.read_or_make_key().public_key().public_bytes_raw()
+        return secrets.load_or_create_key().public_key().public_bytes_raw()
     except TrustError as error:
         EventLog().error("secrets_key_unavailable", cause=error)
         return None

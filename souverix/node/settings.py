@@ -190,7 +190,7 @@ class Settings:
     telemetry: TelemetrySettings = field(default_factory=TelemetrySettings)
 
     @property
-    def takes_components(self) -> bool:
+    def manages_components(self) -> bool:
         """Whether the node has components or allows policies to add them."""
         return bool(self.components or self.applications.updaters)
 

@@ -121,7 +121,7 @@ def _read_node_status(database: Database, row: Row) -> NodeStatus:
     states = database.rows("SELECT state FROM command WHERE node = ?", node)
     counts = Counter(command["state"] for command in states)
     ledger = {state.lower(): counts[state] for state in EntryState}
-    ledger["unacknowledged"] = database.number(
+    ledger["unacknowledged"] = database.query_int(
         "SELECT COUNT(*) FROM command WHERE node = ? AND result IS NOT NULL AND acknowledged = 0",
         node,
     )
@@ -132,7 +132,7 @@ def _read_node_status(database: Database, row: Row) -> NodeStatus:
         "fence": fence,
         "frames_rejected": row["frames_refused"],
         "backlog": {
-            "waiting": database.number("SELECT COUNT(*) FROM report WHERE node = ?", node),
+            "waiting": database.query_int("SELECT COUNT(*) FROM report WHERE node = ?", node),
             "acknowledged": row["acknowledged"],
             "numbered": row["numbered"],
             "superseded": row["superseded"],

@@ -60,15 +60,15 @@ class DeltaPayloads(Payloads):
         find_upstream: FindDelta | None = None,
         other_releases: Callable[[str], Collection[str]] | None = None,
     ) -> None:
-        super().__init__(store, source and partial(self._through_delta, source))
-        self._find_above = find_upstream
+        super().__init__(store, source and partial(self._fetch_via_delta, source))
+        self._find_upstream = find_upstream
         self._other_releases = other_releases
         self._rebuilder = Rebuilder()
         #: Keyed by base and payload digest, oldest first. An entry without a digest records that no useful delta
         #: exists.
         self._index = {_key(delta): delta for delta in _read_index(store.directory)}
-        self._saving = asyncio.Lock()
-        self._making = asyncio.Lock()
+        self._save_lock = asyncio.Lock()
+        self._create_lock = asyncio.Lock()
         self._searches: dict[tuple[str, ...], asyncio.Task[Delta | None]] = {}
 
     async def stop(self) -> None:
@@ -78,7 +78,7 @@ class DeltaPayloads(Payloads):
         await asyncio.gather(*self._searches.values(), return_exceptions=True)
         await super().stop()
 
-    def deltas_with(self, digest: str) -> list[Delta]:
+    def deltas_with_digest(self, digest: str) -> list[Delta]:
         """Returns the index entries whose delta file has this digest."""
         return [delta for delta in self._index.values() if delta.digest == digest]
 
@@ -99,19 +99,22 @@ class DeltaPayloads(Payloads):
                 return delta
         if await self._file(digest):
             archives = await run_disk_io(self._tar_files, [digest, *bases][:MAX_BASES])
-            bases = [base for base in bases if base in archives and self._may_gain(base, digest)][
-                :1
-            ]
+            bases = [
+                base for base in bases if base in archives and self._is_worth_trying(base, digest)
+            ][:1]
             if digest not in archives or not bases:
                 return None
             search, may_start = (
-                partial(self._make, archives[bases[0]], archives[digest]),
+                partial(self._create_delta, archives[bases[0]], archives[digest]),
                 may_create,
             )
-        elif self._find_above is None or self._remaining_bytes.get(digest):
+        elif self._find_upstream is None or self._remaining_bytes.get(digest):
             return None
         else:
-            search, may_start = partial(self._ask, self._find_above, digest, bases), lambda: True
+            search, may_start = (
+                partial(self._request_upstream, self._find_upstream, digest, bases),
+                lambda: True,
+            )
         key = (digest, *bases)
         if key not in self._searches:
             if len(self._searches) >= MAX_SEARCHES or not may_start():
@@ -124,7 +127,9 @@ class DeltaPayloads(Payloads):
         """Stores a copy of a file that was just written. Returns its digest. Raises `PayloadError`, `OSError`."""
         size_bytes = file.tell()
         digest = await run_disk_io(_compute_digest, file)
-        await self._arrival(digest, partial(_read_chunks, file, size_bytes)).wait_beyond(size_bytes)
+        await self._get_or_start_transfer(
+            digest, partial(_read_chunks, file, size_bytes)
+        ).wait_beyond(size_bytes)
         return digest
 
     async def delete(self, digest: str) -> None:
@@ -138,43 +143,43 @@ class DeltaPayloads(Payloads):
         if deltas:
             await self._save()
 
-    def remember(self, digest: str, error: PayloadError | None) -> None:
+    def record_result(self, digest: str, error: PayloadError | None) -> None:
         """Records a download result. A delta's result is recorded under its payload, which is what users know."""
-        for payload_digest in [delta.payload_digest for delta in self.deltas_with(digest)] or [
-            digest
-        ]:
-            super().remember(payload_digest, error)
+        for payload_digest in [
+            delta.payload_digest for delta in self.deltas_with_digest(digest)
+        ] or [digest]:
+            super().record_result(payload_digest, error)
 
-    def _may_gain(self, base: str, digest: str) -> bool:
+    def _is_worth_trying(self, base: str, digest: str) -> bool:
         entry = self._index.get((base, digest))
         return entry is None or bool(entry.digest)
 
     def _end_search(self, key: tuple[str, ...], search: asyncio.Task[Delta | None]) -> None:
         del self._searches[key]
         if not search.cancelled() and isinstance(error := search.exception(), PayloadError):
-            self.remember(key[0], error)
+            self.record_result(key[0], error)
 
-    async def _ask(
+    async def _request_upstream(
         self, find_upstream: FindDelta, digest: str, bases: Sequence[str]
     ) -> Delta | None:
         delta = await find_upstream(digest, bases)
         if delta is not None:
             await self._add_to_index(delta)
             has_base = await self._file(delta.base_digest)
-            self._arrival(delta.digest)
+            self._get_or_start_transfer(delta.digest)
             if has_base:
                 # Also rebuild the full payload. It serves receivers without a base, even offline, and is the next base.
-                self._arrival(digest)
+                self._get_or_start_transfer(digest)
         return delta
 
-    async def _make(self, base: Path, payload: Path) -> Delta | None:
+    async def _create_delta(self, base: Path, payload: Path) -> Delta | None:
         """Creates and stores a delta. The pair is not retried if the codec fails or the delta is too large."""
         delta = Delta(base_digest=f"sha256:{base.name}", payload_digest=f"sha256:{payload.name}")
-        async with self._making:
+        async with self._create_lock:
             try:
                 delta.payload_size_bytes = (await run_disk_io(payload.stat)).st_size
                 # Free twice the maximum delta size, because the temporary file is copied once its digest is known.
-                await self._make_room(2 * delta.payload_size_bytes, _key(delta))
+                await self._evict(2 * delta.payload_size_bytes, _key(delta))
                 with tempfile.TemporaryFile(dir=self.store.directory) as file:
                     async with aclosing(run_codec("make", base, payload)) as output:
                         async for data in output:
@@ -191,26 +196,30 @@ class DeltaPayloads(Payloads):
         await self._add_to_index(delta)
         return delta if delta.digest else None
 
-    def _through_delta(self, full_source: Source, digest: str, offset: int) -> PayloadChunks:
+    def _fetch_via_delta(self, full_source: Source, digest: str, offset: int) -> PayloadChunks:
         return self._rebuilder.fetch(
-            digest, offset, find=self._find_own, download_delta=self._bring, full_source=full_source
+            digest,
+            offset,
+            find=self._find_for_local_base,
+            download_delta=self._download_delta,
+            full_source=full_source,
         )
 
-    async def _find_own(self, digest: str) -> Delta | None:
+    async def _find_for_local_base(self, digest: str) -> Delta | None:
         """Returns a delta from a locally stored base, or None."""
-        if self._find_above is None or self.deltas_with(digest):
+        if self._find_upstream is None or self.deltas_with_digest(digest):
             return None
         indexed_bases = [base for base, payload in self._index if payload == digest]
         other_bases = (
-            self._other_releases(digest) if self._other_releases else await self.complete()
+            self._other_releases(digest) if self._other_releases else await self.list_complete()
         )
         bases = await run_disk_io(self._tar_files, indexed_bases) | await run_disk_io(
             self._tar_files, other_bases
         )
         return await self.find(digest, list(bases))
 
-    async def _bring(self, delta: Delta) -> tuple[Path, Path]:
-        await self._arrival(delta.digest).wait_beyond(delta.size_bytes)
+    async def _download_delta(self, delta: Delta) -> tuple[Path, Path]:
+        await self._get_or_start_transfer(delta.digest).wait_beyond(delta.size_bytes)
         base, file = await self._file(delta.base_digest), await self._file(delta.digest)
         if base is None or file is None:
             raise PayloadCorrupt("the delta or its base is no longer stored")
@@ -230,7 +239,7 @@ class DeltaPayloads(Payloads):
         await self._save()
 
     async def _save(self) -> None:
-        async with self._saving:
+        async with self._save_lock:
             with suppress(OSError):  # If the index is lost, deltas are requested or created again.
                 await run_disk_io(_write_index, self.store.directory, list(self._index.values()))
 

@@ -100,8 +100,8 @@ async def download(
                 await connection.close()
             if offset > start_offset:
                 failures.clear()
-                dialer.ended(route)
-            elif not dialer.refused(route):
+                dialer.record_disconnect(route)
+            elif not dialer.record_rejection(route):
                 break
     # Report "not found" only if all replicas agree, because an unavailable replica may have the payload.
     raise next((e for e in failures if not isinstance(e, PayloadNotFound)), failures[0])
@@ -131,7 +131,7 @@ async def find_delta(
             except grpc.aio.AioRpcError as error:
                 if error.code() is not PayloadUnavailable.code:
                     return None
-                if not dialer.refused(connection.route):
+                if not dialer.record_rejection(connection.route):
                     raise PayloadUnavailable(f"{connection.route}: {error.details()}") from error
             else:
                 return delta if _is_valid_delta(delta, request) else None
@@ -163,7 +163,7 @@ async def _stream_messages(
         while (message := await call.read()) is not grpc.aio.EOF:
             has_started = True
             position = message.offset + len(message.data)
-            if window.arrived(position, message.size_bytes, time.monotonic()):
+            if window.record_progress(position, message.size_bytes, time.monotonic()):
                 await _write(call, window.grant())
             yield message
         return

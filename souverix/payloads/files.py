@@ -173,7 +173,7 @@ def _format_space_error(size_bytes: int, free_bytes: int, directory: Path) -> st
 class StoredPayload(NamedTuple):
     """A stored payload's subdirectory and current size."""
 
-    place: str
+    area: str
     size_bytes: int
 
 
@@ -184,7 +184,7 @@ class PayloadStore:
         self.directory = directory
         self._max_bytes = max_bytes
 
-    def draft(self, digest: str) -> PartialFile:
+    def open_partial(self, digest: str) -> PartialFile:
         """Creates or reopens a payload's partial file."""
         return PartialFile(self._path(PARTIAL, digest), digest)
 
@@ -192,7 +192,7 @@ class PayloadStore:
         """Verifies a completed partial file and moves it to the subdirectory `area`. Raises `PayloadCorrupt`."""
         partial_file.finish(self._path(area, partial_file.digest))
 
-    def keep(self, digest: str) -> None:
+    def retain(self, digest: str) -> None:
         """Retains a cached payload, so that it is never evicted."""
         target = self._path(RETAINED, digest)
         _create_directory(target.parent)
@@ -221,14 +221,14 @@ class PayloadStore:
         paths = (self._path(area, digest) for area in (CACHED, RETAINED))
         return next(filter(Path.exists, paths), None)
 
-    def complete(self) -> list[str]:
+    def list_complete(self) -> list[str]:
         """Returns the digests of all complete payloads."""
         directories = (self.directory / directory for directory in (CACHED, RETAINED))
         return sorted(
             f"sha256:{path.name}" for directory in directories for path in directory.glob("*")
         )
 
-    def kept(self) -> dict[str, int]:
+    def list_retained(self) -> dict[str, int]:
         """Returns the size in bytes of each retained payload, by digest."""
         files = sorted(stat_files(self.directory / RETAINED, "*"))
         sizes = {f"sha256:{path.name}": status.st_size for path, status in files}
@@ -253,7 +253,7 @@ class PayloadStore:
         )
         return size_bytes - available_bytes
 
-    def make_room(self, size_bytes: int, in_use: Container[str]) -> None:
+    def ensure_space(self, size_bytes: int, in_use: Container[str]) -> None:
         """Evicts the least recently used payloads until `size_bytes` fit. Skips retained and `in_use` payloads.
 
         Raises `InsufficientSpace`, without evicting anything, if not enough space can be freed.

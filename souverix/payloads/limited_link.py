@@ -58,7 +58,7 @@ class LimitedLink:
         try:
             async with aclosing(self._source(digest, offset)) as chunks:
                 async for chunk in chunks:
-                    delay_s = self._budget.carried(len(chunk.data), time.monotonic())
+                    delay_s = self._budget.record_transfer(len(chunk.data), time.monotonic())
                     yield chunk
                     if chunk.offset + len(chunk.data) < chunk.size_bytes:
                         await self.check(digest)
@@ -76,7 +76,7 @@ class LimitedLink:
         if blocker:
             raise PayloadPostponed(blocker)
         if size_bytes:
-            await asyncio.sleep(self._budget.carried(size_bytes, time.monotonic()))
+            await asyncio.sleep(self._budget.record_transfer(size_bytes, time.monotonic()))
 
     async def check(self, digest: str) -> None:
         """Raises `PayloadPostponed` if a limit currently forbids downloads, or `OSError` if saving the usage fails."""

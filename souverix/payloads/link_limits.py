@@ -54,7 +54,7 @@ class LinkBudget:
 
     def blocker(self, now: datetime) -> str:
         """Returns why and until when transfers are blocked, or an empty string if they are allowed."""
-        self._begin_day(now)
+        self._roll_over_day(now)
         max_mib = self._limits.max_mib_per_day
         if max_mib and self.used_bytes >= max_mib * MIB:
             midnight = datetime.combine(now.astimezone(self._zone), time(), self._zone)
@@ -64,7 +64,7 @@ class LinkBudget:
             resume_time, reason = now, f"transfers are allowed only during {self._limits.window}"
         if self._windows:
             resume_time = max(
-                resume_time, self._windows.period(resume_time).begin.astimezone(self._zone)
+                resume_time, self._windows.period(resume_time).start.astimezone(self._zone)
             )
         return (
             f"{reason}; postponed until {resume_time.isoformat('T', 'minutes')}"
@@ -72,7 +72,7 @@ class LinkBudget:
             else ""
         )
 
-    def carried(self, size_bytes: int, now_s: float) -> float:
+    def record_transfer(self, size_bytes: int, now_s: float) -> float:
         """Records transferred bytes and returns the seconds to wait for the rate limit. `now_s` is monotonic."""
         self.used_bytes += size_bytes
         if not self._limits.max_kib_per_s:
@@ -80,7 +80,7 @@ class LinkBudget:
         self._free_s = max(self._free_s, now_s) + size_bytes / (self._limits.max_kib_per_s * KIB)
         return self._free_s - now_s
 
-    def _begin_day(self, now: datetime) -> None:
+    def _roll_over_day(self, now: datetime) -> None:
         day = now.astimezone(self._zone).date().isoformat()
         if day > self.day:
             self.used_bytes = 0

@@ -54,8 +54,8 @@ class ReceiveWindow:
     ) -> None:
         self._max_window_bytes = max_window_bytes
         self._round_trip_s = round_trip_s
-        self._max_piece_bytes = max_chunk_bytes or CHUNK_BYTES
-        self._piece_bytes = MIN_CHUNK_BYTES
+        self._max_chunk_bytes = max_chunk_bytes or CHUNK_BYTES
+        self._chunk_bytes = MIN_CHUNK_BYTES
         self._window_bytes = 2 * MIN_WINDOW_BYTES
         #: The offset up to which the sender may send.
         self.end = offset + self._window_bytes
@@ -64,9 +64,9 @@ class ReceiveWindow:
 
     def grant(self) -> Grant:
         """Returns the grant message for the current window."""
-        return Grant(end=self.end, chunk_bytes=min(self._piece_bytes, self._max_piece_bytes))
+        return Grant(end=self.end, chunk_bytes=min(self._chunk_bytes, self._max_chunk_bytes))
 
-    def arrived(self, position: int, size_bytes: int, now_s: float) -> bool:
+    def record_progress(self, position: int, size_bytes: int, now_s: float) -> bool:
         """Records that `position` of `size_bytes` bytes have arrived. Returns whether to send a new grant."""
         start, end, since_s = self._round
         elapsed_s = max(now_s - since_s, 0.001)
@@ -78,7 +78,7 @@ class ReceiveWindow:
             rate = (position - start) / elapsed_s
             limit_bytes = min(MAX_GROWTH * self._window_bytes, self._max_window_bytes)
             self._window_bytes = int(min(max(rate * self._span_s, MIN_WINDOW_BYTES), limit_bytes))
-            self._piece_bytes = int(
+            self._chunk_bytes = int(
                 max(min(rate * CHUNK_DURATION_S, limit_bytes / 2), MIN_CHUNK_BYTES)
             )
             self._round = (position, position + self._window_bytes, now_s)

@@ -135,7 +135,7 @@ class Payloads:
         #: Serializes chunk reads. Otherwise each event loop iteration would serve all readers and delay other RPCs.
         self._read_lock = asyncio.Lock()
         #: Recently read chunks, keyed by digest, inode and offset, so that readers at the same offset share them.
-        self._recent: OrderedDict[tuple[str, int, int], _HashedChunk] = OrderedDict()
+        self._chunk_cache: OrderedDict[tuple[str, int, int], _HashedChunk] = OrderedDict()
         #: The error message and monotonic time of each failed download.
         self._failures: OrderedDict[str, tuple[str, float]] = OrderedDict()
         self._fetches: dict[str, asyncio.Task[None]] = {}
@@ -175,10 +175,10 @@ class Payloads:
         payload = payload_pb2.Payload(
             digest=digest, stored_bytes=stored.size_bytes if stored else 0
         )
-        if stored is not None and stored.place != PARTIAL:
+        if stored is not None and stored.area != PARTIAL:
             payload.state = payload_pb2.PAYLOAD_STATE_PRESENT
             payload.size_bytes = stored.size_bytes
-            payload.uploaded = stored.place == RETAINED
+            payload.uploaded = stored.area == RETAINED
         elif transfer is not None:
             payload.state = payload_pb2.PAYLOAD_STATE_PARTIAL
             payload.size_bytes = transfer.size_bytes
@@ -187,34 +187,34 @@ class Payloads:
             payload.reason, _ = self._failures.get(digest, ("", 0.0))
         return payload
 
-    async def complete(self) -> list[str]:
+    async def list_complete(self) -> list[str]:
         """Returns the digests of all complete local payloads. Raises `OSError`."""
-        return await run_disk_io(self.store.complete)
+        return await run_disk_io(self.store.list_complete)
 
     async def delete(self, digest: str) -> None:
         """Deletes a payload. Raises `PayloadUnavailable` while it is being received, or `OSError`."""
-        self._check_idle(digest)
+        self._require_idle(digest)
         await run_disk_io(self.store.delete, digest)
 
-    async def take(self, digest: str, source: Source) -> None:
+    async def store_upload(self, digest: str, source: Source) -> None:
         """Stores an upload until it is deleted, resuming any partial download. Raises `PayloadError` or `OSError`."""
-        await self._take(digest, source, RETAINED)
+        await self._store_from_source(digest, source, RETAINED)
 
     async def cache(self, digest: str, source: Source) -> None:
         """Stores a payload from `source` as an evictable copy. Raises `PayloadError` or `OSError`."""
-        await self._take(digest, source, CACHED)
+        await self._store_from_source(digest, source, CACHED)
 
-    async def _take(self, digest: str, source: Source, area: str) -> None:
+    async def _store_from_source(self, digest: str, source: Source, area: str) -> None:
         while (fetch := self._fetches.get(digest)) is not None:
             await asyncio.sleep(0)  # Let the task start, or cancellation would skip its cleanup.
             fetch.cancel()
             await asyncio.wait({fetch})
-        self._check_idle(digest)
+        self._require_idle(digest)
         transfer = self._transfers[digest] = _Transfer()
         await self._run_transfer(digest, transfer, source, area)
         await transfer.wait_beyond(0)
 
-    async def make_room(self, incoming: Collection[payload_pb2.Payload] = ()) -> None:
+    async def ensure_space(self, incoming: Collection[payload_pb2.Payload] = ()) -> None:
         """Evicts cached payloads until the remaining bytes of `incoming` and of all active transfers fit.
 
         Raises `InsufficientSpace` or `OSError`.
@@ -222,9 +222,9 @@ class Payloads:
         remaining_bytes = sum(payload.size_bytes - payload.stored_bytes for payload in incoming)
         remaining_bytes += sum(self._remaining_bytes.values())
         if remaining_bytes:
-            await self._make_room(remaining_bytes, [payload.digest for payload in incoming])
+            await self._evict(remaining_bytes, [payload.digest for payload in incoming])
 
-    async def _make_room(self, size_bytes: int, needed_digests: Collection[str]) -> None:
+    async def _evict(self, size_bytes: int, needed_digests: Collection[str]) -> None:
         retained: Mapping[str, str] = {}
         # Finding the rollback payloads scans every node, so do it only if eviction is needed.
         if (
@@ -234,10 +234,10 @@ class Payloads:
             retained = await self.rollback_payloads()
         in_use = {*self._transfers, *self._readers, *needed_digests, *retained}
         try:
-            await run_disk_io(self.store.make_room, size_bytes, in_use)
+            await run_disk_io(self.store.ensure_space, size_bytes, in_use)
         except InsufficientSpace as error:
             if owners := sorted(
-                {retained[digest] for digest in await self.complete() if digest in retained}
+                {retained[digest] for digest in await self.list_complete() if digest in retained}
             ):
                 owner_names = ", ".join(owners[:MAX_MISSING])
                 raise InsufficientSpace(
@@ -247,7 +247,7 @@ class Payloads:
 
     async def fetch(self, digest: str) -> None:
         """Waits until a payload is durably stored, which `read` does not guarantee. Raises `PayloadError`."""
-        await self._arrival(digest).wait_beyond(sys.maxsize)
+        await self._get_or_start_transfer(digest).wait_beyond(sys.maxsize)
 
     async def read(self, digest: str, offset: int, chunk_bytes: int = 0) -> PayloadChunks:
         """Yields a payload's chunks starting at `offset`. The first chunk is empty and announces the size.
@@ -261,16 +261,16 @@ class Payloads:
             )
         self._readers[digest] += 1
         try:
-            transfer = self._arrival(digest)
+            transfer = self._get_or_start_transfer(digest)
             await transfer.wait_beyond(0)
             with await self._open(digest, transfer) as file:
                 chunk_bytes = max(chunk_bytes or CHUNK_BYTES, MIN_CHUNK_BYTES)
-                async for chunk in self._pieces(digest, transfer, file, offset, chunk_bytes):
+                async for chunk in self._stream_chunks(digest, transfer, file, offset, chunk_bytes):
                     yield chunk
         finally:
             self._readers -= Counter([digest])
             if digest not in self._readers:
-                self._forget(digest)
+                self._drop_cached_chunks(digest)
 
     async def _open(self, digest: str, transfer: _Transfer) -> BinaryIO:
         try:
@@ -280,7 +280,7 @@ class Payloads:
             await transfer.wait_beyond(transfer.size_bytes)
             raise PayloadUnavailable(f"payload {digest} was deleted") from error
 
-    async def _pieces(
+    async def _stream_chunks(
         self, digest: str, transfer: _Transfer, file: BinaryIO, offset: int, chunk_bytes: int
     ) -> PayloadChunks:
         size_bytes, position, hasher = transfer.size_bytes, 0, hashlib.sha256()
@@ -291,7 +291,7 @@ class Payloads:
         pending_chunk = PayloadChunk(offset, b"", size_bytes)
         while position < size_bytes:
             await transfer.wait_beyond(position)
-            data, hasher = await self._read(digest, file, position, hasher)
+            data, hasher = await self._read_cached_chunk(digest, file, position, hasher)
             if not data:
                 break
             unsent = data[max(0, offset - position) :]
@@ -307,31 +307,35 @@ class Payloads:
             raise PayloadCorrupt(f"payload {digest} was corrupted in transit or on disk")
         yield pending_chunk
 
-    async def _read(self, digest: str, file: BinaryIO, position: int, hasher: Any) -> _HashedChunk:
+    async def _read_cached_chunk(
+        self, digest: str, file: BinaryIO, position: int, hasher: Any
+    ) -> _HashedChunk:
         """Returns the chunk at `position`. `hasher` covers all preceding bytes."""
         # An inode number cannot be reused while a reader has the file open.
         key = (digest, os.fstat(file.fileno()).st_ino, position)
         async with self._read_lock:
-            chunk = self._recent.get(key)
+            chunk = self._chunk_cache.get(key)
             if chunk is not None:
                 await asyncio.sleep(0)
             else:
-                chunk = self._recent[key] = await run_disk_io(_read_chunk, file, position, hasher)
-                if len(self._recent) > MAX_CACHED_CHUNKS:
-                    self._recent.popitem(last=False)
+                chunk = self._chunk_cache[key] = await run_disk_io(
+                    _read_chunk, file, position, hasher
+                )
+                if len(self._chunk_cache) > MAX_CACHED_CHUNKS:
+                    self._chunk_cache.popitem(last=False)
         return chunk
 
-    def _forget(self, digest: str) -> None:
-        for key in [key for key in self._recent if key[0] == digest]:
-            del self._recent[key]
+    def _drop_cached_chunks(self, digest: str) -> None:
+        for key in [key for key in self._chunk_cache if key[0] == digest]:
+            del self._chunk_cache[key]
 
-    def _check_idle(self, digest: str) -> None:
+    def _require_idle(self, digest: str) -> None:
         if digest in self._transfers:
             raise PayloadUnavailable(
                 f"payload {digest} is being transferred; retry when the transfer has finished"
             )
 
-    def _arrival(self, digest: str, source: Source | None = None) -> _Transfer:
+    def _get_or_start_transfer(self, digest: str, source: Source | None = None) -> _Transfer:
         """Returns a payload's active transfer, or starts one from `source`, which defaults to the upstream source."""
         if digest not in self._transfers:
             transfer = self._transfers[digest] = _Transfer()
@@ -348,12 +352,12 @@ class Payloads:
         )
         try:
             stored = await run_disk_io(self.store.stat, digest)
-            if stored is None or stored.place == PARTIAL:
+            if stored is None or stored.area == PARTIAL:
                 await self._receive(digest, transfer, source, area)
             else:
                 transfer.advance(stored.size_bytes, stored.size_bytes)
-                if area == RETAINED and stored.place == CACHED:
-                    await run_disk_io(self.store.keep, digest)
+                if area == RETAINED and stored.area == CACHED:
+                    await run_disk_io(self.store.retain, digest)
             error = None
         except PayloadError as failure:
             error = failure
@@ -363,7 +367,7 @@ class Payloads:
             del self._transfers[digest]
             self._fetches.pop(digest, None)
             transfer.end(error)
-            self.remember(digest, error)
+            self.record_result(digest, error)
 
     async def _receive(
         self, digest: str, transfer: _Transfer, source: Source | None, area: str
@@ -378,18 +382,18 @@ class Payloads:
             )
         self._remaining_bytes[digest] = 0
         try:
-            with closing(await run_disk_io(self.store.draft, digest)) as partial_file:
+            with closing(await run_disk_io(self.store.open_partial, digest)) as partial_file:
                 async with aclosing(download_missing(partial_file, source)) as progress:
                     async for size_bytes in progress:
                         self._remaining_bytes[digest] = size_bytes - partial_file.stored_bytes
                         if not transfer.size_bytes:
-                            await self.make_room()
+                            await self.ensure_space()
                         transfer.advance(size_bytes, partial_file.stored_bytes)
                 await run_disk_io(self.store.finish, partial_file, area)
         finally:
             del self._remaining_bytes[digest]
 
-    def remember(self, digest: str, error: PayloadError | None) -> None:
+    def record_result(self, digest: str, error: PayloadError | None) -> None:
         """Records why a payload download failed, or clears the record if `error` is None."""
         self._failures.pop(digest, None)
         if error is not None:

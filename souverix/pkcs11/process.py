@@ -46,13 +46,13 @@ class ModuleProcess:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._running: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._worker: tuple[subprocess.Popen[bytes], socket.socket] | None = None
         #: The send time of the outstanding request, and the part of its response received so far.
-        self._asked_s: float | None = None
+        self._request_time_s: float | None = None
         self._received = b""
         #: The current PIN with its file's mtime, and the last rejected (PIN, mtime) with its error message.
         self._pin = ("", 0)
-        self._refused: tuple[tuple[str, int], str] | None = None
+        self._rejected_pin: tuple[tuple[str, int], str] | None = None
         #: The cached failure for each key, as (expiry time, message).
         self._failures: dict[KeyUri, tuple[float, str]] = {}
 
@@ -90,7 +90,7 @@ class ModuleProcess:
 
     def stop(self) -> None:
         """Kills the worker process, even if it is busy."""
-        worker, self._running, self._asked_s, self._received = self._running, None, None, b""
+        worker, self._worker, self._request_time_s, self._received = self._worker, None, None, b""
         if worker is not None:
             process, channel = worker
             channel.close()
@@ -102,36 +102,36 @@ class ModuleProcess:
         self, uri: KeyUri, operation: str, data: bytes, ask_pin: AskPin | None, wait_s: float
     ) -> bytes:
         try:
-            if self._running is not None and self._asked_s is not None:
+            if self._worker is not None and self._request_time_s is not None:
                 # Read the response to an earlier, timed-out request, because it may report a wrong PIN.
-                self._answer(self._running[1], wait_s)
-            _, channel = self._running or self._start(uri, ask_pin)
+                self._read_response(self._worker[1], wait_s)
+            _, channel = self._worker or self._start(uri, ask_pin)
             request = {"uri": str(uri), "pin": self._pin[0], "do": operation, "data": data.hex()}
-            self._asked_s = time.monotonic()
+            self._request_time_s = time.monotonic()
             channel.settimeout(wait_s)
             channel.sendall(json.dumps(request).encode() + b"\n")
-            return self._answer(channel, wait_s)
+            return self._read_response(channel, wait_s)
         except TimeoutError:
-            if time.monotonic() - (self._asked_s or 0.0) >= HUNG_S:
+            if time.monotonic() - (self._request_time_s or 0.0) >= HUNG_S:
                 self.stop()
             raise KeyUnavailable("timed out waiting for the PKCS#11 token") from None
         except OSError as error:
             self.stop()
             raise KeyUnavailable(f"the PKCS#11 worker process failed: {error}") from None
 
-    def _answer(self, channel: socket.socket, wait_s: float) -> bytes:
+    def _read_response(self, channel: socket.socket, wait_s: float) -> bytes:
         channel.settimeout(wait_s)
         while not self._received.endswith(b"\n"):
             if not (chunk := channel.recv(4096)):
                 raise ConnectionError("it exited unexpectedly")
             self._received += chunk
-        response, self._received, self._asked_s = json.loads(self._received), b"", None
+        response, self._received, self._request_time_s = json.loads(self._received), b"", None
         if "result" in response:
             return bytes.fromhex(response["result"])
         # Modules cache stale slots and sessions, so only a fresh process reliably detects a reconnected token.
         self.stop()
         if response["pin_refused"]:
-            self._refused = (self._pin, response["problem"])
+            self._rejected_pin = (self._pin, response["problem"])
         raise KeyUnavailable(response["problem"])
 
     def _start(
@@ -144,8 +144,8 @@ class ModuleProcess:
         if not os.path.isfile(uri.module):
             raise KeyUnavailable(f"PKCS#11 module {uri.module} not found; check module-path")
         self._pin = _read_pin(uri, ask_pin)
-        if self._refused is not None and self._refused[0] == self._pin:
-            raise KeyUnavailable(self._refused[1])
+        if self._rejected_pin is not None and self._rejected_pin[0] == self._pin:
+            raise KeyUnavailable(self._rejected_pin[1])
         parent_socket, child_socket = socket.socketpair()
         with child_socket:
             # Discard the module's output, which could contain the PIN.
@@ -155,8 +155,8 @@ class ModuleProcess:
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
             )
-        self._running = (process, parent_socket)
-        return self._running
+        self._worker = (process, parent_socket)
+        return self._worker
 
 
 _processes: dict[object, ModuleProcess] = {}

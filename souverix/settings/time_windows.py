@@ -33,7 +33,7 @@ MAX_TEXT = 512
 class Period(NamedTuple):
     """A half-open time interval in UTC."""
 
-    begin: datetime
+    start: datetime
     end: datetime
 
 
@@ -41,7 +41,7 @@ class _Window(NamedTuple):
     #: The weekdays on which the window opens, with Monday as 0.
     days: frozenset[int]
     #: In minutes since midnight of that day. The end may be on the next day.
-    begin: int
+    start: int
     end: int
 
 
@@ -64,7 +64,7 @@ class TimeWindows:
             for window in self.windows:
                 if day.weekday() in window.days:
                     # Computed in local time, so a window that spans a repeated DST hour is an hour longer.
-                    start = (midnight + timedelta(minutes=window.begin)).astimezone(UTC)
+                    start = (midnight + timedelta(minutes=window.start)).astimezone(UTC)
                     end = (midnight + timedelta(minutes=window.end)).astimezone(UTC)
                     if start < end:
                         yield Period(start, end)
@@ -76,7 +76,7 @@ def _periods_from(windows: TimeWindows, today: date) -> list[Period]:
     merged: list[Period] = []
     for start, end in sorted(windows.all_from(today)):
         if merged and start <= merged[-1].end:
-            merged[-1] = Period(merged[-1].begin, max(end, merged[-1].end))
+            merged[-1] = Period(merged[-1].start, max(end, merged[-1].end))
         else:
             merged.append(Period(start, end))
     return merged

@@ -60,8 +60,8 @@ class Buffer:
         self._directory = directory
         self._max_bytes = {True: max_bytes, False: MAX_MEMORY_BYTES}
         #: Keyed by location: True for disk, False for memory.
-        self._held_bytes = {True: 0, False: 0}
-        self._waiting: deque[_Request] = deque()
+        self._used_bytes = {True: 0, False: 0}
+        self._queue: deque[_Request] = deque()
         self._last_number = 0
         self._dropped = 0
         self._is_failing = False
@@ -83,7 +83,7 @@ class Buffer:
     def close(self, timeout_s: float) -> None:
         """Flushes the queue until `timeout_s` elapses or an export fails. Unsent files remain for the next start."""
         with self._changed:
-            self._changed.wait_for(lambda: self._is_failing or not self._waiting, timeout_s)
+            self._changed.wait_for(lambda: self._is_failing or not self._queue, timeout_s)
             self._is_closed = True
             self._changed.notify_all()
 
@@ -102,46 +102,44 @@ class Buffer:
 
     def _append(self, request: _Request) -> None:
         is_on_disk = isinstance(request.content, Path)
-        self._waiting.append(request)
-        self._held_bytes[is_on_disk] += request.size_bytes
-        while self._held_bytes[is_on_disk] > self._max_bytes[is_on_disk]:
+        self._queue.append(request)
+        self._used_bytes[is_on_disk] += request.size_bytes
+        while self._used_bytes[is_on_disk] > self._max_bytes[is_on_disk]:
             if not self._dropped:
                 _log.warning(
                     "telemetry buffer is full; dropping the oldest data",
                     extra={"signal": self._signal},
                 )
             self._dropped += 1
-            self._remove(
-                next(r for r in self._waiting if isinstance(r.content, Path) == is_on_disk)
-            )
+            self._remove(next(r for r in self._queue if isinstance(r.content, Path) == is_on_disk))
 
     def _remove(self, request: _Request) -> None:
-        self._waiting.remove(request)
-        self._held_bytes[isinstance(request.content, Path)] -= request.size_bytes
+        self._queue.remove(request)
+        self._used_bytes[isinstance(request.content, Path)] -= request.size_bytes
         if isinstance(request.content, Path):
             _delete(request.content)
 
     def _run(self) -> None:
         pause_s = INITIAL_PAUSE_S
-        while request := self._next():
+        while request := self._wait_for_request():
             failure = self._export(request)
             with self._changed:
                 if self._is_closed:
                     return
                 if failure is not None:
-                    self._note(failure)
-                if not failure and request in self._waiting:
+                    self._record_outcome(failure)
+                if not failure and request in self._queue:
                     self._remove(request)
                 self._changed.notify_all()
                 if failure:
                     self._changed.wait_for(lambda: self._is_closed, pause_s)
             pause_s = min(2 * pause_s, MAX_PAUSE_S) if failure else INITIAL_PAUSE_S
 
-    def _next(self) -> _Request | None:
+    def _wait_for_request(self) -> _Request | None:
         """Waits for the next request. Returns None once the buffer is closed."""
         with self._changed:
-            self._changed.wait_for(lambda: self._waiting or self._is_closed)
-            return None if self._is_closed else self._waiting[0]
+            self._changed.wait_for(lambda: self._queue or self._is_closed)
+            return None if self._is_closed else self._queue[0]
 
     def _export(self, request: _Request) -> str | None:
         """Sends one request.
@@ -164,7 +162,7 @@ class Buffer:
             return repr(error)
         return ""
 
-    def _note(self, failure: str) -> None:
+    def _record_outcome(self, failure: str) -> None:
         """Logs when the receiver becomes unavailable and when it recovers."""
         if failure and not self._is_failing:
             _log.warning(

@@ -125,7 +125,7 @@ class _RecordedSpan(Span):
     def set(self, name: str, value: str | int | float | bool) -> None:
         self._span.set_attribute(name, value)
 
-    def failed(self, error_type: str) -> None:
+    def set_error(self, error_type: str) -> None:
         self._failed = True
         self._span.set_status(trace.StatusCode.ERROR)
         self._span.set_attribute("error.type", error_type)
@@ -136,7 +136,7 @@ class _RecordedSpan(Span):
     def __exit__(self, kind: type[BaseException] | None, error: object, traceback: object) -> None:
         super().__exit__(kind, error, traceback)
         if kind is not None and not self._failed:
-            self.failed(kind.__name__)
+            self.set_error(kind.__name__)
         self._span.end()
 
 

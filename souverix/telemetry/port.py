@@ -33,7 +33,7 @@ class Span:
     def set(self, name: str, value: str | int | float | bool) -> None:
         """Sets an attribute on the span."""
 
-    def failed(self, error_type: str) -> None:
+    def set_error(self, error_type: str) -> None:
         """Marks the span as failed. `error_type` must have low cardinality."""
 
     def end(self) -> None:

@@ -31,7 +31,7 @@ class ScrapeServer(ThreadingMixIn, WSGIServer):
 
     def __init__(self, address: str, allowed_networks: Sequence[str]) -> None:
         self._networks = [ipaddress.ip_network(network) for network in allowed_networks]
-        self._places = threading.Semaphore(MAX_CONNECTIONS)
+        self._connection_slots = threading.Semaphore(MAX_CONNECTIONS)
         host, _, port = address.rpartition(":")
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
         super().__init__((host.strip("[]"), int(port)), _Handler)
@@ -41,7 +41,7 @@ class ScrapeServer(ThreadingMixIn, WSGIServer):
         ip = ipaddress.ip_address(client_address[0])
         ip = getattr(ip, "ipv4_mapped", None) or ip
         is_allowed = ip.is_loopback or any(ip in network for network in self._networks)
-        return is_allowed and self._places.acquire(blocking=False)
+        return is_allowed and self._connection_slots.acquire(blocking=False)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         """Handles a request and releases its connection slot."""
@@ -50,4 +50,4 @@ class ScrapeServer(ThreadingMixIn, WSGIServer):
         except OSError:
             pass  # The client disconnected or timed out.
         finally:
-            self._places.release()
+            self._connection_slots.release()

@@ -105,7 +105,7 @@ class Connection:
             sessions: The sessions that authorize the leading handles, in the same order.
         """
         response = self._run(command, handles, parameters, sessions)
-        return Reader(response.take(response.number(4))) if sessions else response
+        return Reader(response.read_bytes(response.read_uint(4))) if sessions else response
 
     def load(
         self,
@@ -118,11 +118,11 @@ class Connection:
 
         A TPM may have space for as few as three objects and three sessions.
         """
-        handle = self._run(command, handles, parameters, sessions).number(4)
+        handle = self._run(command, handles, parameters, sessions).read_uint(4)
         self._loaded.add(handle)
         return handle
 
-    def primary(self, template: bytes) -> int:
+    def create_primary(self, template: bytes) -> int:
         """Loads the key that the TPM derives from the template and its endorsement seed."""
         return self.load(
             Command.CREATE_PRIMARY,
@@ -131,22 +131,22 @@ class Connection:
             [PASSWORD],
         )
 
-    def public(self, handle: int) -> bytes:
+    def read_public(self, handle: int) -> bytes:
         """Returns a key's TPMT_PUBLIC."""
-        return self.call(Command.READ_PUBLIC, [handle]).sized()
+        return self.call(Command.READ_PUBLIC, [handle]).read_tpm2b()
 
-    def capability(self, capability: Capability, first: int, count: int) -> Reader:
+    def get_capability(self, capability: Capability, first: int, count: int) -> Reader:
         """Runs TPM2_GetCapability, and returns a reader for a list of up to `count` entries."""
         results = self.call(
             Command.GET_CAPABILITY, (), struct.pack(">III", capability, first, count)
         )
-        results.take(5)  # Skip the moreData and capability fields.
+        results.read_bytes(5)  # Skip the moreData and capability fields.
         return results
 
-    def handles(self, first: int, count: int) -> list[int]:
+    def list_handles(self, first: int, count: int) -> list[int]:
         """Returns up to `count` handles that are in use, starting at `first` and of the same type."""
-        results = self.capability(Capability.HANDLES, first, count)
-        return [results.number(4) for _ in range(results.number(4))]
+        results = self.get_capability(Capability.HANDLES, first, count)
+        return [results.read_uint(4) for _ in range(results.read_uint(4))]
 
     def unload(self, handle: int) -> None:
         """Flushes a handle returned by `load`. Does nothing for a persistent key."""
@@ -157,7 +157,7 @@ class Connection:
     def unload_all(self) -> None:
         """Flushes all objects and sessions, including any left by a killed process. Requires exclusive TPM access."""
         for first in (_TRANSIENT_OBJECTS, _LOADED_SESSIONS):
-            for handle in self.handles(first, 64):
+            for handle in self.list_handles(first, 64):
                 self.call(Command.FLUSH_CONTEXT, (), handle.to_bytes(4))
 
     def _run(
@@ -178,11 +178,11 @@ class Connection:
             if not code:
                 return Reader(response[_HEADER.size :])
             if code not in _TRY_AGAIN:
-                raise self._refusal(command, code)
+                raise self._command_error(command, code)
             time.sleep(min(pause_s, self._remaining_s()))
             pause_s = min(2 * pause_s, _MAX_PAUSE_S)
 
-    def _refusal(self, command: IntEnum, code: int) -> TpmCommandError:
+    def _command_error(self, command: IntEnum, code: int) -> TpmCommandError:
         # If bit 7 is set, the code also identifies the offending argument. Mask that part out.
         base_code = code & 0xBF if code & 0x80 else code
         cause = _CAUSES.get(base_code, f"run `tpm2_rc_decode {code:#x}` for details")

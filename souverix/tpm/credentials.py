@@ -29,7 +29,7 @@ def make_credential(endorsement_key: Public, name: bytes, secret: bytes) -> Cred
 
     Raises StructureError if `endorsement_key` is not a valid endorsement key.
     """
-    hash_name = endorsement_key.checked(KeyKind.ENDORSEMENT).hash_name
+    hash_name = endorsement_key.require_kind(KeyKind.ENDORSEMENT).hash_name
     seed, encrypted_seed = _new_seed(endorsement_key)
 
     def derive_key(purpose: bytes, bits: int) -> bytes:
@@ -51,7 +51,7 @@ def _new_seed(public: Public) -> tuple[bytes, bytes]:
         return seed, public.key.encrypt(seed, scheme)
     ephemeral = ec.generate_private_key(public.key.curve)
     point = pack_ecc_point(ephemeral.public_key())
-    x_coordinates = Reader(point).sized() + Reader(pack_ecc_point(public.key)).sized()
+    x_coordinates = Reader(point).read_tpm2b() + Reader(pack_ecc_point(public.key)).read_tpm2b()
     shared_secret = ephemeral.exchange(ec.ECDH(), public.key)
     return hashlib.new(
         public.hash_name, _FIRST_ROUND + shared_secret + _LABEL + x_coordinates

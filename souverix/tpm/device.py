@@ -94,7 +94,7 @@ class Tpm:
     def __init__(self, path: Path | str, timeout_s: float = TIMEOUT_S) -> None:
         self.path = Path(path).absolute()
         self._timeout_s = timeout_s
-        self._turn = threading.Lock()
+        self._device_lock = threading.Lock()
         self._contexts: dict[bytes, bytes] = {}
         self._calls: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._calls_lock = threading.Lock()
@@ -104,11 +104,11 @@ class Tpm:
         future: Future[T] = Future()
         with self._calls_lock:
             if len(self._calls) >= MAX_WAITING_CALLS:
-                future.set_exception(self._busy())
+                future.set_exception(self._busy_error())
                 return future
             if not self._calls:
                 # A daemon thread, so that an unresponsive TPM does not block process exit.
-                threading.Thread(target=self._work, name="tpm", daemon=True).start()
+                threading.Thread(target=self._process_calls, name="tpm", daemon=True).start()
             self._calls.append((future, function))
         return future
 
@@ -122,7 +122,7 @@ class Tpm:
         Raises TpmUnavailableError if the TPM supports none of the key types.
         """
         keys = []
-        with self._connected(_ENDORSEMENT_TIMEOUT_FACTOR) as connection:
+        with self._connect(_ENDORSEMENT_TIMEOUT_FACTOR) as connection:
             certificates = {
                 name: _read_certificate(connection, profile.certificate_index)
                 for name, profile in ENDORSEMENT_PROFILES.items()
@@ -131,14 +131,14 @@ class Tpm:
                 name for name, certificate in certificates.items() if certificate
             ] or certificates:
                 try:
-                    handle = self._endorsement_key(connection, ENDORSEMENT_PROFILES[name])
+                    handle = self._load_endorsement_key(connection, ENDORSEMENT_PROFILES[name])
                 except TpmCommandError as error:
                     if error.code in _UNSUPPORTED:
                         continue
                     raise
                 keys.append(
                     EndorsementKey(
-                        Public.parse(connection.public(handle)), certificates[name], name
+                        Public.parse(connection.read_public(handle)), certificates[name], name
                     )
                 )
                 connection.unload(handle)
@@ -150,45 +150,45 @@ class Tpm:
 
     def create(self, kind: KeyKind) -> WrappedKey:
         """Creates a P-256 key for attestation, signing or decryption."""
-        with self._connected() as connection:
-            parent = self._primary(connection, PARENT)
+        with self._connect() as connection:
+            parent = self._load_primary(connection, PARENT)
             results = connection.call(
                 Command.CREATE, [parent], encode_create_parameters(key_template(kind)), [PASSWORD]
             )
-            private, public = results.sized(), Public.parse(results.sized())
-            return WrappedKey(public, private, Public.parse(connection.public(parent)).name)
+            private, public = results.read_tpm2b(), Public.parse(results.read_tpm2b())
+            return WrappedKey(public, private, Public.parse(connection.read_public(parent)).name)
 
     def check(self, key: WrappedKey) -> None:
         """Loads a key to check that it is still usable."""
-        with self._connected() as connection:
-            self._key(connection, key)
+        with self._connect() as connection:
+            self._load_key(connection, key)
 
     def sign(self, key: WrappedKey, digest: bytes) -> bytes:
         """Signs a SHA-256 digest with ECDSA, and returns the DER signature."""
-        with self._connected() as connection:
+        with self._connect() as connection:
             parameters = pack_tpm2b(digest) + pack_uint16(NULL) + _NO_TICKET
             results = connection.call(
-                Command.SIGN, [self._key(connection, key)], parameters, [PASSWORD]
+                Command.SIGN, [self._load_key(connection, key)], parameters, [PASSWORD]
             )
-            return der_signature(results.rest())
+            return der_signature(results.read_remaining())
 
     def ecdh(self, key: WrappedKey, peer: ec.EllipticCurvePublicKey) -> bytes:
         """Computes a 32-byte ECDH shared secret. The secret crosses the bus from the TPM to the CPU in plaintext."""
-        with self._connected() as connection:
+        with self._connect() as connection:
             point = pack_tpm2b(pack_ecc_point(peer))
             results = connection.call(
-                Command.ECDH_ZGEN, [self._key(connection, key)], point, [PASSWORD]
+                Command.ECDH_ZGEN, [self._load_key(connection, key)], point, [PASSWORD]
             )
-            return Reader(results.sized()).sized().rjust(32, b"\0")
+            return Reader(results.read_tpm2b()).read_tpm2b().rjust(32, b"\0")
 
     def certify(self, key: WrappedKey, attestation_key: WrappedKey, nonce: bytes) -> SignedAttest:
         """Certifies that `key` is in the same TPM as the attestation key. `nonce` is at most 32 bytes."""
-        with self._connected() as connection:
-            handles = [self._key(connection, key), self._key(connection, attestation_key)]
+        with self._connect() as connection:
+            handles = [self._load_key(connection, key), self._load_key(connection, attestation_key)]
             results = connection.call(
                 Command.CERTIFY, handles, pack_tpm2b(nonce) + pack_uint16(NULL), [PASSWORD] * 2
             )
-            return SignedAttest(results.sized(), results.rest())
+            return SignedAttest(results.read_tpm2b(), results.read_remaining())
 
     def activate(
         self,
@@ -206,10 +206,10 @@ class Tpm:
             encrypted_seed: The contents of the credential's TPM2B_ENCRYPTED_SECRET.
         """
         profile = ENDORSEMENT_PROFILES[endorsement_key.type]
-        with self._connected(_ENDORSEMENT_TIMEOUT_FACTOR) as connection:
+        with self._connect(_ENDORSEMENT_TIMEOUT_FACTOR) as connection:
             handles = [
-                self._key(connection, attestation_key),
-                self._endorsement_key(connection, profile),
+                self._load_key(connection, attestation_key),
+                self._load_endorsement_key(connection, profile),
             ]
             sessions = [
                 PASSWORD,
@@ -218,28 +218,28 @@ class Tpm:
             parameters = pack_tpm2b(blob) + pack_tpm2b(encrypted_seed)
             return connection.call(
                 Command.ACTIVATE_CREDENTIAL, handles, parameters, sessions
-            ).sized()
+            ).read_tpm2b()
 
     def quote(
         self, attestation_key: WrappedKey, selection: Selection, nonce: bytes
     ) -> SignedAttest:
         """Returns a signed quote of the selected PCRs. `nonce` is at most 32 bytes."""
-        with self._connected() as connection:
+        with self._connect() as connection:
             parameters = pack_tpm2b(nonce) + pack_uint16(NULL) + pack_pcr_selection(selection)
-            handle = self._key(connection, attestation_key)
+            handle = self._load_key(connection, attestation_key)
             results = connection.call(Command.QUOTE, [handle], parameters, [PASSWORD])
-            return SignedAttest(results.sized(), results.rest())
+            return SignedAttest(results.read_tpm2b(), results.read_remaining())
 
     def active_banks(self) -> list[str]:
         """Returns the names of the active PCR banks, such as "sha256"."""
-        with self._connected() as connection:
-            banks = connection.capability(Capability.PCRS, 0, 1).selection()
+        with self._connect() as connection:
+            banks = connection.get_capability(Capability.PCRS, 0, 1).read_pcr_selection()
         return [bank for bank, pcrs in banks.items() if pcrs]
 
     def read_pcrs(self, selection: Selection) -> dict[str, dict[int, bytes]]:
         """Reads PCR values, keyed by bank and index. An inactive bank has no values."""
         values: dict[str, dict[int, bytes]] = {bank: {} for bank in selection}
-        with self._connected() as connection:
+        with self._connect() as connection:
             for bank, pcrs in selection.items():
                 remaining_pcrs = set(pcrs)
                 while remaining_pcrs:  # Each response contains at most eight values.
@@ -247,17 +247,17 @@ class Tpm:
                         Command.PCR_READ, (), pack_pcr_selection({bank: remaining_pcrs})
                     )
                     _, returned_pcrs, _ = (
-                        results.number(4),
-                        results.selection().get(bank, ()),
-                        results.number(4),
+                        results.read_uint(4),
+                        results.read_pcr_selection().get(bank, ()),
+                        results.read_uint(4),
                     )
                     if remaining_pcrs.isdisjoint(returned_pcrs):
                         break
-                    values[bank] |= {pcr: results.sized() for pcr in returned_pcrs}
+                    values[bank] |= {pcr: results.read_tpm2b() for pcr in returned_pcrs}
                     remaining_pcrs -= set(returned_pcrs)
         return values
 
-    def _work(self) -> None:
+    def _process_calls(self) -> None:
         has_more = True
         while has_more:
             with self._calls_lock:
@@ -271,23 +271,23 @@ class Tpm:
                 self._calls.popleft()
                 has_more = bool(self._calls)
 
-    def _busy(self) -> TpmUnavailableError:
+    def _busy_error(self) -> TpmUnavailableError:
         return TpmUnavailableError(f"the TPM at {self.path} is still busy with earlier commands")
 
     @contextmanager
-    def _connected(self, timeout_factor: int = 1) -> Iterator[Connection]:
+    def _connect(self, timeout_factor: int = 1) -> Iterator[Connection]:
         if is_on_event_loop():
             raise RuntimeError("TPM operations must not block the event loop: use Tpm.run")
         timeout_s = self._timeout_s * timeout_factor
-        if not self._turn.acquire(timeout=timeout_s):
-            raise self._busy()
+        if not self._device_lock.acquire(timeout=timeout_s):
+            raise self._busy_error()
         try:
             with open_connection(self.path, timeout_s) as connection:
                 yield connection
         finally:
-            self._turn.release()
+            self._device_lock.release()
 
-    def _cached(self, connection: Connection, source: bytes, load: Callable[[], int]) -> int:
+    def _load_cached(self, connection: Connection, source: bytes, load: Callable[[], int]) -> int:
         """Loads a key from its saved context if possible, which avoids deriving the primary key again."""
         if context := self._contexts.get(source):
             with suppress(TpmCommandError):  # A TPM reset or clear invalidates saved contexts.
@@ -295,25 +295,25 @@ class Tpm:
         handle = load()
         if len(self._contexts) >= _MAX_CONTEXTS:
             self._contexts.clear()
-        self._contexts[source] = connection.call(Command.CONTEXT_SAVE, [handle]).rest()
+        self._contexts[source] = connection.call(Command.CONTEXT_SAVE, [handle]).read_remaining()
         return handle
 
-    def _primary(self, connection: Connection, template: bytes) -> int:
-        return self._cached(connection, template, lambda: connection.primary(template))
+    def _load_primary(self, connection: Connection, template: bytes) -> int:
+        return self._load_cached(connection, template, lambda: connection.create_primary(template))
 
-    def _endorsement_key(self, connection: Connection, profile: EndorsementProfile) -> int:
-        is_persisted = connection.handles(profile.handle, 1) == [profile.handle]
+    def _load_endorsement_key(self, connection: Connection, profile: EndorsementProfile) -> int:
+        is_persisted = connection.list_handles(profile.handle, 1) == [profile.handle]
         # The owner can persist any key at this handle, so compare its type, hash, attributes and policy.
-        if is_persisted and connection.public(profile.handle)[:42] == profile.template[:42]:
+        if is_persisted and connection.read_public(profile.handle)[:42] == profile.template[:42]:
             return profile.handle
-        return self._primary(connection, profile.template)
+        return self._load_primary(connection, profile.template)
 
-    def _key(self, connection: Connection, key: WrappedKey) -> int:
-        return self._cached(connection, key.private, lambda: self._unwrap(connection, key))
+    def _load_key(self, connection: Connection, key: WrappedKey) -> int:
+        return self._load_cached(connection, key.private, lambda: self._unwrap(connection, key))
 
     def _unwrap(self, connection: Connection, key: WrappedKey) -> int:
-        parent = self._primary(connection, PARENT)
-        if Public.parse(connection.public(parent)).name != key.parent_name:
+        parent = self._load_primary(connection, PARENT)
+        if Public.parse(connection.read_public(parent)).name != key.parent_name:
             raise OtherTpmError(
                 f"the node's keys were not created by the TPM at {self.path}; the TPM was replaced or "
                 "the disk was cloned"
@@ -365,24 +365,24 @@ def _start_policy_session(
 
 def _read_certificate(connection: Connection, index: int) -> bytes:
     """Reads the certificate at an NV index and strips any manufacturer padding. Returns b"" if there is none."""
-    if connection.handles(index, 1) != [index]:
+    if connection.list_handles(index, 1) != [index]:
         return b""
-    public = Reader(connection.call(Command.NV_READ_PUBLIC, [index]).sized())
+    public = Reader(connection.call(Command.NV_READ_PUBLIC, [index]).read_tpm2b())
     _, attributes, _, size_bytes = (
-        public.take(6),
-        public.number(4),
-        public.sized(),
-        public.number(2),
+        public.read_bytes(6),
+        public.read_uint(4),
+        public.read_tpm2b(),
+        public.read_uint(2),
     )
     if not attributes & _NV_WRITTEN:
         return b""
-    limit = connection.capability(Capability.PROPERTIES, _NV_BUFFER_MAX, 1)
+    limit = connection.get_capability(Capability.PROPERTIES, _NV_BUFFER_MAX, 1)
     # Early TPMs do not report their NV buffer size.
-    has_limit = limit.number(4) and limit.number(4) == _NV_BUFFER_MAX
-    chunk_bytes = (has_limit and limit.number(4)) or 512
+    has_limit = limit.read_uint(4) and limit.read_uint(4) == _NV_BUFFER_MAX
+    chunk_bytes = (has_limit and limit.read_uint(4)) or 512
     data = b""
     for offset in range(0, size_bytes, chunk_bytes):
         part = pack_uint16(min(chunk_bytes, size_bytes - offset), offset)
-        data += connection.call(Command.NV_READ, [index, index], part, [PASSWORD]).sized()
+        data += connection.call(Command.NV_READ, [index, index], part, [PASSWORD]).read_tpm2b()
     # A certificate is always a DER sequence with a two-byte length.
     return data[: 4 + int.from_bytes(data[2:4])] if data.startswith(b"\x30\x82") else b""

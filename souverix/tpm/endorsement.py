@@ -76,7 +76,7 @@ class ManufacturerCas:
             if certificate not in self._chains:
                 raise ValueError(f"contains {name[:160]!r}, but not a chain to its root CA")
 
-    def root_of(self, certificate: bytes, key: PublicKeyTypes, now: datetime) -> str | None:
+    def find_root(self, certificate: bytes, key: PublicKeyTypes, now: datetime) -> str | None:
         """Verifies an endorsement key's DER certificate. Returns the digest of its root CA, or None if invalid."""
         try:
             leaf = read_certificate(certificate)

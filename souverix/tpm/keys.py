@@ -125,15 +125,20 @@ class NodeKeys:
         if data[:32] != hashlib.sha256(data[32:]).digest():
             raise StructureError("the stored TPM keys are missing or corrupt")
         reader = Reader(data[32:])
-        path, fingerprints = Path(os.fsdecode(reader.sized())), reader.sized().decode().split()
+        path, fingerprints = (
+            Path(os.fsdecode(reader.read_tpm2b())),
+            reader.read_tpm2b().decode().split(),
+        )
         tls, secrets, attestation = (
             TpmKey(
                 tpm or tpm_at(path),
                 WrappedKey(
-                    Public.parse(reader.sized()).checked(kind), reader.sized(), reader.sized()
+                    Public.parse(reader.read_tpm2b()).require_kind(kind),
+                    reader.read_tpm2b(),
+                    reader.read_tpm2b(),
                 ),
             )
             for kind in _KINDS
         )
-        reader.end()
+        reader.expect_end()
         return cls(tls, secrets, attestation, tuple(fingerprints))

@@ -67,38 +67,38 @@ class Reader:
         self._data = data
         self._offset = 0
 
-    def take(self, size_bytes: int) -> bytes:
+    def read_bytes(self, size_bytes: int) -> bytes:
         """Reads the next `size_bytes` bytes. Raises StructureError."""
         start, self._offset = self._offset, self._offset + size_bytes
         if self._offset > len(self._data):
             raise StructureError("truncated TPM structure")
         return self._data[start : self._offset]
 
-    def number(self, size_bytes: int) -> int:
+    def read_uint(self, size_bytes: int) -> int:
         """Reads an unsigned integer."""
-        return int.from_bytes(self.take(size_bytes))
+        return int.from_bytes(self.read_bytes(size_bytes))
 
-    def sized(self) -> bytes:
+    def read_tpm2b(self) -> bytes:
         """Reads the contents of a length-prefixed TPM2B."""
-        return self.take(self.number(2))
+        return self.read_bytes(self.read_uint(2))
 
-    def rest(self) -> bytes:
+    def read_remaining(self) -> bytes:
         """Reads all remaining bytes."""
-        return self.take(len(self._data) - self._offset)
+        return self.read_bytes(len(self._data) - self._offset)
 
-    def selection(self) -> dict[str, tuple[int, ...]]:
+    def read_pcr_selection(self) -> dict[str, tuple[int, ...]]:
         """Reads a TPML_PCR_SELECTION in order. Unknown banks are named by their hex ID. Raises StructureError."""
         banks = {}
-        for _ in range(self.number(4)):
-            number = self.number(2)
+        for _ in range(self.read_uint(4)):
+            number = self.read_uint(2)
             bank = _HASH_NAMES.get(number) or hex(number)
             if bank in banks:
                 raise StructureError(f"PCR bank {bank} is selected twice")
-            bits = int.from_bytes(self.take(self.number(1)), "little")
+            bits = int.from_bytes(self.read_bytes(self.read_uint(1)), "little")
             banks[bank] = tuple(pcr for pcr in range(bits.bit_length()) if bits >> pcr & 1)
         return banks
 
-    def end(self) -> None:
+    def expect_end(self) -> None:
         """Raises StructureError if any unread data remains."""
         if self._offset != len(self._data):
             raise StructureError("unexpected trailing data after TPM structure")
@@ -155,20 +155,20 @@ class Public:
     def parse(cls, data: bytes) -> Self:
         """Parses the TPMT_PUBLIC of an RSA 2048, P-256 or P-384 key. Raises StructureError."""
         reader = Reader(data)
-        algorithm, hash_name = reader.number(2), _HASH_NAMES.get(reader.number(2), "")
+        algorithm, hash_name = reader.read_uint(2), _HASH_NAMES.get(reader.read_uint(2), "")
         if algorithm not in (RSA, ECC) or hash_name not in ("sha256", "sha384"):
             raise StructureError("the key is not an RSA or ECC key with SHA-256 or SHA-384")
-        attributes = reader.number(4)
-        reader.sized()  # Skip the policy.
+        attributes = reader.read_uint(4)
+        reader.read_tpm2b()  # Skip the policy.
         aes_bits = 0
-        if (cipher := reader.number(2)) != NULL:
-            aes_bits = reader.number(2)
-            if (cipher, reader.number(2)) != (AES, CFB) or aes_bits not in (128, 256):
+        if (cipher := reader.read_uint(2)) != NULL:
+            aes_bits = reader.read_uint(2)
+            if (cipher, reader.read_uint(2)) != (AES, CFB) or aes_bits not in (128, 256):
                 raise StructureError("the key's cipher is not AES-128 or AES-256 in CFB mode")
-        if reader.number(2) != NULL:
-            reader.take(2)  # Skip the scheme's hash algorithm.
+        if reader.read_uint(2) != NULL:
+            reader.read_bytes(2)  # Skip the scheme's hash algorithm.
         key = _read_rsa_key(reader) if algorithm == RSA else _read_ecc_key(reader)
-        reader.end()
+        reader.expect_end()
         return cls(data, key, attributes, hash_name, aes_bits)
 
     @property
@@ -196,7 +196,7 @@ class Public:
         """`p256_key` as an uncompressed point of 65 bytes."""
         return self.p256_key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
 
-    def checked(self, kind: KeyKind) -> Self:
+    def require_kind(self, kind: KeyKind) -> Self:
         """Returns `self`. Raises StructureError if the key can exist outside its TPM or is of a different kind."""
         description = f"{kind.name.lower()} key"
         if self.attributes & int(FIXED) != FIXED:
@@ -210,17 +210,21 @@ class Public:
 
 
 def _read_rsa_key(reader: Reader) -> rsa.RSAPublicKey:
-    bits, exponent, modulus = reader.number(2), reader.number(4), int.from_bytes(reader.sized())
+    bits, exponent, modulus = (
+        reader.read_uint(2),
+        reader.read_uint(4),
+        int.from_bytes(reader.read_tpm2b()),
+    )
     if (bits, modulus.bit_length(), modulus % 2) != (2048, 2048, 1) or exponent not in (0, 65537):
         raise StructureError("unsupported RSA key: expected 2048 bits and exponent 65537")
     return rsa.RSAPublicNumbers(65537, modulus).public_key()
 
 
 def _read_ecc_key(reader: Reader) -> ec.EllipticCurvePublicKey:
-    curve, derivation = _CURVES.get(reader.number(2)), reader.number(2)
+    curve, derivation = _CURVES.get(reader.read_uint(2)), reader.read_uint(2)
     if curve is None or derivation != NULL:
         raise StructureError("unsupported ECC key: expected P-256 or P-384 without a KDF")
-    x, y = (reader.sized().rjust(curve.key_size // 8, b"\0") for _ in range(2))
+    x, y = (reader.read_tpm2b().rjust(curve.key_size // 8, b"\0") for _ in range(2))
     try:
         return ec.EllipticCurvePublicKey.from_encoded_point(curve, b"\4" + x + y)
     except ValueError as error:
@@ -263,10 +267,10 @@ class Attest:
 def der_signature(signature: bytes) -> bytes:
     """Converts a TPMT_SIGNATURE to DER. Raises StructureError unless it is ECDSA with SHA-256."""
     reader = Reader(signature)
-    if (reader.number(2), reader.number(2)) != (ECDSA, HASH_IDS["sha256"]):
+    if (reader.read_uint(2), reader.read_uint(2)) != (ECDSA, HASH_IDS["sha256"]):
         raise StructureError("the signature is not ECDSA with SHA-256")
-    r, s = int.from_bytes(reader.sized()), int.from_bytes(reader.sized())
-    reader.end()
+    r, s = int.from_bytes(reader.read_tpm2b()), int.from_bytes(reader.read_tpm2b())
+    reader.expect_end()
     return encode_dss_signature(r, s)
 
 
@@ -280,17 +284,17 @@ def verify_attest(attestation_key: Public, attest: bytes, signature: bytes) -> A
     except InvalidSignature as error:
         raise StructureError("the signature does not match the attestation key") from error
     reader = Reader(attest)
-    magic, kind = reader.take(4), reader.number(2)
+    magic, kind = reader.read_bytes(4), reader.read_uint(2)
     if magic != _GENERATED or kind not in (CERTIFICATION, QUOTE):
         raise StructureError("the signed data is not a TPM quote or certification")
-    reader.sized()  # Skip the signer's qualified name.
-    extra_data, clock_ms = reader.sized(), reader.number(8)
-    counters = Counters(reader.number(4), reader.number(4), clock_ms)
-    safe, firmware = bool(reader.number(1)), reader.number(8)
+    reader.read_tpm2b()  # Skip the signer's qualified name.
+    extra_data, clock_ms = reader.read_tpm2b(), reader.read_uint(8)
+    counters = Counters(reader.read_uint(4), reader.read_uint(4), clock_ms)
+    safe, firmware = bool(reader.read_uint(1)), reader.read_uint(8)
     if kind == QUOTE:
-        name, selection, digest = b"", reader.selection(), reader.sized()
+        name, selection, digest = b"", reader.read_pcr_selection(), reader.read_tpm2b()
     else:
-        name, selection, digest = reader.sized(), {}, b""
-        reader.sized()  # Skip the qualified name.
-    reader.end()
+        name, selection, digest = reader.read_tpm2b(), {}, b""
+        reader.read_tpm2b()  # Skip the qualified name.
+    reader.expect_end()
     return Attest(kind, extra_data, counters, safe, firmware, name, selection, digest)

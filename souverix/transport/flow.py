@@ -61,7 +61,7 @@ def new_reassembler(max_frame_bytes: int) -> Reassembler:
 
 def build_resumption(reassembler: Reassembler) -> dict[str, Any]:
     """Returns the fields of the `Resumption` message that announces the partially received messages."""
-    newest = list(reassembler.held.items())[-MAX_RESUMABLE:]
+    newest = list(reassembler.received_sizes.items())[-MAX_RESUMABLE:]
     return {"held": [{"digest": digest, "size_bytes": size} for digest, size in newest]}
 
 
@@ -117,9 +117,9 @@ class Flow(Generic[Out, In]):
         return self._fragmenter is not None
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether `send` may be called."""
-        return self._window is None or (self._fragmenter is None and self._window.has_room)
+        return self._window is None or (self._fragmenter is None and self._window.has_capacity)
 
     @property
     def fragment_bytes(self) -> int:
@@ -134,10 +134,10 @@ class Flow(Generic[Out, In]):
         """
         return max(floor_s, min(floor_s + self.path.silence_limit_s(0.0), MAX_SILENCE_S))
 
-    def note_round_trip(self, elapsed_s: float, now_s: float) -> None:
+    def record_round_trip(self, elapsed_s: float, now_s: float) -> None:
         """Records a heartbeat's round-trip time, unless data is in flight. In that case receipts measure the path."""
         if self._window is None or not self._window.in_flight_bytes:
-            self.path.note_round_trip(elapsed_s, now_s)
+            self.path.record_round_trip(elapsed_s, now_s)
 
     def send(self, frame: Out, now_s: float) -> Out:
         """Returns the frame itself or its first fragment, to be sent now. `next_frame` returns later fragments."""
@@ -149,7 +149,7 @@ class Flow(Generic[Out, In]):
                 self._unmarked_bytes, self._unmarked_since_s = 0, now_s
             self._unmarked_bytes += size_bytes
             if self._unmarked_bytes >= RECEIPT_FRACTION * self.fragment_bytes:
-                self._mark(frame, self._window, now_s)
+                self._request_receipt(frame, self._window, now_s)
             return frame
         self._closing, content = _split_bulk(frame)
         fragmenter = self._fragmenter = Fragmenter(content)
@@ -166,7 +166,7 @@ class Flow(Generic[Out, In]):
             receipt: Out = self._frame_type(receipt=self._receipt)
             self._receipt = 0
             return receipt
-        if self._fragmenter is None or self._window is None or not self._window.has_room:
+        if self._fragmenter is None or self._window is None or not self._window.has_capacity:
             return None
         return self._next_fragment(self._fragmenter, self._window, now_s)
 
@@ -179,7 +179,7 @@ class Flow(Generic[Out, In]):
         kind = frame.WhichOneof("kind")
         if kind == "receipt":
             if self._window is not None and (before_bytes := self._window.in_flight_bytes):
-                self._window.acknowledged(frame.receipt, now_s)
+                self._window.record_ack(frame.receipt, now_s)
                 if self._window.in_flight_bytes < before_bytes:
                     self.last_progress_s = now_s
             return None
@@ -203,18 +203,18 @@ class Flow(Generic[Out, In]):
         return self.reassembler.add(fragment) or b""
 
     def _next_fragment(self, fragmenter: Fragmenter, window: SendWindow, now_s: float) -> Out:
-        fields = fragmenter.take(self.fragment_bytes)._asdict()
+        fields = fragmenter.next_fragment(self.fragment_bytes)._asdict()
         frame: Out = self._frame_type(fragment=fields)
         if self._closing is not None and not fragmenter.remaining_bytes:
             self._closing.last_fragment.CopyFrom(frame.fragment)
             frame, self._closing, self._fragmenter = self._closing, None, None
         self._unmarked_bytes += frame.ByteSize()
-        self._mark(frame, window, now_s)
+        self._request_receipt(frame, window, now_s)
         return frame
 
-    def _mark(self, frame: Out, window: SendWindow, now_s: float) -> None:
+    def _request_receipt(self, frame: Out, window: SendWindow, now_s: float) -> None:
         """Requests a receipt that covers this frame and all earlier frames."""
-        window.sent(self._unmarked_bytes, now_s)
+        window.record_sent(self._unmarked_bytes, now_s)
         frame.position, self._unmarked_bytes = window.sent_bytes, 0
 
 

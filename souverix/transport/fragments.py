@@ -48,7 +48,7 @@ class Fragmenter:
         offset = received_sizes.get(self.digest, 0)
         self._offset = offset if 0 <= offset < len(self._message) else 0
 
-    def take(self, max_bytes: int) -> Fragment:
+    def next_fragment(self, max_bytes: int) -> Fragment:
         """Returns the next fragment."""
         offset, data = self._offset, self._message[self._offset : self._offset + max_bytes]
         self._offset += len(data)
@@ -69,7 +69,7 @@ class Reassembler:
         self._incomplete: dict[bytes, bytearray] = {}
 
     @property
-    def held(self) -> dict[bytes, int]:
+    def received_sizes(self) -> dict[bytes, int]:
         """The bytes received for each incomplete message, keyed by digest, with the most recently updated last."""
         return {digest: len(data) for digest, data in self._incomplete.items()}
 

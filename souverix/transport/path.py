@@ -92,12 +92,12 @@ class PathEstimate:
         """Returns the estimated time in seconds until a message of `size_bytes` is acknowledged."""
         return self.timeout_s + (size_bytes / self.bytes_per_s if self.bytes_per_s else 0.0)
 
-    def note_round_trip(self, elapsed_s: float, now_s: float) -> None:
+    def record_round_trip(self, elapsed_s: float, now_s: float) -> None:
         """Records the RTT of a small message that had no data queued ahead of it."""
         self._smooth(elapsed_s)
-        self._note_minimum(elapsed_s, now_s, may_rise=True)
+        self._update_min_round_trip(elapsed_s, now_s, may_rise=True)
 
-    def note_delivery(
+    def record_delivery(
         self, in_flight_bytes: int, elapsed_s: float, now_s: float, return_queue_s: float = 0.0
     ) -> None:
         """Updates the estimates and the window from an acknowledgement.
@@ -117,7 +117,7 @@ class PathEstimate:
         is_small = in_flight_bytes < MIN_FRAGMENT_BYTES
         is_drained = in_flight_bytes <= MIN_WINDOW_BYTES + MIN_FRAGMENT_BYTES
         may_rise = is_small or (is_drained and self.window_bytes == MIN_WINDOW_BYTES)
-        base_s = self._note_minimum(elapsed_s, now_s, may_rise=may_rise)
+        base_s = self._update_min_round_trip(elapsed_s, now_s, may_rise=may_rise)
         if is_small:
             return
         rate = in_flight_bytes / max(elapsed_s, 0.001)
@@ -136,7 +136,7 @@ class PathEstimate:
             )
         self.window_bytes = int(max(MIN_WINDOW_BYTES, min(MAX_WINDOW_BYTES, window)))
 
-    def note_timeout(self) -> None:
+    def record_timeout(self) -> None:
         """Records an idle timeout, which may mean that the path has slowed down.
 
         Shrinks the window, and doubles the idle timeout until the next measurement (RFC 6298, section 5.5).
@@ -152,7 +152,7 @@ class PathEstimate:
             self._variation_s += (abs(self.round_trip_s - elapsed_s) - self._variation_s) / 4
             self.round_trip_s += (elapsed_s - self.round_trip_s) / 8
 
-    def _note_minimum(self, elapsed_s: float, now_s: float, *, may_rise: bool) -> float:
+    def _update_min_round_trip(self, elapsed_s: float, now_s: float, *, may_rise: bool) -> float:
         """Updates and returns the minimum RTT. Only a sample not delayed by our own data (`may_rise`) can raise it."""
         has_expired = may_rise and now_s - self._min_measured_s > MIN_ROUND_TRIP_TTL_S
         if self.min_round_trip_s is None or elapsed_s <= self.min_round_trip_s or has_expired:
@@ -186,16 +186,16 @@ class SendWindow:
         return self.sent_bytes - self._acknowledged_bytes
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether another message may be sent. That message may overshoot the window."""
         return self.in_flight_bytes < self._path.window_bytes
 
-    def sent(self, size_bytes: int, now_s: float) -> None:
+    def record_sent(self, size_bytes: int, now_s: float) -> None:
         """Records a message as in flight."""
         self.sent_bytes += size_bytes
         self._unacknowledged.append(_SentMessage(self.sent_bytes, self.in_flight_bytes, now_s))
 
-    def acknowledged(
+    def record_ack(
         self, total_bytes: int, now_s: float, delay_s: float = 0.0, return_queue_s: float = 0.0
     ) -> None:
         """Records a cumulative acknowledgement.
@@ -213,4 +213,4 @@ class SendWindow:
             last = self._unacknowledged.popleft()
         if last is not None:
             elapsed_s = max(0.0, now_s - last.at_s - delay_s)
-            self._path.note_delivery(last.in_flight_bytes, elapsed_s, now_s, return_queue_s)
+            self._path.record_delivery(last.in_flight_bytes, elapsed_s, now_s, return_queue_s)

@@ -120,7 +120,7 @@ class IssuingCa:
         return self.certificates[:-1]
 
     @classmethod
-    def opened(
+    def from_chain(
         cls,
         key: TlsKey,
         certificates: Sequence[x509.Certificate],
@@ -191,12 +191,12 @@ class IssuingCa:
         if renewed_from is not None:
             not_before = renewed_not_before(renewed_from, lifetime_start)
             names.append(lineage_name(renewed_from, lifetime_start))
-        validity = (not_before, self._end(at, life))
+        validity = (not_before, self._compute_expiry(at, life))
         return _sign_certificate(
             self.key, self.certificate.subject, identity, public_key, validity, extensions, names
         )
 
-    def issue_authority(
+    def issue_ca(
         self,
         public_key: object,
         domain: str,
@@ -241,7 +241,7 @@ class IssuingCa:
             x509.NameConstraints([x509.DNSName(name) for name in permitted_names], None),
         ]
         names = [] if renewed_from is None else [lineage_name(renewed_from, at - BACKDATED)]
-        validity = (at - BACKDATED, self._end(at, life))
+        validity = (at - BACKDATED, self._compute_expiry(at, life))
         return _sign_certificate(
             self.key, self.certificate.subject, identity, public_key, validity, extensions, names
         )
@@ -254,7 +254,7 @@ class IssuingCa:
         Raises `NameInvalid`, `CertificateRejected`.
         """
         constraints = get_extension(like, x509.BasicConstraints)
-        return self.issue_authority(
+        return self.issue_ca(
             public_key,
             certificate_identity(like).domain,
             at,
@@ -263,7 +263,7 @@ class IssuingCa:
             renewed_from=like if public_key == like.public_key() else None,
         )
 
-    def _end(self, at: datetime, life: timedelta) -> datetime:
+    def _compute_expiry(self, at: datetime, life: timedelta) -> datetime:
         """Returns the expiry for a certificate issued at `at`, capped at the CA's own. Raises `CertificateRejected`."""
         check_time(self.certificate, at)
         return min(at + life, self.certificate.not_valid_after_utc)
@@ -358,7 +358,7 @@ def issue_time(certificate: x509.Certificate) -> datetime:
 
     Raises `CertificateRejected` if its lineage is malformed.
     """
-    return get_lineage(certificate).life_began + BACKDATED
+    return get_lineage(certificate).lifetime_start + BACKDATED
 
 
 def renewal_time(certificate: x509.Certificate, share: float = RENEWED_AT) -> datetime:
@@ -369,7 +369,7 @@ def renewal_time(certificate: x509.Certificate, share: float = RENEWED_AT) -> da
 
 def is_from_future(certificate: x509.Certificate, at: datetime) -> bool:
     """Returns whether a leaf was issued by a clock that was ahead, and needs renewal. Raises `CertificateRejected`."""
-    return get_lineage(certificate).life_began > at
+    return get_lineage(certificate).lifetime_start > at
 
 
 def describe(certificate: x509.Certificate) -> dict[str, object]:

@@ -41,7 +41,7 @@ class ClientTls:
     tpm_keys: NodeKeys | None = field(default=None, repr=False, compare=False)
 
     @classmethod
-    def of(cls, credentials: Credentials, server_name: str | None) -> ClientTls:
+    def from_credentials(cls, credentials: Credentials, server_name: str | None) -> ClientTls:
         """Creates a TLS configuration from client credentials."""
         key_pem = None if credentials.tpm_keys else credentials.key_pem
         return cls(

@@ -82,7 +82,7 @@ class Credentials:
         return certificate_identity(self.leaf)
 
     @property
-    def authorities(self) -> tuple[x509.Certificate, ...]:
+    def ca_chain(self) -> tuple[x509.Certificate, ...]:
         """The CA chain, from the direct issuer to the root. Raises `CertificateRejected`."""
         # Match the root by signature, because the old and new roots have the same name during a rotation.
         root = find_issuer(self.certificates[-1], self.roots)
@@ -102,7 +102,7 @@ class Credentials:
         path = self.path
         return domain_dns_name(path[: max(1, len(path) - levels_up)], self.identity.trust_domain)
 
-    def verified(self, at: datetime) -> Chain:
+    def verify(self, at: datetime) -> Chain:
         """Verifies the chain at time `at` and returns it. Raises `CertificateRejected`."""
         return verify_chain(self.certificates, self.roots, at)
 
@@ -223,20 +223,20 @@ class ReloadedCa:
         self.directory = directory
         self._passphrase_file = passphrase_file
         self._stamp: object = None
-        self._read: IssuingCa | None = None
+        self._ca: IssuingCa | None = None
 
     def current(self, at: datetime) -> IssuingCa:
         """Returns the CA, reloading it first if its files have changed. Raises `FilesUnusable`, `KeyUnreadable`."""
         stamp = tuple(
             file_stamp(self.directory / name) for name in (CA_FILE, CA_KEY_FILE, ROOTS_FILE)
         )
-        if self._read is None or stamp != self._stamp:
+        if self._ca is None or stamp != self._stamp:
             passphrase = None
             if self._passphrase_file is not None:
                 passphrase = read_bounded(self._passphrase_file, MAX_KEY_BYTES).split(b"\n")[0]
-            self._read = read_ca(self.directory, passphrase, at, self._read_key)
+            self._ca = read_ca(self.directory, passphrase, at, self._read_key)
             self._stamp = stamp
-        return self._read
+        return self._ca
 
 
 def _read_software_key(pem: bytes, passphrase: bytes | None, _public_key: object) -> TlsKey:
@@ -264,7 +264,7 @@ def read_ca(
     _check_private(path)
     key = read_key(key_pem, passphrase, certificates[0].public_key())
     try:
-        return IssuingCa.opened(key, certificates, read_roots(directory / ROOTS_FILE), at)
+        return IssuingCa.from_chain(key, certificates, read_roots(directory / ROOTS_FILE), at)
     except CertificateRejected as error:
         raise FilesUnusable(f"{file}: {error}") from error
 

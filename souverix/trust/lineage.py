@@ -47,9 +47,9 @@ class Lineage(NamedTuple):
     """A certificate's renewal history."""
 
     #: When the original certificate became valid.
-    began: datetime
+    lineage_start: datetime
     #: The start of this certificate's own lifetime, which is slightly before it was issued.
-    life_began: datetime
+    lifetime_start: datetime
     #: The predecessors' SHA-256 fingerprints, newest first. The last entry is the original certificate.
     renewed_from: tuple[bytes, ...] = ()
 
@@ -68,7 +68,7 @@ def get_lineage(certificate: x509.Certificate) -> Lineage:
 
 def renewed_not_before(certificate: x509.Certificate, lifetime_start: datetime) -> datetime:
     """Returns the `notBefore` time for a renewal of `certificate`. Raises `CertificateRejected`."""
-    return min(lifetime_start, get_lineage(certificate).life_began)
+    return min(lifetime_start, get_lineage(certificate).lifetime_start)
 
 
 def lineage_name(predecessor: x509.Certificate, lifetime_start: datetime) -> x509.DirectoryName:
@@ -77,7 +77,7 @@ def lineage_name(predecessor: x509.Certificate, lifetime_start: datetime) -> x50
     Raises `CertificateRejected` if the predecessor's lineage is malformed.
     """
     lineage = get_lineage(predecessor)
-    lineage_start = min(lineage.began, lifetime_start)
+    lineage_start = min(lineage.lineage_start, lifetime_start)
     fingerprints = base64.b64encode(
         b"".join(_prepend(canonicalize(predecessor), lineage.renewed_from))
     )

@@ -111,7 +111,7 @@ def rechain_credentials(
                 return replace(credentials, certificates=certificates, roots=tuple(roots))
         except CertificateRejected:
             pass  # The new CAs chain to a root that the holder does not trust.
-    trusted_roots = dict.fromkeys((*roots, credentials.authorities[-1]))
+    trusted_roots = dict.fromkeys((*roots, credentials.ca_chain[-1]))
     return replace(credentials, roots=tuple(trusted_roots))
 
 
@@ -139,7 +139,7 @@ def check_not_withdrawn(
 
     This exemption lets an operator recover a node after an attacker has told it to distrust the legitimate CA.
     """
-    rejected_keys = set(withdrawn_keys) - set(map(certificate_key_hash, credentials.authorities))
+    rejected_keys = set(withdrawn_keys) - set(map(certificate_key_hash, credentials.ca_chain))
     for ca in cas:
         if certificate_key_hash(ca) in rejected_keys:
             raise CertificateRejected(
@@ -155,8 +155,8 @@ def write_credentials(files: TrustFiles, before: Credentials, after: Credentials
     """
     trusted = before.roots
     if after.certificates != before.certificates:
-        if (root := after.authorities[-1]) not in trusted:
-            trusted = (before.authorities[-1], root)
+        if (root := after.ca_chain[-1]) not in trusted:
+            trusted = (before.ca_chain[-1], root)
             write_file(files.roots, to_pem(trusted), private=False)
         has_key = files.key == files.certificate
         key_pem = after.key_pem if has_key else b""

@@ -104,14 +104,14 @@ class TokenKeys:
         self.skipped = skipped
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, TokenKeys) and self._numbers() == other._numbers()
+        return isinstance(other, TokenKeys) and self._public_keys() == other._public_keys()
 
     __hash__ = None  # type: ignore[assignment]
 
     def __len__(self) -> int:
         return len(self._keys)
 
-    def of(self, header: Mapping[str, Any]) -> jwt.PyJWK:
+    def find_key(self, header: Mapping[str, Any]) -> jwt.PyJWK:
         """Returns the key that matches a token's header. Raises `TokenRejected`."""
         algorithm, key_id = header.get("alg"), header.get("kid")
         if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
@@ -136,7 +136,7 @@ class TokenKeys:
             f"{', '.join(name[1] for name in matches)}",
         )
 
-    def _numbers(self) -> dict[tuple[str, str], Any]:
+    def _public_keys(self) -> dict[tuple[str, str], Any]:
         return {name: key.key for name, key in self._keys.items()}
 
 
@@ -220,7 +220,7 @@ def verify_token(token: str, keys: TokenKeys, rules: TokenRules, now: datetime) 
             f"the token is too long ({len(token)} characters, limit {MAX_TOKEN_BYTES})",
         )
     try:
-        key = keys.of(jwt.get_unverified_header(token))
+        key = keys.find_key(jwt.get_unverified_header(token))
         claims = jwt.decode(
             token,
             key,

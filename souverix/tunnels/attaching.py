@@ -59,7 +59,7 @@ class Attacher:
                                 if await call.read() is grpc.aio.EOF:
                                     return
                         except _CALL_ERRORS:
-                            if not dialer.refused(connection.route):
+                            if not dialer.record_rejection(connection.route):
                                 raise
                         else:
                             await _DialledStream(self, call).run(work)
@@ -83,11 +83,11 @@ class _DialledStream:
 
     async def receive(self) -> TunnelFrame:
         frame = await self._incoming.get()
-        await self._carry(frame.ByteSize() + _FRAME_OVERHEAD_BYTES)
+        await self._charge_uplink(frame.ByteSize() + _FRAME_OVERHEAD_BYTES)
         return frame
 
     async def send(self, frame: TunnelFrame) -> None:
-        await self._carry(frame.ByteSize() + _FRAME_OVERHEAD_BYTES)
+        await self._charge_uplink(frame.ByteSize() + _FRAME_OVERHEAD_BYTES)
         await self._outgoing.put(frame)
 
     async def run(self, work: TunnelHandler) -> None:
@@ -96,9 +96,9 @@ class _DialledStream:
                 await first_done(self._read(), self._write(), self._serve(work))
         finally:
             with suppress(TunnelError):
-                await self._carry(0)
+                await self._charge_uplink(0)
 
-    async def _carry(self, size_bytes: int) -> None:
+    async def _charge_uplink(self, size_bytes: int) -> None:
         try:
             await self._link.carry(size_bytes)
         except (PayloadPostponed, OSError) as error:
@@ -108,7 +108,7 @@ class _DialledStream:
     async def _serve(self, work: TunnelHandler) -> None:
         end = TunnelEnd()
         try:
-            await self._carry(0)
+            await self._charge_uplink(0)
             await work(self)
         except TunnelError as error:
             end = TunnelEnd(status_code=error.code.value[0], message=str(error))

@@ -88,7 +88,7 @@ class Endpoint:
             if received_bytes > self._window.end:
                 raise TunnelError("the tunnel peer exceeded its flow control window")
             if not received_bytes:
-                self._window.arrived(0, _UNKNOWN_SIZE_BYTES, time.monotonic())
+                self._window.record_progress(0, _UNKNOWN_SIZE_BYTES, time.monotonic())
             self._unwritten += data
             self._has_eof |= frame.eof
             self._arrived.set()
@@ -103,7 +103,7 @@ class Endpoint:
             data, self._unwritten = bytes(self._unwritten), bytearray()
             await self._local.write(data)
             written_bytes += len(data)
-            if self._window.arrived(written_bytes, _UNKNOWN_SIZE_BYTES, time.monotonic()):
+            if self._window.record_progress(written_bytes, _UNKNOWN_SIZE_BYTES, time.monotonic()):
                 await self._send_grant()
         await self._local.write(b"")
 

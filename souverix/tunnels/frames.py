@@ -22,7 +22,7 @@ class TunnelError(Exception):
         self.code = code
 
     @classmethod
-    def of(cls, end: TunnelEnd) -> TunnelError:
+    def from_proto(cls, end: TunnelEnd) -> TunnelError:
         """Converts an error received from a downstream hop."""
         code = _FAILURES.get(end.status_code, StatusCode.UNKNOWN)
         return cls(end.message[:MAX_REASON_LENGTH], code)

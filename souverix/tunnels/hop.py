@@ -37,22 +37,22 @@ class ServedStream:
     """The server side of a tunnel RPC. `lost` is the error message to use if the client disconnects."""
 
     def __init__(self, requests: AsyncIterator[Any], disconnect_message: str) -> None:
-        self._requests, self._lost = requests, disconnect_message
+        self._requests, self._disconnect_message = requests, disconnect_message
         self._outgoing = asyncio.Queue[TunnelFrame | None]()
-        self._room = asyncio.Semaphore(2)
-        self._is_over = asyncio.Event()
+        self._buffer_slots = asyncio.Semaphore(2)
+        self._closed = asyncio.Event()
 
     async def receive(self) -> TunnelFrame:
         """Returns the next frame. Raises `TunnelError`."""
         try:
             frame: TunnelFrame = (await anext(self._requests)).frame
         except (StopAsyncIteration, grpc.aio.BaseError, DecodeError) as error:
-            raise TunnelError(self._lost) from error
+            raise TunnelError(self._disconnect_message) from error
         return frame
 
     async def send(self, frame: TunnelFrame) -> None:
         """Queues a frame for `responses`, waiting for buffer space if necessary."""
-        await self._room.acquire()
+        await self._buffer_slots.acquire()
         self._outgoing.put_nowait(frame)
 
     def close(self) -> None:
@@ -63,15 +63,15 @@ class ServedStream:
         """Yields the queued frames, wrapped in the `response` message type."""
         try:
             while (frame := await self._outgoing.get()) is not None:
-                self._room.release()
+                self._buffer_slots.release()
                 yield response(frame=frame) if frame.WhichOneof("kind") else response()
         finally:
-            self._is_over.set()
+            self._closed.set()
 
     async def watch(self) -> None:
         """Raises `TunnelError` when the RPC ends, for example because the client's certificate is no longer valid."""
-        await self._is_over.wait()
-        raise TunnelError(self._lost)
+        await self._closed.wait()
+        raise TunnelError(self._disconnect_message)
 
 
 @dataclass(slots=True)
@@ -85,17 +85,19 @@ class Hop:
         """Accepts the downstream RPC and forwards frames until the node closes the tunnel. Raises `TunnelError`."""
         await downstream.send(TunnelFrame())
         await first_done(
-            self._up(upstream, downstream), self._down(upstream, downstream), downstream.watch()
+            self._copy_upstream(upstream, downstream),
+            self._copy_downstream(upstream, downstream),
+            downstream.watch(),
         )
 
-    async def _up(self, upstream: TunnelStream, downstream: TunnelStream) -> None:
+    async def _copy_upstream(self, upstream: TunnelStream, downstream: TunnelStream) -> None:
         while not (frame := await downstream.receive()).HasField("end"):
             self.from_node_bytes += len(frame.data)
             await upstream.send(frame)
         if frame.end.status_code:
-            raise TunnelError.of(frame.end)
+            raise TunnelError.from_proto(frame.end)
 
-    async def _down(self, upstream: TunnelStream, downstream: TunnelStream) -> None:
+    async def _copy_downstream(self, upstream: TunnelStream, downstream: TunnelStream) -> None:
         while True:
             frame = await upstream.receive()
             self.to_node_bytes += len(frame.data)

@@ -54,7 +54,7 @@ async def filled(log: ArchivedLog) -> tuple[LeadershipLease, Head]:
 
 
 async def trim_to(log: ArchivedLog, lease: LeadershipLease, offset: int) -> None:
-    for held in log.in_both():
+    for held in log.untrimmed_segments():
         if held.end <= offset:
             await log.trim(lease.leadership, held)
 
@@ -114,8 +114,8 @@ class ArchiveContract:
         for step in itertools.cycle(("archive", "trim")):
             if step == "archive" and await log.archive_next() is None:
                 break
-            if step == "trim" and log.in_both():
-                await log.trim(lease.leadership, log.in_both()[0])
+            if step == "trim" and log.untrimmed_segments():
+                await log.trim(lease.leadership, log.untrimmed_segments()[0])
             after = await opened(open_log, tmp_path)
             assert after.start == log.start
             assert after.archived_to == log.archived_to
@@ -129,14 +129,14 @@ class ArchiveContract:
         lease, _ = await filled(log)
         first = await log.archive_next()
         assert first is not None
-        file = log.directory.file_of(first)
+        file = log.directory.segment_path(first)
         (tmp_path / "half.segment.1.2.new").write_bytes(file.read_bytes()[:40])
         (tmp_path / "short.segment").write_bytes(b"SVX")
         file.write_bytes(file.read_bytes()[:-9])
 
         after = await opened(open_log, tmp_path)
         with pytest.raises(LogCorrupt, match="copy it from"):
-            await after.trim(lease.leadership, after.in_both()[0])
+            await after.trim(lease.leadership, after.untrimmed_segments()[0])
         await assert_whole(after)
         file.unlink()
         again = await opened(open_log, tmp_path)
@@ -152,7 +152,7 @@ class ArchiveContract:
         successor = await opened(open_log, tmp_path)
         await successor.campaign("b", TTL_S)
         with pytest.raises(Fenced):
-            await log.trim(lease.leadership, log.in_both()[0])
+            await log.trim(lease.leadership, log.untrimmed_segments()[0])
         assert (await opened(open_log, tmp_path)).start == 0
         await assert_whole(log)
 
@@ -167,7 +167,7 @@ class ArchiveContract:
         await archive_all(standby)
         await trim_to(leader, lease, 12)
         await assert_whole(standby)
-        assert [s.first for s in standby.in_both()] == [10, 15, 20]
+        assert [s.first for s in standby.untrimmed_segments()] == [10, 15, 20]
         await lease.release()
         next_lease = await standby.campaign("b", TTL_S)
         await trim_to(standby, next_lease, 25)

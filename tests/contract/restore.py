@@ -76,7 +76,7 @@ class RunningReplica:
         def is_current() -> bool:
             guard = self.replica.continuity
             return file.load() == Witness(
-                self.replica.log.identity, guard.applied, guard.fencing_token
+                self.replica.log.identity, guard.applied_head, guard.fencing_token
             )
 
         await until(is_current, "a current witness")
@@ -130,7 +130,7 @@ class RestoreContract:
 
         async def start(name: str) -> RunningReplica:
             started.append(running := RunningReplica(store, tmp_path / name))
-            await running.replica.replayed()
+            await running.replica.wait_until_replayed()
             return running
 
         yield start

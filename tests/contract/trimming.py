@@ -47,7 +47,7 @@ async def until_in_use(log: StoredLog, fits: Callable[[int], bool]) -> int:
     while not fits(found := await in_use(log)):
         assert time.monotonic() < deadline_s, f"{found} bytes are in use"
         # etcd counts what was deleted as free once more has been written.
-        await log.note_archived("r1", 0)
+        await log.publish_archived_offset("r1", 0)
         await asyncio.sleep(POLL_S)
     return found
 
@@ -151,11 +151,11 @@ class TrimmingContract:
         self, open_log: OpenLog
     ) -> None:
         log, standby = await open_log(), await open_log()
-        assert await log.archived() == {}
-        await log.note_archived("r1", 4)
-        await standby.note_archived("r2", 2)
-        await log.note_archived("r1", 7)
-        assert await standby.archived() == {"r1": 7, "r2": 2}
+        assert await log.archived_offsets() == {}
+        await log.publish_archived_offset("r1", 4)
+        await standby.publish_archived_offset("r2", 2)
+        await log.publish_archived_offset("r1", 7)
+        assert await standby.archived_offsets() == {"r1": 7, "r2": 2}
 
     async def test_a_log_can_begin_where_an_archive_ends(self, new_log: NewLog) -> None:
         head = Head(10, bytes(range(32)), NONCE)

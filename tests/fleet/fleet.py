@@ -157,7 +157,7 @@ class Controller(Host):
     def client_tls(self, user: str = "") -> ClientTls:
         """Returns the TLS settings with which a user connects to this controller."""
         files = TrustFiles.in_directory(self._fleet.credentials_of(user or self.admin))
-        return ClientTls.of(files.read(), self.server_name)
+        return ClientTls.from_credentials(files.read(), self.server_name)
 
     def channel(self, user: str = "") -> grpc.Channel:
         """Returns a blocking channel that presents a user's current certificate."""

@@ -21,7 +21,7 @@ def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(
     relayed = fleet.add_node("relayed", zone, relay=relay, settings={"enrollment": []})
     offline = fleet.add_node("offline", zone)
     offline.stop()
-    old_cas = set(TrustFiles.in_directory(offline.data_dir / "tls").read().authorities)
+    old_cas = set(TrustFiles.in_directory(offline.data_dir / "tls").read().ca_chain)
     passphrase, new_root = fleet.offline_dir / "passphrase", tmp_path / "new-root"
     root_ca = ("--ca-dir", fleet.offline_dir, "--passphrase-file", passphrase)
     fleet.ctl(
@@ -69,4 +69,4 @@ def test_all_cas_are_replaced_under_load_and_an_offline_node_catches_up(
     for directory in (relay.directory, relayed.data_dir, offline.data_dir):
         credentials = TrustFiles.in_directory(directory / "tls").read()
         assert credentials.roots == read_roots(new_root / "roots.pem")
-        assert old_cas.isdisjoint(credentials.authorities)
+        assert old_cas.isdisjoint(credentials.ca_chain)

@@ -64,7 +64,7 @@ def test_only_an_announced_shutdown_makes_a_node_disconnected(fleet: Fleet) -> N
 def test_an_agent_redials_at_once_if_leadership_ends_during_its_handshake(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    prove = Identification.prove
+    prove = Identification.verify_proof
 
     async def lose_leadership_once(identification: Identification, *arguments: Any) -> None:
         monkeypatch.setattr(Identification, "prove", prove)

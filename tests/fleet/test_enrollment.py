@@ -35,7 +35,7 @@ def test_a_token_enrolls_one_machine_only(fleet: Fleet, zone: Controller, tmp_pa
     options = ("--token", token, "--root-fingerprint", root_ca)
 
     enroll(zone, tmp_path / "first", *options)
-    TrustFiles.in_directory(tmp_path / "first").read().verified(datetime.now(UTC))
+    TrustFiles.in_directory(tmp_path / "first").read().verify(datetime.now(UTC))
     assert not (tmp_path / "first/enrolling-key.pem").exists()
 
     assert "JOIN_TOKEN_USED" in enroll(zone, tmp_path / "impostor", *options, code=2).err
@@ -57,7 +57,7 @@ def test_a_machine_waits_for_approval(fleet: Fleet, zone: Controller, tmp_path: 
 
     key_fingerprint = re.findall("[0-9a-f]{64}", printed)[0]
     assert key_fingerprint in description
-    TrustFiles.in_directory(tmp_path / "tls").read().verified(datetime.now(UTC))
+    TrustFiles.in_directory(tmp_path / "tls").read().verify(datetime.now(UTC))
     fleet.advance(seconds=3)
     assert not zone.attention("ENROLLMENT_PENDING")
 
@@ -72,7 +72,7 @@ def test_an_expired_certificate_is_recovered_manually_or_by_the_agent(
     fleet.advance(seconds=3)
 
     run_command(souverix_node, ("recover", "--config", manual.settings_file))
-    TrustFiles.in_directory(manual.data_dir / "tls").read().verified(datetime.now(UTC))
+    TrustFiles.in_directory(manual.data_dir / "tls").read().verify(datetime.now(UTC))
 
     automatic.start()
     fleet.advance(seconds=15)

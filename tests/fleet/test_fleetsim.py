@@ -22,7 +22,7 @@ NODES = [f"sim-{number:02}" for number in range(1, 13)]
 def simulate(fleet: Fleet, scenario: str, *, seed: int = 1, relays: int = 0) -> Host:
     """Starts the simulator with `NODES`. It gets the root's CA, relay certificates and a role."""
     root, directory = fleet.root, fleet.directory / "simulator"
-    ca = KeyStore(root.data_dir).authority(datetime.now(UTC))
+    ca = KeyStore(root.data_dir).load_ca(datetime.now(UTC))
     assert ca is not None
     (directory / "ca").mkdir(parents=True)
     write_ca(directory / "ca", ca.certificates, to_pem(ca.key))

@@ -22,7 +22,7 @@ def test_the_ca_in_the_key_store_takes_precedence_over_the_configured_one(fleet:
         root.run(*command, fleet.directory / out)
         return TrustFiles.in_directory(fleet.directory / out).read().certificates[1]
 
-    active = KeyStore(root.data_dir).authority(utc_now())
+    active = KeyStore(root.data_dir).load_ca(utc_now())
     assert active is not None
     configured, ca_dir = authority_below(active, "other", utc_now()), fleet.directory / "ca"
     ca_dir.mkdir()

@@ -220,7 +220,7 @@ def test_a_secret_without_its_key_is_reported_until_it_is_set_again(
     zone.stop()
     store = KeyStore(zone.data_dir)
     seeds = [name for name in store.shared.entries if name.startswith("secret-seed/")]
-    store.replace(store.shared.changed(store.shared.signing_keys[-1], dict.fromkeys(seeds)))
+    store.replace(store.shared.with_changes(store.shared.signing_keys[-1], dict.fromkeys(seeds)))
     zone.start()
     fleet.advance(seconds=35)
 

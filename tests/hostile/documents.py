@@ -303,7 +303,7 @@ def _founded() -> IssuingCa:
 
 def _below(authority: IssuingCa, domain: str) -> IssuingCa:
     key = new_tls_key()
-    certificate = authority.issue_authority(key.public_key(), domain, FOUNDED)
+    certificate = authority.issue_ca(key.public_key(), domain, FOUNDED)
     return IssuingCa(key, (certificate, *authority.certificates))
 
 

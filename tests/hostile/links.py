@@ -307,11 +307,11 @@ def _judge_proof(proof: nodelink_pb2.AgentProof) -> str:
 
 def check_end(staging: StagedBacklog, chunk: nodelink_pb2.ReplayChunk) -> None:
     """Checks the signature at the end of a replay, in the session `TOKEN`. Raises `BacklogViolation`."""
-    staging.check_end(chunk, TOKEN, _verify)
+    staging.verify_final_signature(chunk, TOKEN, _verify)
 
 
 def _is_batch_signed(staging: StagedBacklog, chunk: nodelink_pb2.ReplayChunk) -> None:
-    staging.check_custody(chunk.signature, _verify)
+    staging.verify_custody_signature(chunk.signature, _verify)
 
 
 def _verify(message: bytes, signature: bytes) -> bool:
@@ -327,7 +327,7 @@ def _judge_chunk(
 ) -> str:
     staging = StagedBacklog(node, source, first)
     try:
-        staging.take(chunk)
+        staging.add_chunk(chunk)
         if not chunk.signature:
             return "STAGED"
         check(staging, chunk)

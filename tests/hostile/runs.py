@@ -121,7 +121,7 @@ class Runs:
             return "MALFORMED"
         reason = self._why_refused(run) if receipt is Receipt.QUARANTINED else receipt.value
         before = self.state()
-        if not proposal.empty:
+        if not proposal.is_empty:
             built = proposal.build(os.urandom(16), "r1", 1)
             self._state.apply(built.commit.offset, built.commit, built.prepared)
         if self.state() != before:

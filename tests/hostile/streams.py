@@ -82,21 +82,21 @@ def _course(session: NodeSession, requests: Sequence[nodelink_pb2.ConnectRequest
     try:
         check_hello(hello)
     except ConnectionRejected as refusal:
-        session.move(SessionTrigger.REJECTED)
+        session.transition(SessionTrigger.REJECTED)
         return nodelink_pb2.LinkEnd.Name(refusal.reason)
-    session.move(SessionTrigger.CAPACITY_FREE)
+    session.transition(SessionTrigger.CAPACITY_FREE)
     if len(requests) < 2 or not requests[1].HasField("proof"):
         return "NO_PROOF"
     # The node is identified by its name and its bound key, not by the key in the handshake.
     if hello.node != links.NODE or hello.public_key != links.PUBLIC_KEY:
         return "ANOTHER_NODE"
     if not links.is_proof(hello, requests[1].proof):
-        session.move(SessionTrigger.REJECTED)
+        session.transition(SessionTrigger.REJECTED)
         return "PROOF_FAILED"
-    session.move(
+    session.transition(
         SessionTrigger.PROVED_BEHIND if count_backlog(hello, 0) else SessionTrigger.PROVED_IN_SYNC
     )
-    session.move(SessionTrigger.SLOT_GRANTED)
+    session.transition(SessionTrigger.SLOT_GRANTED)
     return _backlog(session, hello, requests[2:])
 
 
@@ -108,24 +108,24 @@ def _backlog(
     staging = StagedBacklog(hello.node, hello.source, 1)
     for request in requests:
         kind = request.WhichOneof("kind") or ""
-        if kind and not session.takes(kind):
+        if kind and not session.allows_frame(kind):
             return f"OUT_OF_PLACE_WHILE_{session.state.name}"
         if kind != "replay_chunk":
             continue
         chunk = request.replay_chunk
         try:
-            staging.take(chunk)
-            session.move(SessionTrigger.CHUNK_STAGED)
+            staging.add_chunk(chunk)
+            session.transition(SessionTrigger.CHUNK_STAGED)
             if chunk.signature:
                 links.check_end(staging, chunk)
-                session.move(SessionTrigger.END_VERIFIED)
-                session.move(
+                session.transition(SessionTrigger.END_VERIFIED)
+                session.transition(
                     SessionTrigger.MORE_BACKLOG
                     if chunk.remaining_reports
                     else SessionTrigger.IN_EFFECT
                 )
         except BacklogViolation as violation:
-            session.move(SessionTrigger.VIOLATION)
+            session.transition(SessionTrigger.VIOLATION)
             return violation.reason
     return ""
 

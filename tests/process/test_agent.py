@@ -144,7 +144,7 @@ class Fleet:
         with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as database:
             rows = database.execute("SELECT log_offset, stored FROM commits ORDER BY log_offset")
             chain = ChainVerifier(0)
-            commits = [event_pb2.Commit.FromString(chain.take(*row)[1]) for row in rows]
+            commits = [event_pb2.Commit.FromString(chain.verify_next(*row)[1]) for row in rows]
         found: dict[int, list[int]] = {}
         for run in (run for commit in commits for run in commit.runs):
             for event in map(event_pb2.Event.FromString, run.events):
@@ -385,7 +385,7 @@ def _greet(federation: LocalFederation, domain: str, node: str) -> nodelink_pb2.
         run=uuid.uuid4().hex,
     )
     own = TrustFiles.in_directory(federation.certificates.leaf(domain, Kind.NODE, node)).read()
-    tls = ClientTls.of(own, own.controller_name())
+    tls = ClientTls.from_credentials(own, own.controller_name())
     with open_blocking_channel(federation.address(domain), (), tls) as channel:
         stub = nodelink_pb2_grpc.NodeLinkServiceStub(channel)
         request = nodelink_pb2.ConnectRequest(hello=hello)

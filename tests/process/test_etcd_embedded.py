@@ -126,7 +126,7 @@ async def test_nobody_speaks_with_it_in_clear_or_without_its_certificate(
         assert own is not None
         assert own.key is not None
         assert own.key.stat().st_mode & 0o777 == 0o600
-        for tls in (None, TlsFiles(own.authority), create_certificates(tmp_path / "others")):
+        for tls in (None, TlsFiles(own.ca_certificate), create_certificates(tmp_path / "others")):
             log = EtcdLog(EtcdAccess(etcd.access.endpoints, tls=tls), PREFIX)
             try:
                 with pytest.raises(LogUnavailable):

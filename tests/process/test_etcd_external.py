@@ -57,7 +57,7 @@ async def test_a_user_with_access_to_only_the_prefix_can_maintain_the_log(
         await log.trim(lease.leadership, await log.start(), head)
         await log.reclaim()
         await lease.release()
-        storage = await ArchivedLog(log, ArchiveDirectory(tmp_path / "archive")).storage()
+        storage = await ArchivedLog(log, ArchiveDirectory(tmp_path / "archive")).measure_storage()
         assert storage.store is None or storage.store.file_bytes > 0
 
     with pytest.raises(LogRequestRejected, match="configure an etcd user and password"):
@@ -94,7 +94,7 @@ async def test_the_size_is_unknown_if_status_requires_the_root_role(
 
     async with opened(etcd.endpoint, password=password) as log:
         assert log.identity == identity
-        storage = await ArchivedLog(log, ArchiveDirectory(tmp_path / "archive")).storage()
+        storage = await ArchivedLog(log, ArchiveDirectory(tmp_path / "archive")).measure_storage()
     assert storage.store is None
 
 
@@ -143,7 +143,7 @@ async def test_replacing_a_channel_does_not_cancel_the_caller_of_a_slow_call(
     """A member that is defragmenting misses lease renewals, so the client closes its channel."""
     monkeypatch.setattr(connection, "CHANNEL_GRACE_S", 0.05)
     async with Etcd(EtcdAccess([etcd.endpoint])) as client:
-        member = await client.member(math.inf)
+        member = await client.get_member(math.inf)
         etcd.pause()
         while (await client.probe_endpoints(b"any"))[etcd.endpoint].is_up:
             pass  # The signal takes effect asynchronously.

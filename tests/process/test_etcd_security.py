@@ -157,7 +157,7 @@ def _etcdctl(binary: Path, etcd: EtcdProcess, tls: TlsFiles) -> Callable[[str], 
             [
                 binary,
                 f"--endpoints=https://{etcd.endpoint}",
-                f"--cacert={tls.authority}",
+                f"--cacert={tls.ca_certificate}",
                 f"--cert={tls.certificate}",
                 f"--key={tls.key}",
                 *command.split(" "),
@@ -205,7 +205,11 @@ def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(
     (tmp_path / "password").write_text(PASSWORD.password)
     options = (
         *(f"--etcd-endpoints={secured.process.endpoint}", f"--etcd-prefix={PREFIX}"),
-        *(f"--etcd-ca={tls.authority}", f"--etcd-cert={tls.certificate}", f"--etcd-key={tls.key}"),
+        *(
+            f"--etcd-ca={tls.ca_certificate}",
+            f"--etcd-cert={tls.certificate}",
+            f"--etcd-key={tls.key}",
+        ),
         *(f"--etcd-user={PASSWORD.user}", f"--etcd-password-file={tmp_path / 'password'}"),
     )
 

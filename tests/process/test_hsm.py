@@ -63,7 +63,7 @@ def federation(
 def issued(federation: LocalFederation, node: str) -> Credentials:
     """Credentials that the controller's authority has issued earlier."""
     now, key = datetime.now(UTC), new_tls_key()
-    authority = store_of(federation, "global").authority(now)
+    authority = store_of(federation, "global").load_ca(now)
     assert authority is not None
     leaf = authority.issue(key.public_key(), Kind.NODE, node, now)
     return Credentials(key, (leaf, *authority.intermediates), authority.certificates[-1:])
@@ -79,7 +79,7 @@ def renew(federation: LocalFederation, own: Credentials) -> bool:
     asked = renewal_pb2.RenewCertificateRequest(
         certificate=to_der(own.leaf), request=request, signature=renewal.sign(own.key, b"", request)
     )
-    address, tls = federation.address("global"), ClientTls.of(own, None)
+    address, tls = federation.address("global"), ClientTls.from_credentials(own, None)
     name = [("grpc.ssl_target_name_override", own.controller_name())]
     with grpc.secure_channel(address, tls.channel_credentials(), name) as channel:
         call = renewal_pb2_grpc.RenewalServiceStub(channel).RenewCertificate.future(

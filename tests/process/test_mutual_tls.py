@@ -198,7 +198,7 @@ def issued(directory: Path, authority: IssuingCa, name: str = "admin") -> Client
     directory.mkdir()
     write_identity(directory, to_pem(key), (leaf, *authority.intermediates))
     write_roots(directory, authority.certificates[-1:])
-    return ClientTls.of(TrustFiles.in_directory(directory).read(), None)
+    return ClientTls.from_credentials(TrustFiles.in_directory(directory).read(), None)
 
 
 def test_a_zones_authority_cannot_name_members_of_its_sibling(
@@ -227,7 +227,7 @@ def test_a_zones_authority_cannot_name_members_of_its_sibling(
 async def greet_as(node: str, address: str, directory: Path) -> nodelink_pb2.ConnectResponse:
     """The answer to an agent that calls itself a node, with the certificate of a directory."""
     credentials = TrustFiles.in_directory(directory).read()
-    tls = ClientTls.of(credentials, node_server_name(credentials.controller_name()))
+    tls = ClientTls.from_credentials(credentials, node_server_name(credentials.controller_name()))
     hello = nodelink_pb2.AgentHello(
         node=node, source="made-up", run="made-up", public_key=bytes(32), agent_version="1"
     )

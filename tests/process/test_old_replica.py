@@ -111,7 +111,7 @@ async def replica(
         run_replica(config) as started,
         grpc.aio.insecure_channel(config.listen.address) as channel,
     ):
-        await started.replayed()
+        await started.wait_until_replayed()
         await asyncio.wait_for(channel.channel_ready(), DEADLINE_S)
         asked = Asked(channel)
         await asked.until_health(SERVING)

@@ -139,7 +139,7 @@ def test_a_certificate_renewed_by_a_clock_days_ahead_is_good_when_the_clock_is_r
     federation.set_ahead(ZONE, 6 * DAY_S)
     wait_until(lambda: files.read() != issued, "a renewal, as if days had passed")
     federation.set_ahead(ZONE, 0)
-    files.read().verified(datetime.now(UTC))
+    files.read().verify(datetime.now(UTC))
     with Clients(federation.address(ZONE), federation.client_tls(ZONE)) as newcomer:
         newcomer.create_policy(ZONE, "after", "1")
     dated.top.wait_for_policy(ZONE, "after", "1")

@@ -150,7 +150,9 @@ class Commands:
         state, named = self._controllers[at].state, self._named(at, subject)
         key = next(key for key in state.conflicts.open_keys if key[:2] == named)
         lost = next(write for write in state.siblings(key) if write.origin.controller == by)
-        self._execute(at, key.domain, lambda context: context.write(*key, lost.body()), key.aspect)
+        self._execute(
+            at, key.domain, lambda context: context.write(*key, lost.iter_body()), key.aspect
+        )
 
     def strategy(self, at: str, name: str) -> None:
         """`strategy zone-a1 master-wins`: sets the conflict strategy of a controller's own domain."""
@@ -201,7 +203,7 @@ class Commands:
                 controller.tell(f"knows request {request}, and writes nothing")
                 return True
             link_up = self._is_linked(at, master)
-            place = table.decide_write(me.controller, me.domain, domain, link_up=link_up).place
+            place = table.decide_write(me.controller, me.domain, domain, link_up=link_up).route
             if place is WriteRoute.FORWARD:
                 return False
             is_unconfirmed = place is WriteRoute.LOCAL_UNCONFIRMED
@@ -268,7 +270,7 @@ class Commands:
     def audit(self, at: str) -> None:
         """`audit region-a`: shows the audit log of a controller."""
         for item in self._controllers[at].state.audits:
-            record = item.write.body()
+            record = item.write.iter_body()
             name = words.events(item.stream, item.sequence, item.sequence)
             self._output.tell(at, f"{name}: {record.principal} {record.action} {record.reason}")
 
@@ -361,8 +363,8 @@ class Commands:
         scope, back = self._scope(at, to), self._scope(to, at)
         selection = BundleSelection(exporter.state, scope.is_sent, self._held.get((at, to), {}))
         runs: list[event_pb2.Run] = []
-        while (reading := selection.next_reading()) is not None:
-            selection.take(reading, [exporter.read(reading.first_offset)])
+        while (reading := selection.next_read()) is not None:
+            selection.add_commits(reading, [exporter.read(reading.first_offset)])
             runs += selection.runs()
         number, count = map(int, volume.split("/"))
         runs = runs[len(runs) * (number - 1) // count : len(runs) * number // count]
@@ -378,7 +380,7 @@ class Commands:
             return
         importer.submit(lambda proposal: [proposal.receive(at, run) for run in runs])
         self._held[to, at] = clamp_peer_positions(
-            stream_positions(exporter.state, scope.may_bring), importer.state
+            stream_positions(exporter.state, scope.is_accepted), importer.state
         )
 
     def _scope(self, at: str, peer: str) -> LinkScope:

@@ -141,7 +141,7 @@ class Controller(MemoryController):
             self.submit(write)
 
     def _carry_late_writes(self, proposal: Proposal) -> None:
-        for node in sorted({node for _, node in self.state.subjects_everywhere("nodes")}):
+        for node in sorted({node for _, node in self.state.subjects_in_all_domains("nodes")}):
             copy_late_writes(proposal, node)
 
     def _audit_observed(self, proposal: Proposal) -> None:
@@ -160,7 +160,7 @@ class End(Side):
         self._peer = peer
         self._link = f"{peer.label} -> {owner.label}"
         self._began_with = owner.state
-        self.carry_out(self.session.opened(self.now_ms, self.clock))
+        self.carry_out(self.session.on_open(self.now_ms, self.clock))
 
     def ingest(self, effect: Ingest) -> None:
         """Receives runs, and prints them."""
@@ -173,13 +173,15 @@ class End(Side):
         if found is not None and found.forgotten_incarnation:
             self.owner.tell(f"finds that {peer} has more of its events than its own log")
             self.owner.go_on_after(found.forgotten_incarnation)
-        elif found is not None and found.here:
+        elif found is not None and found.local_truncations:
             self.owner.tell(f"finds that {peer} has other events under the same numbers")
-            self.owner.submit(lambda p: truncate(p, found.here, peer, found.adopted_offset))
+            self.owner.submit(
+                lambda p: truncate(p, found.local_truncations, peer, found.adopted_offset)
+            )
         elif found is not None:
             self.owner.tell(f"has {peer} drop its version of a stream")
             said = sync_pb2.Truncate()
-            for stream, last in found.there.items():
+            for stream, last in found.peer_truncations.items():
                 said.streams.add(stream=stream_to_message(stream), sequence=last)
             ends = read_on(plan_parent_truncations(self._peer.state, said), self._peer.read)
             self._peer.submit(lambda p: truncate(p, ends, self.owner.name))
@@ -233,4 +235,4 @@ def _pass_on_acknowledgements(below: End, above: End) -> None:
     for domain, positions in above.owner.durable_above.items():
         known = held.get(domain, {})
         news = {s: n for s, n in positions.items() if min(n, state.received(s)) > known.get(s, 0)}
-        above.carry_out(above.session.durable_above(domain, news, above.now_ms))
+        above.carry_out(above.session.forward_upstream_ack(domain, news, above.now_ms))

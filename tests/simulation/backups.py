@@ -218,11 +218,11 @@ class Backups:
                 assert write is not None
                 event = _event(stream.domain, write)
                 # A repair does not append a restated rotation again if the other version has one too.
-                if not (write.aspect == KEY_SUCCESSION and write.body().restated):
+                if not (write.aspect == KEY_SUCCESSION and write.iter_body().restated):
                     self.kept.add(event)
                 self._origins[event] = origin
                 if write.aspect == "dropped_events":
-                    self._told.append(write.body())
+                    self._told.append(write.iter_body())
                 if stream.lane is Lane.AUDIT:
                     continue
                 key = Key(stream.domain, write.subject, write.aspect)
@@ -277,7 +277,7 @@ class Backups:
         for domain, leader in product(sorted(waiting), leaders):
             name, table = leader.controller.name, leader.state.authority
             record = table.records.get(domain)
-            if record is not None and table.is_decided_by(name, record.parent):
+            if record is not None and table.is_master_of_record(name, record.parent):
                 self._world.trace(f"{name} repeats the transfer of {domain}")
                 leader.submit(partial(repeat_transfer, domain=domain), lambda *_: None)
         return bool(waiting)
@@ -299,7 +299,7 @@ class Backups:
         root = self._fleet.root
         leader = root.leader
         assert leader is not None
-        sealed = leader.state.validity.bounds.sealed_incarnation
+        sealed = leader.state.validity.restrictions.revoked_incarnation
         revoked = {e for e, by in self._origins.items() if by.incarnation <= sealed(by.controller)}
         self.kept -= revoked
         self._below_only -= revoked

@@ -60,7 +60,7 @@ class Request:
     subject: str
     aspect: Aspect
     permission: AutonomyPermission
-    body: Any
+    iter_body: Any
     tries: int = 0
     answered: bool = False
 
@@ -145,7 +145,7 @@ class Clients:
             decision = table.decide_write(
                 actor.name, actor.domain, child.parent_domain, link_up=False
             )
-            if decision.place is not WriteRoute.LOCAL:
+            if decision.route is not WriteRoute.LOCAL:
                 return False
             proposal.write(
                 child.domain,
@@ -239,7 +239,7 @@ class Clients:
             return
         way = (*way, replica.process)
         asked, doubtful = (PRINCIPAL, request.request_id), fleet.history.doubtful
-        replica.passed_on.sending(asked, to)
+        replica.passed_on.record_attempt(asked, to)
         doubtful[replica.process, request.request_id] += 1
 
         def back(place: Place | None) -> None:
@@ -251,7 +251,7 @@ class Clients:
                 leader.when_awake(self._execute, leader, request, way, back)
 
         def decide_anew() -> None:
-            replica.passed_on.not_executed(asked)
+            replica.passed_on.cancel_attempt(asked)
             doubtful[replica.process, request.request_id] -= 1
             self._execute(replica, request, way[:-1], reply, (*beyond_reach, to))
 
@@ -285,12 +285,15 @@ class Clients:
             and record.master_of_record not in beyond_reach
             and self._is_up(controller, record.master_of_record),
         )
-        if decision.place is WriteRoute.FORWARD:
-            return Decision(forward_to=decision.master)
-        unconfirmed = decision.place is WriteRoute.LOCAL_UNCONFIRMED
+        if decision.route is WriteRoute.FORWARD:
+            return Decision(forward_to=decision.master_of_record)
+        unconfirmed = decision.route is WriteRoute.LOCAL_UNCONFIRMED
         context = WriteContext(proposal, PRINCIPAL, unconfirmed, request.request_id, b"")
         check_autonomy(context, [request.permission], request.domain)
-        if unconfirmed and replica.passed_on.master_of((PRINCIPAL, request.request_id)) is not None:
+        if (
+            unconfirmed
+            and replica.passed_on.forwarded_to((PRINCIPAL, request.request_id)) is not None
+        ):
             if not self._fleet.history.doubtful[replica.process, request.request_id]:
                 raise InvariantViolated(
                     "I9",
@@ -304,7 +307,7 @@ class Clients:
             request.domain,
             request.subject,
             request.aspect,
-            request.body,
+            request.iter_body,
             principal=PRINCIPAL,
             request_id=request.request_id,
             unconfirmed=unconfirmed,
@@ -328,7 +331,11 @@ class Clients:
         subject.
         """
         existence = proposal.winner(Key(request.domain, request.subject, EXISTENCE))
-        if request.aspect != "existence" and existence is not None and not existence.body().exists:
+        if (
+            request.aspect != "existence"
+            and existence is not None
+            and not existence.iter_body().exists
+        ):
             raise NotFound(f"{request.subject} is deleted")
         keys = [Key(request.domain, request.subject, aspect) for aspect in VALUE_ASPECTS]
         return join((w.context, w.dot) for key in keys for w in proposal.siblings(key))
@@ -389,5 +396,5 @@ def _knows_last_write_wins(replica: Replica, domain: str) -> bool:
     spec = replica.state.winner(Key(domain, f"domains/{domain}", DOMAIN_SPEC))
     return (
         spec is not None
-        and spec.body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+        and spec.iter_body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
     )

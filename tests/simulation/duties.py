@@ -52,11 +52,11 @@ def perform(replica: Replica, applied: AppliedCommit | None) -> None:
             replica.submit(write_transfers, _ignore)
     if pending_timestamp_caps(state, replica.controller.domain):
         replica.submit(lambda proposal: write_caps(proposal, _latest_ms(replica)), _ignore)
-    if state.reappending.masked:
+    if state.reappend_queue.masked:
         replica.submit(reappend_masked, _ignore)
     if any(pending_drop_records(state, replica.controller.domain)):
         replica.submit(write_drops, _ignore)
-    if state.conflicts.due and conflicts_to_record(state, replica.controller.name):
+    if state.conflicts.unrecorded and conflicts_to_record(state, replica.controller.name):
         replica.submit(write_conflicts, _ignore)
     if pending_lost_changes(state, replica.controller.name):
         replica.submit(write_deletion_conflicts, _ignore)

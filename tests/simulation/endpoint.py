@@ -67,7 +67,7 @@ class Crowd:
             return None
         return RETRY_AFTER_MS
 
-    def replayed(self, controller: str) -> None:
+    def release(self, controller: str) -> None:
         """Does nothing, because the limit is random here."""
 
 
@@ -128,7 +128,7 @@ class Endpoint:
 
     def start(self) -> None:
         """The connection is open."""
-        self._perform(self.session.opened(self._now(), self._clock()))
+        self._perform(self.session.on_open(self._now(), self._clock()))
 
     def arrive(self, frames: Sequence[bytes]) -> None:
         """Frames arrived. A paused replica processes them when it continues."""
@@ -148,13 +148,13 @@ class Endpoint:
     def advanced(self, *, tree_changed: bool) -> None:
         """The log has new events."""
         if self.open:
-            self._perform(self.session.advanced(self._now(), tree_changed=tree_changed))
+            self._perform(self.session.on_commit(self._now(), tree_changed=tree_changed))
             self._announce_in_sync()
 
     def durable_above(self, domain: str, positions: Mapping[StreamId, int]) -> None:
         """A level above the parent acknowledged events."""
         if self.open:
-            self._perform(self.session.durable_above(domain, positions, self._now()))
+            self._perform(self.session.forward_upstream_ack(domain, positions, self._now()))
 
     def close(self, message: str) -> None:
         """Closes the session from this side."""
@@ -173,7 +173,7 @@ class Endpoint:
             if not self.open:
                 return
             frame = sync_pb2.Frame.FromString(data)
-            self._perform(self.session.received(frame, now_ms, clock))
+            self._perform(self.session.on_frame(frame, now_ms, clock))
         self._write()
 
     def _perform(self, effects: Iterable[Effect]) -> None:
@@ -256,7 +256,7 @@ class Endpoint:
 
     def _read_now(self, effect: ReadLog) -> Iterable[Effect]:
         commits = self.replica.commits(effect.first_offset, self.replica.controller.read_commits)
-        return self.session.read(commits, self._now())
+        return self.session.on_log_read(commits, self._now())
 
     def _ingest(self, effect: Ingest) -> None:
         peer, scope = self.session.peer, self.session.scope
@@ -293,7 +293,7 @@ class Endpoint:
                 self.replica.controller.gaps += 1
                 self.close("events are missing before a run")
                 return
-            self._perform(self.session.ingested(streams, effect.size, self._now()))
+            self._perform(self.session.on_ingested(streams, effect.size, self._now()))
 
         self.replica.submit(receive, answer)
 
@@ -305,7 +305,7 @@ class Endpoint:
         limit = state.limit(stream)
         if limit is not None and run.seal.sequence > limit.last:
             return True
-        return not state.keys.knows(stream.origin.controller, run.seal.key_id)
+        return not state.keys.has_key(stream.origin.controller, run.seal.key_id)
 
     def _examine(self, run: event_pb2.Run) -> RunVerification:
         state = self.replica.state
@@ -352,7 +352,7 @@ class Endpoint:
             self._perform([Send(sync_pb2.Frame(truncate=demand))])
         else:
             self.session.withhold(outcome.withheld)
-            self._perform(self.session.compared(self._now(), self._clock()))
+            self._perform(self.session.on_compared(self._now(), self._clock()))
             self._announce_in_sync()
 
     def _read_commit(self, offset: int) -> event_pb2.Commit:

@@ -142,7 +142,7 @@ class Controller:
         """Returns the newest key that is valid according to the log."""
         signers = self.signers[self.oldest_signer :]
         for signer in reversed(signers):
-            known = state.keys.knows(self.name, signer.key_id)
+            known = state.keys.has_key(self.name, signer.key_id)
             if known and not blocked_reason(state, self.origin(state), self.domain, signer.key_id):
                 return signer
         return signers[0]

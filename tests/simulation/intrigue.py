@@ -46,7 +46,7 @@ class Intrigue:
 
         def succeed(proposal: Proposal) -> None:
             if controller.signer_for(proposal.state) is not signer:
-                proposal.succeed(signer.public_key, principal="user:operator")
+                proposal.rotate_signing_key(signer.public_key, principal="user:operator")
 
         def done(value: None, error: Exception | None) -> None:
             if error is None:
@@ -108,7 +108,7 @@ class Intrigue:
             decision = state.authority.decide_write(
                 actor.name, actor.domain, child.parent_domain, link_up=False
             )
-            if decision.place is not WriteRoute.LOCAL:
+            if decision.route is not WriteRoute.LOCAL:
                 return False
             domain = require_downstream_domain(state, self._fleet.root.domain, child.name)
             positions = {
@@ -177,7 +177,7 @@ class Intrigue:
         )
 
     def _own(self, state: FederationState, child: Controller) -> StreamId | None:
-        origin = Origin(child.name, state.validity.bounds.sealed_incarnation(child.name) + 1)
+        origin = Origin(child.name, state.validity.restrictions.revoked_incarnation(child.name) + 1)
         stream = StreamId(child.domain, origin, Lane.CONTROL)
         return stream if stream in state.streams else None
 

@@ -216,9 +216,12 @@ def _check_convergence(fleet: Fleet, states: dict[str, FederationState]) -> None
     for name, state in states.items():
         is_cut_off = fleet.is_retired(fleet.by_name[name].domain)
         if not is_cut_off and any(
-            stream.domain not in state.authority.retired for stream in state.confirmations.waiting
+            stream.domain not in state.authority.retired
+            for stream in state.confirmations.unconfirmed
         ):
-            _fail("I1", f"{name} takes {state.confirmations.waiting} for unseen by their masters")
+            _fail(
+                "I1", f"{name} takes {state.confirmations.unconfirmed} for unseen by their masters"
+            )
     views = {name: _view(state) for name, state in states.items()}
     # Events that depend on a voided transfer wait everywhere except at their writer. In a retired domain they wait
     # forever, because nobody can repeat the transfer.
@@ -297,7 +300,7 @@ def _check_deletions(fleet: Fleet, root: FederationState) -> None:
         # Only the clients, which delete nodes, record what they had seen.
         if key.domain in SHARED_IDS or not key.subject.startswith("nodes/"):
             continue
-        if key.aspect != "existence" or any(write.body().exists for write in deletions):
+        if key.aspect != "existence" or any(write.iter_body().exists for write in deletions):
             continue
         places = [
             (StreamId(key.domain, w.origin, Lane.CONTROL), w.sequence, w.stamp) for w in deletions
@@ -313,7 +316,7 @@ def _check_deletions(fleet: Fleet, root: FederationState) -> None:
 
 def _recorded(state: FederationState, key: Key) -> list[list[Dot]]:
     return [
-        [Dot(Origin(s.controller, s.incarnation), s.sequence) for s in write.body().siblings]
+        [Dot(Origin(s.controller, s.incarnation), s.sequence) for s in write.iter_body().siblings]
         for recorded_key, write in state.conflicts.recorded.values()
         if recorded_key == key
     ]
@@ -348,7 +351,7 @@ def _forked_authorities(fleet: Fleet) -> frozenset[str]:
     for key, writes in fleet.history.by_key.items():
         if key.aspect == "authority":
             for write in writes:
-                begun[key.domain, write.body().term].add(write.stamp)
+                begun[key.domain, write.iter_body().term].add(write.stamp)
     return frozenset(domain for (domain, _), stamps in begun.items() if len(stamps) > 1)
 
 
@@ -469,7 +472,7 @@ def _check_audit(fleet: Fleet, states: dict[str, FederationState], void: _Void) 
     """I12: the root has an audit entry for every client's write, from the controller that executed it."""
     root = states[fleet.root.name]
     audited = {
-        (item.stream.origin.controller, item.write.body().request_id) for item in root.audits
+        (item.stream.origin.controller, item.write.iter_body().request_id) for item in root.audits
     }
     for request_id, places in fleet.history.executions.items():
         for stream, sequence in places:
@@ -491,12 +494,16 @@ def _check_replay(fleet: Fleet, states: dict[str, FederationState]) -> None:
         if fresh.validity.is_final:
             break
         fresh = ObservedState(
-            controller.name, VERIFIER, ROOT.public_key, fleet.history, fresh.validity.to_preload()
+            controller.name,
+            VERIFIER,
+            ROOT.public_key,
+            fleet.history,
+            fresh.validity.invalidations_to_preload(),
         )
     live = states[controller.name]
     if _view(fresh) != _view(live) or fresh.authority.records != live.authority.records:
         _fail("I3", f"a replay of the log of {controller.name} gives another state")
-    due, due_again = set(live.conflicts.due), set(fresh.conflicts.due)
+    due, due_again = set(live.conflicts.unrecorded), set(fresh.conflicts.unrecorded)
     needed = set(due)
     if fleet.history.figures.removed:
         # Others than the master-of-record keep conflicts of values that were replaced since. Those can be removed.

@@ -168,7 +168,7 @@ class Moving:
                 PLACEMENT: facts_pb2.Placement(domain=domain, epoch=1),
                 DESIRED_STATE: node_pb2.DesiredState(target_version=version),
             }
-        unconfirmed = not table.is_decided_by(writer.name, domain)
+        unconfirmed = not table.is_master_of_record(writer.name, domain)
         write = partial(proposal.write, principal=PRINCIPAL, unconfirmed=unconfirmed)
         return [
             (Key(domain, subject, a), write(domain, subject, a, body)) for a, body in facts.items()
@@ -290,7 +290,7 @@ class Moving:
             if (origin := each.event().moved_from).domain
             and (origin.dot.controller, origin.dot.sequence)
             == (value.origin.controller, value.sequence)
-            and each.body() == value.body()
+            and each.iter_body() == value.iter_body()
         ]
 
     def _check_copies(

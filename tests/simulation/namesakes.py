@@ -70,7 +70,7 @@ class Namesakes:
     def _declare(self, controller: Controller, proposal: Proposal) -> None:
         world, state = self._world, proposal.state
         table, domain = state.authority, world.chance.choice(SHARED_IDS)
-        parents = [d for d in table.records if table.is_decided_by(controller.name, d)]
+        parents = [d for d in table.records if table.is_master_of_record(controller.name, d)]
         # After a restore, a controller may not know any more that it has used the id.
         is_used = any(by is controller and path[-1] == domain for by, path in self._declared)
         if (
@@ -146,7 +146,7 @@ class Namesakes:
         states = {c.name: c.leader.state for c in self._fleet.controllers if c.leader is not None}
         figures = self._fleet.history.figures
         root = states[self._fleet.root.name]
-        figures.clashes += sum(1 for _ in root.subjects_everywhere("names"))
+        figures.clashes += sum(1 for _ in root.subjects_in_all_domains("names"))
         if figures.restores:
             return
         for state in states.values():
@@ -188,9 +188,9 @@ def _name_of(state: FederationState, domain: str) -> str:
 
 def _check_meanings(state: FederationState) -> None:
     for domain in SHARED_IDS:
-        said = [w.body().version for w in state.siblings(Key(domain, POLICY, aspects.POLICY))]
+        said = [w.iter_body().version for w in state.siblings(Key(domain, POLICY, aspects.POLICY))]
         reports = state.siblings(Key(domain, "nodes/n0", ACTUAL_STATE))
-        for meant in (*said, *(write.body().reported_version for write in reports)):
+        for meant in (*said, *(write.iter_body().reported_version for write in reports)):
             if meant != _name_of(state, domain):
                 _fail(f"{state.controller} has a value of {meant} in {_name_of(state, domain)}")
     for stream in state.blocked:

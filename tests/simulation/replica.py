@@ -198,7 +198,7 @@ class Replica:
         for _ in range(MAX_REPLAYS):
             if self.state.validity.is_final:
                 return
-            self.state = self._fresh_state(self.state.validity.to_preload())
+            self.state = self._fresh_state(self.state.validity.invalidations_to_preload())
             self._catch_up()
         raise InvariantViolated("I1", f"{self.name} does not come to a state that stands")
 
@@ -263,7 +263,7 @@ class Replica:
     def _reappend(self) -> None:
         """Appends again what only this log had, before anything else is written."""
         controller = self.controller
-        while due := self.state.reappending.next(2):
+        while due := self.state.reappend_queue.next_offsets(2):
             proposal = self.proposal()
             reappend(proposal, [controller.log.commits[offset] for offset in due])
             self.commit_now(proposal)
@@ -299,7 +299,7 @@ class Replica:
         proposal = self.proposal()
         gathered: list[tuple[Answer, Any]] = []
         self._asked = []
-        while self._waiting and not proposal.full:
+        while self._waiting and not proposal.is_full:
             decide, answer = self._waiting.popleft()
             mark = proposal.mark()
             try:
@@ -308,7 +308,7 @@ class Replica:
             except FederationError as error:
                 proposal.revert(mark)
                 answer(None, error)
-        if proposal.empty:
+        if proposal.is_empty:
             self._gathering = bool(self._waiting)
             for answer, value in gathered:
                 answer(value, None)
@@ -331,7 +331,7 @@ class Replica:
         controller = self.controller
         signer = controller.signer_for(self.state)
         if (
-            self.state.validity.bounds.sealed_incarnation(controller.name)
+            self.state.validity.restrictions.revoked_incarnation(controller.name)
             and not controller.rotations
         ):
             controller.oldest_signer = controller.signers.index(signer)
@@ -384,7 +384,7 @@ class Replica:
         for run in built.prepared.values():
             last = run.writes[-1]
             if last is not None and last.aspect == KEY_SUCCESSION and last.origin == origin:
-                self.controller.rotations.setdefault(last.body().old_key_id, last.body())
+                self.controller.rotations.setdefault(last.iter_body().old_key_id, last.iter_body())
         if fleet.backups is not None:
             fleet.backups.note_commit(state, origin, built)
 

@@ -40,7 +40,7 @@ class Retiring:
 
     def _write(self, child: Controller, proposal: Proposal) -> None:
         state = proposal.state
-        if state.authority.is_decided_by(state.controller, child.parent_domain):
+        if state.authority.is_master_of_record(state.controller, child.parent_domain):
             retirement = authority_pb2.Retirement(domain=child.domain, principal=PRINCIPAL)
             retire_domain(partial(proposal.write, principal=PRINCIPAL), state, retirement)
             self._world.trace(f"{state.controller} retires {child.domain}")

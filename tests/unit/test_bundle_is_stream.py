@@ -49,7 +49,7 @@ class Observer:
     def take(self, run: event_pb2.Run) -> Receipt:
         proposal = Proposal(self.state, self._identity, self._clock, signer_of("observer"), NOW_MS)
         receipt = proposal.receive("parent", run)
-        if not proposal.empty:
+        if not proposal.is_empty:
             built = proposal.build(self._commits.to_bytes(16, "big"), "r1", 1)
             self.state.apply(built.commit.offset, built.commit, built.prepared)
             self._commits += 1
@@ -123,10 +123,10 @@ def selected(
 ) -> list[event_pb2.Run]:
     selection = BundleSelection(state, scope.is_sent, held)
     runs: list[event_pb2.Run] = []
-    while (reading := selection.next_reading()) is not None:
+    while (reading := selection.next_read()) is not None:
         at = reading.first_offset
         some = parent.log.data[at : at + chance.randint(1, 8)]
-        selection.take(reading, [parent.parse(data) for data in some])
+        selection.add_commits(reading, [parent.parse(data) for data in some])
         runs += selection.runs()
     return runs
 

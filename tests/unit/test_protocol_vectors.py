@@ -141,7 +141,7 @@ def worked_example() -> dict[str, str]:
     assert winner is not None
     assert {s.dot for s in siblings} == {mine.dot, theirs.dot}
     assert root.state.winner(POLICY) == winner
-    (due,) = zone.state.conflicts.records_due()
+    (due,) = zone.state.conflicts.ready_to_record()
     etag = compute_etag(siblings, winner)
 
     restored = zone.write_policy("v2-zone", BEGIN_MS + 120_000)

@@ -108,7 +108,7 @@ class FleetLogWriter:
                 proposal.write(zone, f"nodes/{node}", ASPECTS[aspect], body, principal=principal)
         await self._append(proposal)
         for node, zone, bodies in nodes:
-            self._state.table.cool(zone, f"nodes/{node}")
+            self._state.table.evict(zone, f"nodes/{node}")
             self.events += len(bodies)
 
     async def close(self) -> None:

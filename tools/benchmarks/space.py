@@ -195,7 +195,7 @@ async def _live_a_day(
             # The links of all agents need the event loop, too.
             await asyncio.sleep(0)
             end_s = time.monotonic() + TIMEOUT_S
-            while database.number("SELECT COUNT(*) FROM report"):
+            while database.query_int("SELECT COUNT(*) FROM report"):
                 if time.monotonic() > end_s:
                     raise TimeoutError(f"a report of {node.name} was not acknowledged")
                 await asyncio.sleep(0.001)
@@ -230,13 +230,13 @@ async def _end(stub: Stub) -> int:
 
 def _numbered(database: Database) -> int:
     """Returns how many reports were sent so far."""
-    return database.number("SELECT SUM(numbered) FROM node")
+    return database.query_int("SELECT SUM(numbered) FROM node")
 
 
 async def _log_bytes(federation: LocalFederation, domain: str, begin: int, end: int) -> int:
     """Returns the size of the commits from one offset up to another, which is not included."""
     layout = KeyLayout(federation.log_prefix(domain))
-    first, last = layout.commit(begin), layout.commit(end)
+    first, last = layout.commit_key(begin), layout.commit_key(end)
     return await _stored_bytes(federation.etcd_endpoint(domain), first, last, end - begin)
 
 

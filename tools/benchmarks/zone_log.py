@@ -68,7 +68,7 @@ class ZoneLogWriter:
                 self._identity.domain,
                 fact.subject,
                 fact.aspect,
-                fact.body,
+                fact.iter_body,
                 principal=fact.principal,
                 request_id=fact.request_id,
             )
@@ -107,7 +107,7 @@ async def write_zone_log(
             if puts and (len(puts) >= PUTS_A_TRANSACTION or size + len(stored) > TRANSACTION_BYTES):
                 await etcd.txn([], puts)
                 puts, size = [], 0
-            puts.append(put(layout.commit(offset), stored))
+            puts.append(put(layout.commit_key(offset), stored))
             size += len(stored)
         await etcd.txn([], puts)
         await etcd.put(layout.head, encode_head(writer.head))

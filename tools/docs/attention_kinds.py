@@ -49,7 +49,7 @@ def page(contract: Contract) -> str:
 def _traits(kind: AttentionKind) -> Iterator[str]:
     if not kind.from_log:
         yield "local"
-    if not kind.dated:
+    if not kind.has_start_time:
         yield "undated"
     if kind.needs_link:
         yield "requires connectivity"

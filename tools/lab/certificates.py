@@ -119,7 +119,9 @@ class LocalCertificates:
         The user belongs to domain `of`, by default the same one.
         """
         directory = self.leaf(of or domain, Kind.USER, user)
-        return ClientTls.of(TrustFiles.in_directory(directory).read(), self.server_name(domain))
+        return ClientTls.from_credentials(
+            TrustFiles.in_directory(directory).read(), self.server_name(domain)
+        )
 
     def server_name(self, domain: str) -> str:
         """The DNS name that the controller of a domain proves."""
@@ -134,6 +136,6 @@ def _founded(
     for domain, parent in domains:
         above = authorities[parent] if parent else root
         key = new_tls_key()
-        certificate = above.issue_authority(key.public_key(), domain, now)
+        certificate = above.issue_ca(key.public_key(), domain, now)
         authorities[domain] = IssuingCa(key, (certificate, *above.certificates))
     return authorities

@@ -193,7 +193,7 @@ class LocalFederation(LocalLayout):
 
     def _adopt_ca(self, domain: str) -> None:
         """Lets the lab issue user certificates with the CA that `init` or `join` has created."""
-        authority = KeyStore(self.data_dir(domain)).authority(datetime.now(UTC))
+        authority = KeyStore(self.data_dir(domain)).load_ca(datetime.now(UTC))
         assert authority is not None
         self.certificates.add(authority)
 

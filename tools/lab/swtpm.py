@@ -224,8 +224,8 @@ class Swtpm:
         for name in endorsement_keys:
             profile = ENDORSEMENT_PROFILES[name]
             with open_connection(self.path, DEADLINE_S) as connection:
-                handle = connection.primary(profile.template)
-                public = Public.parse(connection.public(handle))
+                handle = connection.create_primary(profile.template)
+                public = Public.parse(connection.read_public(handle))
                 connection.call(
                     _Command.EVICT_CONTROL, [_OWNER, handle], profile.handle.to_bytes(4), [PASSWORD]
                 )

@@ -81,7 +81,7 @@ class LogStorage:
     limit_bytes: int | None = None
 
     @property
-    def used_share(self) -> float:
+    def used_fraction(self) -> float:
         """The fraction of the limit in use, or 0 if there is no limit. A store of unknown size counts as empty."""
         if self.limit_bytes is None:
             return 0.0
@@ -129,12 +129,12 @@ class ArchivedLog:
         self._start = Head(0, b"", b"")
         #: The trusted segments, contiguous and in log order.
         self._segments: list[Segment] = []
-        self._contents: OrderedDict[int, SegmentContent] = OrderedDict()
+        self._content_cache: OrderedDict[int, SegmentContent] = OrderedDict()
         self._refreshed_s = 0.0
         self._fetch_segment: Callable[[int], Awaitable[bytes | None]] | None = None
-        self._fetching = asyncio.Lock()
+        self._fetch_lock = asyncio.Lock()
 
-    def complete_from(self, fetch_segment: Callable[[int], Awaitable[bytes | None]]) -> None:
+    def set_segment_fetcher(self, fetch_segment: Callable[[int], Awaitable[bytes | None]]) -> None:
         """Set the callback that downloads missing segments from other replicas.
 
         `fetch_segment` takes a commit offset and returns the segment file that contains it, or None if no replica has
@@ -180,8 +180,8 @@ class ArchivedLog:
                 return await self.store.read(first_offset, max_bytes)
             except Trimmed:
                 self._start = await self.store.start()
-        content = await self._content(first_offset)
-        return content.from_offset(first_offset, max_bytes)
+        content = await self._load_content(first_offset)
+        return content.read_from(first_offset, max_bytes)
 
     async def hash_before(self, offset: int) -> bytes:
         """Implements Log.hash_before. Raises `HashUnknown` if the offset is inside a pruned segment."""
@@ -190,7 +190,7 @@ class ArchivedLog:
             return await self.store.hash_before(offset)
         except Trimmed:
             self._start = await self.store.start()
-        content = await self._content(offset)
+        content = await self._load_content(offset)
         index = offset - content.segment.first
         if index >= len(content.hashes):
             raise HashUnknown(
@@ -234,7 +234,7 @@ class ArchivedLog:
         """Implements Log.close."""
         await self.store.close()
 
-    async def storage(self) -> LogStorage:
+    async def measure_storage(self) -> LogStorage:
         """Measure the disk usage, and reject subsequent appends if it has reached the limit.
 
         Raises OSError, LogError.
@@ -243,13 +243,13 @@ class ArchivedLog:
         commit_bytes = sum(segment.commit_bytes for segment in segments)
         if self._size_cache[:2] != (len(segments), commit_bytes):
             try:
-                size_bytes = await asyncio.to_thread(self.directory.size_of, segments)
+                size_bytes = await asyncio.to_thread(self.directory.disk_usage_bytes, segments)
             except FileNotFoundError:
                 # Another replica that shares the directory may have replaced a file.
                 await self._refresh()
                 if self._segments == segments:
                     raise
-                return await self.storage()
+                return await self.measure_storage()
             self._size_cache = len(segments), commit_bytes, size_bytes
         try:
             space = await self.store.space()
@@ -264,7 +264,7 @@ class ArchivedLog:
             store=space,
             limit_bytes=self._limit_bytes,
         )
-        self.last_storage, self._is_full = usage, usage.used_share >= 1
+        self.last_storage, self._is_full = usage, usage.used_fraction >= 1
         return usage
 
     # Moving commits into the archive.
@@ -284,13 +284,13 @@ class ArchivedLog:
         """All segments that belong to the log, oldest first."""
         return self._segments
 
-    def only_archived(self) -> list[Segment]:
+    def trimmed_segments(self) -> list[Segment]:
         """Return the segments whose commits are no longer in the store, oldest first."""
-        return self._segments[: self._index(self._start.next_offset)]
+        return self._segments[: self._segment_index(self._start.next_offset)]
 
-    def in_both(self) -> list[Segment]:
+    def untrimmed_segments(self) -> list[Segment]:
         """Return the segments whose commits are also in the store, oldest first."""
-        return self._segments[self._index(self._start.next_offset) :]
+        return self._segments[self._segment_index(self._start.next_offset) :]
 
     async def archive_next(self) -> Segment | None:
         """Archive the next segment. Return None if there are too few commits to fill one.
@@ -324,18 +324,18 @@ class ArchivedLog:
         await asyncio.to_thread(self.directory.read, segment)
         if await self.store.hash_before(segment.end) != segment.hash_after:
             raise LogCorrupt(
-                f"segment {self.directory.file_of(segment)} does not match the log's hash chain: it "
+                f"segment {self.directory.segment_path(segment)} does not match the log's hash chain: it "
                 "belongs to a different history"
             )
         start = Head(segment.end, segment.hash_after, segment.nonce)
         await self.store.trim(leadership, self._start, start)
         self._start = start
 
-    async def note_archived(self, replica: str) -> None:
+    async def publish_archived_offset(self, replica: str) -> None:
         """Publish this replica's archived offset. Raises LogUnavailable, LogRequestRejected."""
-        await self.store.note_archived(replica, self.archived_to)
+        await self.store.publish_archived_offset(replica, self.archived_to)
 
-    async def drop_replaced(self, only: Container[Segment] | None = None) -> int:
+    async def delete_replaced_segments(self, only: Container[Segment] | None = None) -> int:
         """Switch to any new pruned segments and delete the files they replace. Return the number of deleted files.
 
         If `only` is given, deletion is restricted to those segments. Raises OSError, LogError.
@@ -364,7 +364,7 @@ class ArchivedLog:
 
     # Reading segments.
 
-    async def file_at(self, offset: int) -> tuple[Segment, bytes] | None:
+    async def read_segment_file(self, offset: int) -> tuple[Segment, bytes] | None:
         """Return the segment that contains `offset` and its verified file, or None. Raises OSError, LogError."""
         segment = self._segment_at(offset)
         if segment is None:
@@ -376,15 +376,17 @@ class ArchivedLog:
             await self._refresh()
             if self._segment_at(offset) == segment:
                 raise
-            return await self.file_at(offset)
+            return await self.read_segment_file(offset)
 
     async def fetch_back_to(self, offset: int) -> None:
         """Fetch missing segments from other replicas, back to `offset` if they are available. Raises LogError.
 
         Segments are fetched newest first, because each is verified against the hash chain of its successor.
         """
-        async with self._fetching:
-            while self._fetch_segment is not None and (first := self._first_held) > offset:
+        async with self._fetch_lock:
+            while (
+                self._fetch_segment is not None and (first := self._first_available_offset) > offset
+            ):
                 if (data := await self._fetch_segment(first - 1)) is None:
                     return
                 try:
@@ -392,11 +394,11 @@ class ArchivedLog:
                 except OSError as error:
                     raise LogUnavailable(f"{self.directory.path}: {error}") from error
                 await self._refresh()
-                if self._first_held >= first:
+                if self._first_available_offset >= first:
                     return
 
     @property
-    def _first_held(self) -> int:
+    def _first_available_offset(self) -> int:
         """The first offset of the contiguous range of commits that is available locally."""
         return (
             self._segments[0].first
@@ -404,7 +406,7 @@ class ArchivedLog:
             else self.start
         )
 
-    async def _content(self, offset: int) -> SegmentContent:
+    async def _load_content(self, offset: int) -> SegmentContent:
         """Return the content of the archived segment that contains `offset`. Raises LogCorrupt, LogUnavailable."""
         try:
             return await self._read_content(offset)
@@ -430,25 +432,25 @@ class ArchivedLog:
                 f"starts at commit {self._start.next_offset}); copy the missing *.segment files from "
                 "another replica's archive or from a backup"
             )
-        content = self._contents.get(segment.first)
+        content = self._content_cache.get(segment.first)
         if content is None or content.segment != segment:
             try:
                 content = await asyncio.to_thread(self.directory.read, segment)
             except OSError as error:
-                raise LogUnavailable(f"{self.directory.file_of(segment)}: {error}") from error
-            self._contents[segment.first] = content
-            while len(self._contents) > MAX_CACHED_SEGMENTS:
-                self._contents.popitem(last=False)
-        self._contents.move_to_end(segment.first)
+                raise LogUnavailable(f"{self.directory.segment_path(segment)}: {error}") from error
+            self._content_cache[segment.first] = content
+            while len(self._content_cache) > MAX_CACHED_SEGMENTS:
+                self._content_cache.popitem(last=False)
+        self._content_cache.move_to_end(segment.first)
         return content
 
     def _segment_at(self, offset: int) -> Segment | None:
-        index = self._index(offset)
+        index = self._segment_index(offset)
         if index < len(self._segments) and self._segments[index].first <= offset:
             return self._segments[index]
         return None
 
-    def _index(self, offset: int) -> int:
+    def _segment_index(self, offset: int) -> int:
         """Return the index of the first segment that ends after an offset."""
         return bisect_right(self._segments, offset, key=lambda segment: segment.end)
 
@@ -461,11 +463,11 @@ class ArchivedLog:
             raise LogUnavailable(f"{self.directory.path}: {error}") from error
         chain: list[Segment] = []
         try:
-            newest = await self._newest(on_disk)
+            newest = await self._find_newest_trusted(on_disk)
         except Trimmed:
             # Trims are rare, so one retry is enough.
             self._start = await self.store.start()
-            newest = await self._newest(on_disk)
+            newest = await self._find_newest_trusted(on_disk)
         on_disk.sort(key=lambda segment: segment.level)
         # Among segments with the same end, the one with the highest level wins.
         by_end = {(segment.end, segment.hash_after): segment for segment in on_disk}
@@ -474,7 +476,7 @@ class ArchivedLog:
             newest = by_end.get((newest.first, newest.hash_before))
         self._segments = chain[::-1]
 
-    async def _newest(self, on_disk: Sequence[Segment]) -> Segment | None:
+    async def _find_newest_trusted(self, on_disk: Sequence[Segment]) -> Segment | None:
         head = await self.store.head()
         start = self._start
         for segment in sorted(

@@ -37,16 +37,16 @@ class SegmentCopies:
         except BaseError as error:
             raise ValueError(_first_line(error)) from error
         #: Names of the files known to exist at the location.
-        self._known: set[str] = set()
+        self._existing_names: set[str] = set()
 
     async def add(self, directory: ArchiveDirectory, segment: Segment) -> bool:
         """Verifies and copies a segment. Returns False if the copy already exists. Raises OSError, LogError."""
-        file = directory.file_of(segment)
+        file = directory.segment_path(segment)
         try:
-            if not self._known:
+            if not self._existing_names:
                 stream = obstore.list(self._store)
-                self._known = {entry["path"] async for batch in stream for entry in batch}
-            if file.name in self._known:
+                self._existing_names = {entry["path"] async for batch in stream for entry in batch}
+            if file.name in self._existing_names:
                 return False
             data = await asyncio.to_thread(directory.read_file, segment)
             await obstore.put_async(self._store, file.name, data, mode="create")
@@ -56,7 +56,7 @@ class SegmentCopies:
             raise LogUnavailable(
                 f"failed to copy {file.name} to {self.location}: {_first_line(error)}"
             ) from error
-        self._known.add(file.name)
+        self._existing_names.add(file.name)
         return True
 
 

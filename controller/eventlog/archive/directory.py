@@ -50,11 +50,11 @@ class ArchiveDirectory:
     def __init__(self, path: Path) -> None:
         self.path = path
 
-    def file_of(self, segment: Segment) -> Path:
+    def segment_path(self, segment: Segment) -> Path:
         """Return the path of a segment's file, whether it exists or not."""
         return self.path / file_name(segment)
 
-    def at(self, name: str) -> Segment:
+    def read_header(self, name: str) -> Segment:
         """Read the header of the segment file `name`. Raises OSError, LogCorrupt."""
         with (self.path / name).open("rb") as file:
             return decode_header(file.read(MAX_HEADER_BYTES))
@@ -73,32 +73,32 @@ class ArchiveDirectory:
                 segment = decode_header(header)
             except LogCorrupt:
                 continue
-            if segment.nonce == nonce and self.file_of(segment) == path:
+            if segment.nonce == nonce and self.segment_path(segment) == path:
                 segments.append(segment)
         return segments
 
-    def size_of(self, segments: Iterable[Segment]) -> int:
+    def disk_usage_bytes(self, segments: Iterable[Segment]) -> int:
         """Return the disk usage of segments in bytes. Raises OSError."""
-        return sum(self.file_of(segment).stat().st_size for segment in segments)
+        return sum(self.segment_path(segment).stat().st_size for segment in segments)
 
     def write(self, segment: Segment, commits: Sequence[CommitAt]) -> None:
         """Write a segment durably and verify it. Raises OSError or LogCorrupt if it may not have been stored."""
         self._create_directory()
-        path = self.file_of(segment)
+        path = self.segment_path(segment)
         write_durably(path, encode_segment(segment, commits))
         if self.read(segment).commits != [commit for _, commit in commits]:
             raise LogCorrupt(f"segment {path} failed verification after it was written")
 
     def read(self, segment: Segment) -> SegmentContent:
         """Return the verified commits of a segment. Raises OSError, LogCorrupt."""
-        return self._verified(segment)[1]
+        return self._read_and_verify(segment)[1]
 
     def read_file(self, segment: Segment) -> bytes:
         """Return the raw bytes of a segment file after verifying them. Raises OSError, LogCorrupt."""
-        return self._verified(segment)[0]
+        return self._read_and_verify(segment)[0]
 
-    def _verified(self, segment: Segment) -> tuple[bytes, SegmentContent]:
-        path = self.file_of(segment)
+    def _read_and_verify(self, segment: Segment) -> tuple[bytes, SegmentContent]:
+        path = self.segment_path(segment)
         data = path.read_bytes()
         try:
             content = decode_segment(data)
@@ -114,9 +114,9 @@ class ArchiveDirectory:
         """Verify a segment file from another archive and store it durably. Raises OSError, LogCorrupt."""
         segment = decode_segment(data).segment
         self._create_directory()
-        write_durably(self.file_of(segment), data)
+        write_durably(self.segment_path(segment), data)
 
-    def lock(self) -> BinaryIO | None:
+    def try_lock(self) -> BinaryIO | None:
         """Acquire the directory's pruning lock, which is held until the returned file is closed.
 
         Without the lock, two replicas could merge segments into overlapping ranges that do not form a chain. Return
@@ -135,7 +135,7 @@ class ArchiveDirectory:
     def delete(self, segments: Iterable[Segment]) -> None:
         """Delete the files of segments that have been replaced. Raises OSError."""
         for segment in segments:
-            self.file_of(segment).unlink(missing_ok=True)
+            self.segment_path(segment).unlink(missing_ok=True)
 
     def delete_temporary_files(self) -> int:
         """Delete temporary files left by killed processes. Return the total size of the others. Raises OSError."""

@@ -81,7 +81,7 @@ class SegmentContent:
     commits: Sequence[bytes]
     hashes: Sequence[bytes]
 
-    def from_offset(self, offset: int, max_bytes: int) -> list[CommitAt]:
+    def read_from(self, offset: int, max_bytes: int) -> list[CommitAt]:
         """Return up to `max_bytes` of commits starting at `offset`, but always at least one commit."""
         commits: list[CommitAt] = []
         remaining_bytes = max_bytes

@@ -16,7 +16,7 @@ from souverix.settings.addresses import is_loopback, parse_host
 class TlsFiles:
     """Paths of the PEM files for TLS. `certificate` and `key` must be set together."""
 
-    authority: Path
+    ca_certificate: Path
     certificate: Path | None = None
     key: Path | None = None
 
@@ -27,7 +27,7 @@ class TlsFiles:
         """
         try:
             return grpc.ssl_channel_credentials(
-                root_certificates=self.authority.read_bytes(),
+                root_certificates=self.ca_certificate.read_bytes(),
                 private_key=self.key.read_bytes() if self.key else None,
                 certificate_chain=self.certificate.read_bytes() if self.certificate else None,
             )
@@ -64,9 +64,9 @@ class EtcdAccess:
             raise EtcdRequestRejected(
                 "no etcd endpoint is configured; specify at least one as host:port"
             )
-        return tuple(self._address(endpoint) for endpoint in self.endpoints)
+        return tuple(self._parse_endpoint(endpoint) for endpoint in self.endpoints)
 
-    def _address(self, endpoint: str) -> str:
+    def _parse_endpoint(self, endpoint: str) -> str:
         scheme, separator, rest = endpoint.rpartition("://")
         if separator and scheme != ("https" if self.tls else "http"):
             raise EtcdRequestRejected(

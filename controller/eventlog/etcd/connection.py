@@ -104,17 +104,17 @@ class RetryBackoff:
     """Exponential backoff with jitter."""
 
     def __init__(self, first_s: float = INITIAL_BACKOFF_S, max_s: float = MAX_BACKOFF_S) -> None:
-        self._first_s = self._pause_s = first_s
+        self._first_s = self._delay_s = first_s
         self._max_s = max_s
 
     def next_s(self) -> float:
         """Return the next delay in seconds. Jitter keeps replicas that failed together from retrying in lockstep."""
-        delay_s, self._pause_s = self._pause_s, min(self._pause_s * 2, self._max_s)
+        delay_s, self._delay_s = self._delay_s, min(self._delay_s * 2, self._max_s)
         return delay_s * random.uniform(0.5, 1.0)  # noqa: S311 - jitter, not a secret
 
     def reset(self) -> None:
         """Reset the delay to its initial value."""
-        self._pause_s = self._first_s
+        self._delay_s = self._first_s
 
 
 class EtcdConnection:
@@ -126,8 +126,8 @@ class EtcdConnection:
         self._next_address = 0
         self._is_closed = False
         self._member: MemberChannel | None = None
-        self._connecting = asyncio.Lock()
-        self._logging_in = asyncio.Lock()
+        self._connect_lock = asyncio.Lock()
+        self._login_lock = asyncio.Lock()
         self._token: str | None = None
         self._cluster_id: int | None = None
         self._closing_channels: set[asyncio.Task[None]] = set()
@@ -151,9 +151,9 @@ class EtcdConnection:
         Raises EtcdUnavailable, AccessDenied, LossyVersion, EtcdRequestRejected.
         """
         deadline_s = time.monotonic() + CALL_TIMEOUT_S
-        member = await self.member(deadline_s)
+        member = await self.get_member(deadline_s)
         other_addresses = [address for address in self._addresses if address != member.address]
-        await asyncio.gather(*(self._check_in_background(address) for address in other_addresses))
+        await asyncio.gather(*(self._validate_endpoint(address) for address in other_addresses))
 
     async def close(self) -> None:
         """Close all channels. This cancels in-flight RPCs, so stop their tasks first."""
@@ -186,7 +186,7 @@ class EtcdConnection:
         deadline_s = time.monotonic() + max(CALL_TIMEOUT_S, attempt_timeout_s)
         backoff = RetryBackoff()
         while True:
-            member = await self.member(deadline_s)
+            member = await self.get_member(deadline_s)
             metadata, token = self.metadata, self._token
             timeout_s = max(0.0, min(attempt_timeout_s, deadline_s - time.monotonic()))
             try:
@@ -212,7 +212,7 @@ class EtcdConnection:
                 raise EtcdUnavailable(f"{member.address}: {failure}") from failure
             await asyncio.sleep(delay_s)
 
-    async def member(self, deadline_s: float) -> MemberChannel:
+    async def get_member(self, deadline_s: float) -> MemberChannel:
         """Return a connected member, waiting at most until the monotonic time `deadline_s`.
 
         Raises EtcdUnavailable with the last error from each endpoint.
@@ -222,7 +222,7 @@ class EtcdConnection:
         if self._member is not None and _is_ready(self._member):
             return self._member
         try:
-            async with asyncio.timeout(max(0.0, deadline_s - time.monotonic())), self._connecting:
+            async with asyncio.timeout(max(0.0, deadline_s - time.monotonic())), self._connect_lock:
                 if self._member is not None and not _is_ready(self._member):
                     self._close_later(self._member)
                     self._member = None
@@ -292,7 +292,7 @@ class EtcdConnection:
                 # Advance first, so that the next attempt uses another endpoint even if this one is cancelled.
                 self._next_address = (self._next_address + 1) % len(self._addresses)
                 try:
-                    self._token = await self._check(member)
+                    self._token = await self._validate_member(member)
                 except ClusterMismatch as error:
                     mismatch_error = error
                     self._close_later(member)
@@ -327,7 +327,7 @@ class EtcdConnection:
             auth=rpc.AuthStub(channel),
         )
 
-    async def _check(self, member: MemberChannel) -> str | None:
+    async def _validate_member(self, member: MemberChannel) -> str | None:
         """Check that the member is a live voter in the expected cluster and runs a safe version.
 
         Return a new auth token, or None if no password is configured. The previous token is not reused, because etcd
@@ -356,10 +356,10 @@ class EtcdConnection:
             )
         return token
 
-    async def _check_in_background(self, address: str) -> None:
+    async def _validate_endpoint(self, address: str) -> None:
         member = self._open_channel(address)
         try:
-            await self._check(member)
+            await self._validate_member(member)
         except ClusterMismatch as error:
             raise EtcdRequestRejected(f"{error}; check the configured etcd endpoints") from error
         except (NotProposed, NoResponse, TokenStale):
@@ -375,9 +375,9 @@ class EtcdConnection:
         task.add_done_callback(self._closing_channels.discard)
 
     async def _log_in(self, stale_token: str | None, deadline_s: float) -> None:
-        async with self._logging_in:
+        async with self._login_lock:
             while self._token == stale_token:
-                member = await self.member(deadline_s)
+                member = await self.get_member(deadline_s)
                 try:
                     self._token = await self._authenticate(member)
                     return

@@ -118,7 +118,7 @@ class Lease:
         A response that arrives after the timeout still extends the lease.
         """
         deadline_s = time.monotonic() + attempt_s
-        member = await self._connection.member(deadline_s)
+        member = await self._connection.get_member(deadline_s)
         renewal = asyncio.create_task(self._renew(member))
         self._in_flight.add(renewal)
         renewal.add_done_callback(self._on_renewal_done)

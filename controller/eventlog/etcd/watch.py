@@ -37,7 +37,7 @@ async def watch(
     request = pb.WatchCreateRequest(
         key=key, range_end=range_end, start_revision=start_revision, fragment=True
     )
-    member = await connection.member(time.monotonic() + CALL_TIMEOUT_S)
+    member = await connection.get_member(time.monotonic() + CALL_TIMEOUT_S)
     call = member.watch.Watch(metadata=connection.metadata)
     try:
         await asyncio.wait_for(

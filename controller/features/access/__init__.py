@@ -45,5 +45,5 @@ def install(host: Host) -> None:
     host.signals.provide(CertificateSignal, certificates)
     host.add_gauges(CertificateExpiry(certificates).gauges)
     monitor = RevokedCallerMonitor(replica.steady_clock.now_ms)
-    authenticator.on_refusal.append(monitor.record)
+    authenticator.on_rejection.append(monitor.record)
     host.signals.provide(RevokedCaller, monitor.callers.recent)

@@ -81,13 +81,13 @@ class AccessChecks(ServicePart):
                 "souverix.v1.NodeService/UpdateNode",
             )
         domain = check_id(request.domain or self._own_domain, "domain")
-        principal = self._authorizer.principal_of(caller)
+        principal = self._authorizer.resolve_principal(caller)
         if request.principal and request.principal != caller.principal:
             if not is_member(request.principal):
                 raise InvalidField("principal", "must be a valid principal, such as user:bob")
-            self._check_may_ask(caller, domain)
+            self._require_domain_admin(caller, domain)
             principal = Principal(request.principal)
-        denial = self._authorizer.denial(method, rule.role, principal, {domain}, {domain})
+        denial = self._authorizer.find_denial(method, rule.role, principal, {domain}, {domain})
         return access_pb2.CheckAccessResponse(
             allowed=denial is None or not self._authorizer.enforced,
             role=_role_to_proto(rule.role),
@@ -99,7 +99,7 @@ class AccessChecks(ServicePart):
     ) -> access_pb2.WhoAmIResponse:
         """Returns the caller's identity, credential expiry and roles."""
         credential = current_identity()
-        grants = self._authorizer.grants().of(self._authorizer.principal_of(caller))
+        grants = self._authorizer.grants().for_principal(self._authorizer.resolve_principal(caller))
         standby = link = None
         if not self._replica.is_leader:
             standby = access_pb2.Standby(leader_address=await self._replica.leader_hint.address())
@@ -123,9 +123,9 @@ class AccessChecks(ServicePart):
             enforced=self._authorizer.enforced,
         )
 
-    def _check_may_ask(self, caller: Caller, domain: str) -> None:
-        principal = self._authorizer.principal_of(caller)
-        if self._authorizer.enforced and not self._authorizer.grants().covers(
+    def _require_domain_admin(self, caller: Caller, domain: str) -> None:
+        principal = self._authorizer.resolve_principal(caller)
+        if self._authorizer.enforced and not self._authorizer.grants().has_role(
             principal, Role.DOMAIN_ADMIN, domain
         ):
             raise AccessDenied(

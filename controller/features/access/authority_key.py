@@ -35,7 +35,7 @@ class CaKeyMonitor:
         issuer, logged_error = self._issuer, ""
         while True:
             with suppress(CaUnavailable, KeyUnavailable):
-                if isinstance(key := issuer.authority().key, Pkcs11Key):
+                if isinstance(key := issuer.current_ca().key, Pkcs11Key):
                     await issuer.sign(key.check)
                 issuer.queue.problem = ""
             if logged_error != issuer.queue.problem:

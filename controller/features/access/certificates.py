@@ -42,7 +42,7 @@ class CertificateReloader:
 
     async def run(self) -> None:
         """Polls the certificate files and forwards commits to the authenticator until cancelled."""
-        with self._changes.listen(self._authenticator.note):
+        with self._changes.listen(self._authenticator.on_commit):
             while True:
                 self._warn_of_expiry()
                 await asyncio.sleep(POLL_INTERVAL_S)
@@ -70,7 +70,7 @@ class CertificateReloader:
         expected = fingerprint(self._credentials.current.leaf)
         try:
             async with Dialer(environment={}) as dialer:
-                _, certificate = await dialer.certificate([address], PROBE_TIMEOUT_S)
+                _, certificate = await dialer.fetch_certificate([address], PROBE_TIMEOUT_S)
             presented = fingerprint(parse_der(certificate))
         except (Unreachable, TrustError) as error:
             _log.warning("failed to probe the listener certificate", extra={"error": str(error)})

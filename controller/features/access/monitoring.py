@@ -42,4 +42,4 @@ class RevokedCallerMonitor:
     def record(self, client: ClientIdentity, rejection: ClientRejected) -> None:
         """Records a rejected request if the client's certificate was revoked or its domain was retired."""
         if rejection.reason in (Reason.REVOKED.value, Reason.DOMAIN_RETIRED.value):
-            self.callers.take(client.domain, client.principal, str(rejection))
+            self.callers.record_rejection(client.domain, client.principal, str(rejection))

@@ -40,7 +40,7 @@ MAX_REASON_BYTES = 1024
 class _RevocationKind(ResourceKind[revocation_pb2.Revocation]):
     """The revocation resource kind. A revocation's ID encodes the revoked certificate or identity."""
 
-    def named(self, name: str) -> tuple[str, str]:
+    def parse_name(self, name: str) -> tuple[str, str]:
         """Parses a revocation name into its domain and subject. Raises `InvalidWrite` if the name is malformed."""
         domain, _, subject = name.removeprefix("domains/").partition("/")
         if (
@@ -48,7 +48,7 @@ class _RevocationKind(ResourceKind[revocation_pb2.Revocation]):
             or not is_valid_id(domain)
             or not is_revocation_subject(subject)
         ):
-            raise self.misnamed(name, "domains/{domain}/revocations/{id}")
+            raise self.invalid_name_error(name, "domains/{domain}/revocations/{id}")
         return domain, subject
 
 
@@ -70,8 +70,8 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
             raise InvalidField(
                 "reason", "is required; explain why the certificate is being revoked"
             )
-        self._check_reach(domain)
-        revocation_request = parse_revocation_request(request, domain, self._parent_of)
+        self._require_in_subtree(domain)
+        revocation_request = parse_revocation_request(request, domain, self._parent_domain)
         if (
             revocation_request.certificates.HasField("fingerprint")
             and not revocation_request.principal
@@ -121,10 +121,10 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
 
     def matches(self, request: Any, resource: revocation_pb2.Revocation) -> bool:
         """Returns whether a revocation matches the list request's filters."""
-        principals = ("", *revoked_principals(self._state, *self.kind.named(resource.name)))
+        principals = ("", *revoked_principals(self._state, *self.kind.parse_name(resource.name)))
         return request.principal in principals and (request.show_expired or not resource.expired)
 
-    def _check_reach(self, domain: str) -> None:
+    def _require_in_subtree(self, domain: str) -> None:
         authority = self._state.authority
         if not authority.is_within(domain, self._own_domain):
             record = authority.records.get(domain)
@@ -136,7 +136,7 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
             )
 
     def _check_quota(self, domain: str, subject: str) -> None:
-        if not self._replica.revocations.has_room(domain, subject):
+        if not self._replica.revocations.has_capacity(domain, subject):
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "TOO_MANY_REVOCATIONS",
@@ -145,6 +145,6 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
                 {"domain": domain},
             )
 
-    def _parent_of(self, domain: str) -> str:
+    def _parent_domain(self, domain: str) -> str:
         record = self._state.authority.records.get(domain)
         return record.parent or domain if record is not None else ""

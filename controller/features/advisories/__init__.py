@@ -25,7 +25,7 @@ def _install_fixes(host: Host) -> None:
     """Installs release reviews and vulnerability attention items. Feeds and matching must be installed first."""
     replica, matches = host.replica, host.get(LiveMatches)
     reviewer = ReleaseReviewer(replica.state, matches, host.get(FeedDistributor))
-    replica.review_releases_with(reviewer)
+    replica.set_release_review(reviewer)
     items = VulnerabilityItems(replica, host.get(LiveFeeds), matches, reviewer.findings)
     host.run_always(items)
     host.signals.provide(VulnerabilitySignal, items.signals)

@@ -42,20 +42,22 @@ class Announcements:
 
     def __init__(self, record: receivers_pb2.WebhookRecord, delay_s: float) -> None:
         #: Open items that have been announced or are queued for announcement, by item ID.
-        self.open = {item.id: item for item in record.open}
+        self.open_items = {item.id: item for item in record.open}
         #: Messages that the receiver has not accepted yet, in delivery order.
-        self.waiting = list(record.waiting)
+        self.pending_messages = list(record.waiting)
         self._delay_s = delay_s
         #: When each unannounced change was first seen, in monotonic seconds.
-        self._since_s: dict[tuple[WebhookEventType, str], float] = {}
+        self._first_seen_s: dict[tuple[WebhookEventType, str], float] = {}
         #: IDs of messages that may have been delivered but were not acknowledged.
-        self._tried = {message.id for message in record.waiting}
+        self._attempted_ids = {message.id for message in record.waiting}
 
-    def record(self) -> receivers_pb2.WebhookRecord:
+    def to_record(self) -> receivers_pb2.WebhookRecord:
         """Returns the state to persist across restarts."""
-        return receivers_pb2.WebhookRecord(open=self.open.values(), waiting=self.waiting)
+        return receivers_pb2.WebhookRecord(
+            open=self.open_items.values(), waiting=self.pending_messages
+        )
 
-    def due(
+    def due_notifications(
         self,
         items: Iterable[QueueItem],
         queue: AttentionQueue,
@@ -74,26 +76,32 @@ class Announcements:
             may_exist: Returns whether a cause that is missing from the queue may still exist, in which case its item is
                 not reported as ended.
         """
-        differences = list(self._differences(items))
+        differences = list(self._find_changes(items))
         if complete:
             ended_ids = (
-                id_ for id_, item in self.open.items() if not _is_active(item, queue, may_exist)
+                id_
+                for id_, item in self.open_items.items()
+                if not _is_active(item, queue, may_exist)
             )
             differences += ((WebhookEventType.ENDED, id_) for id_ in ended_ids)
-        self._since_s = {change: self._since_s.get(change, now_s) for change in differences}
+        self._first_seen_s = {
+            change: self._first_seen_s.get(change, now_s) for change in differences
+        }
         return [
             change
-            for change, first_seen_s in self._since_s.items()
+            for change, first_seen_s in self._first_seen_s.items()
             if now_s - first_seen_s >= self._delay_s
         ]
 
-    def _differences(self, items: Iterable[QueueItem]) -> Iterator[tuple[WebhookEventType, str]]:
+    def _find_changes(self, items: Iterable[QueueItem]) -> Iterator[tuple[WebhookEventType, str]]:
         groups = {
-            (group.kind, group.domain): group for group in self.open.values() if group.examples
+            (group.kind, group.domain): group
+            for group in self.open_items.values()
+            if group.examples
         }
         for item in items:
             announced_item, group = (
-                self.open.get(item.id),
+                self.open_items.get(item.id),
                 groups.get((item.kind.number, item.domain)),
             )
             if announced_item is not None:
@@ -111,17 +119,17 @@ class Announcements:
 
         A STARTED message that does not fit into the record is skipped, and becomes due again later.
         """
-        size = self.record().ByteSize()
+        size = self.to_record().ByteSize()
         for event_type, item, message_id in messages:
             if event_type is WebhookEventType.STARTED and size > _size_limit_for(item):
                 continue
             if event_type is WebhookEventType.ENDED:
-                del self.open[item.id]
+                del self.open_items[item.id]
                 if self._drop_undelivered(item.id):
                     continue
             else:
-                self.open[item.id] = item
-            self.waiting.append(
+                self.open_items[item.id] = item
+            self.pending_messages.append(
                 receivers_pb2.WebhookMessage(
                     id=message_id, type=event_type, time=timestamp(now_ms), item=item
                 )
@@ -130,27 +138,33 @@ class Announcements:
 
     def _drop_undelivered(self, item_id: str) -> bool:
         """Drops an ended item's messages if delivery was never attempted. Returns whether they were dropped."""
-        unsent = [message for message in self.waiting if message.item.id == item_id]
-        if not unsent or unsent[0].type != WebhookEventType.STARTED or unsent[0].id in self._tried:
+        unsent = [message for message in self.pending_messages if message.item.id == item_id]
+        if (
+            not unsent
+            or unsent[0].type != WebhookEventType.STARTED
+            or unsent[0].id in self._attempted_ids
+        ):
             return False
-        self.waiting = [message for message in self.waiting if message.item.id != item_id]
+        self.pending_messages = [
+            message for message in self.pending_messages if message.item.id != item_id
+        ]
         return True
 
-    def next(self) -> receivers_pb2.WebhookMessage | None:
+    def next_message(self) -> receivers_pb2.WebhookMessage | None:
         """Returns the next message to send and marks it as attempted, or None if no messages are pending."""
-        if not self.waiting:
+        if not self.pending_messages:
             return None
-        self._tried.add(self.waiting[0].id)
-        return self.waiting[0]
+        self._attempted_ids.add(self.pending_messages[0].id)
+        return self.pending_messages[0]
 
-    def done(self, message: receivers_pb2.WebhookMessage) -> None:
+    def remove(self, message: receivers_pb2.WebhookMessage) -> None:
         """Removes a message that was delivered or permanently rejected."""
-        self._tried.discard(message.id)
-        self.waiting.remove(message)
+        self._attempted_ids.discard(message.id)
+        self.pending_messages.remove(message)
 
     def postpone(self, message: receivers_pb2.WebhookMessage) -> None:
         """Moves all messages about this message's item to the back of the queue, preserving their order."""
-        self.waiting.sort(key=lambda pending: pending.item.id == message.item.id)
+        self.pending_messages.sort(key=lambda pending: pending.item.id == message.item.id)
 
 
 def _size_limit_for(item: attention_pb2.AttentionItem) -> float:
@@ -168,4 +182,4 @@ def _is_active(
     if item.examples:
         return queue.has_any(kind, item.domain)
     cause = Cause(kind, item.domain, item.resource)
-    return queue.since_of(cause) is not None or may_exist(cause)
+    return queue.start_time_ms(cause) is not None or may_exist(cause)

@@ -107,7 +107,7 @@ class AuditExport:
                     f"failed to load the TLS files for audit_receiver: {error}"
                 ) from error
 
-    def waits_s(self) -> float:
+    def delivery_delay_s(self) -> float:
         """Returns how long the current batch has been awaiting delivery, in seconds, or 0 if there is no batch."""
         since_s = self._waiting_since_s
         return time.monotonic() - since_s if since_s is not None else 0.0
@@ -125,12 +125,12 @@ class AuditExport:
         # Whether the stored position still has to advance past the last delivered entry.
         is_behind = False
         while True:
-            watch_request.resume_token = tokens.of(offset)
+            watch_request.resume_token = tokens.encode(offset)
             with suppress(SlowWatcher):
                 watch = self._audit.watch_audit_entries(watch_request, caller)
                 async with aclosing(_batch_responses(watch)) as batches:
                     async for batch in batches:
-                        offset = tokens.offset_of(batch[-1].resume_token)
+                        offset = tokens.decode(batch[-1].resume_token)
                         entries = [
                             response.changed for response in batch if response.HasField("changed")
                         ]

@@ -23,7 +23,7 @@ class Export(Protocol):
 
     name: str
 
-    def waits_s(self) -> float:
+    def delivery_delay_s(self) -> float:
         """Returns the age of the oldest undelivered message in seconds, or 0 if no messages are pending."""
 
     async def run(self, journal: Journal) -> None:
@@ -49,4 +49,4 @@ class SupervisedExport:
 
     def gauges(self) -> Iterator[GaugeValue]:
         """Yields the receiver's delivery delay."""
-        yield catalogue.RECEIVER_DELAY, self._export.waits_s(), self._export.name
+        yield catalogue.RECEIVER_DELAY, self._export.delivery_delay_s(), self._export.name

@@ -122,7 +122,7 @@ class Webhook:
             feed.queue, feed.weights, replica.state, lambda: current_freshness(replica)
         )
         self._kinds = frozenset(settings.kinds or KIND_NAMES.values())
-        self._announced = Announcements(receivers_pb2.WebhookRecord(), settings.delay_s)
+        self._announcements = Announcements(receivers_pb2.WebhookRecord(), settings.delay_s)
         try:
             read_secrets(settings.secret_file)
             self._tls_context = ssl.create_default_context(cafile=settings.ca or None)
@@ -131,27 +131,27 @@ class Webhook:
                 f"failed to load the secret or CA file for {self.name}: {error}"
             ) from error
 
-    def waits_s(self) -> float:
+    def delivery_delay_s(self) -> float:
         """Returns the age of the oldest undelivered message in seconds, or 0 if no messages are pending."""
-        times = [message.time.ToMilliseconds() for message in self._announced.waiting]
+        times = [message.time.ToMilliseconds() for message in self._announcements.pending_messages]
         return max(0.0, (wall_clock_ms() - min(times)) / 1000) if times else 0.0
 
     async def run(self, journal: Journal) -> None:
         """Sends messages until cancelled. Raises `LogUnavailable` if the persisted delivery state cannot be read."""
         record = DurableRecord(self._replica.log, journal, self.name)
         webhook_record = receivers_pb2.WebhookRecord.FromString(await record.load())
-        announcements = self._announced = Announcements(webhook_record, self._settings.delay_s)
+        announcements = self._announcements = Announcements(webhook_record, self._settings.delay_s)
         failures, next_attempt_s, logged_error = 0, 0.0, ""
         proxy = httpx_options(self._settings.url, os.environ)
         async with httpx.AsyncClient(verify=self._tls_context, timeout=TIMEOUT_S, **proxy) as http:
             while True:
                 if self._enqueue_changes():
-                    await record.store(announcements.record().SerializeToString())
-                if not announcements.waiting or time.monotonic() < next_attempt_s:
+                    await record.store(announcements.to_record().SerializeToString())
+                if not announcements.pending_messages or time.monotonic() < next_attempt_s:
                     await asyncio.sleep(POLL_INTERVAL_S)
                     continue
-                problem = await self._send_some(http)
-                await record.store(announcements.record().SerializeToString())
+                problem = await self._send_pending(http)
+                await record.store(announcements.to_record().SerializeToString())
                 if problem and problem != logged_error:
                     _log.warning(
                         "webhook delivery failed; will retry",
@@ -169,28 +169,28 @@ class Webhook:
 
     def _enqueue_changes(self) -> bool:
         """Queues the notifications that are due. Returns whether any were due."""
-        queue, announcements, now_ms = self._feed.queue, self._announced, wall_clock_ms()
+        queue, announcements, now_ms = self._feed.queue, self._announcements, wall_clock_ms()
         messages = []
-        for event_type, item_id in announcements.due(
-            self._items(now_ms),
+        for event_type, item_id in announcements.due_notifications(
+            self._matching_items(now_ms),
             queue,
             time.monotonic(),
             complete=self._feed.has_caught_up,
             may_exist=self._feed.may_exist,
         ):
-            message = announcements.open.get(item_id)
+            message = announcements.open_items.get(item_id)
             if (
                 event_type is not WebhookEventType.ENDED
                 and (item := queue.get(item_id)) is not None
             ):
                 scored = self._reader.score(item, now_ms, self._replica.state)
-                message = next(self._reader.messages([scored]))
+                message = next(self._reader.to_messages([scored]))
             if message is not None:
                 messages.append((event_type, message, f"msg_{uuid.uuid4().hex}"))
         announcements.enqueue(messages, now_ms)
         return bool(messages)
 
-    def _items(self, now_ms: int) -> Iterator[QueueItem]:
+    def _matching_items(self, now_ms: int) -> Iterator[QueueItem]:
         """Yields the items that match the webhook's filters and are neither acknowledged nor snoozed."""
         min_severity = SEVERITIES[self._settings.min_severity]
         freshness = current_freshness(self._replica)
@@ -206,10 +206,10 @@ class Webhook:
 
     # Delivery.
 
-    async def _send_some(self, http: httpx.AsyncClient) -> str:
+    async def _send_pending(self, http: httpx.AsyncClient) -> str:
         """Sends up to `MESSAGES_PER_SAVE` pending messages. Returns the first delivery error, or an empty string."""
         for _ in range(MESSAGES_PER_SAVE):
-            message = self._announced.next()
+            message = self._announcements.next_message()
             if message is None:
                 break
             try:
@@ -221,7 +221,7 @@ class Webhook:
                 if status in REJECTION_STATUSES:
                     self._postpone(message, status)
                 return f"receiver returned HTTP {status}"
-            self._announced.done(message)
+            self._announcements.remove(message)
         return ""
 
     async def _post(self, http: httpx.AsyncClient, message: receivers_pb2.WebhookMessage) -> int:
@@ -243,10 +243,10 @@ class Webhook:
     def _postpone(self, message: receivers_pb2.WebhookMessage, status: int) -> None:
         """Moves a rejected message to the back of the queue, or drops it if it is older than `MAX_REJECTED_AGE_MS`."""
         if wall_clock_ms() - message.time.ToMilliseconds() < MAX_REJECTED_AGE_MS:
-            self._announced.postpone(message)
+            self._announcements.postpone(message)
             return
         _log.error(
             "dropping a webhook message that is still rejected after 24 hours",
             extra={"to": self.name, "item": message.item.name, "status": status},
         )
-        self._announced.done(message)
+        self._announcements.remove(message)

@@ -63,7 +63,7 @@ class AttentionService(ServicePart):
         super().__init__(replica)
         self._feed = feed
         self._reader = _create_live_reader(replica, feed)
-        self._boot = os.urandom(8)
+        self._boot_id = os.urandom(8)
 
     async def list_attention_items(
         self, request: attention_pb2.ListAttentionItemsRequest, caller: Caller
@@ -78,19 +78,19 @@ class AttentionService(ServicePart):
             now_ms = parse_as_of_time_ms(request)
             reader = await build_historical_reader(self._replica, item_filter.domains(), now_ms)
         else:
-            await self._feed.settle()
-        selected = reader.select(item_filter, await item_filter.nodes(), now_ms)
-        remaining = [scored for scored in selected if after is None or scored.order > after]
-        page_items = takewhile(PageBudget().try_add, reader.messages(remaining[: page.size]))
+            await self._feed.process_pending()
+        selected = reader.select(item_filter, await item_filter.matching_nodes(), now_ms)
+        remaining = [scored for scored in selected if after is None or scored.sort_key > after]
+        page_items = takewhile(PageBudget().try_add, reader.to_messages(remaining[: page.size]))
         reply = attention_pb2.ListAttentionItemsResponse(
             items=list(page_items),
             total_size=len(selected),
-            complete=is_historical or self._feed.complete,
+            complete=is_historical or self._feed.is_complete,
             unknown_kinds=UNKNOWN_KINDS if is_historical else (),
             as_of_time=timestamp(min(now_ms, current_freshness(self._replica).known_ms)),
         )
         if len(remaining) > len(reply.items):
-            score, last_id = remaining[len(reply.items) - 1].order
+            score, last_id = remaining[len(reply.items) - 1].sort_key
             reply.next_page_token = page.token(f"{now_ms} {score!r} {last_id}")
         return reply
 
@@ -98,14 +98,14 @@ class AttentionService(ServicePart):
         self, request: attention_pb2.GetAttentionItemRequest, caller: Caller
     ) -> attention_pb2.GetAttentionItemResponse:
         """Returns an attention item by name."""
-        item = await self._item(request.name, caller)
-        return attention_pb2.GetAttentionItemResponse(item=self._message(item))
+        item = await self._get_visible_item(request.name, caller)
+        return attention_pb2.GetAttentionItemResponse(item=self._to_message(item))
 
     async def watch_attention_items(
         self, request: attention_pb2.WatchAttentionItemsRequest, caller: Caller
     ) -> AsyncIterator[attention_pb2.WatchAttentionItemsResponse]:
         """Streams the current attention items, followed by changes to them."""
-        async for event in ItemWatch(self._replica, self._feed, request, self._boot).steps():
+        async for event in ItemWatch(self._replica, self._feed, request, self._boot_id).events():
             yield to_watch_response(event, attention_pb2.WatchAttentionItemsResponse)
 
     async def mark_attention_item(
@@ -122,9 +122,9 @@ class AttentionService(ServicePart):
         item = (
             _parse_forwarded_item(request)
             if is_forwarded
-            else await self._item(request.name, caller)
+            else await self._get_visible_item(request.name, caller)
         )
-        request.seen.CopyFrom(self._message(item))
+        request.seen.CopyFrom(self._to_message(item))
 
         def decide(context: WriteContext) -> None:
             check_etag(request.etag, item_etag(context.proposal, item), request.name)
@@ -133,19 +133,19 @@ class AttentionService(ServicePart):
             context.write(*mark_key(item), mark)
 
         def fill_reply(facts: Facts, reply: attention_pb2.MarkAttentionItemResponse) -> None:
-            reply.item.CopyFrom(self._message(item, facts))
+            reply.item.CopyFrom(self._to_message(item, facts))
 
         resource = f"domains/{item.domain}/{request.name}"
         return await write(
             self._replica, request, caller, item.domain, resource, decide, fill_reply
         )
 
-    async def _item(self, name: str, caller: Caller) -> QueueItem:
+    async def _get_visible_item(self, name: str, caller: Caller) -> QueueItem:
         """Looks up an item that the caller may read. Raises `InvalidWrite` for a malformed name, or `NotFound`."""
         id_ = parse_resource_id(name, "attention")
-        await self._feed.settle()
+        await self._feed.process_pending()
         item = self._feed.queue.get(id_)
-        if item is None or not self._replica.authorizer.sees(caller)(item.domain):
+        if item is None or not self._replica.authorizer.visibility_for(caller)(item.domain):
             raise NotFound(
                 f"{name} not found; it may be resolved, unknown to this controller, or in a domain "
                 "that you do not have permission to read",
@@ -153,9 +153,11 @@ class AttentionService(ServicePart):
             )
         return item
 
-    def _message(self, item: QueueItem, facts: Facts | None = None) -> attention_pb2.AttentionItem:
+    def _to_message(
+        self, item: QueueItem, facts: Facts | None = None
+    ) -> attention_pb2.AttentionItem:
         scored = self._reader.score(item, wall_clock_ms(), facts or self._replica.state)
-        return next(self._reader.messages([scored], facts))
+        return next(self._reader.to_messages([scored], facts))
 
 
 def _create_live_reader(replica: Replica, feed: AttentionFeed) -> ItemReader:
@@ -225,17 +227,17 @@ class ItemWatch:
         #: The last revision and matching node count sent to the client, by item ID.
         self._sent_revisions: dict[str, tuple[int, int]] = {}
 
-    async def steps(self) -> AsyncIterator[ItemWatchEvent]:
+    async def events(self) -> AsyncIterator[ItemWatchEvent]:
         """Yields watch events until the stream reaches its maximum age.
 
         Raises `InvalidWrite` or `ServiceError` if the resume token is invalid or has expired.
         """
         queue, since = self._feed.queue, -1
         if self._resume_token:
-            valid_revisions = range(queue.forgotten_revision, queue.revision + 1)
+            valid_revisions = range(queue.compacted_revision, queue.revision + 1)
             since = resume_position(self._resume_token, self._query, int, valid_revisions)
-        await self._feed.settle()
-        token, nodes = self._resume_token, await self._filter.nodes()
+        await self._feed.process_pending()
+        token, nodes = self._resume_token, await self._filter.matching_nodes()
         revision = queue.revision
         if since >= 0:
             for id_, domain in queue.ended_after(since).items():
@@ -243,36 +245,39 @@ class ItemWatch:
                     yield WatchEvent(token, item_name(id_))
             # The set of matching nodes can change without a new revision, so resend all items.
             if nodes is not None:
-                candidates = filter(self._filter.may_hold, queue.items())
+                candidates = filter(self._filter.matches_kind_and_domain, queue.items())
                 since, self._sent_revisions = -1, {item.id: (-1, 0) for item in candidates}
-        for event in self._changes(token, nodes, since):
+        for event in self._change_events(token, nodes, since):
             yield event
-        token = self._token(revision)
+        token = self._encode_token(revision)
         yield WatchEvent(token)
         now = asyncio.get_running_loop().time
         deadline_s, next_bookmark_s = now() + MAX_WATCH_AGE_S, now() + BOOKMARK_INTERVAL_S
         while now() < deadline_s:
             if queue.revision == revision:
-                await self._feed.changed(max(0.0, min(next_bookmark_s, deadline_s) - now()))
+                await self._feed.wait_for_change(max(0.0, min(next_bookmark_s, deadline_s) - now()))
             revision = queue.revision
-            for event in self._changes(token, await self._filter.nodes()):
+            for event in self._change_events(token, await self._filter.matching_nodes()):
                 yield event
-            token = self._token(revision)
+            token = self._encode_token(revision)
             if now() >= next_bookmark_s:
                 next_bookmark_s = now() + BOOKMARK_INTERVAL_S
                 yield WatchEvent(token)
             await asyncio.sleep(UPDATE_INTERVAL_S)
         yield WatchEvent(token)
 
-    def _changes(
+    def _change_events(
         self, token: str, nodes: set[str] | None, since: int = -1
     ) -> Iterator[ItemWatchEvent]:
         """Yields removal events, then the items that changed after revision `since`, highest score first."""
         selected = self._reader.select(self._filter, nodes, wall_clock_ms())
-        item_revision = self._feed.queue.revision_of
+        item_revision = self._feed.queue.item_revision
         previously_sent, self._sent_revisions = (
             self._sent_revisions,
-            {entry.item.id: (item_revision(entry.item.id), entry.matching) for entry in selected},
+            {
+                entry.item.id: (item_revision(entry.item.id), entry.matching_node_count)
+                for entry in selected
+            },
         )
         for id_ in sorted(previously_sent.keys() - self._sent_revisions.keys()):
             yield WatchEvent(token, item_name(id_))
@@ -282,8 +287,8 @@ class ItemWatch:
             if self._sent_revisions[scored.item.id][0] > since
             and previously_sent.get(scored.item.id) != self._sent_revisions[scored.item.id]
         ]
-        for message in self._reader.messages(changed):
+        for message in self._reader.to_messages(changed):
             yield WatchEvent(token, message.name, message)
 
-    def _token(self, revision: int) -> str:
+    def _encode_token(self, revision: int) -> str:
         return encode_token(self._query, revision)

@@ -26,19 +26,19 @@ class AttentionKind:
     title: str
     #: Title template for a group item, with `{count}` and `{domain}`. If empty, items are never grouped, and their
     #: source must limit how many there are.
-    group: str
+    group_title: str
     #: Template for the `souverixctl` arguments that list a group's members. May use `{domain}`.
-    group_step: str = "get nodes --domain {domain}"
+    group_next_step: str = "get nodes --domain {domain}"
     #: Whether the event log records when the problem started. If not, `since` is the time this process first saw the
     #: problem, and a mark applies until it is withdrawn.
-    dated: bool = True
+    has_start_time: bool = True
     #: Whether the kind is derived from the event log. If not, its items exist only on the controller that observes
     #: them, and are absent from point-in-time views.
     from_log: bool = True
     #: Whether items are hidden while their domain's controller is unreachable, because their status is unknown.
     needs_link: bool = False
     #: Whether the problem is inferred from a lack of updates. Such items are also hidden between periodic syncs.
-    by_timeout: bool = False
+    is_timeout_based: bool = False
 
     @property
     def name(self) -> str:

@@ -68,17 +68,17 @@ class Tracker(ABC):
         self.facts = facts
 
     @abstractmethod
-    def touched(self, applied: AppliedCommit) -> Iterable[str]:
+    def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """Returns the sources affected by a commit. Called for every commit, so it must not decode values."""
 
     @abstractmethod
-    def everything(self) -> Iterable[str]:
+    def all_sources(self) -> Iterable[str]:
         """Returns all sources."""
 
     @abstractmethod
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """Evaluates a source and returns the conditions for `owning_source(source)`."""
 
-    def owner_of(self, source: str) -> str:
+    def owning_source(self, source: str) -> str:
         """Returns the source under which the conditions from evaluating `source` are stored."""
         return source

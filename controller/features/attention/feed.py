@@ -87,7 +87,9 @@ class AttentionFeed:
         self._limits = replica.config.attention.limits()
         self.weights: AttentionWeights = replica.config.attention.weights()
         self.queue = AttentionQueue(self._describe, replica.config.attention.group_threshold)
-        self._facts = SourceEvaluator(self._state, replica.histories.of, self._limits, self._domain)
+        self._evaluator = SourceEvaluator(
+            self._state, replica.histories.get_transitions, self._limits, self._domain
+        )
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         #: Sources awaiting evaluation, including the keys of `_named_sources`.
         self._sources: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
@@ -103,19 +105,21 @@ class AttentionFeed:
         #: Scheduled re-evaluations, with deadlines in milliseconds since the epoch.
         self._requeued: DeadlineQueue[str] = DeadlineQueue()
         #: For each node check, the root domains of the subtrees in which it must run again.
-        self._changed_below: dict[NodeCheck, set[str]] = {}
+        self._dirty_subtrees: dict[NodeCheck, set[str]] = {}
         #: The most recently processed vulnerability signal, and its items by source.
-        self._matched: VulnerabilitySignal | None = None
+        self._vulnerability_signal: VulnerabilitySignal | None = None
         self._vulnerabilities: dict[str, list[VulnerabilityItem]] = {}
         self._changed = asyncio.Event()
         #: Whether the initial evaluation has finished. Until then, an item's absence does not mean that it has ended.
         self.has_caught_up = False
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the queue reflects all of this replica's state."""
         signals = self._signals.read(VulnerabilitySignal)
-        if any(signal.items is None or signal is not self._matched for signal in signals):
+        if any(
+            signal.items is None or signal is not self._vulnerability_signal for signal in signals
+        ):
             return False
         return self.has_caught_up and self._is_idle and not self._nodes.freshness().pending
 
@@ -128,7 +132,7 @@ class AttentionFeed:
 
     @property
     def _is_idle(self) -> bool:
-        is_screened = self._screening.is_idle and not self._changed_below
+        is_screened = self._screening.is_idle and not self._dirty_subtrees
         # A probe that has just become due is not a backlog, because it does not represent an unprocessed change.
         return is_screened and not self._sources.has_backlog and self.queue.is_refreshed
 
@@ -138,36 +142,38 @@ class AttentionFeed:
 
     async def run(self) -> None:
         """Waits for the event log to be replayed, then updates the queue until cancelled."""
-        await self._replica.replayed()
+        await self._replica.wait_until_replayed()
         slices = TimeSlices()
         with self._replica.changes.listen(self._on_commit), self._nodes.listen(self._on_rows):
             self._sources.add_all(self._named_sources)
-            self._sources.scan(self._facts.everything)
-            self._sources.scan(self._facts.of_authority)
+            self._sources.scan(self._evaluator.resource_sources)
+            self._sources.scan(self._evaluator.domain_sources)
             while True:
                 start_s = time.monotonic()
-                self._evaluate(self._sources.due(), DESCRIPTIONS_PER_SLICE)
+                self._evaluate(self._sources.pop_due(), DESCRIPTIONS_PER_SLICE)
                 if self._is_idle:
                     self.has_caught_up = self._nodes.has_caught_up
                     await self._sources.wait(PAUSE_S, self._longest_wait_s())
                 else:
-                    await slices.rest(min(time.monotonic() - start_s, MAX_COUNTED_S))
+                    await slices.pause(min(time.monotonic() - start_s, MAX_COUNTED_S))
 
     def _longest_wait_s(self) -> float:
-        next_ms = min(self._requeued.next_at() or math.inf, self._screening.next_due_ms)
+        next_ms = min(self._requeued.next_deadline() or math.inf, self._screening.next_due_ms)
         remaining_s = (next_ms - wall_clock_ms()) / 1000 if self.has_caught_up else 0.0
         return min(max(0.0, remaining_s), PROBE_INTERVAL_S)
 
-    async def settle(self) -> None:
+    async def process_pending(self) -> None:
         """Processes a limited amount of pending work, so that the calling RPC reflects recent commits."""
-        self._nodes.columns.mark_ended(wall_clock_ms())
+        self._nodes.columns.mark_expired(wall_clock_ms())
         for _ in range(MAX_INLINE_SOURCES // SLICE):
-            if not self._nodes.work(SLICE):
+            if not self._nodes.refresh_slice(SLICE):
                 break
             await asyncio.sleep(0)
-        self._evaluate(islice(self._sources.due(math.inf), MAX_INLINE_SOURCES), MAX_INLINE_SOURCES)
+        self._evaluate(
+            islice(self._sources.pop_due(math.inf), MAX_INLINE_SOURCES), MAX_INLINE_SOURCES
+        )
 
-    async def changed(self, timeout_s: float) -> None:
+    async def wait_for_change(self, timeout_s: float) -> None:
         """Waits until an item changes, for at most `timeout_s` seconds."""
         changed = self._changed
         try:
@@ -185,16 +191,16 @@ class AttentionFeed:
     # Change tracking.
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        self._sources.add_all(self._facts.touched(applied))
+        self._sources.add_all(self._evaluator.affected_sources(applied))
         if applied.authority_changed:
-            self._sources.scan(self._facts.of_authority)
-        if applied.of(RETIREMENT):
+            self._sources.scan(self._evaluator.domain_sources)
+        if applied.keys_for(RETIREMENT):
             self._sources.add_all(self.queue.sources())
-        for domain, subject, aspect in applied.except_nodes():
+        for domain, subject, aspect in applied.non_node_keys():
             if aspect == ATTESTATION_POLICY:
-                self._mark_below(domain, check_attestation)
+                self._mark_subtree(domain, check_attestation)
             elif aspect == SUPPLY_POLICY or subject.startswith("artifacts/"):
-                self._mark_below(domain, check_supply_chain)
+                self._mark_subtree(domain, check_supply_chain)
             elif aspect == ATTENTION_MARK:
                 self.queue.touch(subject.partition("/")[2])
                 self._notify()
@@ -203,9 +209,9 @@ class AttentionFeed:
         self._screening.mark(rows, change)
         self._sources.wake()
 
-    def _mark_below(self, domain: str, check: NodeCheck) -> None:
+    def _mark_subtree(self, domain: str, check: NodeCheck) -> None:
         """Schedules a check for all nodes in a domain's subtree."""
-        self._changed_below.setdefault(check, set()).add(domain)
+        self._dirty_subtrees.setdefault(check, set()).add(domain)
         self._sources.wake()
 
     def _mark_all_nodes(self, _now_ms: int) -> CheckResult:
@@ -216,32 +222,32 @@ class AttentionFeed:
 
     def _evaluate(self, sources: Iterable[str], max_described: int) -> None:
         now_ms, initial_revision = wall_clock_ms(), self.queue.revision
-        while (due_source := self._requeued.take(now_ms)) is not None:
+        while (due_source := self._requeued.pop_due(now_ms)) is not None:
             self._sources.add(due_source)
-        self._facts.begin(now_ms)
-        self._note_vulnerabilities()
+        self._evaluator.start_slice(now_ms)
+        self._enqueue_vulnerability_changes()
         with self._sources.attempt(_ALL_NODES):
             self._screen(now_ms)
         for source in sources:
             with self._sources.attempt(source):
                 if source in self._named_sources:
-                    self._put(source, self._named_sources[source](now_ms))
+                    self._store_result(source, self._named_sources[source](now_ms))
                 elif source.startswith(_VULNERABILITY_PREFIX):
                     items = self._vulnerabilities.get(source, ())
-                    self._put(
+                    self._store_result(
                         source,
                         CheckResult(tuple(vulnerability_condition(item, now_ms) for item in items)),
                     )
                 else:
-                    self._put(*self._read(source))
+                    self._store_result(*self._evaluate_source(source))
                 self._sources.done(source)
         self.queue.refresh(max_described)
         if self.queue.revision != initial_revision:
             self._notify()
 
     def _screen(self, now_ms: int) -> None:
-        while self._changed_below:
-            check, roots = self._changed_below.popitem()
+        while self._dirty_subtrees:
+            check, roots = self._dirty_subtrees.popitem()
             domains = {
                 domain for root in roots for domain in self._state.authority.subtree_of(root)
             }
@@ -249,23 +255,23 @@ class AttentionFeed:
                 np.flatnonzero(self._nodes.columns.in_domains(domains)), [check]
             )
         self._screening.mark_due(now_ms)
-        self._screening.run(self._facts.context, ROWS_PER_SLICE)
+        self._screening.run(self._evaluator.context, ROWS_PER_SLICE)
 
-    def _read(self, source: str) -> tuple[str, CheckResult]:
+    def _evaluate_source(self, source: str) -> tuple[str, CheckResult]:
         """Evaluates a source against the replicated state. Returns the owning source and the result."""
         # Update the columns first, so that they see the same report as the check. Otherwise, if the next report
         # reverted the change, the columns would see no difference and the check would not rerun.
-        if self._nodes.is_touched(subject := source.partition(":")[2]):
+        if self._nodes.is_dirty(subject := source.partition(":")[2]):
             self._nodes.read_now(subject)
-        return self._facts.evaluate(source)
+        return self._evaluator.evaluate(source)
 
-    def _put(self, source: str, result: CheckResult) -> None:
+    def _store_result(self, source: str, result: CheckResult) -> None:
         if result.requeue_at_ms is None:
             self._requeued.drop(source)
         else:
             self._requeued.put(source, result.requeue_at_ms)
         if result.conditions:
-            self._screening.note_conditions(source)
+            self._screening.record_conditions(source)
         retired_domains = self._state.authority.retired
         self.queue.put(
             source,
@@ -283,20 +289,20 @@ class AttentionFeed:
     def _describe(self, source: str) -> Sequence[Condition]:
         conditions: list[Condition] = []
         with self._sources.attempt(source):
-            conditions += self._read(source)[1].conditions
+            conditions += self._evaluate_source(source)[1].conditions
         return conditions
 
     # Vulnerabilities and probes.
 
-    def _note_vulnerabilities(self) -> None:
+    def _enqueue_vulnerability_changes(self) -> None:
         """Queues a source for each domain whose vulnerabilities have changed."""
         signal = next(self._signals.read(VulnerabilitySignal), None)
-        if signal is self._matched:
+        if signal is self._vulnerability_signal:
             return
         old, new = self._vulnerabilities, defaultdict(list)
         for item in (signal.items if signal else None) or ():
             new[_VULNERABILITY_PREFIX + item.domain].append(item)
-        self._matched, self._vulnerabilities = signal, new
+        self._vulnerability_signal, self._vulnerabilities = signal, new
         self._sources.add_all(source for source in old | new if old.get(source) != new.get(source))
 
     def _run_probes(self, now_ms: int, *, slow: bool) -> CheckResult:

@@ -40,10 +40,10 @@ class ScoredItem(NamedTuple):
     state: MarkState
     mark: Write | None
     #: Number of the item's nodes that match the request's node filter, if it has a filter.
-    matching: int = 0
+    matching_node_count: int = 0
 
     @property
-    def order(self) -> tuple[float, str]:
+    def sort_key(self) -> tuple[float, str]:
         """Sort key: highest score first. Ties are broken by ID, so that all controllers use the same order."""
         return -self.score.value, self.item.id
 
@@ -56,7 +56,7 @@ class ItemFilter:
     def __init__(self, replica: Replica, request: Any) -> None:
         self._replica, self._request = replica, request
         self._scope = DomainScope(replica, request)
-        self.domains, self.covers = self._scope.domains, self._scope.holds
+        self.domains, self.covers = self._scope.domains, self._scope.covers
         for name, valid_values in (("kinds", KINDS), ("states", MarkState)):
             if not set(getattr(request, name)) <= {int(value) for value in valid_values}:
                 raise InvalidField(name, "contains an unknown value")
@@ -66,7 +66,7 @@ class ItemFilter:
         self._states = frozenset(request.states) or frozenset({MarkState.OPEN})
         self._min_score: float = request.min_score
 
-    async def nodes(self) -> set[str] | None:
+    async def matching_nodes(self) -> set[str] | None:
         """Returns the nodes that match the node filter, or None if there is no filter. Propagates `select_nodes`
         errors.
         """
@@ -74,13 +74,13 @@ class ItemFilter:
             return None
         return await (await select_nodes(self._replica, self._request, self.domains())).subjects()
 
-    def may_hold(self, item: QueueItem) -> bool:
+    def matches_kind_and_domain(self, item: QueueItem) -> bool:
         """Returns whether an item matches the kind and domain filters."""
         if self._kinds and item.kind.number not in self._kinds:
             return False
-        return self._scope.holds(item.domain)
+        return self._scope.covers(item.domain)
 
-    def holds(self, scored: ScoredItem) -> bool:
+    def matches_state_and_score(self, scored: ScoredItem) -> bool:
         """Returns whether an item matches the state and minimum score filters."""
         min_score = self._min_score
         return scored.state in self._states and (not min_score or scored.score.value >= min_score)
@@ -111,11 +111,15 @@ class ItemReader:
         freshness = self._freshness()
         selected = []
         for item in self._queue.items():
-            if is_status_known(item, freshness) and item_filter.may_hold(item):
+            if is_status_known(item, freshness) and item_filter.matches_kind_and_domain(item):
                 scored = self.score(item, now_ms, self._facts)
                 if nodes is not None:
-                    scored = scored._replace(matching=self._queue.count_among(item, nodes))
-                if item_filter.holds(scored) and (nodes is None or scored.matching):
+                    scored = scored._replace(
+                        matching_node_count=self._queue.count_covered_nodes(item, nodes)
+                    )
+                if item_filter.matches_state_and_score(scored) and (
+                    nodes is None or scored.matching_node_count
+                ):
                     selected.append(scored)
         return sorted(selected, key=attrgetter("order"))
 
@@ -136,10 +140,10 @@ class ItemReader:
             path,
         )
         return ScoredItem(
-            item, score, get_mark_state(mark.body() if mark else None, item, now_ms), mark
+            item, score, get_mark_state(mark.iter_body() if mark else None, item, now_ms), mark
         )
 
-    def messages(
+    def to_messages(
         self, scored_items: Iterable[ScoredItem], facts: Facts | None = None
     ) -> Iterator[attention_pb2.AttentionItem]:
         """Converts items to API messages. `facts` overrides the state from which etags and mark times are read."""
@@ -156,7 +160,7 @@ def is_status_known(item: QueueItem, freshness: Freshness) -> bool:
     """
     if not item.kind.needs_link or freshness.unreachable_since_ms(item.domain) is None:
         return True
-    return not item.kind.by_timeout and bool(freshness.schedules(item.domain))
+    return not item.kind.is_timeout_based and bool(freshness.schedules(item.domain))
 
 
 def _item_to_message(
@@ -177,15 +181,15 @@ def _item_to_message(
         since=timestamp(item.since_ms),
         next_step=item.next_step,
         node_count=item.nodes,
-        matching_node_count=scored.matching,
+        matching_node_count=scored.matching_node_count,
         examples=item.examples,
         state=int(scored.state),  # type: ignore[arg-type]
         etag=item_etag(facts, item),
         as_of_time=optional_timestamp(freshness.as_of_ms(item.domain)),
         unreachable_since_time=optional_timestamp(freshness.unreachable_since_ms(item.domain)),
     )
-    if scored.mark is not None and applies_to(scored.mark.body(), item):
-        message.mark.CopyFrom(scored.mark.body())
+    if scored.mark is not None and applies_to(scored.mark.iter_body(), item):
+        message.mark.CopyFrom(scored.mark.iter_body())
         message.mark_principal = scored.mark.principal
         message.mark_time.CopyFrom(effective_time(committed(facts), mark_key(item), scored.mark))
     return message

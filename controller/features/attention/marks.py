@@ -50,7 +50,7 @@ def applies_to(mark: attention_pb2.AttentionMark, item: QueueItem) -> bool:
         return False
     if mark.node_count and item.nodes >= REOPEN_GROWTH_FACTOR * mark.node_count:
         return False
-    if not item.kind.dated or not mark.HasField("occurrence_time"):
+    if not item.kind.has_start_time or not mark.HasField("occurrence_time"):
         return True
     return item.since_ms <= mark.occurrence_time.ToMilliseconds()
 

@@ -63,10 +63,12 @@ class CheckedNode:
         self.history = history
         self.analyzer = analyzer
         self.supply_policy = supply_policy
-        self.at = node_at
+        self.node_at = node_at
         self.domain, self.subject = node_at.home.domain, node_at.subject
         self.id = node_at.subject.partition("/")[2]
-        self.lifecycle, self.stage_since_ms = self.dated_value(LIFECYCLE, "last_transition_time")
+        self.lifecycle, self.stage_since_ms = self.value_with_time(
+            LIFECYCLE, "last_transition_time"
+        )
         self.stage = get_lifecycle_stage(self.lifecycle)
         #: The earliest time at which a check's result may change without a write.
         self.requeue_at_ms: int | None = None
@@ -84,7 +86,7 @@ class CheckedNode:
     @cached_property
     def drift(self) -> NodeDrift:
         """The node's drift from its desired state."""
-        return self.analyzer.drift_of(self.at)
+        return self.analyzer.compute_drift(self.node_at)
 
     def key(self, aspect: Aspect[Any]) -> Key:
         """Returns the key of one of the node's aspects."""
@@ -99,7 +101,7 @@ class CheckedNode:
         write = self.facts.winner(self.key(aspect))
         return None if write is None else effective_ms(self.facts, self.key(aspect), write)
 
-    def dated_value(self, aspect: Aspect[M], time_field: str) -> tuple[M, int]:
+    def value_with_time(self, aspect: Aspect[M], time_field: str) -> tuple[M, int]:
         """Returns an aspect's value and its start time, or an empty value and 0 if it was never written.
 
         The time is read from `time_field` if that is set, and is otherwise the time the write took effect.
@@ -108,7 +110,7 @@ class CheckedNode:
         write = self.facts.winner(key)
         if write is None:
             return aspect.message(), 0
-        return write.body(), field_or_effective_ms(self.facts, key, write, time_field)
+        return write.iter_body(), field_or_effective_ms(self.facts, key, write, time_field)
 
     def requeue_at(self, time_ms: int) -> None:
         """Schedules another check of the node at `time_ms`, in milliseconds since the epoch, unless that has passed."""
@@ -224,7 +226,7 @@ class GroupMembers(NamedTuple):
     since_ms: Times | int
     severity: Column | Severity = Severity.MEDIUM
     #: Whether each condition records the node's relay.
-    names_relay: bool = False
+    includes_relay: bool = False
 
 
 CheckNode = Callable[[CheckedNode], Iterable[Condition]]

@@ -37,19 +37,21 @@ async def build_historical_reader(
     freshness = freshness_at(replica, facts, time_ms)
 
     def history(subject: str, aspect: Aspect) -> list[Write]:
-        transitions = replica.histories.of(subject, aspect)
+        transitions = replica.histories.get_transitions(subject, aspect)
         return [write for write in transitions if hlc_to_ms(write.stamp) <= time_ms]
 
     def describe(source: str) -> Sequence[Condition]:
         return evaluator.evaluate(source)[1].conditions
 
     evaluator = SourceEvaluator(facts, history, settings.limits(), replica.config.controller.domain)
-    evaluator.begin(time_ms)
+    evaluator.start_slice(time_ms)
     queue = AttentionQueue(describe, settings.group_threshold)
     nodes = (
         subject for domain in domains for subject in replica.state.subjects_of(domain, "nodes")
     )
-    all_sources = chain(dict.fromkeys(nodes), evaluator.everything(), evaluator.of_authority())
+    all_sources = chain(
+        dict.fromkeys(nodes), evaluator.resource_sources(), evaluator.domain_sources()
+    )
     for count, source in enumerate(all_sources, 1):
         name, result = evaluator.evaluate(source)
         queue.put(

@@ -135,7 +135,7 @@ class AttentionQueue:
         self._causes_by_source: dict[str, tuple[Cause, ...]] = {}
         #: Conditions of nodes behind a relay, and an index of their causes by the relay's (domain, subject).
         self._relayed: dict[Cause, _Member] = {}
-        self._behind: dict[tuple[str, str], set[Cause]] = {}
+        self._causes_by_relay: dict[tuple[str, str], set[Cause]] = {}
         self._item_ids: dict[tuple[AttentionKind, str], tuple[str, ...]] = {}
         self._dirty: dict[tuple[AttentionKind, str], None] = {}
         self._items: dict[str, QueueItem] = {}
@@ -146,7 +146,7 @@ class AttentionQueue:
         self.revision = 0
         #: Items that ended at or before this revision may have been evicted, so watches cannot resume from earlier
         #: revisions.
-        self.forgotten_revision = 0
+        self.compacted_revision = 0
 
     # Conditions.
 
@@ -160,7 +160,7 @@ class AttentionQueue:
             if cause not in causes:
                 self._drop(cause)
         for condition in conditions:
-            bucket = self._bucket(condition.cause)
+            bucket = self._bucket_for_update(condition.cause)
             since_ms = _resolve_start_ms(condition.cause, condition.since_ms, bucket)
             if since_ms != condition.since_ms:
                 condition = replace(condition, since_ms=since_ms)
@@ -193,7 +193,7 @@ class AttentionQueue:
             if previous != cause:
                 self._drop(previous)
         self._causes_by_source[source] = (cause,)
-        bucket = self._bucket(cause)
+        bucket = self._bucket_for_update(cause)
         since_ms = _resolve_start_ms(cause, since_ms, bucket)
         self._add(cause, _Member(severity, since_ms, None, source, relay))
 
@@ -202,24 +202,26 @@ class AttentionQueue:
             self._drop(cause)
         if member.relay:
             self._relayed[cause] = member
-            self._behind.setdefault((cause.domain, member.relay), set()).add(cause)
+            self._causes_by_relay.setdefault((cause.domain, member.relay), set()).add(cause)
             if self._touch_relay(cause.domain, member.relay):
                 return
-        self._bucket(cause).put(cause.subject, member)
+        self._bucket_for_update(cause).put(cause.subject, member)
         for relayed_cause in self._causes_behind(cause):
-            self._bucket(relayed_cause).drop(relayed_cause.subject)
+            self._bucket_for_update(relayed_cause).drop(relayed_cause.subject)
 
     def _drop(self, cause: Cause) -> None:
-        self._bucket(cause).drop(cause.subject)
+        self._bucket_for_update(cause).drop(cause.subject)
         if (member := self._relayed.pop(cause, None)) is not None:
             key = cause.domain, member.relay
-            self._behind[key].remove(cause)
-            if not self._behind[key]:
-                del self._behind[key]
+            self._causes_by_relay[key].remove(cause)
+            if not self._causes_by_relay[key]:
+                del self._causes_by_relay[key]
             self._touch_relay(*key)
         elif (causes := self._causes_behind(cause)) and not self._touch_relay(*cause[1:]):
             for relayed_cause in causes:
-                self._bucket(relayed_cause).put(relayed_cause.subject, self._relayed[relayed_cause])
+                self._bucket_for_update(relayed_cause).put(
+                    relayed_cause.subject, self._relayed[relayed_cause]
+                )
 
     def _touch_relay(self, domain: str, relay: str) -> bool:
         """Marks a relay's item for refresh if the relay is offline. Returns whether it is offline."""
@@ -236,9 +238,9 @@ class AttentionQueue:
         nested.
         """
         is_relay = cause.kind in _OFFLINE_KINDS and cause not in self._relayed
-        return self._behind.get(cause[1:], ()) if is_relay else ()
+        return self._causes_by_relay.get(cause[1:], ()) if is_relay else ()
 
-    def since_of(self, cause: Cause) -> int | None:
+    def start_time_ms(self, cause: Cause) -> int | None:
         """Returns when a condition started, or None if it does not exist."""
         bucket = self._buckets.get((cause.kind, cause.domain))
         member = bucket.members.get(cause.subject) if bucket is not None else None
@@ -247,14 +249,14 @@ class AttentionQueue:
 
     def is_active(self, cause: Cause) -> bool:
         """Returns whether `cause` identifies an existing condition or group item."""
-        return self.since_of(cause) is not None or item_id(cause) in self._items
+        return self.start_time_ms(cause) is not None or item_id(cause) in self._items
 
     def has_any(self, kind: AttentionKind, domain: str) -> bool:
         """Returns whether there is a condition of this kind in a domain."""
         bucket = self._buckets.get((kind, domain))
         return bucket is not None and bool(bucket.members)
 
-    def subjects_of(self, kind: AttentionKind, domain: str) -> list[str]:
+    def affected_subjects(self, kind: AttentionKind, domain: str) -> list[str]:
         """Returns the subjects with a condition of this kind in a domain."""
         bucket = self._buckets.get((kind, domain))
         return list(bucket.members) if bucket is not None else []
@@ -280,10 +282,10 @@ class AttentionQueue:
                 if max_described <= 0:
                     continue
             del self._dirty[bucket_key]
-            current = {item.id: item for item in self._items_of(bucket_key)}
+            current = {item.id: item for item in self._build_items(bucket_key)}
             for old_id in self._item_ids.get(bucket_key, ()):
                 if old_id not in current:
-                    self._end(old_id)
+                    self._remove_item(old_id)
             for id_, item in current.items():
                 if self._items.get(id_) != item:
                     self._items[id_] = item
@@ -305,14 +307,14 @@ class AttentionQueue:
         """Returns an item, or None if the ID is unknown."""
         return self._items.get(id_)
 
-    def count_among(self, item: QueueItem, nodes: set[str]) -> int:
+    def count_covered_nodes(self, item: QueueItem, nodes: set[str]) -> int:
         """Counts the `nodes` ("nodes/{id}") that an item covers directly, as group members, or through their relay."""
         bucket = self._buckets.get((item.kind, item.domain)) if item.is_group else None
         subjects = {item.subject} if bucket is None else bucket.members.keys()
         relays = (
             [item.subject]
             if bucket is None
-            else {relay for _, relay in self._behind if relay in subjects}
+            else {relay for _, relay in self._causes_by_relay if relay in subjects}
         )
         relayed_causes = (
             relayed_cause
@@ -321,7 +323,7 @@ class AttentionQueue:
         )
         return len(subjects & nodes) + sum(cause.subject in nodes for cause in relayed_causes)
 
-    def revision_of(self, id_: str) -> int:
+    def item_revision(self, id_: str) -> int:
         """Returns the revision of an item's last change."""
         return self._revisions[id_]
 
@@ -335,7 +337,7 @@ class AttentionQueue:
             id_: domain for id_, (ended_at, domain) in self._ended.items() if ended_at > revision
         }
 
-    def _end(self, id_: str) -> None:
+    def _remove_item(self, id_: str) -> None:
         domain = self._items.pop(id_).domain
         del self._revisions[id_]
         self.revision += 1
@@ -343,9 +345,9 @@ class AttentionQueue:
         self._ended[id_] = (self.revision, domain)
         if len(self._ended) > MAX_ENDED:
             oldest = next(iter(self._ended))
-            self.forgotten_revision, _ = self._ended.pop(oldest)
+            self.compacted_revision, _ = self._ended.pop(oldest)
 
-    def _bucket(self, cause: Cause) -> _Bucket:
+    def _bucket_for_update(self, cause: Cause) -> _Bucket:
         bucket_key = cause[:2]
         self._dirty[bucket_key] = None
         bucket = self._buckets.get(bucket_key)
@@ -355,15 +357,15 @@ class AttentionQueue:
 
     def _is_group(self, bucket_key: tuple[AttentionKind, str]) -> bool:
         members = self._buckets[bucket_key].members
-        return len(members) > self._group_threshold and bool(bucket_key[0].group)
+        return len(members) > self._group_threshold and bool(bucket_key[0].group_title)
 
-    def _items_of(self, bucket_key: tuple[AttentionKind, str]) -> Iterator[QueueItem]:
+    def _build_items(self, bucket_key: tuple[AttentionKind, str]) -> Iterator[QueueItem]:
         bucket = self._buckets[bucket_key]
         if self._is_group(bucket_key):
             bucket.group()
             relayed_severities = [
                 severity
-                for domain, relay in self._behind
+                for domain, relay in self._causes_by_relay
                 if domain == bucket_key[1] and relay in bucket.members
                 for severity in self._severities_behind(Cause(*bucket_key, relay))
             ]
@@ -408,7 +410,7 @@ class AttentionQueue:
 
 def _resolve_start_ms(cause: Cause, since_ms: int, bucket: _Bucket) -> int:
     """Returns a condition's start time. Kinds without a recorded start time keep the time they were first seen."""
-    member = None if cause.kind.dated else bucket.members.get(cause.subject)
+    member = None if cause.kind.has_start_time else bucket.members.get(cause.subject)
     return since_ms if member is None else min(member.since_ms, since_ms)
 
 
@@ -444,13 +446,13 @@ def _build_group_item(
         if relayed_severities
         else ""
     )
-    title = kind.group.format(count=count, domain=domain)
+    title = kind.group_title.format(count=count, domain=domain)
     return QueueItem(
         *cause,
         Severity(max([bucket.severity, *relayed_severities])),
         since_ms,
         f"{title}, starting at {since}{relay_note}",
-        f"souverixctl {kind.group_step.format(domain=domain)}",
+        f"souverixctl {kind.group_next_step.format(domain=domain)}",
         nodes=count + len(relayed_severities),
         id=item_id(cause),
         title=title,

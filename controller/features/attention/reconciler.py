@@ -31,14 +31,14 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
         super().__init__(replica)
         self._feed = feed
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues all existing marks."""
-        marks = self.state.subjects_everywhere("attention")
+        marks = self.state.subjects_in_all_domains("attention")
         self.queue.scan(lambda: (Key(*mark, ATTENTION_MARK) for mark in marks))
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
-        for key in applied.of(ATTENTION_MARK):
+        for key in applied.keys_for(ATTENTION_MARK):
             self.queue.add(key, RECHECK_S)
 
     async def reconcile(self, key: Key[attention_pb2.AttentionMark]) -> ReconcileResult:
@@ -51,11 +51,11 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
         if not self._feed.is_enabled(kind):
             return None
         is_active = self._feed.queue.is_active(Cause(kind, key.domain, mark.subject))
-        if is_active or not self._feed.has_caught_up or not self.decides(key.domain):
+        if is_active or not self._feed.has_caught_up or not self.has_authority(key.domain):
             return RECHECK_S
-        return partial(self._end, key=key)
+        return partial(self._withdraw, key=key)
 
-    def _end(self, proposal: Proposal, key: Key[attention_pb2.AttentionMark]) -> None:
+    def _withdraw(self, proposal: Proposal, key: Key[attention_pb2.AttentionMark]) -> None:
         mark = key.require(proposal)
         if mark.state in ACTIVE_STATES:
             proposal.write(*key, build_withdrawal(mark), principal=self.principal)

@@ -49,8 +49,8 @@ class NodeScreener:
         self._evaluate_later = evaluate_later
         #: Per-row state: the pending checks, the checks that may have a condition in the queue, and the next recheck
         #: time.
-        self._marked = np.zeros(0, _BITMASK_DTYPE)
-        self._found = np.zeros(0, _BITMASK_DTYPE)
+        self._pending_checks = np.zeros(0, _BITMASK_DTYPE)
+        self._active_checks = np.zeros(0, _BITMASK_DTYPE)
         self._due_ms = np.zeros(0, np.int64)
         #: The earliest recheck time of any row.
         self.next_due_ms = _NOT_DUE
@@ -71,18 +71,18 @@ class NodeScreener:
     def mark_for(self, rows: Rows, checks: Collection[NodeCheck]) -> None:
         """Schedules specific checks for the given rows."""
         self._grow()
-        self._marked[rows] |= sum(map(_BITS.__getitem__, checks))
+        self._pending_checks[rows] |= sum(map(_BITS.__getitem__, checks))
         self._has_new_marks = True
 
-    def note_conditions(self, source: str) -> None:
+    def record_conditions(self, source: str) -> None:
         """Records that a full check found conditions for `source`, so that they can be cleared later.
 
         Sources other than node checks are ignored.
         """
         prefix, _, node_id = source.partition("nodes/")
         bit = _BITS_BY_PREFIX.get(prefix)
-        if bit is not None and (row := self._columns.ids.row_of(node_id)) is not None:
-            self._found[row] |= bit
+        if bit is not None and (row := self._columns.ids.find_row(node_id)) is not None:
+            self._active_checks[row] |= bit
 
     def mark_due(self, now_ms: int) -> None:
         """Schedules all checks for the rows whose recheck time has arrived."""
@@ -95,14 +95,14 @@ class NodeScreener:
     def run(self, context: CheckContext, limit: int) -> None:
         """Runs the pending checks for up to `limit` rows."""
         if self._has_new_marks and not len(self._backlog):
-            self._backlog, self._has_new_marks = np.flatnonzero(self._marked != 0), False
+            self._backlog, self._has_new_marks = np.flatnonzero(self._pending_checks != 0), False
         rows, self._backlog = self._backlog[:limit], self._backlog[limit:]
         # Skip stale rows but keep their pending checks. They are marked again once the read model has updated them.
         rows = rows[self._columns.column("stale", rows) == 0]
         if not len(rows):
             return
-        pending_checks, active_checks = self._marked[rows], self._found[rows]
-        self._marked[rows] = 0
+        pending_checks, active_checks = self._pending_checks[rows], self._active_checks[rows]
+        self._pending_checks[rows] = 0
         batch = NodeBatch(context, self._columns, rows, self._requeue_at)
         present, any_marked = batch.column("present"), int(np.bitwise_or.reduce(pending_checks))
         for check, bit in _BITS.items():
@@ -151,17 +151,17 @@ class NodeScreener:
             strict=True,
         ):
             cause = Cause(members.kind, domains[domain_code], subject)
-            relay = relays[relay_code] if members.names_relay else ""
+            relay = relays[relay_code] if members.includes_relay else ""
             self._queue.put_member(
                 prefix + subject, cause, node_severity, node_since_ms, relay and f"nodes/{relay}"
             )
-        self._found[rows] |= _BITS[check]
+        self._active_checks[rows] |= _BITS[check]
 
     def _clear(self, check: NodeCheck, rows: Rows) -> None:
         if len(rows):
             for source in self._sources(check, rows):
                 self._queue.put(source, ())
-            self._found[rows] &= _ALL_CHECKS ^ _BITS[check]
+            self._active_checks[rows] &= _ALL_CHECKS ^ _BITS[check]
 
     def _sources(self, check: NodeCheck, rows: Rows) -> list[str]:
         prefix = check.source_prefix
@@ -173,7 +173,10 @@ class NodeScreener:
             self.next_due_ms = min(self.next_due_ms, int(times_ms.min()))
 
     def _grow(self) -> None:
-        if (missing := len(self._columns) - len(self._marked)) > 0:
-            padding = (0, max(missing, int(len(self._marked) * GROWTH_FRACTION)))
-            self._marked, self._found = np.pad(self._marked, padding), np.pad(self._found, padding)
+        if (missing := len(self._columns) - len(self._pending_checks)) > 0:
+            padding = (0, max(missing, int(len(self._pending_checks) * GROWTH_FRACTION)))
+            self._pending_checks, self._active_checks = (
+                np.pad(self._pending_checks, padding),
+                np.pad(self._active_checks, padding),
+            )
             self._due_ms = np.pad(self._due_ms, padding, constant_values=_NOT_DUE)

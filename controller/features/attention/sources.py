@@ -42,7 +42,7 @@ _NODE_CHECKS_BY_PREFIX: Final = {
 
 
 class SourceEvaluator:
-    """Lists and evaluates the sources in current or historical state. Call `begin` before each time slice."""
+    """Lists and evaluates the sources in current or historical state. Call `start_slice` before each time slice."""
 
     def __init__(
         self, facts: Facts, history: HistoryReader, limits: AttentionLimits, own_domain: str
@@ -50,9 +50,9 @@ class SourceEvaluator:
         self._context = CheckContext(facts, limits, own_domain, 0)
         self._history = history
         self._trackers: dict[str, Tracker] = {cls.__name__: cls(facts) for cls in _TRACKERS}
-        self.begin(0)
+        self.start_slice(0)
 
-    def begin(self, now_ms: int) -> None:
+    def start_slice(self, now_ms: int) -> None:
         """Starts a time slice at `now_ms`. Policies are cached until the next slice, so the state must not change
         during it.
         """
@@ -72,9 +72,9 @@ class SourceEvaluator:
         """The check context for the current time slice."""
         return self._context
 
-    def touched(self, applied: AppliedCommit) -> Iterator[str]:
+    def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """Yields the non-node sources affected by a commit. Called for every commit, so it must not decode values."""
-        for domain, subject, aspect in applied.except_nodes():
+        for domain, subject, aspect in applied.non_node_keys():
             collection = subject.partition("/")[0]
             for name, subject_check in _SUBJECT_CHECKS.items():
                 if collection == subject_check.collection:
@@ -83,20 +83,20 @@ class SourceEvaluator:
                 if aspect in domain_check.aspects:
                     yield f"{name}/{domain}"
         for name, tracker in self._trackers.items():
-            for source in tracker.touched(applied):
+            for source in tracker.affected_sources(applied):
                 yield f"{name}/{source}"
 
-    def everything(self) -> Iterator[str]:
+    def resource_sources(self) -> Iterator[str]:
         """Yields the sources of all trackers and subject checks."""
         for name, tracker in self._trackers.items():
-            yield from (f"{name}/{source}" for source in tracker.everything())
+            yield from (f"{name}/{source}" for source in tracker.all_sources())
         state = committed_state(self._context.facts)
         for domain in self._domains():
             for name, check in _SUBJECT_CHECKS.items():
                 for subject in state.subjects_of(domain, check.collection):
                     yield f"{name}/{domain}/{subject}"
 
-    def of_authority(self) -> Iterator[str]:
+    def domain_sources(self) -> Iterator[str]:
         """Yields the sources of all domain checks, which must rerun when the domain tree or authority changes."""
         return (f"{name}/{domain}" for domain in self._domains() for name in _DOMAIN_CHECKS)
 
@@ -111,7 +111,7 @@ class SourceEvaluator:
             domain, _, subject = target.partition("/")
             return source, _SUBJECT_CHECKS[name].evaluate(self._context, domain, subject)
         tracker = self._trackers[name]
-        return f"{name}/{tracker.owner_of(target)}", tracker.evaluate(self._context, target)
+        return f"{name}/{tracker.owning_source(target)}", tracker.evaluate(self._context, target)
 
     def _domains(self) -> list[str]:
         return list(get_authority_table(self._context.facts).records)

@@ -80,7 +80,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             check_register(register, f"spec.pinned_registers[{number}]")
         _check_durations(spec)
 
-    def complete(
+    def fill_computed_fields(
         self, resource: attestation_pb2.AttestationPolicy, facts: Facts, subject: str
     ) -> None:
         """Sets the domain's effective policy, which includes inherited rules."""
@@ -144,7 +144,7 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             baseline = accept_measurements(registers, attestation.public_key, policy, old_baseline)
             baseline = replace(baseline, boot_digest=attestation.tpm.boot.digest)
             if regression_ms := attestation.tpm.counter_regression.time.ToMilliseconds():
-                baseline = replace(baseline, step_back_ms=regression_ms)
+                baseline = replace(baseline, counter_regression_ms=regression_ms)
             message = baseline_message(baseline, proposal.wall_ms, request.reason)
             context.write(domain, subject, ATTESTATION_BASELINE, message)
             _write_trigger(context, domain, subject, "measurements were accepted")
@@ -220,7 +220,7 @@ def _attestation_message(
             reply.attestation.reason = "TOO_OLD"
     baseline = facts.winner(Key(domain, subject, ATTESTATION_BASELINE))
     if baseline is not None:
-        reply.baseline.CopyFrom(baseline.body())
+        reply.baseline.CopyFrom(baseline.iter_body())
         reply.baseline_writer = baseline.principal
     trigger = ATTESTATION_TRIGGER.read(facts, domain, subject)
     if trigger is not None:

@@ -59,7 +59,7 @@ class AuditService(ServicePart):
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
-        self._verifications = 0
+        self._running_verifications = 0
 
     async def list_audit_entries(
         self, request: audit_pb2.ListAuditEntriesRequest, caller: Caller
@@ -74,7 +74,7 @@ class AuditService(ServicePart):
         response = audit_pb2.ListAuditEntriesResponse()
         scanned, slice_end_s = 0, time.monotonic() + LIST_SLICE_S
         budget = PageBudget()
-        query = AuditQuery(self._state, request, self._replica.authorizer.sees(caller))
+        query = AuditQuery(self._state, request, self._replica.authorizer.visibility_for(caller))
         last_cursor = cursor_at(int(query.end_ms)) if request.HasField("end_time") else None
         if page.after:
             query.is_name_known |= not page.after.startswith(_NAME_UNKNOWN)
@@ -83,7 +83,9 @@ class AuditService(ServicePart):
             async for cursor, entry in entries:
                 if hlc_to_ms(cursor.stamp) < query.start_ms:
                     break
-                matched_entry = entry if entry is not None and query.selects(entry) else None
+                matched_entry = (
+                    entry if entry is not None and query.matches_ignoring_time(entry) else None
+                )
                 is_full = (
                     len(response.entries) == page.size
                     or scanned == MAX_SCANNED
@@ -92,7 +94,7 @@ class AuditService(ServicePart):
                 )
                 if is_full and scanned and last_cursor is not None:
                     prefix = "" if query.is_name_known else _NAME_UNKNOWN
-                    response.next_page_token = page.token(prefix + last_cursor.text())
+                    response.next_page_token = page.token(prefix + last_cursor.encode())
                     return response
                 if matched_entry is not None:
                     response.entries.append(matched_entry)
@@ -101,7 +103,7 @@ class AuditService(ServicePart):
                 if time.monotonic() >= slice_end_s:
                     await asyncio.sleep(0)
                     slice_end_s = time.monotonic() + LIST_SLICE_S
-        query.check_name()
+        query.require_known_name()
         return response
 
     async def watch_audit_entries(
@@ -112,26 +114,27 @@ class AuditService(ServicePart):
         """
         covers = domain_filter(self._replica, request)
         replica = self._replica
-        query = AuditQuery(self._state, request, replica.authorizer.sees(caller))
-        query.check_name()
+        query = AuditQuery(self._state, request, replica.authorizer.visibility_for(caller))
+        query.require_known_name()
         tokens = ResumeTokens(replica.state, request, replica.log_nonce, (Lane.AUDIT,))
         with replica.changes.subscribe() as subscription:
-            token = tokens.at()
+            token = tokens.safe_token()
             if request.resume_token:
                 applied_offset = fully_applied_offset(replica.state, (Lane.AUDIT,))
                 reader = AuditReader(replica, covers)
-                start_offset = tokens.offset_of(request.resume_token)
-                async with aclosing(reader.since(start_offset)) as entries:
+                start_offset = tokens.decode(request.resume_token)
+                async with aclosing(reader.entries_since(start_offset)) as entries:
                     async for offset, entry in entries:
-                        if entry is None or not query.selects_in_time(entry):
+                        if entry is None or not query.matches(entry):
                             await asyncio.sleep(0)
                         else:
                             yield audit_pb2.WatchAuditEntriesResponse(
-                                changed=entry, resume_token=tokens.of(min(applied_offset, offset))
+                                changed=entry,
+                                resume_token=tokens.encode(min(applied_offset, offset)),
                             )
             yield audit_pb2.WatchAuditEntriesResponse(bookmark=True, resume_token=token)
             async for response in self._follow(covers, tokens, token, subscription):
-                if response.bookmark or query.selects_in_time(response.changed):
+                if response.bookmark or query.matches(response.changed):
                     yield response
 
     async def _follow(
@@ -147,7 +150,7 @@ class AuditService(ServicePart):
         while now() < deadline_s:
             applied = await subscription.next(max(0.0, min(next_bookmark_s, deadline_s) - now()))
             if applied is not None:
-                previous_token, token = token, tokens.at(applied.offset + 1)
+                previous_token, token = token, tokens.safe_token(applied.offset + 1)
                 items = [item for item in applied.audits if covers(item.stream.domain)]
                 for offset_from_last, item in enumerate(items, 1 - len(items)):
                     entry = to_audit_entry(item.stream, item.write.sequence, item.write.event())
@@ -165,7 +168,7 @@ class AuditService(ServicePart):
 
         Raises `ServiceError` if too many verifications are running.
         """
-        if self._verifications >= MAX_VERIFICATIONS:
+        if self._running_verifications >= MAX_VERIFICATIONS:
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "VERIFICATIONS_RUNNING",
@@ -173,12 +176,12 @@ class AuditService(ServicePart):
                 retry_after_ms=10_000,
             )
         covers = domain_filter(self._replica, request)
-        self._verifications += 1
+        self._running_verifications += 1
         try:
             async for response in self._verify(request, covers):
                 yield response
         finally:
-            self._verifications -= 1
+            self._running_verifications -= 1
 
     async def _verify(
         self, request: audit_pb2.VerifyAuditRequest, covers: Callable[[str], bool]
@@ -196,32 +199,32 @@ class AuditService(ServicePart):
             state, replica.signer, replica.verifier, is_wanted, gap_finder
         )
         yield _progress_response(verification)
-        async for _ in self._read(verification):
+        async for _ in self._verify_pages(verification):
             yield _progress_response(verification)
         verdicts = verification.verdicts()
         for verdict in verdicts:
             yield audit_pb2.VerifyAuditResponse(stream=verdict)
-        if verification.log_fault:
+        if verification.log_error:
             # An error in the log itself affects all streams, so report it as a separate verdict.
             log = stream_pb2.StreamId(
                 domain=config.domain, controller=config.id, incarnation=replica.incarnation
             )
             yield audit_pb2.VerifyAuditResponse(
                 stream=audit_pb2.StreamVerdict(
-                    stream=log, events=verification.next_offset, error=verification.log_fault
+                    stream=log, events=verification.next_offset, error=verification.log_error
                 )
             )
         yield audit_pb2.VerifyAuditResponse(
             summary=audit_pb2.VerifySummary(
                 streams=len(verdicts),
                 events=sum(v.events for v in verdicts),
-                corrupt_streams=sum(bool(v.error) for v in verdicts) + bool(verification.log_fault),
+                corrupt_streams=sum(bool(v.error) for v in verdicts) + bool(verification.log_error),
                 incomplete_streams=sum(v.HasField("gap") for v in verdicts),
                 head_hash=(verification.log_hash or b"").hex(),
             )
         )
 
-    async def _read(self, verification: LogVerification) -> AsyncIterator[None]:
+    async def _verify_pages(self, verification: LogVerification) -> AsyncIterator[None]:
         """Feeds the log to the verification and yields after each page.
 
         If a page is corrupt, falls back to reading single commits to locate the damage, and stops at the first
@@ -229,22 +232,22 @@ class AuditService(ServicePart):
         """
         log = self._replica.log
         max_bytes = VERIFY_READ_BYTES
-        while verification.next_offset < verification.end:
+        while verification.next_offset < verification.end_offset:
             try:
                 hash_before = await self._hash_before(verification.next_offset)
                 page = await log.read(verification.next_offset, max_bytes)
             except (LogCorrupt, IndexError) as error:
                 if max_bytes == 1:
-                    verification.record_fault(
+                    verification.record_error(
                         f"failed to read commit {verification.next_offset}: {error}"
                     )
                     return
                 max_bytes = 1
                 continue
-            verification.joins(hash_before)
+            verification.check_stored_hash(hash_before)
             if not page:
-                verification.record_fault(
-                    f"the log ends at offset {verification.next_offset}, but {verification.end} "
+                verification.record_error(
+                    f"the log ends at offset {verification.next_offset}, but {verification.end_offset} "
                     "commits were applied"
                 )
                 return
@@ -252,9 +255,9 @@ class AuditService(ServicePart):
             max_bytes = min(max_bytes * 8, VERIFY_READ_BYTES)
             yield
         try:
-            verification.joins(await self._hash_before(verification.end))
+            verification.check_stored_hash(await self._hash_before(verification.end_offset))
         except (LogCorrupt, IndexError) as error:
-            verification.record_fault(f"failed to read the end of the log: {error}")
+            verification.record_error(f"failed to read the end of the log: {error}")
 
     async def _hash_before(self, offset: int) -> bytes | None:
         """Returns the log hash preceding `offset`, or None if pruning has made it unavailable."""
@@ -267,9 +270,9 @@ class AuditService(ServicePart):
 async def _verify_page(verification: LogVerification, page: list[tuple[int, bytes]]) -> None:
     slice_end_s = time.monotonic() + VERIFY_SLICE_S
     for offset, data in page:
-        if offset >= verification.end:
+        if offset >= verification.end_offset:
             return
-        for _ in verification.take(offset, data):
+        for _ in verification.verify_commit(offset, data):
             if time.monotonic() >= slice_end_s:
                 await asyncio.sleep(0)
                 slice_end_s = time.monotonic() + VERIFY_SLICE_S
@@ -278,6 +281,6 @@ async def _verify_page(verification: LogVerification, page: list[tuple[int, byte
 def _progress_response(verification: LogVerification) -> audit_pb2.VerifyAuditResponse:
     return audit_pb2.VerifyAuditResponse(
         progress=audit_pb2.VerifyProgress(
-            commits_read=verification.next_offset, commits_total=verification.end
+            commits_read=verification.next_offset, commits_total=verification.end_offset
         )
     )

@@ -44,25 +44,25 @@ class AuditQuery:
         self.end_ms = math.inf if end_ms is None else end_ms
         if self.end_ms <= self.start_ms:
             raise InvalidField("end_time", "must be after start_time")
-        self._asked = requested_name = canonical_name(request.resource)
+        self._requested_name = requested_name = canonical_name(request.resource)
         self._id = requested_name.rpartition("/")[2]
         #: The existing and deleted resources that match the requested name.
-        self._known = {
+        self._matching_resources = {
             audit_resource_name(domain, subject)
             for subject in (f"{collection}/{self._id}" for collection in _COLLECTIONS)
             for domain in filter(can_read_domain, state.domains_of_subject.get(subject, ()))
             if matches_resource_name(f"domains/{domain}/{subject}", requested_name)
         }
         #: Whether the requested name has matched a resource or an entry so far. Always true without a resource filter.
-        self.is_name_known = bool(self._known) or not requested_name
+        self.is_name_known = bool(self._matching_resources) or not requested_name
 
-    def selects(self, entry: audit_pb2.AuditEntry) -> bool:
+    def matches_ignoring_time(self, entry: audit_pb2.AuditEntry) -> bool:
         """Returns whether an entry matches all filters except the time range.
 
         A matching batch entry is trimmed in place to the changes that concern the requested resource.
         """
         request, record = self._request, entry.record
-        if self._asked and not self._is_about(entry):
+        if self._requested_name and not self._matches_resource(entry):
             return False
         self.is_name_known = True
         verbs = (record.verb, record.verb.replace(".", " ").replace("_", " "))
@@ -73,34 +73,42 @@ class AuditQuery:
             and request.outcome in (audit_pb2.AUDIT_OUTCOME_UNSPECIFIED, record.outcome)
         )
 
-    def selects_in_time(self, entry: audit_pb2.AuditEntry) -> bool:
+    def matches(self, entry: audit_pb2.AuditEntry) -> bool:
         """Returns whether an entry matches all filters, including the time range."""
-        return self.start_ms <= entry.time.ToMilliseconds() < self.end_ms and self.selects(entry)
+        return (
+            self.start_ms <= entry.time.ToMilliseconds() < self.end_ms
+            and self.matches_ignoring_time(entry)
+        )
 
-    def check_name(self) -> None:
+    def require_known_name(self) -> None:
         """Raises `NotFound` if the requested name has matched neither a resource nor an entry."""
         if not self.is_name_known:
             raise NotFound(
-                f"no resource or audit entry visible to you matches {self._asked[:200]!r}; specify "
+                f"no resource or audit entry visible to you matches {self._requested_name[:200]!r}; specify "
                 "the name as ID, DOMAIN/ID or KIND/DOMAIN/ID",
                 field="resource",
             )
 
-    def _is_asked(self, name: str) -> bool:
-        return name in self._known or matches_resource_name(name, self._asked)
+    def _matches_name(self, name: str) -> bool:
+        return name in self._matching_resources or matches_resource_name(name, self._requested_name)
 
-    def _is_about(self, entry: audit_pb2.AuditEntry) -> bool:
+    def _matches_resource(self, entry: audit_pb2.AuditEntry) -> bool:
         record = entry.record
-        if self._is_asked(record.resource):
+        if self._matches_name(record.resource):
             return True
-        if record.resource.startswith("commands/") and f"nodes/{self._id}" in self._known:
+        if (
+            record.resource.startswith("commands/")
+            and f"nodes/{self._id}" in self._matching_resources
+        ):
             return any(
                 self._id in command.nodes
                 for domain in self._state.domains_of_subject[f"nodes/{self._id}"]
                 if self._state.authority.is_within(domain, entry.domain)
                 and (command := COMMAND.read(self._state, domain, record.resource))
             )
-        matching_changes = [change for change in record.changes if self._is_asked(change.resource)]
+        matching_changes = [
+            change for change in record.changes if self._matches_name(change.resource)
+        ]
         if matching_changes:
             record.ClearField("changes")
             record.changes.extend(matching_changes)

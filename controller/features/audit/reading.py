@@ -34,11 +34,11 @@ class AuditCursor(NamedTuple):
     sequence: int
 
     @property
-    def rank(self) -> tuple[int, StreamId, int]:
+    def sort_key(self) -> tuple[int, StreamId, int]:
         """Sort key, newest first."""
         return -self.stamp, self.stream, -self.sequence
 
-    def text(self) -> str:
+    def encode(self) -> str:
         """Encodes the cursor for a page token."""
         origin = self.stream.origin
         return (
@@ -98,7 +98,7 @@ class AuditReader:
             for stream, stream_state in replica.state.streams.items()
             if stream.lane is Lane.AUDIT and covers(stream.domain)
         }
-        self._newest = reversed(list(replica.state.audits))
+        self._recent_entries = reversed(list(replica.state.audits))
         self._raw_events: dict[tuple[StreamId, int], bytes] = {}
         self._commit: event_pb2.Commit | None = None
 
@@ -111,11 +111,11 @@ class AuditReader:
         """
         runs: list[tuple[int, StreamId, int]] = []
         for stream, stream_state in self._streams.items():
-            run = stream_state.index.run_of(stream_state.applied)
+            run = stream_state.index.find_run(stream_state.applied)
             if after is not None:
-                run = min(run, stream_state.index.run_made_after(after.stamp))
+                run = min(run, stream_state.index.first_run_after(after.stamp))
             if stream_state.applied:
-                runs.append((-stream_state.index.made_by(run), stream, run))
+                runs.append((-stream_state.index.run_timestamp(run), stream, run))
         heapq.heapify(runs)
         entries: list[tuple[tuple[int, StreamId, int], AuditCursor, OptionalEntry]] = []
         while runs or entries:
@@ -125,13 +125,13 @@ class AuditReader:
                 continue
             _, stream, run = heapq.heappop(runs)
             if run:
-                previous_run_time = self._streams[stream].index.made_by(run - 1)
+                previous_run_time = self._streams[stream].index.run_timestamp(run - 1)
                 heapq.heappush(runs, (-previous_run_time, stream, run - 1))
-            async for cursor, entry in self._run(stream, run):
-                if after is None or cursor.rank > after.rank:
-                    heapq.heappush(entries, (cursor.rank, cursor, entry))
+            async for cursor, entry in self._read_run(stream, run):
+                if after is None or cursor.sort_key > after.sort_key:
+                    heapq.heappush(entries, (cursor.sort_key, cursor, entry))
 
-    async def since(self, offset: int) -> AsyncGenerator[tuple[int, OptionalEntry], None]:
+    async def entries_since(self, offset: int) -> AsyncGenerator[tuple[int, OptionalEntry], None]:
         """Yields (commit offset, entry) for each applied entry received at or after `offset`, in log order."""
         for commit_offset, stream, sequence in heapq.merge(
             *(
@@ -139,38 +139,41 @@ class AuditReader:
                 for stream, stream_state in self._streams.items()
             )
         ):
-            _, entry = await self._entry(stream, sequence)
+            _, entry = await self._read_entry(stream, sequence)
             yield commit_offset, entry
 
-    async def _run(
+    async def _read_run(
         self, stream: StreamId, run: int
     ) -> AsyncGenerator[tuple[AuditCursor, OptionalEntry], None]:
         """Yields the applied entries in one event run."""
         stream_state = self._streams[stream]
-        first = stream_state.index.last_of(run - 1) + 1 if run else 1
+        first = stream_state.index.last_sequence(run - 1) + 1 if run else 1
         for sequence in range(
-            first, min(stream_state.index.last_of(run), stream_state.applied) + 1
+            first, min(stream_state.index.last_sequence(run), stream_state.applied) + 1
         ):
-            stamp, entry = await self._entry(stream, sequence)
-            yield AuditCursor(stream_state.index.made_at(run, stamp), stream, sequence), entry
+            stamp, entry = await self._read_entry(stream, sequence)
+            yield (
+                AuditCursor(stream_state.index.clamp_timestamp(run, stamp), stream, sequence),
+                entry,
+            )
 
-    async def _entry(self, stream: StreamId, sequence: int) -> tuple[int, OptionalEntry]:
+    async def _read_entry(self, stream: StreamId, sequence: int) -> tuple[int, OptionalEntry]:
         """Loads an event and returns its HLC timestamp and audit entry."""
-        raw = self._cached(stream, sequence) or await self._from_log(stream, sequence)
+        raw = self._find_cached(stream, sequence) or await self._read_from_log(stream, sequence)
         event = event_pb2.Event.FromString(raw)
         is_audit_event = event.WhichOneof("body") == "audit"
         return event.stamp, to_audit_entry(stream, sequence, event) if is_audit_event else None
 
-    def _cached(self, stream: StreamId, sequence: int) -> bytes | None:
+    def _find_cached(self, stream: StreamId, sequence: int) -> bytes | None:
         while (stream, sequence) not in self._raw_events:
-            item = next(self._newest, None)
+            item = next(self._recent_entries, None)
             if item is None:
                 return None
             self._raw_events[item.stream, item.sequence] = item.raw
         return self._raw_events[stream, sequence]
 
-    async def _from_log(self, stream: StreamId, sequence: int) -> bytes:
-        offset = self._streams[stream].index.offset_holding(sequence)
+    async def _read_from_log(self, stream: StreamId, sequence: int) -> bytes:
+        offset = self._streams[stream].index.require_offset(sequence)
         if self._commit is None or self._commit.offset != offset:
             self._commit = (await self._replica.read_commits(offset, 1))[0]
             self.commits_read += 1
@@ -186,8 +189,8 @@ def _received_since(
 ) -> Iterator[tuple[int, StreamId, int]]:
     """Yields (commit offset, stream, sequence) for a stream's applied events received at or after `offset`."""
     sequences = range(1, stream_state.applied + 1)
-    first = bisect_left(sequences, offset, key=stream_state.index.offset_holding)
+    first = bisect_left(sequences, offset, key=stream_state.index.require_offset)
     return (
-        (stream_state.index.offset_holding(sequence), stream, sequence)
+        (stream_state.index.require_offset(sequence), stream, sequence)
         for sequence in sequences[first:]
     )

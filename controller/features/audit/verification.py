@@ -37,7 +37,7 @@ class _StreamCheck:
     seals: int = 0
     error: str = ""
 
-    def record_fault(self, error: str) -> None:
+    def record_error(self, error: str) -> None:
         """Records an error unless the stream already has one."""
         self.error = self.error or error
 
@@ -53,11 +53,11 @@ class LogVerification:
         is_wanted: Callable[[StreamId], bool],
         gap_finder: AuditGapFinder,
     ) -> None:
-        self.end = state.next_offset
+        self.end_offset = state.next_offset
         self.next_offset = 0
         #: The running hash of the commits read so far, or None if the last commit has been pruned.
         self.log_hash: bytes | None = EMPTY_HASH
-        self.log_fault = ""
+        self.log_error = ""
         self._state = state
         self._signer = signer
         self._verifier = verifier
@@ -71,22 +71,22 @@ class LogVerification:
             if is_wanted(stream)
         }
 
-    def joins(self, hash_before: bytes | None) -> None:
+    def check_stored_hash(self, hash_before: bytes | None) -> None:
         """Compares the running hash with the hash stored before the next commit, if both are known."""
         if self.log_hash is None or hash_before is None:
             self.log_hash = hash_before
         elif hash_before != self.log_hash:
-            self.record_fault(
+            self.record_error(
                 f"the hash stored before offset {self.next_offset} does not match the preceding "
                 "commits; a commit was modified"
             )
             self.log_hash = hash_before
 
-    def record_fault(self, error: str) -> None:
+    def record_error(self, error: str) -> None:
         """Records an error in the log itself. Only the first error is retained."""
-        self.log_fault = self.log_fault or error
+        self.log_error = self.log_error or error
 
-    def take(self, offset: int, data: bytes) -> Iterator[None]:
+    def verify_commit(self, offset: int, data: bytes) -> Iterator[None]:
         """Verifies the next commit. Yields after each event run so that the caller can let other tasks run."""
         if self.log_hash is not None:
             self.log_hash = hash_after(self.log_hash, data)
@@ -94,19 +94,19 @@ class LogVerification:
         try:
             commit = event_pb2.Commit.FromString(data)
         except DecodeError:
-            self.record_fault(f"commit {offset} cannot be decoded")
+            self.record_error(f"commit {offset} cannot be decoded")
             return
         if not commit.commit_id:
             self.log_hash = None
         if commit.offset != offset:
-            self.record_fault(
+            self.record_error(
                 f"the commit at offset {offset} claims to be at offset {commit.offset}"
             )
         for run in self._state.validity.truncations.filter_commit(commit).runs:
             try:
                 stream = stream_from_message(run.stream)
             except InvalidWrite as error:
-                self.record_fault(
+                self.record_error(
                     f"commit {offset} contains events with an invalid stream ID: {error}"
                 )
                 continue
@@ -115,7 +115,7 @@ class LogVerification:
             if check is not None:
                 self._check_run(stream, check, run, offset)
             elif self._is_wanted(stream):
-                self.record_fault(
+                self.record_error(
                     f"commit {offset} contains events from an unknown stream: {_format_stream(stream)}"
                 )
             yield
@@ -129,11 +129,11 @@ class LogVerification:
         results = []
         for stream, check in sorted(self._checks.items()):
             if check.sequence < check.received:
-                check.record_fault(
+                check.record_error(
                     f"events {check.sequence + 1} to {check.received} could not be read from the log"
                 )
             elif check.chain_hash != check.final_hash:
-                check.record_fault(
+                check.record_error(
                     "the stored events differ from the events that this controller received"
                 )
             results.append(
@@ -155,18 +155,18 @@ class LogVerification:
         last_sequence = run.first_sequence + len(run.events) - 1
         location = f"events {run.first_sequence} to {last_sequence} (commit {offset})"
         if run.first_sequence != check.sequence + 1:
-            check.record_fault(
+            check.record_error(
                 f"{location} follow event {check.sequence}: sequence numbers are not contiguous"
             )
         if run.seal.sequence != last_sequence:
-            check.record_fault(f"{location}: the signature is for event {run.seal.sequence}")
+            check.record_error(f"{location}: the signature is for event {run.seal.sequence}")
         if not matches_seal(check.chain_hash, run):
-            check.record_fault(
+            check.record_error(
                 f"{location}: the chain hash does not match the signed hash; an event was modified"
             )
-        seal_error = self._seal_fault(stream, run.seal)
+        seal_error = self._find_seal_error(stream, run.seal)
         if seal_error:
-            check.record_fault(f"{location}: {seal_error}")
+            check.record_error(f"{location}: {seal_error}")
         # Continue from the signed hash, so that one changed event does not make all later runs fail.
         check.chain_hash = run.seal.chain_hash
         check.sequence = last_sequence
@@ -175,7 +175,7 @@ class LogVerification:
         check.removed_events += removed_count
         check.seals += 1
 
-    def _seal_fault(self, stream: StreamId, seal: event_pb2.Seal) -> str:
+    def _find_seal_error(self, stream: StreamId, seal: event_pb2.Seal) -> str:
         controller = stream.origin.controller
         key = self._state.keys.public_key(controller, seal.key_id)
         if controller == self._state.controller and seal.key_id == self._signer.key_id:

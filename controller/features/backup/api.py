@@ -34,7 +34,7 @@ class BackupMethods(ServicePart):
         super().__init__(replica)
         self._new_backup = new_backup
         #: Allows only one export at a time, because an export reads the entire log.
-        self._making = asyncio.Lock()
+        self._export_lock = asyncio.Lock()
 
     async def export_backup(
         self, request: backup_pb2.ExportBackupRequest, caller: Caller
@@ -55,17 +55,17 @@ class BackupMethods(ServicePart):
             raise InvalidField(
                 "recipient_public_key", f"must be a {X25519_BYTES}-byte X25519 public key"
             )
-        if self._making.locked():
+        if self._export_lock.locked():
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "BACKUP_BUSY",
                 "another backup of this controller is being exported; retry when it has finished",
                 retry_after_ms=5_000,
             )
-        async with self._making:
+        async with self._export_lock:
             try:
                 backup = self._new_backup(recipient, with_payloads=not request.without_payloads)
-                manifest = await backup.begin()
+                manifest = await backup.prepare()
                 await audit_or_log(
                     self._replica,
                     caller,
@@ -76,7 +76,7 @@ class BackupMethods(ServicePart):
                 )
                 yield backup_pb2.ExportBackupResponse(backup=manifest)
                 hasher = hashlib.sha256()
-                async with aclosing(backup.pieces()) as chunks:
+                async with aclosing(backup.chunks()) as chunks:
                     async for chunk in chunks:
                         hasher.update(chunk)
                         for offset in range(0, len(chunk), DATA_BYTES):

@@ -36,7 +36,7 @@ class UnsavedChanges:
         self._changed = asyncio.Event()
 
     @contextmanager
-    def following(self) -> Iterator[None]:
+    def track(self) -> Iterator[None]:
         """Records new changes for the duration of the `with` block."""
         with (
             self._replica.changes.listen(self._on_commit),
@@ -49,10 +49,10 @@ class UnsavedChanges:
         for changed_ms in self._change_times_ms():
             if changed_ms >= backup_s * 1000:
                 age_s = max(0.0, time.time() - changed_ms / 1000)
-                self._add(time.monotonic() - age_s)
+                self._record_change(time.monotonic() - age_s)
             await asyncio.sleep(0)
 
-    async def oldest(self) -> float:
+    async def wait_for_change(self) -> float:
         """Waits until there are unsaved changes, and returns the time of the oldest, in monotonic seconds."""
         while self._since_s is None:
             self._changed.clear()
@@ -69,7 +69,7 @@ class UnsavedChanges:
             yield
         except Exception:
             if since_s is not None:
-                self._add(since_s)
+                self._record_change(since_s)
             raise
 
     def _change_times_ms(self) -> Iterator[int]:
@@ -77,25 +77,25 @@ class UnsavedChanges:
         if self._backups_have_keys:
             yield self._replica.keys.store.shared.version
         for aspect, collection in MEMBERSHIP_ASPECTS.items():
-            for domain, subject in list(state.subjects_everywhere(collection)):
+            for domain, subject in list(state.subjects_in_all_domains(collection)):
                 if state.authority.is_within(domain, self._domain):
                     for write in state.siblings(Key(domain, subject, aspect)):
                         stream = state.streams[StreamId(domain, write.origin, aspect.lane)]
-                        yield stream.index.time_ms_of(write.sequence) or 0
+                        yield stream.index.commit_time_ms(write.sequence) or 0
 
     @property
     def _backups_have_keys(self) -> bool:
         return bool(self._replica.config.backup.encrypt_to)
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        for key in applied.of(*MEMBERSHIP_ASPECTS):
+        for key in applied.keys_for(*MEMBERSHIP_ASPECTS):
             if self._replica.state.authority.is_within(key.domain, self._domain):
-                self._add(time.monotonic())
+                self._record_change(time.monotonic())
 
     def _on_new_keys(self) -> None:
         if self._backups_have_keys:
-            self._add(time.monotonic())
+            self._record_change(time.monotonic())
 
-    def _add(self, changed_s: float) -> None:
+    def _record_change(self, changed_s: float) -> None:
         self._since_s = changed_s if self._since_s is None else min(self._since_s, changed_s)
         self._changed.set()

@@ -56,7 +56,7 @@ class BackupSources:
 
 
 class BackupBuilder:
-    """Builds one backup. Call `begin` to get the manifest, then iterate over `pieces` to get the file's contents.
+    """Builds one backup. Call `prepare` to get the manifest, then iterate over `chunks` to get the file's contents.
 
     If `replica_files` is given, the backup is for a joining replica, and includes those files and the controller's
     secrets.
@@ -87,7 +87,7 @@ class BackupBuilder:
         self._payloads: dict[str, int] = {}
         self._writer: BackupWriter | None = None
 
-    async def begin(self) -> Backup:
+    async def prepare(self) -> Backup:
         """Selects the backup's contents and returns its manifest. Raises `LogError` or `OSError` if a read fails."""
         sources, replica = self._sources, self._sources.replica
         identity = replica.config.controller
@@ -106,7 +106,7 @@ class BackupBuilder:
         await replica.keys.fetch()  # A standby may not have the keys for the latest commits yet.
         backup.omissions.extend(await asyncio.to_thread(self._read_files))
         self._digests = await asyncio.to_thread(sources.blobs.digests)
-        payload_digests = await run_disk_io(sources.payloads.kept)
+        payload_digests = await run_disk_io(sources.payloads.list_retained)
         if self._with_payloads:
             self._payloads = payload_digests
         elif payload_digests:
@@ -125,12 +125,12 @@ class BackupBuilder:
         self._writer = BackupWriter(backup)
         return backup
 
-    async def pieces(self) -> AsyncGenerator[bytes, None]:
+    async def chunks(self) -> AsyncGenerator[bytes, None]:
         """Yields the backup file in chunks, encrypted if there is a recipient.
 
         The work is throttled so that the controller stays responsive. Raises `LogError` or `OSError` if a read fails.
         """
-        async with aclosing(self._archive()) as chunks:
+        async with aclosing(self._archive_chunks()) as chunks:
             if self._recipient is None or self.key is None:
                 async for chunk in chunks:
                     yield chunk
@@ -143,37 +143,39 @@ class BackupBuilder:
                         await asyncio.sleep(0)
                 yield stream.update(b"")
 
-    async def _archive(self) -> AsyncGenerator[bytes, None]:
+    async def _archive_chunks(self) -> AsyncGenerator[bytes, None]:
         writer, sources = self.writer, self._sources
-        yield writer.begin()
+        yield writer.start()
         for setting, data in self._files.items():
-            yield writer.member(f"{FILES}{setting}", data)
+            yield writer.encode_member(f"{FILES}{setting}", data)
         head = Head(0, EMPTY_HASH, self._head.nonce)
         while head.next_offset < self._head.next_offset:
             start_s = time.monotonic()
-            segment, data = await self._segment(head)
-            encoded = await asyncio.to_thread(writer.member, f"{LOG}{file_name(segment)}", data)
+            segment, data = await self._read_next_segment(head)
+            encoded = await asyncio.to_thread(
+                writer.encode_member, f"{LOG}{file_name(segment)}", data
+            )
             # Sleep for as long as the work took, so that the backup uses at most half of the CPU and disk time.
             await asyncio.sleep(time.monotonic() - start_s)
             yield encoded
             head = Head(segment.end, segment.hash_after, head.nonce)
         if head != self._head:
             raise LogCorrupt(f"log hash mismatch at offset {head.next_offset}")
-        yield writer.member(OWNERS, await sources.blobs.owners.dump())
+        yield writer.encode_member(OWNERS, await sources.blobs.owners.dump())
         for digest in self._digests:
             # Skip corrupt blobs. The controller treats them as missing and requests them again.
             with suppress(ChunkMissing):
                 data = await sources.blobs.get(digest)
-                yield writer.member(f"{BLOBS}{digest.removeprefix('sha256:')}", data)
+                yield writer.encode_member(f"{BLOBS}{digest.removeprefix('sha256:')}", data)
         for digest, size_bytes in self._payloads.items():
-            async with aclosing(self._payload(digest, size_bytes)) as chunks:
+            async with aclosing(self._payload_chunks(digest, size_bytes)) as chunks:
                 async for chunk in chunks:
                     yield chunk
         yield writer.finish()
 
     @property
     def writer(self) -> BackupWriter:
-        """The archive writer. Raises `RuntimeError` if `begin` has not been called."""
+        """The archive writer. Raises `RuntimeError` if `prepare` has not been called."""
         if self._writer is None:
             raise RuntimeError("the backup has not been prepared")
         return self._writer
@@ -199,21 +201,23 @@ class BackupBuilder:
                 self._files[setting] = read_bounded(path, MAX_FILE_BYTES)
         return omissions
 
-    async def _segment(self, head: Head) -> tuple[Segment, bytes]:
+    async def _read_next_segment(self, head: Head) -> tuple[Segment, bytes]:
         """Returns the log segment that follows `head` and its encoded form, reusing an archive file if possible.
 
         If old events are pruned during the backup, the segment may start before `head`. It then supersedes the earlier
         segments that it overlaps.
         """
         log, end = self._log, self._head.next_offset
-        archived = await log.file_at(head.next_offset) if isinstance(log, ArchivedLog) else None
+        archived = (
+            await log.read_segment_file(head.next_offset) if isinstance(log, ArchivedLog) else None
+        )
         if archived is not None and archived[0].end <= end:
             return archived
         commits, _ = await read_segment_commits(log, head.next_offset, end)
         segment = build_segment(head.nonce, head.hash, commits)
         return segment, await asyncio.to_thread(encode_segment, segment, commits)
 
-    async def _payload(self, digest: str, size_bytes: int) -> AsyncGenerator[bytes, None]:
+    async def _payload_chunks(self, digest: str, size_bytes: int) -> AsyncGenerator[bytes, None]:
         """Yields a payload as an archive member. Skips payloads that are corrupt or have been deleted."""
         try:
             file = await run_disk_io(self._sources.payloads.open, digest)
@@ -223,7 +227,7 @@ class BackupBuilder:
             if await run_disk_io(_compute_file_digest, file) != digest:
                 _log.error("skipping a corrupt payload in the backup", extra={"digest": digest})
                 return
-            yield self.writer.begin_member(
+            yield self.writer.start_member(
                 f"{PAYLOADS}{digest.removeprefix('sha256:')}", size_bytes
             )
             while data := await run_disk_io(file.read, CHUNK_BYTES):

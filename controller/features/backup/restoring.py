@@ -61,9 +61,9 @@ class RestoreResult:
     #: Number of commits in the log that are newer than the backup. Nonzero only if the log already existed.
     later_commits: int = 0
     #: Referenced files that already existed and were left unchanged.
-    kept: list[ReferencedFile] = field(default_factory=list)
+    existing_files: list[ReferencedFile] = field(default_factory=list)
     #: Referenced files that are neither on disk nor in the backup.
-    missing: list[ReferencedFile] = field(default_factory=list)
+    missing_files: list[ReferencedFile] = field(default_factory=list)
 
 
 def verify_backup(reader: BackupReader, progress: Progress) -> bytes | None:
@@ -72,7 +72,7 @@ def verify_backup(reader: BackupReader, progress: Progress) -> bytes | None:
     for member in reader.members():
         if member.name == CONFIGURATION:
             configuration = member.content(MAX_FILE_BYTES)
-        for chunk in member.pieces:
+        for chunk in member.chunks:
             progress(len(chunk))
     return configuration
 
@@ -176,21 +176,21 @@ class _BackupExtractor:
         self._blobs = BlobStore(config.blob_directory)
         self._payloads = PayloadStore(data_dir / "payloads", 0)
         self._files_by_setting = {file.setting: file for file in files}
-        self._restored = RestoreResult()
+        self._result = RestoreResult()
 
     async def run(self, reader: BackupReader, progress: Progress) -> RestoreResult:
         for member in reader.members():
-            await self._put(member)
+            await self._extract(member)
             progress(member.size)
         omitted = {omission.subject for omission in reader.manifest.omissions}
-        self._restored.missing = [
+        self._result.missing_files = [
             file
             for file in self._files_by_setting.values()
             if not file.path.exists() and (not file.is_optional or file.setting in omitted)
         ]
-        return self._restored
+        return self._result
 
-    async def _put(self, member: BackupMember) -> None:
+    async def _extract(self, member: BackupMember) -> None:
         name = member.name
         if name.startswith(LOG):
             await asyncio.to_thread(self._archive.add, member.content(MAX_SEGMENT_BYTES))
@@ -208,17 +208,17 @@ class _BackupExtractor:
 
     def _put_payload(self, digest: str, member: BackupMember) -> None:
         stored_payload = self._payloads.stat(digest)
-        if stored_payload is not None and stored_payload.place != PARTIAL:
+        if stored_payload is not None and stored_payload.area != PARTIAL:
             return
         self._payloads.delete(digest)
-        with closing(self._payloads.draft(digest)) as draft:
-            for chunk in member.pieces:
+        with closing(self._payloads.open_partial(digest)) as draft:
+            for chunk in member.chunks:
                 draft.append(chunk, member.size)
             self._payloads.finish(draft, RETAINED)
 
     def _put_file(self, destination: ReferencedFile, data: bytes) -> None:
         if destination.path.exists():
-            self._restored.kept.append(destination)
+            self._result.existing_files.append(destination)
             return
         destination.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         write_durably(destination.path, data, private=destination.is_secret, replace=False)

@@ -71,7 +71,7 @@ class _BackupSeries:
 
     #: Appended to the timestamp in file names.
     tag: str
-    kept: int
+    retention_count: int
     #: Free space required to create a backup, as a multiple of its size.
     space_factor: int
     #: Earliest next attempt, in monotonic seconds.
@@ -111,13 +111,15 @@ class BackupSchedule:
 
     async def run(self) -> None:
         """Creates backups until cancelled, resuming the schedule from the existing backup files."""
-        await self._replica.replayed()
-        with self._changes.following():
+        await self._replica.wait_until_replayed()
+        with self._changes.track():
             all_series = (self._scheduled, self._on_change)
-            times_s = [await asyncio.to_thread(self._newest, series) for series in all_series]
+            times_s = [
+                await asyncio.to_thread(self._latest_backup_time_s, series) for series in all_series
+            ]
             await self._changes.load(max(time_s or 0.0 for time_s in times_s))
             while True:
-                newest_s = await asyncio.to_thread(self._newest, self._scheduled)
+                newest_s = await asyncio.to_thread(self._latest_backup_time_s, self._scheduled)
                 problem = self._scheduled.problem or self._on_change.problem
                 self.status = BackupSignal(newest_s, self._interval_s, problem)
                 await self._attempt(await self._wait_until_due(newest_s))
@@ -128,7 +130,7 @@ class BackupSchedule:
         scheduled_s = max(time.monotonic() + wait_s, self._scheduled.not_before_s)
         with suppress(TimeoutError):
             async with asyncio.timeout(scheduled_s - time.monotonic()):
-                changed_s = await self._changes.oldest()
+                changed_s = await self._changes.wait_for_change()
                 due_s = max(changed_s + CHANGE_DELAY_S, self._on_change.not_before_s)
                 await asyncio.sleep(due_s - time.monotonic())
                 if time.monotonic() < scheduled_s:
@@ -140,7 +142,7 @@ class BackupSchedule:
         start_s = time.monotonic()
         try:
             with self._changes.saving():
-                await self._make(series)
+                await self._create_backup(series)
         except (BackupFailed, LogError, TrustError, OSError) as error:
             series.problem = str(error)
             _log.error("scheduled backup failed", extra={"error": series.problem})
@@ -155,20 +157,20 @@ class BackupSchedule:
         retry_s = time.monotonic() + min(self._interval_s, RETRY_S)
         series.not_before_s = self._on_change.not_before_s = retry_s
 
-    async def _make(self, series: _BackupSeries) -> None:
+    async def _create_backup(self, series: _BackupSeries) -> None:
         """Creates a backup, runs its test restore, and prunes old backups."""
         start_s = time.monotonic()
         await asyncio.to_thread(self._clear_scratch)
         try:
             backup = self._new_backup()
-            manifest = await backup.begin()
+            manifest = await backup.prepare()
             # Prune first, in case `backup.keep` has been lowered.
             await asyncio.to_thread(self._delete_oldest, series)
             self._check_disk_space(series.space_factor * manifest.estimated_bytes)
             path = self._directory / file_name(manifest, series.tag)
             await self._write(backup, self._scratch / path.name)
             untested_path = await asyncio.to_thread(self._put_untested, series, path.name)
-            await self._restore_on_trial(untested_path, backup.key)
+            await self._run_test_restore(untested_path, backup.key)
             size_bytes = await asyncio.to_thread(self._put_tested, series, untested_path, path)
         finally:
             await asyncio.to_thread(shutil.rmtree, self._scratch, ignore_errors=True)
@@ -188,7 +190,7 @@ class BackupSchedule:
 
     def _put_untested(self, series: _BackupSeries, name: str) -> Path:
         """Moves a finished backup out of the scratch directory, replacing earlier untested backups."""
-        for old_path in self._files(series, UNTESTED_SUFFIX):
+        for old_path in self._list_files(series, UNTESTED_SUFFIX):
             old_path.unlink()
         return (self._scratch / name).rename(self._directory / f"{name}{UNTESTED_SUFFIX}")
 
@@ -197,7 +199,7 @@ class BackupSchedule:
         untested.rename(path)
         self._delete_oldest(series)
         if series is self._scheduled:
-            for superseded in self._files(self._on_change):
+            for superseded in self._list_files(self._on_change):
                 superseded.unlink()
         sync_directory(self._directory)
         return path.stat().st_size
@@ -208,9 +210,9 @@ class BackupSchedule:
         """
         current_stem = self._prefix + utc_now().strftime(TIME_FORMAT) + series.tag
         backups = sorted(
-            self._tested(series), key=lambda path: path.name.partition(".")[0] <= current_stem
+            self._list_tested(series), key=lambda path: path.name.partition(".")[0] <= current_stem
         )
-        for old_path in backups[: -series.kept]:
+        for old_path in backups[: -series.retention_count]:
             old_path.unlink()
 
     def _check_disk_space(self, size_bytes: int) -> None:
@@ -228,13 +230,13 @@ class BackupSchedule:
     async def _write(self, backup: BackupBuilder, path: Path) -> None:
         await asyncio.to_thread(path.touch, 0o600)
         with await open_in_thread(path, "wb") as file:
-            async with aclosing(backup.pieces()) as chunks:
+            async with aclosing(backup.chunks()) as chunks:
                 async for chunk in chunks:
                     await asyncio.to_thread(file.write, chunk)
             file.flush()
             await asyncio.to_thread(os.fsync, file.fileno())
 
-    async def _restore_on_trial(self, path: Path, key: EncryptionKey | None) -> None:
+    async def _run_test_restore(self, path: Path, key: EncryptionKey | None) -> None:
         """Runs `souverix-controller restore-drill` in a subprocess, passing the backup's single-use key on stdin."""
         arguments = ["restore-drill", str(path), "--in", str(self._scratch)]
         if key is not None:
@@ -245,26 +247,26 @@ class BackupSchedule:
         except ChildFailed as error:
             raise BackupFailed(f"{path} cannot be restored: {error}") from error
 
-    def _files(self, series: _BackupSeries, suffix: str = "") -> list[Path]:
+    def _list_files(self, series: _BackupSeries, suffix: str = "") -> list[Path]:
         """Lists the files in a series. The pattern excludes other replicas' backups, even if their IDs share a
         prefix.
         """
         pattern = f"{self._prefix}????????T??????Z{series.tag}.tar*{suffix}"
         return list(self._directory.glob(pattern))
 
-    def _tested(self, series: _BackupSeries) -> list[Path]:
+    def _list_tested(self, series: _BackupSeries) -> list[Path]:
         """Lists the backups that passed their test restore, oldest first."""
-        paths = self._files(series)
+        paths = self._list_files(series)
         return sorted(
             path for path in paths if path.name.endswith((PLAIN_SUFFIX, ENCRYPTED_SUFFIX))
         )
 
-    def _newest(self, series: _BackupSeries) -> float | None:
+    def _latest_backup_time_s(self, series: _BackupSeries) -> float | None:
         """Returns the start time of the latest tested backup, in seconds since the epoch. Ignores
         future-dated files.
         """
         now_s = utc_now().timestamp()
-        for path in reversed(self._tested(series)):
+        for path in reversed(self._list_tested(series)):
             with suppress(ValueError):
                 start_time = datetime.strptime(
                     path.name[len(self._prefix) :].partition(".")[0], TIME_FORMAT + series.tag

@@ -69,7 +69,7 @@ class CommandService(ServicePart):
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
-        self._reads = ReadAudit(replica)
+        self._read_audit = ReadAudit(replica)
 
     async def issue_command(
         self, request: command_pb2.IssueCommandRequest, caller: Caller
@@ -80,17 +80,17 @@ class CommandService(ServicePart):
             caller.principal, request.request_id or secrets.token_hex(16)
         )
         subject = command_subject(command_id)
-        is_visible = self._replica.authorizer.sees(caller)
+        is_visible = self._replica.authorizer.visibility_for(caller)
         existing_targets = {
-            domain: tuple(part.body().nodes)
+            domain: tuple(part.iter_body().nodes)
             for domain, part in command_facts(self._state, command_id)
             if is_visible(domain)
         }
-        nodes_by_domain = existing_targets or await self._resolved(request.targets)
+        nodes_by_domain = existing_targets or await self._resolve_targets(request.targets)
         now_ms = wall_clock_ms()
         forecaster = DeliveryForecaster(self._replica, now_ms)
         latest_ms = max(
-            forecaster.latest_ms(*domain_nodes, request.semantics)
+            forecaster.latest_delivery_ms(*domain_nodes, request.semantics)
             for domain_nodes in nodes_by_domain.items()
         )
         records = build_command_facts(
@@ -114,7 +114,9 @@ class CommandService(ServicePart):
             for domain, record in records.items():
                 if request.override_constraints:
                     authorizer = self._replica.authorizer
-                    record.override_domain = authorizer.topmost(OVERRIDING_ROLE, caller, domain)
+                    record.override_domain = authorizer.highest_domain_with_role(
+                        OVERRIDING_ROLE, caller, domain
+                    )
                 context.write(domain, subject, COMMAND, record)
             if request.override_constraints:
                 audit_override(context, caller, records, subject, request.override_constraints)
@@ -126,7 +128,7 @@ class CommandService(ServicePart):
             else:
                 expire_ms = reply.command.expire_time.ToMilliseconds()
                 for domain_nodes in nodes_by_domain.items():
-                    reply.command.waits.extend(forecaster.waits(*domain_nodes, expire_ms))
+                    reply.command.waits.extend(forecaster.predict_waits(*domain_nodes, expire_ms))
 
         domain = next(iter(records))
         reply: command_pb2.IssueCommandResponse = await write(
@@ -140,7 +142,7 @@ class CommandService(ServicePart):
             needs_authority=False,
         )
         if request.validate_only:
-            snapshot = await self._snapshot(list(records))
+            snapshot = await self._take_snapshot(list(records))
             reply.forecasts.extend(
                 forecast_targets(
                     snapshot, self._state, command_from_fact(domain, record, snapshot.now_ms)
@@ -157,30 +159,32 @@ class CommandService(ServicePart):
         for domain, part in command_facts(self._state, command.id):
             pending_nodes = [
                 node
-                for node in (part.body().nodes if is_visible(domain) else ())
+                for node in (part.iter_body().nodes if is_visible(domain) else ())
                 if get_delivery_state(
                     self._state, delivery_key(DeliveryTarget(domain, command.id, node))
                 )
                 == command_pb2.DELIVERY_STATE_PENDING
             ]
             expire_ms = command.expire_time.ToMilliseconds()
-            command.waits.extend(forecaster.waits(domain, pending_nodes, expire_ms))
+            command.waits.extend(forecaster.predict_waits(domain, pending_nodes, expire_ms))
 
-    async def _resolved(self, targets: command_pb2.Targets) -> dict[str, tuple[str, ...]]:
+    async def _resolve_targets(self, targets: command_pb2.Targets) -> dict[str, tuple[str, ...]]:
         """Returns the target node IDs, grouped by domain. Propagates errors from `resolve_targets`."""
         if targets.filter:
             if targets.nodes:
                 raise InvalidField("targets.filter", "cannot be combined with a list of nodes")
             scope = command_pb2.Targets(domain=self._own_domain, include_subtree=True)
             domains = DomainScope(self._replica, targets if targets.domain else scope).domains()
-            node_ids = find_matching_nodes(await self._snapshot(domains), domains, targets.filter)
+            node_ids = find_matching_nodes(
+                await self._take_snapshot(domains), domains, targets.filter
+            )
             if not node_ids:
                 raise NotFound("no nodes match the filter")
             targets = command_pb2.Targets(nodes=node_ids)
         return resolve_targets(self._state, self._own_domain, targets)
 
-    async def _snapshot(self, domains: list[str]) -> Snapshot:
-        await self._replica.nodes.caught_up()
+    async def _take_snapshot(self, domains: list[str]) -> Snapshot:
+        await self._replica.nodes.catch_up()
         return take_node_snapshot(self._replica, current_freshness(self._replica), domains)
 
     async def cancel_command(
@@ -200,7 +204,7 @@ class CommandService(ServicePart):
                     subject=request.name,
                 )
             cancel_request = facts_pb2.CancelRequest(command_id=command_id, reason=request.reason)
-            for domain in self._cancellable(context, command_id):
+            for domain in self._find_cancellable_domains(context, command_id):
                 key = Key(domain, request.name, COMMAND_CANCEL)
                 if context.proposal.winner(key) is None:
                     context.write(*key, cancel_request)
@@ -225,7 +229,7 @@ class CommandService(ServicePart):
     ) -> command_pb2.GetCommandResponse:
         """Returns one command."""
         command = _require_command(self._state, parse_resource_id(request.name, "commands"))
-        self._add_waits(command, self._replica.authorizer.sees(caller))
+        self._add_waits(command, self._replica.authorizer.visibility_for(caller))
         return command_pb2.GetCommandResponse(command=command)
 
     async def list_commands(
@@ -237,13 +241,15 @@ class CommandService(ServicePart):
             f"{MAX_STAMP - stamp:020d}/{command_id}"
             for stamp, command_id in list_command_ids(self._state, in_scope)
         )
-        is_visible = self._replica.authorizer.sees(caller)
+        is_visible = self._replica.authorizer.visibility_for(caller)
         reply: command_pb2.ListCommandsResponse = paginate(
             request,
             sort_keys,
-            lambda sort_key: self._listed(request, sort_key.partition("/")[2], is_visible),
+            lambda sort_key: self._get_if_matching(request, sort_key.partition("/")[2], is_visible),
         )
-        await self._audit_logs(caller, request, (command.delivery for command in reply.commands))
+        await self._audit_log_reads(
+            caller, request, (command.delivery for command in reply.commands)
+        )
         return reply
 
     async def list_deliveries(
@@ -268,7 +274,7 @@ class CommandService(ServicePart):
         reply: command_pb2.ListDeliveriesResponse = paginate(
             request, sorted(targets), get_if_matching
         )
-        await self._audit_logs(caller, request, reply.deliveries)
+        await self._audit_log_reads(caller, request, reply.deliveries)
         return reply
 
     async def watch_deliveries(
@@ -284,11 +290,11 @@ class CommandService(ServicePart):
         view = _DeliveryView(self._state, command_id)
         watch = Watch(self._state, replica.changes, view, request, replica.log_nonce)
         has_sent_initial = False
-        async with aclosing(watch.steps(request.resume_token)) as steps:
+        async with aclosing(watch.events(request.resume_token)) as steps:
             async for step in steps:
                 reply = to_watch_response(step, command_pb2.WatchDeliveriesResponse)
                 if has_logs:
-                    await self._audit_logs(caller, request, [reply.changed])
+                    await self._audit_log_reads(caller, request, [reply.changed])
                 reply.awaits_late_results = (
                     bool(view.indeterminate)
                     and wall_clock_ms() < command.expire_time.ToMilliseconds()
@@ -299,7 +305,7 @@ class CommandService(ServicePart):
                 if has_sent_initial and is_done:
                     return
 
-    async def _audit_logs(
+    async def _audit_log_reads(
         self, caller: Caller, request: Message, deliveries: Iterable[command_pb2.Delivery]
     ) -> None:
         """Records an audit entry for deliveries that expose collected node logs to the caller.
@@ -315,9 +321,9 @@ class CommandService(ServicePart):
         for domain, subject in sorted(commands_with_output):
             command = COMMAND.read(self._state, domain, subject)
             if command is not None and command.action.HasField("collect_logs"):
-                await self._reads.note(caller, request, "read-logs", domain, subject)
+                await self._read_audit.record(caller, request, "read-logs", domain, subject)
 
-    def _listed(
+    def _get_if_matching(
         self,
         request: command_pb2.ListCommandsRequest,
         command_id: str,
@@ -342,7 +348,7 @@ class CommandService(ServicePart):
         states = {field.number for field, _ in command.deliveries.ListFields()}
         return command if not request.states or states.intersection(request.states) else None
 
-    def _cancellable(self, context: WriteContext, command_id: str) -> list[str]:
+    def _find_cancellable_domains(self, context: WriteContext, command_id: str) -> list[str]:
         """Returns the domains in this controller's subtree that have unfinished deliveries.
 
         Raises `DomainOutOfScope` if there are none.
@@ -376,7 +382,7 @@ class _DeliveryView:
         self._subject = command_subject(command_id)
         self._targets: dict[str, DeliveryTarget] = {}
         #: The last delivery write that was reported as a change, by node ID.
-        self._changes: dict[str, Write | None] = {}
+        self._last_writes: dict[str, Write | None] = {}
         #: The nodes whose deliveries are in a terminal state.
         self.finished: set[str] = set()
         #: The finished nodes whose outcome is unknown, but which can still report a late result.
@@ -400,8 +406,8 @@ class _DeliveryView:
             elif key.subject.startswith(f"{self._subject}/"):
                 # A lagging watch may already have sent this write while processing an earlier commit.
                 node, write = key.subject.rpartition("/")[2], delivery_record(self._state, key)
-                if node not in self._changes or self._changes[node] != write:
-                    self._changes[node] = write
+                if node not in self._last_writes or self._last_writes[node] != write:
+                    self._last_writes[node] = write
                     yield node
 
     def keys(self, item: str) -> Iterable[Key]:

@@ -37,7 +37,7 @@ def find_matching_nodes(
     predicate = compile_filter(node_filter, for_change=True)
     rows = np.flatnonzero(snapshot.columns.in_domains(set(domains)) & predicate(snapshot, ALL_ROWS))
     check_target_count(len(rows))
-    return [snapshot.columns.ids.id_of(row) for row in rows.tolist()]
+    return [snapshot.columns.ids.id_at(row) for row in rows.tolist()]
 
 
 def forecast_targets(
@@ -45,7 +45,7 @@ def forecast_targets(
 ) -> command_pb2.TargetForecast:
     """Counts how many of a command's targets in one domain are ready, blocked, offline or isolated."""
     domain, action = command.domain, command.action.WhichOneof("action")
-    rows = snapshot.columns.ids.rows_of(command.nodes).astype(np.int64)
+    rows = snapshot.columns.ids.find_rows(command.nodes).astype(np.int64)
     isolated = snapshot.in_stages(ISOLATED, rows) & (action not in ALLOWED_IN_ISOLATION)
     connected = np.isin(snapshot.column("mode", rows), (Mode.LIVE, Mode.DELAYED)) & ~isolated
     ready = connected.copy()
@@ -90,7 +90,7 @@ def can_start_update(
         ]
         levels = levels if obeys_windows else without_windows(levels)
         period = find_allowed_period(levels, snapshot.now_ms)
-        if period is not None and period.begin_ms <= snapshot.now_ms:
+        if period is not None and period.start_ms <= snapshot.now_ms:
             remaining_s[index] = (period.end_ms - snapshot.now_ms) / 1000
         min_battery_pct[index] = required_battery_pct(levels)
         needs_live[index] = any(level.constraints.requires_online for level in levels)

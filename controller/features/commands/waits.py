@@ -35,8 +35,8 @@ class _Arrival(NamedTuple):
 
     time_ms: int
     node_count: int
-    last: Schedule
-    is_visit: bool
+    last_hop: Schedule
+    is_node_schedule: bool
 
 
 class DeliveryForecaster:
@@ -49,7 +49,7 @@ class DeliveryForecaster:
         # The forecast needs the last known connectivity modes, so no domain is marked as unreachable.
         self._snapshot = Snapshot(replica.nodes.columns, self._freshness.now_ms, {})
 
-    def latest_ms(self, domain: str, nodes: Sequence[str], semantics: int) -> int:
+    def latest_delivery_ms(self, domain: str, nodes: Sequence[str], semantics: int) -> int:
         """Returns the latest expected delivery time to `nodes`, in milliseconds since the epoch.
 
         The result includes the grace period for late connections, and equals the issue time if no schedule delays the
@@ -60,45 +60,45 @@ class DeliveryForecaster:
         return max(
             (
                 arrival.time_ms
-                + int(grace_s(min(arrival.last.interval_ms, max_wait_ms) / 1000) * 1000)
-                for arrival in self._arrivals(domain, nodes)
+                + int(grace_s(min(arrival.last_hop.interval_ms, max_wait_ms) / 1000) * 1000)
+                for arrival in self._predict_arrivals(domain, nodes)
                 if arrival.time_ms - self._issue_ms <= max_wait_ms
             ),
             default=self._issue_ms,
         )
 
-    def waits(
+    def predict_waits(
         self, domain: str, nodes: Sequence[str], expire_ms: int
     ) -> Iterator[command_pb2.CommandWait]:
         """Yields one entry per cause of delay. Nodes that the command will not reach before `expire_ms` are listed
         separately.
         """
         schedules = self._freshness.schedules(domain)
-        if nodes and self._freshness.lost([domain]):
+        if nodes and self._freshness.unexpectedly_unreachable([domain]):
             cause = f"the controller of {domain} is unreachable"
             yield command_pb2.CommandWait(domain=domain, node_count=len(nodes), cause=cause)
             return
         groups: defaultdict[tuple[bool, bool], list[_Arrival]] = defaultdict(list)
-        for arrival in self._arrivals(domain, nodes):
-            groups[arrival.is_visit, arrival.time_ms >= expire_ms].append(arrival)
+        for arrival in self._predict_arrivals(domain, nodes):
+            groups[arrival.is_node_schedule, arrival.time_ms >= expire_ms].append(arrival)
         for (_, expires_first), arrivals in sorted(groups.items()):
             latest = max(arrivals)
             result_ms = min(latest.time_ms, expire_ms)
             for schedule in reversed(schedules):
                 result_ms = schedule.first_after(result_ms + 1)
-            interval = format_exact_duration(latest.last.interval_ms // 1000 or 1)
+            interval = format_exact_duration(latest.last_hop.interval_ms // 1000 or 1)
             yield command_pb2.CommandWait(
                 domain=domain,
                 node_count=sum(arrival.node_count for arrival in arrivals),
                 cause=f"scheduled connections, up to {interval} apart"
-                if latest.is_visit
+                if latest.is_node_schedule
                 else f"a link on the route to {domain} syncs only every {interval}",
                 delivery_time=timestamp(latest.time_ms),
                 result_time=timestamp(result_ms),
                 expires_first=expires_first,
             )
 
-    def _arrivals(self, domain: str, nodes: Sequence[str]) -> Iterator[_Arrival]:
+    def _predict_arrivals(self, domain: str, nodes: Sequence[str]) -> Iterator[_Arrival]:
         """Yields the arrivals that depend on a schedule. Other nodes receive the command immediately or at an unknown
         time.
         """
@@ -106,14 +106,14 @@ class DeliveryForecaster:
         for schedule in schedules:
             time_ms = schedule.first_after(time_ms)
         ids, unscheduled_count = self._snapshot.columns.ids, len(nodes)
-        rows = ids.rows_of(nodes).astype(np.int64)
+        rows = ids.find_rows(nodes).astype(np.int64)
         for row in rows[self._snapshot.column("mode", rows) == Mode.EDGE_CACHED].tolist():
-            link = LINK_STATE.read(self._state, domain, f"nodes/{ids.id_of(row)}")
+            link = LINK_STATE.read(self._state, domain, f"nodes/{ids.id_at(row)}")
             if link is not None and (connections := node_schedule(link)) is not None:
                 unscheduled_count -= 1
                 # The delivery is still pending, so the node did not receive it during its last connection.
                 connection_ms = connections.first_after(max(time_ms, connections.last_ms + 1))
-                yield _Arrival(connection_ms, 1, connections, is_visit=True)
+                yield _Arrival(connection_ms, 1, connections, is_node_schedule=True)
         if schedules and unscheduled_count:
             slowest = max(schedules, key=lambda schedule: schedule.interval_ms)
-            yield _Arrival(time_ms, unscheduled_count, slowest, is_visit=False)
+            yield _Arrival(time_ms, unscheduled_count, slowest, is_node_schedule=False)

@@ -86,7 +86,7 @@ class ConflictService(ServicePart):
         self, request: conflict_pb2.GetConflictRequest, caller: Caller
     ) -> conflict_pb2.GetConflictResponse:
         """Returns one conflict, and what each side changed."""
-        conflict_id, _ = self._recorded(request.name)
+        conflict_id, _ = self._find_conflict(request.name)
         conflict = build_conflict_message(self._state, conflict_id)
         comparison = await compare_conflict(self._replica, conflict_id)
         return conflict_pb2.GetConflictResponse(conflict=conflict, comparison=comparison.message)
@@ -99,7 +99,7 @@ class ConflictService(ServicePart):
         replica = self._replica
         view = _ConflictView(replica.state, covers, resumes=bool(request.resume_token))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
-        async for step in watch.steps(request.resume_token):
+        async for step in watch.events(request.resume_token):
             yield to_watch_response(step, conflict_pb2.WatchConflictsResponse)
 
     async def restore_conflict_value(
@@ -110,7 +110,7 @@ class ConflictService(ServicePart):
         Raises `InvalidField` if no controller is specified, and `WrongState` if values of this kind cannot be restored.
         """
         state = self._state
-        conflict_id, key = self._recorded(request.name)
+        conflict_id, key = self._find_conflict(request.name)
         if not request.controller:
             raise InvalidField("controller", "is required to select the value to restore")
         if key.aspect == AUTHORITY:
@@ -137,7 +137,7 @@ class ConflictService(ServicePart):
             self._check_moved_node(
                 context.proposal, key, caller, is_winner=selected_write is values[0]
             )
-            body = selected_write.body()
+            body = selected_write.iter_body()
             if key.aspect == PLACEMENT:  # Nodes reject frames from an earlier epoch.
                 body.epoch = max(value.body_as(PLACEMENT).epoch for value in values) + 1
             _write_resolution(context, key, body)
@@ -159,7 +159,7 @@ class ConflictService(ServicePart):
 
         Raises `WrongState` if the conflict is no longer open, or if its values cannot be merged.
         """
-        conflict_id, key = self._recorded(request.name)
+        conflict_id, key = self._find_conflict(request.name)
         comparison, merged = await compare_conflict(self._replica, conflict_id)
         if merged is not None:
             await check_templates(merged)
@@ -215,7 +215,7 @@ class ConflictService(ServicePart):
                 domain=home.domain,
             )
 
-    def _recorded(self, name: str) -> tuple[str, Key]:
+    def _find_conflict(self, name: str) -> tuple[str, Key]:
         conflict_id = parse_resource_id(name, "conflicts")
         entry = self._state.conflicts.recorded.get(conflict_id)
         if entry is None:
@@ -252,7 +252,7 @@ class _ConflictView:
         self._state = state
         self._covers = covers
         self._resumes = resumes
-        self._open: dict[Key, str] = {}
+        self._sent_open_conflicts: dict[Key, str] = {}
 
     def items(self) -> Iterable[str]:
         """Returns the IDs of open conflicts. A resumed watch also gets resolved conflicts, whose resolution it may have
@@ -278,8 +278,11 @@ class _ConflictView:
                 continue
             if key.aspect == CONFLICT:
                 yield key.subject.partition("/")[2]
-            elif key in self._open and self._state.conflicts.open_keys.get(key) != self._open[key]:
-                yield self._open.pop(key)
+            elif (
+                key in self._sent_open_conflicts
+                and self._state.conflicts.open_keys.get(key) != self._sent_open_conflicts[key]
+            ):
+                yield self._sent_open_conflicts.pop(key)
 
     def keys(self, item: str) -> Iterable[Key]:
         """Returns the key with the concurrent values."""
@@ -293,7 +296,7 @@ class _ConflictView:
             return None
         conflict = build_conflict_message(self._state, item)
         if conflict.state == conflict_pb2.CONFLICT_STATE_OPEN:
-            self._open[recorded[0]] = item
+            self._sent_open_conflicts[recorded[0]] = item
         return conflict
 
 

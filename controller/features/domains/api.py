@@ -94,9 +94,9 @@ class DomainReader:
     #: The latest sync lag measurements, by controller ID.
     lags: Mapping[str, Lag] = field(default_factory=dict)
     #: The baseline counts of drifting and absent nodes, by domain.
-    usual: Mapping[str, NodeCounts] = field(default_factory=dict)
+    baselines: Mapping[str, NodeCounts] = field(default_factory=dict)
 
-    def show(self, domain: str) -> domain_pb2.Domain | None:
+    def read(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted, retired or unknown, or if none of its nodes match the filter."""
         if domain not in get_authority_table(self.facts).records or not is_known_domain(
             self.facts, domain
@@ -110,7 +110,7 @@ class DomainReader:
         lag = self.lags.get(find_serving_controller(committed_state(self.facts), domain))
         if lag is not None:
             resource.lag.CopyFrom(to_lag_message(lag))
-        baseline = self.usual.get(domain)
+        baseline = self.baselines.get(domain)
         if baseline is not None:
             counts = resource.usual_node_counts
             counts.drifting_node_count, counts.absent_node_count = (
@@ -119,15 +119,18 @@ class DomainReader:
             )
         return resource
 
-    def show_retired(self, domain: str) -> domain_pb2.Domain | None:
+    def read_retired(self, domain: str) -> domain_pb2.Domain | None:
         """Returns a retired domain, or None if the domain is not retired."""
         is_retired = domain in get_authority_table(self.facts).retired
         return compose_domain(self.facts, domain, self.freshness) if is_retired else None
 
-    def computed(self, domain: str) -> tuple[object, ...]:
+    def derived_status(self, domain: str) -> tuple[object, ...]:
         """Returns the summaries and reachability of a domain, which change without any write to the domain."""
-        sums = self.summaries and (self.summaries.of(domain), self.summaries.of_cluster(domain))
-        return sums, self.freshness.reachable(domain)
+        sums = self.summaries and (
+            self.summaries.for_domain(domain),
+            self.summaries.for_cluster(domain),
+        )
+        return sums, self.freshness.is_reachable(domain)
 
 
 class DomainView:
@@ -168,7 +171,7 @@ class DomainView:
         return [
             domain
             for domain, last_sent in self._last_sent.items()
-            if self._reader.computed(domain) != last_sent
+            if self._reader.derived_status(domain) != last_sent
         ]
 
     def keys(self, item: str) -> Iterator[Key]:
@@ -177,8 +180,8 @@ class DomainView:
 
     def show(self, item: str) -> domain_pb2.Domain | None:
         """Returns a domain, or None if it is deleted."""
-        self._last_sent[item] = self._reader.computed(item)
-        return self._reader.show(item)
+        self._last_sent[item] = self._reader.derived_status(item)
+        return self._reader.read(item)
 
 
 def domains_in_scope(state: FederationState, request: Any) -> list[str]:
@@ -228,10 +231,10 @@ class DomainMethods(ServicePart):
     ) -> domain_pb2.GetDomainResponse:
         """Returns a domain, even if it is retired. Raises `NotFound` if it is deleted or unknown."""
         domain = parse_resource_id(request.name, "domains")
-        reader = await self._reader(request, [domain], caller)
-        if (retired := reader.show_retired(domain)) is not None:
+        reader = await self._create_reader(request, [domain], caller)
+        if (retired := reader.read_retired(domain)) is not None:
             return domain_pb2.GetDomainResponse(domain=retired)
-        resource = reader.show(domain)
+        resource = reader.read(domain)
         if resource is None:
             raise NotFound(
                 f"domain {domain} not found: it was deleted or is unknown to this controller; try the "
@@ -257,8 +260,8 @@ class DomainMethods(ServicePart):
             for domain in domains_in_scope(state, request)
             if is_known_domain(state, domain) or domain in state.authority.retired
         ]
-        reader = await self._reader(request, known_domains, caller)
-        read_domain = reader.show_retired if request.retired else reader.show
+        reader = await self._create_reader(request, known_domains, caller)
+        read_domain = reader.read_retired if request.retired else reader.read
 
         def get_if_matching(sort_key: str) -> domain_pb2.Domain | None:
             resource = read_domain(sort_key.rpartition("\0")[2])
@@ -270,12 +273,12 @@ class DomainMethods(ServicePart):
         if request.drifting_first:
             if reader.summaries is None:
                 raise InvalidField("drifting_first", "requires the SUMMARY view")
-            shares = map(reader.summaries.drifting_share, known_domains)
+            shares = map(reader.summaries.drifting_fraction, known_domains)
             sort_keys = sorted(
                 f"{1 - share:.9f}\0{key}" for share, key in zip(shares, sort_keys, strict=True)
             )
         member_domains = reader.summaries.cluster_domains.values() if reader.summaries else ()
-        as_of = reader.freshness.oldest(set(known_domains).union(*member_domains))
+        as_of = reader.freshness.oldest_as_of(set(known_domains).union(*member_domains))
         reply = paginate(request, sort_keys, get_if_matching, as_of_time=as_of)
         if reader.summaries is not None and not request.HasField("as_of_time"):
             fill_freshness(reply.read_model, self._replica.nodes.freshness())
@@ -291,12 +294,12 @@ class DomainMethods(ServicePart):
             domains = [
                 domain for domain in state.authority.records if is_in_scope(state, request, domain)
             ]
-            return self._reader(request, domains, caller)
+            return self._create_reader(request, domains, caller)
 
         view = DomainView(state, request, read)
         await view.refresh()
         watch = Watch(state, replica.changes, view, request, replica.log_nonce, view.refresh)
-        async for step in watch.steps(request.resume_token):
+        async for step in watch.events(request.resume_token):
             reply = to_watch_response(step, domain_pb2.WatchDomainsResponse)
             if reply.deleted:
                 reply.deleted = f"domains/{step.item}"
@@ -409,7 +412,7 @@ class DomainMethods(ServicePart):
         parent = require_transferable(self._state, domain).parent
         target_domain = self._state.keys.domain_of(target) or UNKNOWN_DOMAIN
         is_upstream = self._state.authority.is_within(domain, target_domain)
-        if not is_upstream and not self._replica.authorizer.sees(caller)(target_domain):
+        if not is_upstream and not self._replica.authorizer.visibility_for(caller)(target_domain):
             raise unknown_target_error(target)
 
         def decide(context: WriteContext) -> None:
@@ -428,9 +431,11 @@ class DomainMethods(ServicePart):
 
         return await write_domain(self._replica, request, caller, domain, decide, parent)
 
-    async def _reader(self, request: Any, domains: Sequence[str], caller: Caller) -> DomainReader:
+    async def _create_reader(
+        self, request: Any, domains: Sequence[str], caller: Caller
+    ) -> DomainReader:
         """Returns a reader for `domains` at the request's `as_of_time`, or at the current time if that is unset."""
-        replica, is_visible = self._replica, self._replica.authorizer.sees(caller)
+        replica, is_visible = self._replica, self._replica.authorizer.visibility_for(caller)
         is_basic = request.view != domain_pb2.DOMAIN_VIEW_SUMMARY
         if is_basic and getattr(request, "node_filter", ""):
             raise InvalidField("node_filter", "requires the SUMMARY view")
@@ -441,13 +446,13 @@ class DomainMethods(ServicePart):
             historical_summaries = (
                 None
                 if is_basic
-                else await self._summaries.past(request, domains, is_visible, freshness)
+                else await self._summaries.build_historical(request, domains, is_visible, freshness)
             )
             return DomainReader(facts, freshness, historical_summaries)
         if is_basic:
             return DomainReader(self._state, current_freshness(replica), None)
-        summaries = await self._summaries.present(request, domains, is_visible)
-        lags, baselines = self._lags.latest, self._counts.usual
+        summaries = await self._summaries.build_current(request, domains, is_visible)
+        lags, baselines = self._lags.latest, self._counts.baselines
         return DomainReader(self._state, summaries.freshness, summaries, lags, baselines)
 
 

@@ -45,7 +45,7 @@ async def find_authority_claims(
     if record.next_master:
         claims.append(_build_claim(record.next_master, "NEXT", (), time_ms))
     for sibling in state.siblings(key):
-        concurrent, time_ms = sibling.body(), effective_ms(state, key, sibling)
+        concurrent, time_ms = sibling.iter_body(), effective_ms(state, key, sibling)
         if concurrent.master_of_record != record.master_of_record:
             claims.append(
                 _build_claim(
@@ -112,12 +112,12 @@ async def _find_last_write(
         for stream, stream_state in replica.state.streams.items()
         if stream.domain == domain
         and stream.origin.controller == controller
-        and (time_ms := stream_state.index.time_ms_of(stream_state.received)) is not None
+        and (time_ms := stream_state.index.commit_time_ms(stream_state.received)) is not None
     ]
     if not last_writes:
         return None
     time_ms, stream, sequence = max(last_writes)
-    offset = replica.state.streams[stream].index.offset_of(sequence)
+    offset = replica.state.streams[stream].index.find_offset(sequence)
     commits = await replica.read_commits(offset, 1) if offset is not None else []
     for run in commits[0].runs if commits else ():
         index = sequence - run.first_sequence

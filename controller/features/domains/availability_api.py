@@ -83,7 +83,7 @@ class AvailabilityReports(ServicePart):
         self._is_busy = True
         try:
             report = _AvailabilityReport(self._replica, domains, nodes, start_ms, end_ms)
-            async for response in report.steps():
+            async for response in report.stream_responses():
                 yield response
         finally:
             self._is_busy = False
@@ -108,32 +108,34 @@ class _AvailabilityReport:
         #: The domain and tally of each node whose history has not yet been read back to the start of the period.
         self._tallies: dict[str, tuple[str, AvailabilityTally]] = {}
         #: A heap with the next event to read for each of those nodes. Log offsets are negated to pop the newest first.
-        self._earlier: list[tuple[int, EventRef]] = []
+        self._event_heap: list[tuple[int, EventRef]] = []
         self._finished: list[availability_pb2.NodeAvailability] = []
         #: The intervals in which each domain's controller had no leader and therefore did not observe its nodes.
         self._unobserved: dict[str, list[tuple[int, int]]] = {}
 
-    async def steps(self) -> AsyncGenerator[availability_pb2.ReportAvailabilityResponse, None]:
+    async def stream_responses(
+        self,
+    ) -> AsyncGenerator[availability_pb2.ReportAvailabilityResponse, None]:
         """Yields the responses. Raises `LogError`."""
         summary = availability_pb2.AvailabilitySummary(
             start_time=timestamp(self._start_ms),
             end_time=timestamp(self._end_ms),
-            as_of_time=self._freshness.oldest(self._domains),
+            as_of_time=self._freshness.oldest_as_of(self._domains),
         )
         for domain in self._domains:
-            self._unobserved[domain] = await self._outages(domain)
+            self._unobserved[domain] = await self._read_outages(domain)
         subjects = [
             (domain_id, subject)
             for domain_id in self._domains
             for subject in self._state.subjects_of(domain_id, "nodes")
         ]
         started_count, next_progress_s = 0, 0.0
-        while started_count < len(subjects) or self._earlier:
+        while started_count < len(subjects) or self._event_heap:
             if started_count < len(subjects):
-                self._begin(subjects[started_count : started_count + SLICE_SIZE])
+                self._start_tallies(subjects[started_count : started_count + SLICE_SIZE])
                 started_count = min(started_count + SLICE_SIZE, len(subjects))
             else:
-                await self._read_earlier()
+                await self._read_queued_events()
             for node in self._finished:
                 summary.nodes += 1
                 summary.incomplete_nodes += node.earlier_events_missing
@@ -148,7 +150,7 @@ class _AvailabilityReport:
             await asyncio.sleep(0)
         yield availability_pb2.ReportAvailabilityResponse(summary=summary)
 
-    async def _outages(self, domain: str) -> list[tuple[int, int]]:
+    async def _read_outages(self, domain: str) -> list[tuple[int, int]]:
         """Returns the (start, end) intervals of the outages of a domain's controller, back to the start of the
         period.
         """
@@ -166,12 +168,12 @@ class _AvailabilityReport:
             if start_ms <= self._start_ms or not predecessors:
                 return outages
             ref = predecessors[0]
-            historical = await self._reader.event(ref)
+            historical = await self._reader.read_event(ref)
             if historical is None:
                 return outages
             event = historical.event
 
-    def _begin(self, subjects: Sequence[tuple[str, str]]) -> None:
+    def _start_tallies(self, subjects: Sequence[tuple[str, str]]) -> None:
         """Starts a tally for each node from its current state, and queues the preceding event."""
         if self._nodes is not None:
             subjects = [node_key for node_key in subjects if self._nodes.has(node_key[1])]
@@ -188,25 +190,25 @@ class _AvailabilityReport:
                 tally = AvailabilityTally(self._start_ms, end_ms, self._unobserved[domain])
                 tally.add_unknown(self._freshness.as_of_ms(domain) or 0)
                 self._tallies[subject] = domain, tally
-                self._add(EventRef(key, write.dot), write.event())
+                self._add_transition(EventRef(key, write.dot), write.event())
 
-    async def _read_earlier(self) -> None:
-        for _ in range(min(SLICE_SIZE, len(self._earlier))):
-            _, ref = heapq.heappop(self._earlier)
-            historical = await self._reader.event(ref)
+    async def _read_queued_events(self) -> None:
+        for _ in range(min(SLICE_SIZE, len(self._event_heap))):
+            _, ref = heapq.heappop(self._event_heap)
+            historical = await self._reader.read_event(ref)
             if historical is not None:
-                self._add(ref, historical.event)
+                self._add_transition(ref, historical.event)
             else:
-                self._finish(ref.key.subject, is_missing=True)
+                self._finish_node(ref.key.subject, is_missing=True)
 
-    def _add(self, ref: EventRef, event: event_pb2.Event) -> None:
+    def _add_transition(self, ref: EventRef, event: event_pb2.Event) -> None:
         """Counts a transition, and queues the preceding transition if the node's tally is incomplete."""
         subject, link = ref.key.subject, event.link_state
         since_ms = optional_ms(link, "since") or hlc_to_ms(event.stamp)
         # A transition copied from another domain is visited again as the original, so count the outage only there.
         previous_mode = 0 if event.HasField("moved_from") else link.previous_mode
         if not self._tallies[subject][1].add(link.mode, previous_mode, since_ms):
-            self._finish(subject)
+            self._finish_node(subject)
             return
         predecessors = causal_predecessors(ref, event)
         by_offset = [
@@ -215,11 +217,11 @@ class _AvailabilityReport:
             if (offset := self._reader.offset(predecessor)) is not None
         ]
         if by_offset:
-            heapq.heappush(self._earlier, min(by_offset))
+            heapq.heappush(self._event_heap, min(by_offset))
         else:
-            self._finish(subject, is_missing=bool(predecessors))
+            self._finish_node(subject, is_missing=bool(predecessors))
 
-    def _finish(self, subject: str, *, is_missing: bool = False) -> None:
+    def _finish_node(self, subject: str, *, is_missing: bool = False) -> None:
         domain, tally = self._tallies.pop(subject)
         if is_missing:
             tally.add_unknown(self._start_ms)

@@ -153,7 +153,7 @@ def check_unused(replica: Replica, domain: str) -> None:
         elif len(hops_between(table, freshness.own_domain, candidate)) == 1:
             is_connected = live_view is not None and live_view.reach.link_up(controller)
             problem = f"{controller} is connected" if is_connected else ""
-        elif freshness.reachable(candidate):
+        elif freshness.is_reachable(candidate):
             problem = f"{controller} is connected"
         if problem:
             raise WrongState(

@@ -60,7 +60,7 @@ class DomainLags(ServicePart):
         # Align the intervals so that all responses use the same boundaries. A partial first interval is omitted.
         start = -(-start // interval) * interval
         points = await asyncio.to_thread(self._history.read, controller, start, end, interval)
-        baseline = await asyncio.to_thread(self._history.usual, controller, now)
+        baseline = await asyncio.to_thread(self._history.compute_baseline, controller, now)
         reply = domain_pb2.GetDomainLagResponse(
             controller=controller,
             points=map(to_lag_message, points),
@@ -84,7 +84,7 @@ def find_serving_controller(state: FederationState, domain: str) -> str:
     """Returns the controller of a domain or of its nearest ancestor that has one, or an empty string if none
     is known.
     """
-    return next(iter(state.authority.controllers_above(domain)), "")
+    return next(iter(state.authority.controllers_on_path(domain)), "")
 
 
 def to_lag_message(lag: Lag) -> domain_pb2.DomainLag:

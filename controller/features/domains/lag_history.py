@@ -33,9 +33,9 @@ class LagHistory(PointHistory[Lag]):
 
         Returns the time at which each remaining controller was last in sync, in seconds since the epoch.
         """
-        self.remove_old(now_s)
+        self.remove_expired(now_s)
         last_in_sync_s = {}
-        for path in self._files():
+        for path in self._list_files():
             points = self._load(
                 path.name, 0, int(now_s // 60) + 1
             )  # Skip points written while the clock was ahead.

@@ -55,7 +55,7 @@ class LagRecorder:
         try:
             while True:
                 self.latest = self.measure()
-                problem = await asyncio.to_thread(self.history.add_if_possible, self.latest)
+                problem = await asyncio.to_thread(self.history.try_add, self.latest)
                 if problem and problem != logged_error:
                     _log.warning("failed to store the replication lag", extra={"error": problem})
                 logged_error = problem

@@ -22,18 +22,18 @@ DOMAINS = "domains"
 class NameCollisionReconciler(Reconciler[str]):
     """Reconciles name collisions. Queue keys are node subjects ("nodes/{id}") and `DOMAINS`."""
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues the rejected domains, and all node IDs that occur in more than one domain."""
         self.queue.add(DOMAINS)
-        self.queue.scan(self._nodes)
+        self.queue.scan(self._scan_nodes)
 
-    def _nodes(self) -> Iterator[str | None]:
-        for _, subject in self.state.subjects_everywhere("nodes"):
+    def _scan_nodes(self) -> Iterator[str | None]:
+        for _, subject in self.state.subjects_in_all_domains("nodes"):
             yield subject if len(self.state.domains_of_subject[subject]) > 1 else None
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
-        for key in applied.of(PLACEMENT, EXISTENCE, NAME_COLLISION):
+        for key in applied.keys_for(PLACEMENT, EXISTENCE, NAME_COLLISION):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
             if subject.startswith(f"{DOMAINS}/"):
                 self.queue.add(DOMAINS)

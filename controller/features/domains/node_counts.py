@@ -52,27 +52,29 @@ class NodeCountRecorder:
         directory = replica.config.controller.data_dir / "node-counts"
         self._history = PointHistory(directory, NodeCounts, HOURS_PER_DAY)
         #: The baseline counts by domain. Domains with less than a day of measurements are omitted.
-        self.usual: dict[str, NodeCounts] = {}
+        self.baselines: dict[str, NodeCounts] = {}
 
     async def run(self, journal: Journal) -> None:
         """Records measurements until cancelled."""
         logged_error, computed_hour = "", 0
         with contextlib.suppress(OSError):
-            await asyncio.to_thread(self._history.remove_old, time.time())
+            await asyncio.to_thread(self._history.remove_expired, time.time())
         try:
             while True:
                 hour = int(time.time()) // 3600
                 measurements = await self._measure(hour)
-                problem = await asyncio.to_thread(self._history.add_if_possible, measurements)
+                problem = await asyncio.to_thread(self._history.try_add, measurements)
                 if problem and problem != logged_error:
                     _log.warning("failed to store node counts", extra={"error": problem})
                 logged_error = problem
                 if hour != computed_hour:
-                    self.usual = await asyncio.to_thread(self._usual_of, list(measurements), hour)
+                    self.baselines = await asyncio.to_thread(
+                        self._compute_baselines, list(measurements), hour
+                    )
                     computed_hour = hour
                 await asyncio.sleep(POLL_INTERVAL_S)
         finally:
-            self.usual = {}
+            self.baselines = {}
 
     async def _measure(self, hour: int) -> dict[str, NodeCounts]:
         table, nodes = self._replica.state.authority, self._replica.nodes
@@ -80,18 +82,18 @@ class NodeCountRecorder:
         by_depth = sorted(table.records, key=lambda domain: len(table.path_of(domain) or ()))
         measurements = {}
         for domain in by_depth[:MAX_DOMAINS]:
-            sums = totals.numbers_of(get_codes(nodes.tree.subtree(domain)))
-            modes, states = sums.by("mode"), sums.by("drift_state")
+            sums = totals.aggregate_numeric(get_codes(nodes.tree.subtree(domain)))
+            modes, states = sums.counts_by("mode"), sums.counts_by("drift_state")
             absent = sum(modes[mode] for mode in ABSENT_MODES)
             measurements[domain] = NodeCounts(hour, states[drift_pb2.DRIFT_STATE_DRIFTING], absent)
             await asyncio.sleep(0)
         return measurements
 
-    def _usual_of(self, domains: list[str], hour: int) -> dict[str, NodeCounts]:
+    def _compute_baselines(self, domains: list[str], hour: int) -> dict[str, NodeCounts]:
         baselines = {}
         with contextlib.suppress(OSError):
             for domain in domains:
-                baseline = self._history.usual(domain, hour)
+                baseline = self._history.compute_baseline(domain, hour)
                 if baseline is not None:
                     counts = (max(MIN_BASELINE_COUNT, count or 0) for count in baseline[1:])
                     baselines[domain] = NodeCounts(baseline.hour, *counts)

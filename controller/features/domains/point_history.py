@@ -65,7 +65,7 @@ class PointHistory(Generic[Point]):
             finally:
                 os.close(file)
 
-    def add_if_possible(self, measurements: Mapping[str, Point]) -> str:
+    def try_add(self, measurements: Mapping[str, Point]) -> str:
         """Like `add`, but returns an error message instead of raising. Returns an empty string on success."""
         try:
             problem = disk_unwritable_reason(self._directory.parent)
@@ -102,7 +102,7 @@ class PointHistory(Generic[Point]):
             )
         ]
 
-    def usual(self, name: str, now: int) -> Point | None:
+    def compute_baseline(self, name: str, now: int) -> Point | None:
         """Returns the 99th percentile of the values, or None if there is less than a day of measurements.
 
         The last 24 hours are excluded so that a new problem does not raise the baseline.
@@ -118,13 +118,13 @@ class PointHistory(Generic[Point]):
             int(points["time"].min()), first, second_plus_1 - 1 if second_plus_1 else None
         )
 
-    def remove_old(self, now_s: float) -> None:
+    def remove_expired(self, now_s: float) -> None:
         """Removes the series that have not been updated for 30 days."""
-        for path in self._files():
+        for path in self._list_files():
             if path.stat().st_mtime < now_s - RETENTION_DAYS * 86_400:
                 path.unlink()
 
-    def _files(self) -> list[Path]:
+    def _list_files(self) -> list[Path]:
         return [*self._directory.iterdir()] if self._directory.exists() else []
 
     def _load(self, name: str, first_time: int, end_time: int) -> np.ndarray[Any, Any]:

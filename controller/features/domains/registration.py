@@ -66,9 +66,9 @@ class ChildRegistration(ServicePart):
 
         def decide(context: WriteContext) -> None:
             if self._is_registered(child):
-                self._check_repeat(child, request)
+                self._check_matches_registration(child, request)
             else:
-                self._add(context, child)
+                self._add_child(context, child)
             if ca is None:
                 return
             if (trust := read_domain_trust(context.proposal, domain)) is not None:
@@ -97,7 +97,7 @@ class ChildRegistration(ServicePart):
         ):
             raise AlreadyExists(reason, domain=child.domain, next_step=NEW_ID_HINT)
 
-    def _add(self, context: WriteContext, child: DomainDeclaration) -> None:
+    def _add_child(self, context: WriteContext, child: DomainDeclaration) -> None:
         table, parent = self._state.authority, child.spec.parent
         check_domain(context.proposal, parent)
         check_autonomy(context, OPERATE, parent)
@@ -106,11 +106,11 @@ class ChildRegistration(ServicePart):
         check_depth_limit(self._state, parent)
         if not table.records[parent].controller:
             raise InvalidField("spec.parent", f"is {parent}, which has no controller to sync with")
-        if child.master_of_record not in (child.controller, *table.controllers_above(parent)):
+        if child.master_of_record not in (child.controller, *table.controllers_on_path(parent)):
             raise InvalidField("master_of_record", "must be the child or an upstream controller")
         declare_child(context.write, child, (), table.term_of(parent), context.proposal.wall_ms)
 
-    def _check_repeat(
+    def _check_matches_registration(
         self, child: DomainDeclaration, request: domain_pb2.RegisterChildRequest
     ) -> None:
         """Checks that a request describes the registered child. A key that has since been rotated still matches."""
@@ -126,7 +126,7 @@ class ChildRegistration(ServicePart):
                 domain=domain,
                 next_step=grant_key_hint,
             )
-        revoked_incarnation = state.validity.bounds.sealed_incarnation(controller)
+        revoked_incarnation = state.validity.restrictions.revoked_incarnation(controller)
         if revoked_incarnation and max(incarnations) <= revoked_incarnation:
             raise WrongState(
                 f"this key of {controller} was revoked", domain=domain, next_step=grant_key_hint
@@ -154,7 +154,7 @@ class ChildRegistration(ServicePart):
         position = TreePosition(
             path=(*(self._state.authority.path_of(parent) or ()), child.domain),
             roots=tuple(filter(is_active, credentials.roots)),
-            known=list(filter(is_active, [*published, *credentials.authorities])),
+            known=list(filter(is_active, [*published, *credentials.ca_chain])),
         )
         try:
             check_position(ca, position)
@@ -203,7 +203,7 @@ def _parse_ca(der: bytes, domain: str) -> x509.Certificate:
 
 def _check_ca_is_known(ca: x509.Certificate, trust: DomainTrust) -> None:
     """Raises `AlreadyExists` if the domain has never had this CA."""
-    if trust.never_had(certificate_key_hash(ca)):
+    if trust.is_foreign_key(certificate_key_hash(ca)):
         raise AlreadyExists(
             f"{trust.fact.domain} is already registered with a different CA",
             domain=trust.fact.domain,

@@ -22,7 +22,7 @@ class ConfigMismatchReporter:
 
     async def run(self) -> None:
         """Logs new mismatches until cancelled."""
-        await self._replica.replayed()
+        await self._replica.wait_until_replayed()
         self._report()
         with self._replica.changes.listen(self._on_commit):
             await asyncio.Event().wait()

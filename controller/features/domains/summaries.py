@@ -31,13 +31,13 @@ class DomainSummaryBuilder:
         self._replica = replica
         self._cache: SummaryCache = {}
 
-    async def present(
+    async def build_current(
         self, request: Any, domains: Sequence[str], is_visible: DomainVisibility
     ) -> DomainSummaries:
         """Returns the current summaries of `domains`."""
         replica, nodes = self._replica, self._replica.nodes
-        await nodes.caught_up()
-        clusters = await self._clusters(domains, nodes.tree, is_visible)
+        await nodes.catch_up()
+        clusters = await self._find_cluster_members(domains, nodes.tree, is_visible)
         summaries = DomainSummaries(
             nodes.columns,
             nodes.oldest_reports,
@@ -45,7 +45,7 @@ class DomainSummaryBuilder:
             current_freshness(replica),
             self._cache,
             Counter(key.domain for key in replica.state.conflicts.open_keys),
-            replica.connectivity.waiting(),
+            replica.connectivity.backlog_by_domain(),
         )
         if not clusters and not getattr(request, "node_filter", ""):
             return summaries
@@ -54,7 +54,7 @@ class DomainSummaryBuilder:
         )
         return await _apply_selection(summaries, request, selection, clusters)
 
-    async def past(
+    async def build_historical(
         self,
         request: Any,
         domains: Sequence[str],
@@ -64,7 +64,7 @@ class DomainSummaryBuilder:
         """Returns the summaries of `domains` at the request's `as_of_time`. `freshness` must be for the same time."""
         replica = self._replica
         tree = DomainTree(replica.state, retired_since(replica.state, request))
-        clusters = await self._clusters(domains, tree, is_visible)
+        clusters = await self._find_cluster_members(domains, tree, is_visible)
         selection = await select_nodes(replica, request, _domains_to_count(domains, tree, clusters))
         facts = await conflicts_at(replica, lambda _: True, freshness.now_ms)
         conflicts = Counter(key.domain for key in facts.conflicts.open_keys)
@@ -76,7 +76,7 @@ class DomainSummaryBuilder:
         )
         return await _apply_selection(summaries, request, selection, clusters)
 
-    async def _clusters(
+    async def _find_cluster_members(
         self, domains: Sequence[str], tree: DomainTree, is_visible: DomainVisibility
     ) -> dict[str, ClusterMembers]:
         """Returns the cluster members by domain, omitting domains without members."""
@@ -112,7 +112,7 @@ async def _apply_selection(
     if getattr(request, "node_filter", ""):
         nodes = await build_subset(columns, mask)
         summaries = replace(
-            summaries, columns=nodes, oldest=OldestReports(nodes), cache={}, waiting={}
+            summaries, columns=nodes, oldest=OldestReports(nodes), cache={}, backlogs={}
         )
     domains = {
         cluster: _domains_to_count([cluster], summaries.tree, {cluster: clusters[cluster]})

@@ -46,8 +46,8 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         super().__init__(replica)
         self._index = NodeKeyIndex()
         #: The entries that still have to be indexed, or None until the index is first used.
-        self._unread: list[tuple[str, str]] | None = None
-        self._listening = contextlib.ExitStack()
+        self._unindexed: list[tuple[str, str]] | None = None
+        self._subscriptions = contextlib.ExitStack()
 
     async def import_endorsement_keys(
         self, request: endorsement_pb2.ImportEndorsementKeysRequest, caller: Caller
@@ -56,14 +56,14 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         domain = check_id(request.domain, "domain")
         if not 0 < len(request.entries) <= MAX_ENTRIES:
             raise InvalidField("entries", f"must have 1 to {MAX_ENTRIES} entries")
-        await self._complete_index()
+        await self._ensure_index()
         can_view = partial(self._replica.authorizer.allows, Role.VIEWER, caller)
         result = endorsement_pb2.ImportEndorsementKeysResponse()
 
         def validate(facts: Facts) -> bool:
             check_domain(facts, domain)
             check = KeyImportValidator(facts, self._index, domain, request.replace, can_view)
-            problems = check.problems(request.entries)
+            problems = check.find_problems(request.entries)
             if problems and not request.validate_only:
                 position, problem = min(problems.items())
                 raise WrongState(f"entries[{position}]: {problem}", domain=domain)
@@ -75,11 +75,11 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
             for entry in request.entries if validate(context.proposal) else ():
                 subject = hardware.entry_subject(entry.fingerprint)
                 if hardware.read_key_entry(context.proposal, domain, subject) != entry:
-                    self._draft(context, domain, subject, entry)
+                    self._write_entry(context, domain, subject, entry)
                     result.changed_count += 1
                     # Make the entry visible to later requests in the same commit.
                     if not request.validate_only:
-                        self._index.note(context.proposal, domain, subject)
+                        self._index.add(context.proposal, domain, subject)
 
         # Validate before forwarding, because an upstream controller also knows other zones' allowlists and nodes.
         if not validate(self._state):
@@ -97,17 +97,17 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
     async def list_endorsement_keys(self, request: Any, caller: Caller) -> Any:
         """Returns a page of entries."""
         if request.node:
-            await self._complete_index()
+            await self._ensure_index()
         return await self.list(request, caller)
 
     def candidates(self, request: Any, scope: DomainScope) -> Sequence[str]:
         """Returns the sorted names of the entries that can match a list request."""
         if not request.node:
             return super().candidates(request, scope)
-        entries = self._index.entries_of(self._state, request.node)
-        return sorted(self.kind.name(*entry) for entry in entries if scope.holds(entry[0]))
+        entries = self._index.find(self._state, request.node)
+        return sorted(self.kind.name(*entry) for entry in entries if scope.covers(entry[0]))
 
-    def complete(
+    def fill_computed_fields(
         self, resource: endorsement_pb2.EndorsementKey, facts: Facts, subject: str
     ) -> None:
         """Sets `enroll_time` if the TPM has enrolled."""
@@ -119,9 +119,9 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
 
     async def stop(self) -> None:
         """Stops updating the index."""
-        self._listening.close()
+        self._subscriptions.close()
 
-    def _draft(
+    def _write_entry(
         self,
         context: WriteContext,
         domain: str,
@@ -129,25 +129,25 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         entry: endorsement_pb2.EndorsementKeySpec,
     ) -> None:
         now = timestamp(context.proposal.wall_ms)
-        for _, replaced in self._index.entries_of(context.proposal, entry.node):
+        for _, replaced in self._index.find(context.proposal, entry.node):
             if replaced != subject:
                 context.write(domain, replaced, EXISTENCE, Existence(exists=False, time=now))
         if not self.kind.exists(context.proposal, domain, subject):
             context.write(domain, subject, EXISTENCE, Existence(exists=True, time=now))
         context.write(domain, subject, ENDORSEMENT_KEY, entry)
 
-    async def _complete_index(self) -> None:
-        if self._unread is None:
-            self._unread = [*self._state.subjects_everywhere(hardware.ENTRIES)]
-            self._listening.enter_context(self._replica.changes.listen(self._note))
-        while self._unread:
-            self._index.note(self._state, *self._unread.pop())
-            if len(self._unread) % MAX_ENTRIES == 0:
+    async def _ensure_index(self) -> None:
+        if self._unindexed is None:
+            self._unindexed = [*self._state.subjects_in_all_domains(hardware.ENTRIES)]
+            self._subscriptions.enter_context(self._replica.changes.listen(self._on_commit))
+        while self._unindexed:
+            self._index.add(self._state, *self._unindexed.pop())
+            if len(self._unindexed) % MAX_ENTRIES == 0:
                 await asyncio.sleep(0)
 
-    def _note(self, applied: AppliedCommit) -> None:
-        for key in applied.of(ENDORSEMENT_KEY):
-            self._index.note(self._state, key.domain, key.subject)
+    def _on_commit(self, applied: AppliedCommit) -> None:
+        for key in applied.keys_for(ENDORSEMENT_KEY):
+            self._index.add(self._state, key.domain, key.subject)
 
 
 class TpmManufacturerMethods(ResourceMethods[endorsement_pb2.TpmManufacturer]):
@@ -168,7 +168,7 @@ class TpmManufacturerMethods(ResourceMethods[endorsement_pb2.TpmManufacturer]):
         except ValueError as error:
             raise InvalidField("spec.certificates", str(error)) from error
 
-    def complete(
+    def fill_computed_fields(
         self, resource: endorsement_pb2.TpmManufacturer, facts: Facts, subject: str
     ) -> None:
         """Lists the manufacturer's root CAs in `roots`."""

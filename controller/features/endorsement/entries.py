@@ -29,19 +29,19 @@ class NodeKeyIndex:
     """An append-only index from node IDs to allowlist entries. Lookups skip entries that are no longer current."""
 
     def __init__(self) -> None:
-        self._places: dict[str, tuple[tuple[str, str], ...]] = {}
+        self._entries: dict[str, tuple[tuple[str, str], ...]] = {}
 
-    def note(self, facts: Facts, domain: str, subject: str) -> None:
+    def add(self, facts: Facts, domain: str, subject: str) -> None:
         """Indexes an entry after it has been written."""
         entry = ENDORSEMENT_KEY.read(facts, domain, subject)
         if entry is not None and (domain, subject) not in (
-            entries := self._places.get(entry.node, ())
+            entries := self._entries.get(entry.node, ())
         ):
-            self._places[entry.node] = (*entries, (domain, subject))
+            self._entries[entry.node] = (*entries, (domain, subject))
 
-    def entries_of(self, facts: Facts, node: str) -> Iterator[tuple[str, str]]:
+    def find(self, facts: Facts, node: str) -> Iterator[tuple[str, str]]:
         """Yields (domain, subject) for each of a node's entries."""
-        for domain, subject in self._places.get(node, ()):
+        for domain, subject in self._entries.get(node, ()):
             entry = read_key_entry(facts, domain, subject)
             if entry is not None and entry.node == node and is_known_domain(facts, domain):
                 yield domain, subject
@@ -56,9 +56,9 @@ class KeyImportValidator(NamedTuple):
     #: Whether conflicting entries and existing nodes may be replaced.
     replace: bool
     #: Returns whether the caller may view a domain. Error messages do not reveal other domains' names.
-    sees: Callable[[str], bool]
+    can_view: Callable[[str], bool]
 
-    def problems(self, entries: Sequence[EndorsementKeySpec]) -> dict[int, str]:
+    def find_problems(self, entries: Sequence[EndorsementKeySpec]) -> dict[int, str]:
         """Returns an error message for each invalid entry, keyed by its index."""
         problems, seen = {}, set[str]()
         for position, entry in enumerate(entries):
@@ -68,16 +68,16 @@ class KeyImportValidator(NamedTuple):
                 if subject in seen or entry.node in seen:
                     raise WrongState("duplicates the key or node of an earlier entry")
                 if read_key_entry(self.facts, self.domain, subject) != entry:
-                    self._check_lists(entry, subject)
+                    self._check_existing_entries(entry, subject)
                     self._check_node(entry)
             except (InvalidWrite, WrongState) as error:
                 problems[position] = str(error)
             seen |= {subject, entry.node}
         return problems
 
-    def _check_lists(self, entry: EndorsementKeySpec, subject: str) -> None:
+    def _check_existing_entries(self, entry: EndorsementKeySpec, subject: str) -> None:
         for listing in iter_listings(self.facts, entry.fingerprint):
-            self._require_own(listing.domain, "the key")
+            self._require_same_domain(listing.domain, "the key")
         if not self.replace and (existing := read_key_entry(self.facts, self.domain, subject)):
             difference = (
                 "with different labels or tags"
@@ -87,18 +87,18 @@ class KeyImportValidator(NamedTuple):
             raise WrongState(
                 f"the key is already registered {difference}; use --replace to update the entry"
             )
-        for domain, _ in self.by_node.entries_of(self.facts, entry.node):
-            self._require_own(domain, f"node {entry.node}")
+        for domain, _ in self.by_node.find(self.facts, entry.node):
+            self._require_same_domain(domain, f"node {entry.node}")
             if not self.replace:
                 raise WrongState(
                     f"node {entry.node} is already registered with a different key; use --replace to "
                     "replace the entry"
                 )
 
-    def _require_own(self, domain: str, description: str) -> None:
+    def _require_same_domain(self, domain: str, description: str) -> None:
         if domain != self.domain:
             raise WrongState(
-                f"{description} is already registered in {self._named(domain)}; delete that entry first"
+                f"{description} is already registered in {self._describe_domain(domain)}; delete that entry first"
             )
 
     def _check_node(self, entry: EndorsementKeySpec) -> None:
@@ -113,7 +113,7 @@ class KeyImportValidator(NamedTuple):
             domain, self.domain
         ):
             raise WrongState(
-                f"node ID {node} is already in use in {self._named(domain)}; register the key in that "
+                f"node ID {node} is already in use in {self._describe_domain(domain)}; register the key in that "
                 "domain, or choose another ID"
             )
         if not exists(facts, domain, f"nodes/{node}"):
@@ -124,8 +124,8 @@ class KeyImportValidator(NamedTuple):
                 f"node {node} already exists; use --replace to allow this TPM to enroll as that node"
             )
 
-    def _named(self, domain: str) -> str:
-        return domain if self.sees(domain) else "another domain"
+    def _describe_domain(self, domain: str) -> str:
+        return domain if self.can_view(domain) else "another domain"
 
 
 def _validate_fields(entry: EndorsementKeySpec) -> None:

@@ -92,8 +92,8 @@ class _IssuerMethods(ResourceMethods[M]):
 
         def decide_at_issuer(context: WriteContext) -> None:
             if self._issuer is None or domain != self._own_domain:
-                raise self._not_held(domain)
-            self._issuer.authority()
+                raise self._ca_unavailable_error(domain)
+            self._issuer.current_ca()
             decide(context)
 
         if self._issuer is not None and domain == self._own_domain:
@@ -102,7 +102,7 @@ class _IssuerMethods(ResourceMethods[M]):
             request, caller, domain, subject, decide_at_issuer, needs_authority=needs_authority
         )
 
-    def _not_held(self, domain: str) -> CaUnavailable:
+    def _ca_unavailable_error(self, domain: str) -> CaUnavailable:
         record = self._state.authority.record_of(domain)
         if domain == self._own_domain:
             cause = f"the controller for domain {domain} has no CA, so it cannot enroll machines"
@@ -132,7 +132,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         grants: PendingGrants,
     ) -> None:
         super().__init__(replica, issuer)
-        self._open_counts = get_enrollment_index
+        self._enrollment_index = get_enrollment_index
         self._grants = grants
 
     async def create(self, request: Any, caller: Caller) -> Any:
@@ -212,7 +212,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 incarnation=restored_incarnation(context.proposal, domain),
             )
             record.spec.expire_time.CopyFrom(timestamp(_expiry_ms(request.spec, now_ms)))
-            context.write(domain, subject, JOIN_TOKEN, self._stored_form(context, record))
+            context.write(domain, subject, JOIN_TOKEN, self._prepare_for_storage(context, record))
             is_decided_here = True
 
         reply = await self.write(request, caller, domain, subject, decide)
@@ -225,7 +225,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
                 details = join_pb2.JoinTokenDetails(
                     kind=spec.kind,
                     name=spec.node or spec.name,
-                    path=self._issuer.authority().path,
+                    path=self._issuer.current_ca().path,
                     root_sha256=bytes.fromhex(reply.root_fingerprint),
                     addresses=addresses.controllers,
                     enrollment_addresses=addresses.enrollment,
@@ -258,7 +258,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
 
         return await self.replace(request, caller, request, revoke)
 
-    def complete(self, resource: enrollment_pb2.JoinToken, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(
+        self, resource: enrollment_pb2.JoinToken, facts: Facts, subject: str
+    ) -> None:
         """Fills in the token's current state, and its encrypted fields if this controller can decrypt them."""
         record = JOIN_TOKEN.require(facts, resource.domain, subject)
         if decrypted := decrypt_record(record, self._replica.signer):
@@ -281,7 +283,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         """Returns whether a token matches the list request's state filter."""
         return not request.states or resource.state in request.states
 
-    def _stored_form(self, context: WriteContext, record: tokens.Record) -> tokens.Record:
+    def _prepare_for_storage(self, context: WriteContext, record: tokens.Record) -> tokens.Record:
         """Returns the token record to store. A child controller's details are encrypted, and added to the
         audit entry.
         """
@@ -321,7 +323,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             )
 
     def _check_quota(self, domain: str, now_ms: int) -> None:
-        open_count = self._open_counts().open_tokens(domain, now_ms)
+        open_count = self._enrollment_index().count_usable_tokens(domain, now_ms)
         if open_count >= tokens.MAX_OPEN:
             raise QueueFull(
                 f"too many open join tokens in domain {domain} ({open_count}); revoke unused tokens, "
@@ -366,7 +368,9 @@ class EnrollmentMethods(_IssuerMethods[enrollment_pb2.Enrollment]):
 
         return await self.replace(request, caller, request, decide)
 
-    def complete(self, resource: enrollment_pb2.Enrollment, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(
+        self, resource: enrollment_pb2.Enrollment, facts: Facts, subject: str
+    ) -> None:
         """Fills in the node ID, the current stage, and the key and certificate fingerprints."""
         record: enrollments.Record = ENROLLMENT.require(facts, resource.domain, subject)
         resource.node = record.tpm.node or subject.partition("/")[2]
@@ -467,7 +471,7 @@ class LazyEnrollmentIndex:
         """Returns the index, which is built on the first call and then updated with every commit."""
         if self._counts is None:
             self._counts = EnrollmentIndex(self._replica.state)
-            self._listening.enter_context(self._replica.changes.listen(self._counts.note))
+            self._listening.enter_context(self._replica.changes.listen(self._counts.on_commit))
         return self._counts
 
     async def stop(self) -> None:

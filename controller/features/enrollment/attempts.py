@@ -27,7 +27,7 @@ class AttemptLimiter:
         bucket = self._buckets.get(caller)
         return bucket.wait_s(now_s) if bucket is not None else 0.0
 
-    def note(self, caller: str, now_s: float) -> None:
+    def record(self, caller: str, now_s: float) -> None:
         """Counts an attempt against a caller's limit."""
         bucket = self._buckets.get(caller)
         if bucket is None:
@@ -53,7 +53,7 @@ class NonceIssuer:
     """Issues and validates single-use nonces, authenticated with a per-process HMAC `key`."""
 
     def __init__(self, key: bytes, lifetime_ms: int = NONCE_LIFETIME_MS) -> None:
-        self._life_ms = lifetime_ms
+        self._lifetime_ms = lifetime_ms
         self._key = key
         self._used: OrderedDict[bytes, int] = OrderedDict()
 
@@ -70,7 +70,7 @@ class NonceIssuer:
         if (
             len(nonce) != NONCE_BYTES
             or not is_authentic
-            or not 0 <= age_ms < self._life_ms
+            or not 0 <= age_ms < self._lifetime_ms
             or nonce in self._used
         ):
             raise EnrollmentRejected(
@@ -78,13 +78,13 @@ class NonceIssuer:
                 "the nonce is unknown, expired or already used; restart the certificate recovery",
             )
 
-    def use(self, nonce: bytes, now_ms: int) -> None:
+    def mark_used(self, nonce: bytes, now_ms: int) -> None:
         """Marks a nonce as used."""
         while self._used and (
             len(self._used) >= MAX_USED_NONCES or next(iter(self._used.values())) <= now_ms
         ):
             self._used.popitem(last=False)
-        self._used[nonce] = now_ms + self._life_ms
+        self._used[nonce] = now_ms + self._lifetime_ms
 
     def _mac(self, prefix: bytes) -> bytes:
         mac = hmac.digest(self._key, prefix, hashlib.sha256)

@@ -99,7 +99,7 @@ class ChildAdmission:
                 self._read_token(proposal, token), token, key_hash, proposal.wall_ms
             )
             if is_retry:
-                self._check_is_child(record, request.signing_key)
+                self._require_active_child(record, request.signing_key)
             else:
                 self._use_token(proposal, token, record, key, request.signing_key, source)
             if replacement is not None:
@@ -107,10 +107,10 @@ class ChildAdmission:
                 key_grant = KEY_GRANT.require(proposal, spec.name, subject)
                 replacement.incarnation = key_grant.first_incarnation
             # Sign before committing, so that a signing failure does not consume the token.
-            ca = self._issuer.authority()
+            ca = self._issuer.current_ca()
             chain = [record.certificate, *map(to_der, ca.certificates)]
             grant = build_grant(certificates=chain, replacement=replacement)
-            return self._issuer.signed(sign_grant, grant, ca.key)
+            return self._issuer.sign_in_decision(sign_grant, grant, ca.key)
 
         return (await self._issuer.submit(journal.submit, decide)).value
 
@@ -121,7 +121,7 @@ class ChildAdmission:
         """
         self._replica.require_leader()  # Only the leader has sessions.
         record = self._read_token(self._replica.state, tokens.parse_token(token))
-        driver = self._links.syncing().get(controller_id_for_domain(record.used_by))
+        driver = self._links.active_sessions().get(controller_id_for_domain(record.used_by))
         return driver is not None and driver.session.last_in_sync_ms is not None
 
     def _read_token(self, facts: Facts, token: tokens.PresentedToken) -> tokens.Record:
@@ -137,7 +137,7 @@ class ChildAdmission:
             )
         return record
 
-    def _check_is_child(self, record: tokens.Record, signing_key: bytes) -> None:
+    def _require_active_child(self, record: tokens.Record, signing_key: bytes) -> None:
         """Raises `EnrollmentRejected` if the child that used a token has since been removed or had its key revoked."""
         state, domain = self._replica.state, record.used_by
         if domain not in child_controllers(self._replica.config, state).values():
@@ -170,7 +170,9 @@ class ChildAdmission:
         """
         spec, domain, issuer = record.spec, record.spec.name, self._issuer
         controller, principal = controller_id_for_domain(domain), f"token:{token.id}"
-        certificate = issuer.signed(_issue_child_ca, issuer, issuer.authority(), key, domain)
+        certificate = issuer.sign_in_decision(
+            _issue_child_ca, issuer, issuer.current_ca(), key, domain
+        )
         record.certificate = to_der(certificate)
         encrypted_record = encrypt_record(record, self._replica.signer)
         proposal.write(
@@ -186,7 +188,7 @@ class ChildAdmission:
                 reason=spec.reason,
             )
         else:
-            self._declare(proposal, record, signing_key, principal)
+            self._declare_domain(proposal, record, signing_key, principal)
         audit = audit_pb2.AuditRecord(
             principal=principal,
             action="controller.replaced" if spec.replace else "controller.joined",
@@ -202,7 +204,7 @@ class ChildAdmission:
         )
         write_audit(proposal, audit, domain=self._own_domain)
 
-    def _declare(
+    def _declare_domain(
         self, proposal: Proposal, record: tokens.Record, signing_key: bytes, principal: str
     ) -> None:
         """Adds the new domain to the proposal. Raises `EnrollmentRejected` if its ID is already in use."""
@@ -234,14 +236,14 @@ def _issue_child_ca(
 ) -> x509.Certificate:
     """Issues the CA certificate for a child domain. Raises `CaUnavailable` if the parent CA cannot issue it."""
     try:
-        return parent_ca.issue_authority(key, domain, issuer.now())
+        return parent_ca.issue_ca(key, domain, issuer.now())
     except (CertificateRejected, NameInvalid) as error:
         raise _delegation_error(issuer, domain, error) from error
 
 
 def check_can_delegate(issuer: Issuer, domain: str) -> None:
     """Raises `CaUnavailable` if a child's certificates would be invalid, for example because the chain is too long."""
-    key, parent_chain, now = new_tls_key(), issuer.authority().certificates, issuer.now()
+    key, parent_chain, now = new_tls_key(), issuer.current_ca().certificates, issuer.now()
     # Sign the test certificate with a throwaway key, so that the PKCS#11 token is not needed.
     child_ca = IssuingCa(
         key,

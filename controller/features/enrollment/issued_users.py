@@ -50,12 +50,12 @@ class IssuedUserAudit:
         while True:
             for path in sorted(data_dir.glob(_PATTERN)):
                 with contextlib.suppress(OSError, CertificateRejected, JournalError, LogError):
-                    record = self._record_of(parse_pem(path.read_bytes())[0])
+                    record = self._build_audit_record(parse_pem(path.read_bytes())[0])
                     await journal.submit(partial(write_audit, record=record, domain=domain))
                     path.unlink()
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _record_of(self, certificate: x509.Certificate) -> audit_pb2.AuditRecord:
+    def _build_audit_record(self, certificate: x509.Certificate) -> audit_pb2.AuditRecord:
         identity = certificate_identity(certificate)
         return audit_pb2.AuditRecord(
             principal=f"controller:{self._controller.id}",

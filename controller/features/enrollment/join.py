@@ -102,8 +102,8 @@ class JoinService(ServicePart):
         self._renewals = renewals
         self._issuer = issuer
         self._authenticator = authenticator
-        self._open_counts = get_enrollment_index
-        self._failures = AttemptLimiter(FAILURES_PER_S, FAILURES_BURST)
+        self._enrollment_index = get_enrollment_index
+        self._failure_limiter = AttemptLimiter(FAILURES_PER_S, FAILURES_BURST)
         self._nonces = NonceIssuer(os.urandom(NONCE_BYTES))
         self._wipes = WipeHandler(replica, authenticator)
 
@@ -128,7 +128,7 @@ class JoinService(ServicePart):
         self, request: join_pb2.EnrollRequest, caller: Caller
     ) -> join_pb2.EnrollResponse:
         """Enrolls a machine with a join token, or queues it for approval."""
-        with self._attempt(caller):
+        with self._limit_failures(caller):
             check_token_not_invalidated(self._replica, request.token)
             token = tokens.parse_token(request.token)
             node = check_id(request.node, "node")
@@ -150,27 +150,27 @@ class JoinService(ServicePart):
                 )
             leaf = parse_der(outcome.record.certificate)
             self._check_not_expired(leaf, applicant)
-            return join_pb2.EnrollResponse(issued=self._issuer.answer(leaf))
+            return join_pb2.EnrollResponse(issued=self._issuer.to_message(leaf))
 
     async def begin_tpm_enrollment(
         self, request: join_pb2.BeginTpmEnrollmentRequest, caller: Caller
     ) -> join_pb2.BeginTpmEnrollmentResponse:
         """Returns a challenge for a TPM."""
-        with self._attempt(caller):
-            return self._tpms.begin(request.claim)
+        with self._limit_failures(caller):
+            return self._tpms.create_challenge(request.claim)
 
     async def enroll_by_tpm(
         self, request: join_pb2.EnrollByTpmRequest, caller: Caller
     ) -> join_pb2.EnrollByTpmResponse:
         """Binds a node to the keys in its TPM, or queues the TPM for approval."""
-        with self._attempt(caller):
+        with self._limit_failures(caller):
             return await self._tpms.enroll(request, caller.source)
 
     async def join_controller(
         self, request: join_pb2.JoinControllerRequest, caller: Caller
     ) -> join_pb2.JoinControllerResponse:
         """Admits a child controller."""
-        with self._attempt(caller):
+        with self._limit_failures(caller):
             check_token_not_invalidated(self._replica, request.token)
             return await self._children.admit(request, caller.source)
 
@@ -178,14 +178,14 @@ class JoinService(ServicePart):
         self, request: join_pb2.GetChildLinkRequest, caller: Caller
     ) -> join_pb2.GetChildLinkResponse:
         """Reports whether a newly joined child has finished its initial sync."""
-        with self._attempt(caller):
+        with self._limit_failures(caller):
             return join_pb2.GetChildLinkResponse(in_sync=self._children.is_in_sync(request.token))
 
     async def join_replica(
         self, request: join_pb2.JoinReplicaRequest, caller: Caller
     ) -> AsyncIterator[join_pb2.JoinReplicaResponse]:
         """Admits a new replica of this controller and streams its initial data."""
-        with self._attempt(caller):
+        with self._limit_failures(caller):
             check_token_not_invalidated(self._replica, request.token)
             async with contextlib.aclosing(self._replicas.admit(request, caller.source)) as replies:
                 async for reply in replies:
@@ -195,7 +195,7 @@ class JoinService(ServicePart):
         self, request: join_pb2.JoinUserRequest, caller: Caller
     ) -> join_pb2.JoinUserResponse:
         """Issues a user certificate in exchange for a join token."""
-        with self._attempt(caller):
+        with self._limit_failures(caller):
             check_token_not_invalidated(self._replica, request.token)
             return join_pb2.JoinUserResponse(issued=await self._users.admit(request, caller.source))
 
@@ -217,14 +217,14 @@ class JoinService(ServicePart):
 
         Raises `EnrollmentRejected` if the recovery window has passed.
         """
-        with self._attempt(caller):
+        with self._limit_failures(caller):
             self._nonces.check(request.nonce, wall_clock_ms())
-            self._nonces.use(request.nonce, wall_clock_ms())
+            self._nonces.mark_used(request.nonce, wall_clock_ms())
             withdrawn_ca = self._authenticator.withdrawn_issuer(request.certificate)
             try:
-                client = self._authenticator.of_presented(
+                client = self._authenticator.authenticate_der(
                     request.certificate,
-                    self._issuer.recovery,
+                    self._issuer.recovery_window,
                     withdrawn_ca and withdrawn_ca.certificate,
                 )
             except ClientRejected as error:
@@ -232,7 +232,7 @@ class JoinService(ServicePart):
                     raise
                 raise EnrollmentRejected(
                     "RECOVERY_TOO_LATE",
-                    f"certificates can only be recovered within {self._issuer.recovery.days} days of "
+                    f"certificates can only be recovered within {self._issuer.recovery_window.days} days of "
                     f"expiry, so enroll this machine again with a new join token ({error})",
                 ) from error
             if withdrawn_ca is not None:
@@ -253,14 +253,14 @@ class JoinService(ServicePart):
         self, request: join_pb2.GetWipeOrderRequest, caller: Caller
     ) -> join_pb2.GetWipeOrderResponse:
         """Returns the pending wipe order for a decommissioned node."""
-        with self._attempt(caller):
-            return join_pb2.GetWipeOrderResponse(order=self._wipes.order(request.certificate))
+        with self._limit_failures(caller):
+            return join_pb2.GetWipeOrderResponse(order=self._wipes.get_order(request.certificate))
 
     async def confirm_wipe(
         self, request: join_pb2.ConfirmWipeRequest, caller: Caller
     ) -> join_pb2.ConfirmWipeResponse:
         """Records a node's confirmation that it has wiped itself."""
-        with self._attempt(caller):
+        with self._limit_failures(caller):
             await self._wipes.confirm(request, caller.source)
             return join_pb2.ConfirmWipeResponse()
 
@@ -274,17 +274,17 @@ class JoinService(ServicePart):
             # Validate the new certificate so that the machine never receives one that would be rejected. Ignore the
             # node's TPM binding, which this commit releases.
             with contextlib.suppress(KeyNotBound):
-                self._authenticator.of_presented(to_der(leaf))
+                self._authenticator.authenticate_der(to_der(leaf))
             return to_der(leaf)
 
         domain, now_ms = self._own_domain, proposal.wall_ms
-        pending_count = self._open_counts().pending(domain, now_ms)
+        pending_count = self._enrollment_index().count_pending(domain, now_ms)
         is_open = self._replica.config.agents.enrollment == "open"
         outcome = admit(
             proposal, applicant, domain, now_ms, pending_count, issue_certificate, is_open=is_open
         )
         is_generic_token = outcome.token is not None and not outcome.token.spec.node
-        if is_generic_token and self._open_counts().is_listed(domain, applicant.node):
+        if is_generic_token and self._enrollment_index().is_listed(domain, applicant.node):
             raise enrollments.name_taken_error(applicant.node)
         if outcome.stage is EnrollmentStage.ISSUED and self._is_not_yet_valid(
             outcome.record.certificate
@@ -299,7 +299,7 @@ class JoinService(ServicePart):
                 domain, applicant.token.subject, JOIN_TOKEN, outcome.token, principal=principal
             )
         write = proposal.winner(Key(domain, applicant.subject, ENROLLMENT))
-        if write is None or write.body() != outcome.record:
+        if write is None or write.iter_body() != outcome.record:
             proposal.write(
                 domain, applicant.subject, ENROLLMENT, outcome.record, principal=principal
             )
@@ -351,10 +351,10 @@ class JoinService(ServicePart):
             ) from error
 
     @contextlib.contextmanager
-    def _attempt(self, caller: Caller) -> Iterator[None]:
+    def _limit_failures(self, caller: Caller) -> Iterator[None]:
         """Counts the block's failures against the client's host, and throttles hosts that fail too often."""
         host, now_s = caller.source.rpartition(":")[0], time.monotonic()
-        wait_s = self._failures.wait_s(host, now_s)
+        wait_s = self._failure_limiter.wait_s(host, now_s)
         if wait_s > 0:
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
@@ -365,7 +365,7 @@ class JoinService(ServicePart):
         try:
             yield
         except (EnrollmentRejected, InvalidWrite, ClientRejected):
-            self._failures.note(host, now_s)
+            self._failure_limiter.record(host, now_s)
             raise
 
 
@@ -442,13 +442,13 @@ def check_pinned_key(
         raise _recovery_error(node, "the request is not signed with the node's pinned key")
     # An attacker with the CA key could forge a certificate for a different identity type, or one that evades
     # revocation.
-    if agent_key.certificate_identity not in former_domains.identities_of(client.identity):
+    if agent_key.certificate_identity not in former_domains.all_identities(client.identity):
         raise _recovery_error(
             node, f"the node's key was not pinned for {client.principal} in domain {client.domain}"
         )
     if not is_bound_to_certificate(state, replica.revocations, home.domain, node):
         raise _recovery_error(node, "the node's key was pinned for a certificate that is revoked")
-    compromised_ms = withdrawn.first_theft_ms(former_domains.withdrawn_keys().values())
+    compromised_ms = withdrawn.earliest_compromise_ms(former_domains.withdrawn_keys().values())
     if compromised_ms is not None and not is_pinned_before(
         state, home.domain, node, compromised_ms
     ):

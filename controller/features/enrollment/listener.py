@@ -62,7 +62,7 @@ class EnrollmentListener:
         """Opens the port. Raises `OSError` if it cannot be bound."""
         tls = ListenerTls(self._credentials, require_certificates=False).credentials()
         await listen(self._server, "listen.enrollment_address", self._address, tls)
-        await self._health.begin()
+        await self._health.start()
 
     async def run(self) -> None:
         """Keeps the reported health up to date until cancelled."""

@@ -59,8 +59,8 @@ class CertificateRenewals:
         self._replica = replica
         self._issuer = issuer
         self._authenticator = authenticator
-        regular_per_s = ISSUES_PER_LIFETIME / issuer.machine_life.total_seconds()
-        self._issues = AttemptLimiter(max(ISSUES_PER_S, regular_per_s), ISSUES_BURST)
+        regular_per_s = ISSUES_PER_LIFETIME / issuer.machine_lifetime.total_seconds()
+        self._rate_limiter = AttemptLimiter(max(ISSUES_PER_S, regular_per_s), ISSUES_BURST)
 
     def check_due(self, client: ClientIdentity) -> None:
         """Raises `EnrollmentRejected` if it is too early to renew a certificate.
@@ -69,7 +69,7 @@ class CertificateRenewals:
         """
         certificate = parse_pem(client.leaf)[0]
         renewable_at = renewal_time(certificate, RENEWABLE_AT)
-        if self._issuer.now() < renewable_at and not self._issuer.has_replaced(certificate):
+        if self._issuer.now() < renewable_at and not self._issuer.has_ca_changed_since(certificate):
             raise EnrollmentRejected(
                 "RENEWAL_TOO_EARLY",
                 f"the certificate of {client.identity.principal} cannot be renewed before "
@@ -137,7 +137,7 @@ class CertificateRenewals:
         check_allowed()
         leaf = await self._issuer.renew(key, current_certificate, user_lifetime)
         check_allowed()  # Check again, because other RPCs may have run while a PKCS#11 token was signing.
-        self._authenticator.of_presented(to_der(leaf))
+        self._authenticator.authenticate_der(to_der(leaf))
         record = caller._replace(principal=identity.principal).audit_record(
             action,
             resource=f"domains/{identity.domain}/{identity.kind}s/{identity.name}",
@@ -150,9 +150,9 @@ class CertificateRenewals:
             )
         journal = self._replica.journal()
         # Count the certificate before awaiting the commit, so that concurrent RPCs cannot exceed the rate limit.
-        self._issues.note(identity.principal, time.monotonic())
+        self._rate_limiter.record(identity.principal, time.monotonic())
         await journal.submit(lambda proposal: write_audit(proposal, record, domain=identity.domain))
-        return self._issuer.answer(leaf)
+        return self._issuer.to_message(leaf)
 
     def _check_keeps_bound_key(self, client: ClientIdentity, key: EllipticCurvePublicKey) -> None:
         node = client.identity.name
@@ -165,7 +165,7 @@ class CertificateRenewals:
             )
 
     def _check_rate(self, principal: str) -> None:
-        wait_s = self._issues.wait_s(principal, time.monotonic())
+        wait_s = self._rate_limiter.wait_s(principal, time.monotonic())
         if wait_s > 0:
             raise EnrollmentRejected(
                 "RENEWAL_TOO_EARLY",
@@ -198,7 +198,7 @@ class RenewalService(ServicePart):
         """
         if self._issuer is None or self._authenticator is None or self._renewals is None:
             raise no_ca_error(self._own_domain)
-        client = self._authenticator.of_presented(request.certificate)
+        client = self._authenticator.authenticate_der(request.certificate)
         _check_requester(client, current_client())
         self._renewals.check_due(client)
         issued = await self._renewals.issue(
@@ -303,7 +303,7 @@ class UserRenewal(ServicePart):
                 "RENEWAL_NOT_A_USER", f"{caller.principal} did not present a user certificate"
             )
         self._renewals.check_due(client)
-        ca_certificates = self._authenticator.authorities_of(client.domain)
+        ca_certificates = self._authenticator.trusted_cas(client.domain)
         lifetime = _renewal_lifetime(
             parse_pem(client.leaf)[0], [ca.not_valid_after_utc for ca in ca_certificates]
         )

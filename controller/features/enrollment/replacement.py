@@ -53,7 +53,7 @@ def find_replacement_blocker(state: FederationState, domain: str, parent: str) -
         return f"{parent} has no child domain {domain}"
     if record.controller != controller_id_for_domain(domain):
         return f"domain {domain} has no controller named {controller_id_for_domain(domain)}"
-    if not table.is_decided_by(issuer := table.records[parent].controller, parent):
+    if not table.is_master_of_record(issuer := table.records[parent].controller, parent):
         return f"only the master-of-record of {parent} may revoke keys; transfer {parent} to {issuer} first"
     return ""
 
@@ -74,12 +74,12 @@ def draft_replacement(
     state, controller = proposal.state, controller_id_for_domain(domain)
     if blocker := find_replacement_blocker(state, domain, proposal.identity.domain):
         raise EnrollmentRejected("REPLACEMENT_REJECTED", blocker, domain=domain)
-    trust = read_domain_trust(proposal, domain) or DomainTrust.of(
+    trust = read_domain_trust(proposal, domain) or DomainTrust.parse(
         CertificateAuthority(domain=domain)
     )
     old_cas = (*map(certificate_key_hash, trust.certificates), *trust.withdrawn)
     if (
-        state.keys.knows(controller, compute_key_id(signing_key))
+        state.keys.has_key(controller, compute_key_id(signing_key))
         or certificate_key_hash(ca) in old_cas
     ):
         raise EnrollmentRejected(

@@ -71,23 +71,23 @@ class _JoinSlot:
 
     def __init__(self) -> None:
         #: Monotonic time after which another replica may take over the slot.
-        self.ends_s = math.inf
-        self._left_s = MAX_LAG_S
+        self.deadline_s = math.inf
+        self._remaining_s = MAX_LAG_S
 
     @contextmanager
-    def waiting_for(self, size_bytes: int) -> Iterator[None]:
+    def time_send(self, size_bytes: int) -> Iterator[None]:
         """Times the sending of `size_bytes` to the replica. Raises `ServiceError` if the slot expires meanwhile."""
-        self.ends_s = time.monotonic() + self._left_s
+        self.deadline_s = time.monotonic() + self._remaining_s
         yield
-        if (remaining_s := self.ends_s - time.monotonic()) <= 0:
+        if (remaining_s := self.deadline_s - time.monotonic()) <= 0:
             raise ServiceError(
                 grpc.StatusCode.DEADLINE_EXCEEDED,
                 "REPLICA_TOO_SLOW",
                 "the replica is downloading its initial data too slowly; at least "
                 f"{MIN_BYTES_PER_S // 1024} KiB/s is required",
             )
-        self._left_s = min(MAX_LAG_S, remaining_s + size_bytes / MIN_BYTES_PER_S)
-        self.ends_s = math.inf
+        self._remaining_s = min(MAX_LAG_S, remaining_s + size_bytes / MIN_BYTES_PER_S)
+        self.deadline_s = math.inf
 
 
 class ReplicaAdmission:
@@ -102,7 +102,7 @@ class ReplicaAdmission:
         self._issuer = issuer
         self._own_domain = sources.replica.config.controller.domain
         #: Only one replica joins at a time, because a join reads the entire log and etcd allows only one learner.
-        self._turn: _JoinSlot | None = None
+        self._slot: _JoinSlot | None = None
 
     async def admit(
         self, request: join_pb2.JoinReplicaRequest, source: str
@@ -118,27 +118,32 @@ class ReplicaAdmission:
         """
         replica, journal = self._replica, self._replica.journal()
         record, is_repeat = self._redeem(replica.state, request)
-        new_replica, etcd = self._newcomer(request, record.spec.name), require_shared_etcd(replica)
-        if self._turn is not None and time.monotonic() < self._turn.ends_s:
+        new_replica, etcd = (
+            self._build_entry(request, record.spec.name),
+            require_shared_etcd(replica),
+        )
+        if self._slot is not None and time.monotonic() < self._slot.deadline_s:
             raise _busy_error("another replica is joining")
-        slot = self._turn = _JoinSlot()
+        slot = self._slot = _JoinSlot()
         try:
             files = {}
             if self._issuer.uses_pkcs11:
                 key, message = (
-                    self._issuer.authority().key,
+                    self._issuer.current_ca().key,
                     ORIGIN_LABEL + request.recipient_public_key,
                 )
                 files[ORIGIN_PROOF] = await self._issuer.sign(sign_with_tls_key, key, message)
-            await self._check_place(etcd, new_replica, is_repeat=is_repeat)
+            await self._check_can_join(etcd, new_replica, is_repeat=is_repeat)
             # Register before redeeming the token, so that a used token without a registration implies that the replica
             # was deleted.
             await etcd.put(new_replica.id, new_replica.SerializeToString())
-            await journal.submit(lambda proposal: self._use(proposal, request, new_replica, source))
+            await journal.submit(
+                lambda proposal: self._record_join(proposal, request, new_replica, source)
+            )
             if isinstance(replica.log, ArchivedLog):
                 # Make the store retain the commits after the backup until the new replica has archived them.
-                await replica.log.note_archived(new_replica.id)
-            files["keys.shared"] = await replica.keys.export(journal, self._issuer.authority())
+                await replica.log.publish_archived_offset(new_replica.id)
+            files["keys.shared"] = await replica.keys.export(journal, self._issuer.current_ca())
             if replica.credentials is not None:
                 files["keys.roots"] = replica.credentials.current.roots_pem
             if (bundle := self._authenticator.trust_bundle()) is not None:
@@ -146,17 +151,17 @@ class ReplicaAdmission:
             if new_replica.member_address:
                 files[MEMBERSHIP] = await self._add_member(etcd, new_replica.member_address)
             backup = BackupBuilder(self._sources, request.recipient_public_key, replica_files=files)
-            await backup.begin()
-            async with aclosing(backup.pieces()) as chunks:
+            await backup.prepare()
+            async with aclosing(backup.chunks()) as chunks:
                 async for chunk in chunks:
                     for offset in range(0, len(chunk), DATA_BYTES):
                         data = chunk[offset : offset + DATA_BYTES]
-                        with slot.waiting_for(len(data)):
+                        with slot.time_send(len(data)):
                             yield join_pb2.JoinReplicaResponse(data=data)
                         self._redeem(replica.state, request)  # Stop if the token has been revoked.
         finally:
-            if self._turn is slot:
-                self._turn = None
+            if self._slot is slot:
+                self._slot = None
 
     def _redeem(
         self, facts: Facts, request: join_pb2.JoinReplicaRequest
@@ -175,7 +180,7 @@ class ReplicaAdmission:
             raise tokens.used_up_error(record, token)
         return record, is_repeat
 
-    def _newcomer(self, request: join_pb2.JoinReplicaRequest, name: str) -> replica_pb2.Replica:
+    def _build_entry(self, request: join_pb2.JoinReplicaRequest, name: str) -> replica_pb2.Replica:
         """Builds the directory entry for a joining replica. Raises `InvalidField` if the request is invalid."""
         if not is_recipient(request.recipient_public_key):
             raise InvalidField("recipient_public_key", "must be an X25519 public key")
@@ -195,7 +200,7 @@ class ReplicaAdmission:
             member_address=member if self._replica.config.log.member_address else "",
         )
 
-    async def _check_place(
+    async def _check_can_join(
         self, etcd: EtcdReplicas, new_replica: replica_pb2.Replica, *, is_repeat: bool
     ) -> None:
         """Raises `EnrollmentRejected` if the replica's ID or address is in use, or `ServiceError` if it must wait."""
@@ -230,7 +235,7 @@ class ReplicaAdmission:
                 f"a controller can have at most {MAX_REPLICAS} replicas; delete a replica first"
             )
 
-    def _use(
+    def _record_join(
         self,
         proposal: Proposal,
         request: join_pb2.JoinReplicaRequest,

@@ -40,7 +40,7 @@ def is_orphaned(authorizer: Authorizer, record: tokens.Record, domain: str) -> b
 
 def predates_revocation(state: FederationState, domain: str, subject: str) -> bool:
     """Returns whether the token's controller has since been revoked, in which case the secret may be compromised."""
-    last_revoked_incarnation = state.validity.bounds.sealed_incarnation
+    last_revoked_incarnation = state.validity.restrictions.revoked_incarnation
     origins = (write.origin for write in state.siblings(Key(domain, subject, JOIN_TOKEN)))
     return any(
         origin.incarnation <= last_revoked_incarnation(origin.controller) for origin in origins

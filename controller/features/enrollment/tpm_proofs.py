@@ -51,11 +51,13 @@ class ParsedTpmClaim:
             check_id(claim.node, "node")
         check_text(claim.run, "run", MAX_RUN_BYTES)
 
-    def credentials(self, challenge_key: bytes, nonce: bytes) -> list[join_pb2.TpmCredential]:
+    def create_credentials(
+        self, challenge_key: bytes, nonce: bytes
+    ) -> list[join_pb2.TpmCredential]:
         """Creates a credential challenge for each endorsement key, derived from the controller's secret
         `challenge_key`.
         """
-        pairs = zip(self.endorsement_keys, self._secrets(challenge_key, nonce), strict=True)
+        pairs = zip(self.endorsement_keys, self._derive_secrets(challenge_key, nonce), strict=True)
         challenges = (
             make_credential(key, self.attestation_key.name, secret) for key, secret in pairs
         )
@@ -63,7 +65,7 @@ class ParsedTpmClaim:
 
     def verify(self, challenge_key: bytes, proof: join_pb2.EnrollByTpmRequest) -> None:
         """Raises `EnrollmentRejected` unless all keys are in one TPM. The caller checks that the nonce is fresh."""
-        secrets = self._secrets(challenge_key, proof.nonce)
+        secrets = self._derive_secrets(challenge_key, proof.nonce)
         if not hmac.compare_digest(b"".join(proof.activated), b"".join(secrets)):
             raise _invalid_proof_error(
                 "the TPM did not activate the credential for every endorsement key"
@@ -84,7 +86,7 @@ class ParsedTpmClaim:
                     f"the TPM did not certify the {purpose} key for this enrollment"
                 )
 
-    def _secrets(self, challenge_key: bytes, nonce: bytes) -> list[bytes]:
+    def _derive_secrets(self, challenge_key: bytes, nonce: bytes) -> list[bytes]:
         """Derives a separate secret per endorsement key, so that a TPM cannot claim another TPM's key."""
         digest = tpm_claim_digest(nonce, self._encoded)
         indexes = range(len(self.endorsement_keys))
@@ -95,7 +97,7 @@ def _parse_key(data: bytes, kind: KeyKind) -> Public:
     if len(data) > MAX_KEY_BYTES:
         raise _invalid_proof_error(f"a key is larger than {MAX_KEY_BYTES} bytes")
     try:
-        return Public.parse(data).checked(kind)
+        return Public.parse(data).require_kind(kind)
     except StructureError as error:
         raise _invalid_proof_error(str(error)) from error
 

@@ -83,21 +83,21 @@ class TpmEnrollments(ServicePart):
         super().__init__(replica)
         self._issuer = issuer
         self._authenticator = authenticator
-        self._open_counts = get_enrollment_index
+        self._enrollment_index = get_enrollment_index
         self._links = links
         self._is_open = replica.config.agents.enrollment == "open"
         self._nonces = NonceIssuer(os.urandom(NONCE_BYTES), CHALLENGE_LIFETIME_MS)
         self._challenge_key = os.urandom(NONCE_BYTES)
-        self._changes = AttemptLimiter(ISSUES_PER_S, CHANGES_BURST)
+        self._rate_limiter = AttemptLimiter(ISSUES_PER_S, CHANGES_BURST)
 
-    def begin(self, claim: bytes) -> join_pb2.BeginTpmEnrollmentResponse:
+    def create_challenge(self, claim: bytes) -> join_pb2.BeginTpmEnrollmentResponse:
         """Creates a challenge for a TPM claim.
 
         Raises `EnrollmentRejected` or `InvalidWrite` if the claim is malformed, or `JournalClosed` on a standby.
         """
         self._replica.require_leader()
         nonce = self._nonces.issue(os.urandom(RANDOM_BYTES), wall_clock_ms())
-        credentials = ParsedTpmClaim(claim).credentials(self._challenge_key, nonce)
+        credentials = ParsedTpmClaim(claim).create_credentials(self._challenge_key, nonce)
         return join_pb2.BeginTpmEnrollmentResponse(nonce=nonce, credentials=credentials)
 
     async def enroll(
@@ -109,18 +109,20 @@ class TpmEnrollments(ServicePart):
         and journal errors.
         """
         journal, claim = self._replica.journal(), ParsedTpmClaim(request.claim)
-        applicant = self._proved(claim, request, source)
+        applicant = self._verify_applicant(claim, request, source)
         record = self._decide(self._state, applicant, wall_clock_ms()).record
-        if self._needs_certificate(record) or record != self._recorded(self._state, record):
-            decide = partial(self._draft, applicant=applicant, claim=claim)
+        if self._needs_certificate(record) or record != self._read_stored_record(
+            self._state, record
+        ):
+            decide = partial(self._draft_enrollment, applicant=applicant, claim=claim)
             record = (await self._issuer.submit(journal.submit, decide)).value
         if record.certificate:
             return join_pb2.EnrollByTpmResponse(
-                issued=self._issuer.answer(parse_der(record.certificate))
+                issued=self._issuer.to_message(parse_der(record.certificate))
             )
-        return join_pb2.EnrollByTpmResponse(pending=self._pending(record))
+        return join_pb2.EnrollByTpmResponse(pending=self._build_pending_response(record))
 
-    def _proved(
+    def _verify_applicant(
         self, claim: ParsedTpmClaim, request: join_pb2.EnrollByTpmRequest, source: str
     ) -> TpmApplicant:
         try:
@@ -132,7 +134,7 @@ class TpmEnrollments(ServicePart):
                 "the TPM challenge is unknown, expired or already used; restart the enrollment",
             ) from error
         claim.verify(self._challenge_key, request)
-        self._nonces.use(request.nonce, wall_clock_ms())
+        self._nonces.mark_used(request.nonce, wall_clock_ms())
         message = claim.message
         if message.token:
             check_token_not_invalidated(self._replica, message.token)
@@ -173,7 +175,9 @@ class TpmEnrollments(ServicePart):
             return False
         client = None
         try:
-            client = self._authenticator.of_presented(claim.certificate, self._issuer.recovery)
+            client = self._authenticator.authenticate_der(
+                claim.certificate, self._issuer.recovery_window
+            )
             check_not_superseded(self._state, client)
         except KeyNotBound as error:
             if binding_if_active(read_binding_record(self._state, claim.node, self._own_domain)):
@@ -195,18 +199,18 @@ class TpmEnrollments(ServicePart):
         decision.
         """
         check_authority_known(self._replica)
-        is_node_listed = partial(self._open_counts().is_listed, self._own_domain)
+        is_node_listed = partial(self._enrollment_index().is_listed, self._own_domain)
         context = TpmAdmissionContext(
             self._own_domain,
             self._replica.revocations,
             self._is_open,
             is_node_listed,
-            self._is_heard,
+            self._is_other_agent_active,
         )
-        verdict = TpmAdmission(facts, context, applicant, now_ms).verdict()
+        verdict = TpmAdmission(facts, context, applicant, now_ms).decide()
         record = verdict.record
         if record.stage == int(EnrollmentStage.PENDING):
-            previous, queue = self._recorded(facts, record), select_queue(record)
+            previous, queue = self._read_stored_record(facts, record), select_queue(record)
             is_already_queued = (
                 previous
                 and stage_at(previous, now_ms) is EnrollmentStage.PENDING
@@ -214,7 +218,8 @@ class TpmEnrollments(ServicePart):
             )
             if (
                 not is_already_queued
-                and self._open_counts().pending(self._own_domain, now_ms, queue) >= queue.limit
+                and self._enrollment_index().count_pending(self._own_domain, now_ms, queue)
+                >= queue.limit
             ):
                 raise QueueFull(
                     f"{queue.limit} {queue.members} are already awaiting approval in domain "
@@ -226,7 +231,7 @@ class TpmEnrollments(ServicePart):
             check_can_create_nodes(self._replica)
         return verdict
 
-    def _is_heard(self, node: str, after_ms: int, ignored_runs: Sequence[str]) -> bool:
+    def _is_other_agent_active(self, node: str, after_ms: int, ignored_runs: Sequence[str]) -> bool:
         link = self._links.get(node)
         if link is not None:
             last_seen_ms = wall_clock_ms() - (time.monotonic() - link.last_frame_s) * 1000
@@ -241,7 +246,7 @@ class TpmEnrollments(ServicePart):
             and link_state.last_seen_time.ToMilliseconds() > after_ms
         )
 
-    def _recorded(self, facts: Facts, record: Record) -> Record | None:
+    def _read_stored_record(self, facts: Facts, record: Record) -> Record | None:
         return ENROLLMENT.read(
             facts, self._own_domain, tpm_enrollment_subject(record.tpm.endorsement_key)
         )
@@ -255,11 +260,11 @@ class TpmEnrollments(ServicePart):
         return (
             not is_valid
             or certificate_identity(leaf).domain != self._own_domain
-            or self._issuer.has_replaced(leaf)
+            or self._issuer.has_ca_changed_since(leaf)
         )
 
     def _check_rate(self, record: Record) -> None:
-        if wait_s := self._changes.wait_s(record.tpm.endorsement_key, time.monotonic()):
+        if wait_s := self._rate_limiter.wait_s(record.tpm.endorsement_key, time.monotonic()):
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "ENROLLMENT_ATTEMPTS_EXCEEDED",
@@ -267,7 +272,9 @@ class TpmEnrollments(ServicePart):
                 retry_after_ms=int(wait_s * 1000) + 1,
             )
 
-    def _draft(self, proposal: Proposal, applicant: TpmApplicant, claim: ParsedTpmClaim) -> Record:
+    def _draft_enrollment(
+        self, proposal: Proposal, applicant: TpmApplicant, claim: ParsedTpmClaim
+    ) -> Record:
         """Writes an enrollment in a single commit. Repeats the decision first, because the state may have changed."""
         verdict = self._decide(proposal, applicant, proposal.wall_ms)
         record, domain, key = verdict.record, self._own_domain, claim.tls_key.p256_key
@@ -275,7 +282,7 @@ class TpmEnrollments(ServicePart):
         if self._needs_certificate(record):
             record.certificate = to_der(self._issuer.issue(key, Kind.NODE, record.tpm.node))
             record.key_hash = public_key_hash(key)
-        self._changes.note(record.tpm.endorsement_key, time.monotonic())
+        self._rate_limiter.record(record.tpm.endorsement_key, time.monotonic())
         principal = f"tpm:{record.tpm.endorsement_key[:16]}"
         if verdict.token is not None and applicant.token is not None:
             proposal.write(
@@ -284,7 +291,7 @@ class TpmEnrollments(ServicePart):
         if verdict.binding is not None:
             context = WriteContext(proposal, principal, False)
             _draft_binding(context, verdict, verdict.binding, applicant)
-        if record != self._recorded(proposal, record):
+        if record != self._read_stored_record(proposal, record):
             subject = tpm_enrollment_subject(record.tpm.endorsement_key)
             proposal.write(domain, subject, ENROLLMENT, record, principal=principal)
             action = "certificate.enrolled" if record.certificate else "enrollment.requested"
@@ -296,7 +303,7 @@ class TpmEnrollments(ServicePart):
             write_audit(proposal, entry, domain=domain)
         return record
 
-    def _pending(self, record: Record) -> join_pb2.EnrollmentPending:
+    def _build_pending_response(self, record: Record) -> join_pb2.EnrollmentPending:
         """Builds the response for a pending enrollment. Raises `EnrollmentRejected` if the machine is a clone."""
         tpm = record.tpm
         if tpm.case == tpm_pb2.TPM_CASE_CLONE:
@@ -330,7 +337,7 @@ def _draft_binding(
         draft_enrolled_node(
             proposal, context.principal, domain, verdict.record.tpm.node, verdict.node_spec
         )
-    elif not applicant.has_disk:
+    elif not applicant.has_disk_key:
         draft_key_release(
             context, domain, subject, "the node re-enrolled by TPM with a different disk"
         )

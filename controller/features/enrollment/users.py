@@ -39,8 +39,8 @@ class UserAdmission:
         self._issuer = issuer
         self._authenticator = authenticator
         self._own_domain = replica.config.controller.domain
-        self._first_token = replica.config.controller.data_dir / tokens.FIRST_FILE
-        self._is_first_token_due = self._first_token.exists()
+        self._bootstrap_token_path = replica.config.controller.data_dir / tokens.FIRST_FILE
+        self._needs_bootstrap = self._bootstrap_token_path.exists()
 
     async def admit(
         self, request: join_pb2.JoinUserRequest, source: str
@@ -50,7 +50,7 @@ class UserAdmission:
         Raises `EnrollmentRejected` if the token is invalid, or `JournalClosed` if this replica cannot accept writes
         yet.
         """
-        if self._is_first_token_due:
+        if self._needs_bootstrap:
             raise JournalClosed("the federation is still being initialized")
         token, key = tokens.parse_token(request.token), parse_csr_key(request.request)
         domain, kind = self._own_domain, enrollment_pb2.ENROLLMENT_KIND_USER
@@ -75,32 +75,32 @@ class UserAdmission:
                 proposal.write(domain, token.subject, JOIN_TOKEN, record, principal=audit.principal)
                 write_audit(proposal, audit, domain=domain)
             # On a retry, do not return a certificate that has since been revoked or has expired.
-            self._authenticator.of_presented(record.certificate)
+            self._authenticator.authenticate_der(record.certificate)
             return record.certificate
 
         certificate = (await self._issuer.submit(self._replica.journal().submit, decide)).value
-        return self._issuer.answer(parse_der(certificate))
+        return self._issuer.to_message(parse_der(certificate))
 
     async def run(self, journal: Journal) -> None:
         """Imports the bootstrap token saved by `souverix-controller init`. Raises `ConfigError` if it is unreadable."""
-        if self._is_first_token_due:
+        if self._needs_bootstrap:
             try:
                 record = tokens.Record.FromString(
-                    await asyncio.to_thread(self._first_token.read_bytes)
+                    await asyncio.to_thread(self._bootstrap_token_path.read_bytes)
                 )
             except (OSError, DecodeError) as error:
                 raise ConfigError(
-                    f"failed to read the bootstrap token {self._first_token}: {error}"
+                    f"failed to read the bootstrap token {self._bootstrap_token_path}: {error}"
                 ) from error
             with self._replica.changes.subscribe() as subscription:
                 while self._replica.state.authority.path_of(self._own_domain) is None:
                     await subscription.next(timeout_s=1.0)
-            await journal.submit(partial(self._write_first, record=record))
-            self._is_first_token_due = False
-            self._first_token.unlink(missing_ok=True)
+            await journal.submit(partial(self._write_bootstrap_records, record=record))
+            self._needs_bootstrap = False
+            self._bootstrap_token_path.unlink(missing_ok=True)
         await asyncio.Event().wait()
 
-    def _write_first(self, proposal: Proposal, record: tokens.Record) -> None:
+    def _write_bootstrap_records(self, proposal: Proposal, record: tokens.Record) -> None:
         """Writes the bootstrap token, the administrator's role binding and the root domain's CA. Idempotent."""
         domain, subject = self._own_domain, f"{tokens.COLLECTION}/{tokens.FIRST_ID}"
         if JOIN_TOKEN.read(proposal, domain, subject) is not None:
@@ -114,7 +114,7 @@ class UserAdmission:
         write(_FIRST_BINDING, EXISTENCE, facts_pb2.Existence(exists=True, time=now))
         write(_FIRST_BINDING, ROLE_BINDING, binding)
         if CERTIFICATE_AUTHORITY.read(proposal, domain, f"domains/{domain}") is None:
-            certificates = [to_der(self._issuer.authority().certificate)]
+            certificates = [to_der(self._issuer.current_ca().certificate)]
             ca_record = facts_pb2.CertificateAuthority(domain=domain, certificates=certificates)
             write(f"domains/{domain}", CERTIFICATE_AUTHORITY, ca_record)
         audit = audit_pb2.AuditRecord(

@@ -50,7 +50,7 @@ class WipeHandler(ServicePart):
         super().__init__(replica)
         self._authenticator = authenticator
 
-    def order(self, certificate: bytes) -> str:
+    def get_order(self, certificate: bytes) -> str:
         """Returns the ID of the pending wipe order for the node that owns `certificate`.
 
         Raises:
@@ -59,17 +59,17 @@ class WipeHandler(ServicePart):
             JournalClosed: If this replica is not the leader.
         """
         self._replica.require_leader()
-        target = self._departing_node(self._replica.state, certificate)
+        target = self._find_target(self._replica.state, certificate)
         if not _is_wipe_pending(self._replica.state, target):
             raise _no_wipe_error(target.principal)
         return target.order
 
     async def confirm(self, request: join_pb2.ConfirmWipeRequest, source: str) -> None:
-        """Records that a node has wiped itself, and retires it. Raises the errors of `order` and of the journal."""
+        """Records that a node has wiped itself, and retires it. Raises the errors of `get_order` and of the journal."""
         message = wiped_message(request.order, data_wiped=request.data_wiped)
 
         def decide(proposal: Proposal) -> None:
-            target = self._departing_node(proposal, request.certificate)
+            target = self._find_target(proposal, request.certificate)
             public_key = parse_der(request.certificate).public_key()
             if target.order != request.order or not is_signed_by_tls_key(
                 public_key, message, request.signature
@@ -81,11 +81,11 @@ class WipeHandler(ServicePart):
             # A clone of an old disk may wipe itself, but must not confirm the wipe on the node's behalf.
             check_bound_key(self._state, target.client)
             if _is_wipe_pending(proposal, target):
-                self._record(proposal, target, source, data_wiped=request.data_wiped)
+                self._record_wipe(proposal, target, source, data_wiped=request.data_wiped)
 
         await self._replica.journal().submit(decide)
 
-    def _record(
+    def _record_wipe(
         self, proposal: Proposal, target: _WipeTarget, source: str, *, data_wiped: bool
     ) -> None:
         key = target.lifecycle
@@ -116,14 +116,16 @@ class WipeHandler(ServicePart):
         )
         write_audit(proposal, record, domain=key.domain)
 
-    def _departing_node(self, facts: Facts, certificate: bytes) -> _WipeTarget:
+    def _find_target(self, facts: Facts, certificate: bytes) -> _WipeTarget:
         """Finds the node that owns a revoked certificate. This controller must be the node's master-of-record."""
         # Accept a withdrawn CA, because the node may have been offline during a rotation, but not a compromised CA,
         # which could forge the confirmation.
         withdrawn = self._authenticator.withdrawn_issuer(certificate)
-        former_ca = withdrawn.certificate if withdrawn and withdrawn.stolen_ms is None else None
+        former_ca = (
+            withdrawn.certificate if withdrawn and withdrawn.compromised_ms is None else None
+        )
         try:
-            client = self._authenticator.of_presented(certificate, MAX_RECOVERY, former_ca)
+            client = self._authenticator.authenticate_der(certificate, MAX_RECOVERY, former_ca)
         except ClientRejected as rejection:
             if rejection.reason != Reason.REVOKED.value or rejection.client is None:
                 raise
@@ -132,7 +134,7 @@ class WipeHandler(ServicePart):
             raise _no_wipe_error(client.principal)
         node = find_node(facts, f"nodes/{client.identity.name}")
         own_id = self._replica.config.controller.id
-        if node is None or not self._state.authority.is_decided_by(own_id, node.home.domain):
+        if node is None or not self._state.authority.is_master_of_record(own_id, node.home.domain):
             raise _no_wipe_error(client.principal)
         # A user, or a node in another domain, can have a certificate with the same name.
         if certificate_owner(facts, node.home.domain, node.subject) != (
@@ -140,7 +142,9 @@ class WipeHandler(ServicePart):
             client.identity.domain,
         ):
             raise _no_wipe_error(client.principal)
-        start_ms = decommission_start_ms(self._replica.histories.of(node.subject, LIFECYCLE))
+        start_ms = decommission_start_ms(
+            self._replica.histories.get_transitions(node.subject, LIFECYCLE)
+        )
         return _WipeTarget(
             client.principal,
             Key(node.home.domain, node.subject, LIFECYCLE),

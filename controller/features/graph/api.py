@@ -73,12 +73,14 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         resolved_request.relationship_id = request.relationship_id or generated_id(request.spec)
         return await super().create(resolved_request, caller)
 
-    def complete(self, resource: graph_pb2.Relationship, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(
+        self, resource: graph_pb2.Relationship, facts: Facts, subject: str
+    ) -> None:
         """Sets the relationship's health."""
         edge = declared_edge(facts, resource.domain, subject)
         # Anyone who can read the edge may see its health, even if an endpoint has moved out of the edge's domain.
         condition = (
-            self._reads(is_always_visible).evaluator.condition_of(edge)
+            self._create_reader(is_always_visible).evaluator.evaluate(edge)
             if edge is not None
             else None
         )
@@ -110,30 +112,30 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             return super().candidates(request, scope)
         edges = self._index.edges()
         names = {edge.relationship for edge in (*edges.out_of(vertex), *edges.into(vertex))}
-        return sorted(name for name in names if scope.holds(name.split("/")[1]))
+        return sorted(name for name in names if scope.covers(name.split("/")[1]))
 
     async def get_graph(
         self, request: graph_pb2.GetGraphRequest, caller: Caller
     ) -> graph_pb2.GetGraphResponse:
         """Returns the subgraph around a vertex, optionally as of an earlier time."""
-        can_view = self._replica.authorizer.sees(caller)
+        can_view = self._replica.authorizer.visibility_for(caller)
         if not request.HasField("as_of_time"):
-            return (await self._filtered_reads(request, can_view)).surroundings_of(request)
-        time_ms, domain = parse_as_of_time_ms(request), self._domain_of(request.root)
+            return (await self._create_filtered_reader(request, can_view)).get_graph(request)
+        time_ms, domain = parse_as_of_time_ms(request), self._vertex_domain(request.root)
         domains = DomainTree(self._state, domains_retired_after(self._state, time_ms)).subtree(
             domain
         )
         facts = await all_records_at(self._replica, domains, time_ms)
         freshness = freshness_at(self._replica, facts, time_ms)
-        nodes = await self._selection(request, domains, can_view)
+        nodes = await self._apply_node_filter(request, domains, can_view)
         reads = GraphReader(facts, load_declared_edges(facts), freshness, can_view, nodes=nodes)
-        return reads.surroundings_of(request)
+        return reads.get_graph(request)
 
     async def get_grouped_graph(
         self, request: graph_pb2.GetGroupedGraphRequest, caller: Caller
     ) -> graph_pb2.GetGroupedGraphResponse:
         """Returns a subtree's graph with similar nodes grouped, optionally as of an earlier time."""
-        replica, can_view = self._replica, self._replica.authorizer.sees(caller)
+        replica, can_view = self._replica, self._replica.authorizer.visibility_for(caller)
         request.domain = request.domain or replica.config.controller.domain
         domains = DomainScope(replica, request).domains()
         if request.HasField("as_of_time"):
@@ -143,7 +145,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             reads, pending = GraphReader(facts, load_declared_edges(facts), freshness, can_view), 0
         else:
             nodes = await select_nodes(replica, request, domains)
-            reads, pending = self._reads(can_view), replica.nodes.freshness().pending
+            reads, pending = self._create_reader(can_view), replica.nodes.freshness().pending
         graph = GroupedGraph(reads, nodes, domains)
         add_impacts(graph, request.failing_vertex)
         graph.reply.pending_node_count = pending
@@ -153,8 +155,10 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self, request: graph_pb2.WatchGraphRequest, caller: Caller
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Streams the subgraph around a vertex, followed by its changes."""
-        reads = partial(self._filtered_reads, request, self._replica.authorizer.sees(caller))
-        async for response in GraphWatch(reads, self._change_marker, request).steps(
+        reads = partial(
+            self._create_filtered_reader, request, self._replica.authorizer.visibility_for(caller)
+        )
+        async for response in GraphWatch(reads, self._change_marker, request).stream(
             request.resume_token
         ):
             yield response
@@ -163,32 +167,40 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self, request: graph_pb2.GetImpactRequest, caller: Caller
     ) -> graph_pb2.GetImpactResponse:
         """Returns the vertices that would be affected if a vertex failed."""
-        return self._reads(self._replica.authorizer.sees(caller)).impact(request)
+        return self._create_reader(self._replica.authorizer.visibility_for(caller)).get_impact(
+            request
+        )
 
     async def find_paths(
         self, request: graph_pb2.FindPathsRequest, caller: Caller
     ) -> graph_pb2.FindPathsResponse:
         """Returns paths between two vertices."""
-        return self._reads(self._replica.authorizer.sees(caller)).paths(request)
+        return self._create_reader(self._replica.authorizer.visibility_for(caller)).find_paths(
+            request
+        )
 
-    async def _selection(
+    async def _apply_node_filter(
         self, request: Any, domains: Iterable[str], can_view: DomainVisibility
     ) -> NodeSelection | None:
         if not request.node_filter:
             return None
         return await select_nodes(self._replica, request, [*filter(can_view, domains)])
 
-    async def _filtered_reads(self, request: Any, can_view: DomainVisibility) -> GraphReader:
-        nodes = await self._selection(request, self._state.authority.records, can_view)
-        return self._reads(can_view, nodes)
+    async def _create_filtered_reader(
+        self, request: Any, can_view: DomainVisibility
+    ) -> GraphReader:
+        nodes = await self._apply_node_filter(request, self._state.authority.records, can_view)
+        return self._create_reader(can_view, nodes)
 
-    def _reads(self, can_view: DomainVisibility, nodes: NodeSelection | None = None) -> GraphReader:
+    def _create_reader(
+        self, can_view: DomainVisibility, nodes: NodeSelection | None = None
+    ) -> GraphReader:
         freshness = current_freshness(self._replica)
         return GraphReader(
-            self._state, self._index.edges(), freshness, can_view, self._catching_up(), nodes
+            self._state, self._index.edges(), freshness, can_view, self._lagging_peers(), nodes
         )
 
-    def _domain_of(self, vertex: str) -> str:
+    def _vertex_domain(self, vertex: str) -> str:
         """Returns a vertex's current or last domain, defaulting to this controller's. A domain maps to itself."""
         collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
@@ -201,9 +213,9 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
     def _change_marker(self) -> Hashable:
         """Returns a value that changes on every commit and whenever a sync session changes state."""
         sessions = frozenset((view.controller, view.phase) for view in self._peers())
-        return self._replica.state.next_offset, sessions, self._catching_up()
+        return self._replica.state.next_offset, sessions, self._lagging_peers()
 
-    def _catching_up(self) -> frozenset[str]:
+    def _lagging_peers(self) -> frozenset[str]:
         return frozenset(
             view.controller
             for view in self._peers()

@@ -62,10 +62,12 @@ class GroupedGraph:
     """Builds the grouped graph of the selected nodes in `reply`. `domains` must list parents before children."""
 
     def __init__(self, reads: GraphReader, nodes: NodeSelection, domains: Sequence[str]) -> None:
-        self.surroundings = reads.surroundings
+        self.topology = reads.topology
         self._reads, self._nodes = reads, nodes
         self._budget = PageBudget()
-        self.reply = graph_pb2.GetGroupedGraphResponse(as_of_time=nodes.freshness.oldest(domains))
+        self.reply = graph_pb2.GetGroupedGraphResponse(
+            as_of_time=nodes.freshness.oldest_as_of(domains)
+        )
         self.vertices: dict[str, graph_pb2.Vertex] = {}
         #: Maps each group, relay and controller to its upstream relay or controller.
         self.uplinks: dict[str, str] = {}
@@ -73,49 +75,49 @@ class GroupedGraph:
         self._edges: defaultdict[Edge, Counter[HealthCondition]] = defaultdict(Counter)
         self._add_domains(domains)
         is_relay = nodes.columns.column("kind") == node_pb2.NODE_KIND_RELAY
-        for relay in self.bounded(nodes.columns.subjects(np.flatnonzero(nodes.mask & is_relay))):
+        for relay in self.truncate(nodes.columns.subjects(np.flatnonzero(nodes.mask & is_relay))):
             self._add_with_uplink(relay)
         self._add_groups(np.flatnonzero(nodes.mask & ~is_relay))
         #: The declared edges with at least one endpoint in this graph.
-        self.declared = self.bounded(
-            self.surroundings.visible(self._touching(domains), TYPES_WITH_HEALTH)
+        self.declared = self.truncate(
+            self.topology.filter_visible(self._incident_edges(domains), TYPES_WITH_HEALTH)
         )
         for edge in self.declared:
-            start, end = self.vertex_of(edge.start), self.vertex_of(edge.end)
-            self._count(Edge(start, end, edge.type, relationship="any"), edge)
+            start, end = self.resolve_vertex(edge.start), self.resolve_vertex(edge.end)
+            self._count_edge(Edge(start, end, edge.type, relationship="any"), edge)
         for edge, conditions in self._edges.items():
             self._add_edge(edge, conditions)
 
-    def bounded(self, items: Iterable[T]) -> list[T]:
+    def truncate(self, items: Iterable[T]) -> list[T]:
         """Returns the first `MAX_PER_KIND` items, and marks the response as truncated if there are more."""
         first = list(islice(items, MAX_PER_KIND + 1))
         self.reply.truncated |= len(first) > MAX_PER_KIND
         return first[:MAX_PER_KIND]
 
-    def vertex_of(self, end: str) -> str:
+    def resolve_vertex(self, end: str) -> str:
         """Returns the vertex that represents an edge endpoint: the endpoint itself, its group, or else its domain."""
         if end in self.vertices or not end.startswith(f"{NODES}/"):
             return end
         columns = self._nodes.columns
-        row = columns.ids.row_of(parse_vertex_id(end))
+        row = columns.ids.find_row(parse_vertex_id(end))
         if row is not None and self._nodes.mask[row]:
             group = NodeGroupKey(
                 *(columns.values[c].values[columns.column(c)[row]] for c in NodeGroupKey._fields)
             )
             if group.name in self.vertices:
                 return group.name
-        domain = self.surroundings.domain_of(end)
+        domain = self.topology.vertex_domain(end)
         return make_vertex_name(DOMAINS, domain) if domain else end
 
     def _add_domains(self, domains: Sequence[str]) -> None:
         for domain in domains:
             vertex = make_vertex_name(DOMAINS, domain)
-            if not self.surroundings.exists(vertex):  # Created after the requested time.
+            if not self.topology.exists(vertex):  # Created after the requested time.
                 continue
             self._add_vertex(vertex)
-            for edge in self.surroundings.out_of(vertex, (EdgeType.TRUST,)):
+            for edge in self.topology.outgoing(vertex, (EdgeType.TRUST,)):
                 self._add_edge(edge, Counter())
-            serving, controller = self.surroundings.serving_controller_of(domain)
+            serving, controller = self.topology.serving_controller(domain)
             if serving == domain:
                 self._add_with_uplink(make_vertex_name(CONTROLLERS, controller))
             elif controller:
@@ -123,13 +125,13 @@ class GroupedGraph:
 
     def _add_with_uplink(self, vertex: str) -> None:
         self._add_vertex(vertex)
-        for edge in self.surroundings.out_of(vertex, (EdgeType.CONTROL,)):
+        for edge in self.topology.outgoing(vertex, (EdgeType.CONTROL,)):
             if not edge.relationship and vertex not in self.uplinks:
                 self.uplinks[vertex] = edge.end
-                self._count(edge, edge)
+                self._count_edge(edge, edge)
 
     def _add_groups(self, rows: Any) -> None:
-        groups = self.bounded(self._groups(rows))
+        groups = self.truncate(self._count_groups(rows))
         relayed_domains = {group.domain for group, _, _ in groups if group.relay}
         for group, modes, failed_count in sorted(groups):
             vertex = graph_pb2.Vertex(
@@ -147,7 +149,7 @@ class GroupedGraph:
                     for grouping, value in zip(_GROUPINGS, group, strict=True)
                 )
                 nodes.filter = " AND ".join((*clauses, "NOT kind = RELAY"))
-            controller = self.surroundings.serving_controller_of(group.domain)[1]
+            controller = self.topology.serving_controller(group.domain)[1]
             upstream = (
                 make_vertex_name(NODES, group.relay)
                 if group.relay
@@ -157,11 +159,11 @@ class GroupedGraph:
             for mode, count in modes.items():
                 nodes.modes.add(mode=mode, node_count=count)
                 conditions[HealthCondition(UPLINK_HEALTH[mode], since_ms=since_ms)] += count
-            if self._put(vertex):
+            if self._try_append_vertex(vertex):
                 self.uplinks[group.name] = upstream
                 self._edges[Edge(group.name, upstream, EdgeType.CONTROL)] = conditions
 
-    def _groups(self, rows: Any) -> Iterator[tuple[NodeGroupKey, Counter[Any], int]]:
+    def _count_groups(self, rows: Any) -> Iterator[tuple[NodeGroupKey, Counter[Any], int]]:
         """Groups node rows, and yields (group, node counts by connectivity mode, failed node count)."""
         columns = self._nodes.columns
         codes = [columns.column(name, rows) for name in (*NodeGroupKey._fields, "mode")]
@@ -183,20 +185,20 @@ class GroupedGraph:
                 failed_count += has_failed * count
             yield group, modes, failed_count
 
-    def _touching(self, domains: Sequence[str]) -> Iterator[Edge]:
-        declared, columns = self.surroundings.declared, self._nodes.columns
+    def _incident_edges(self, domains: Sequence[str]) -> Iterator[Edge]:
+        declared, columns = self.topology.declared, self._nodes.columns
         ids = [
             parse_vertex_id(name) for name in declared.vertices() if name.startswith(f"{NODES}/")
         ]
-        rows = columns.ids.rows_of(ids).astype(np.int64)
+        rows = columns.ids.find_rows(ids).astype(np.int64)
         included = {make_vertex_name(DOMAINS, domain) for domain in domains}
         included.update(columns.subjects(rows[self._nodes.mask[rows]]))
         for vertex in sorted(included):
             yield from declared.out_of(vertex)
             yield from (edge for edge in declared.into(vertex) if edge.start not in included)
 
-    def _count(self, aggregate: Edge, edge: Edge) -> None:
-        if condition := self._reads.evaluator.condition_of(edge):
+    def _count_edge(self, aggregate: Edge, edge: Edge) -> None:
+        if condition := self._reads.evaluator.evaluate(edge):
             self._edges[aggregate][condition] += 1
 
     def _add_edge(self, edge: Edge, conditions: Counter[HealthCondition]) -> None:
@@ -214,7 +216,11 @@ class GroupedGraph:
             message.health.state = aggregate_health(message.counts)
             if times_ms := [condition.since_ms for condition in conditions if condition.since_ms]:
                 set_time(message.health.unreachable_since_time, min(times_ms))
-        if self._add_vertex(edge.start) and self._add_vertex(edge.end) and self._fits(message):
+        if (
+            self._add_vertex(edge.start)
+            and self._add_vertex(edge.end)
+            and self._try_reserve(message)
+        ):
             self.reply.edges.append(message)
 
     def _add_vertex(self, name: str) -> bool:
@@ -222,15 +228,15 @@ class GroupedGraph:
             return True
         vertex = graph_pb2.Vertex()
         self._reads.fill_vertex(vertex, name)
-        return self._put(vertex)
+        return self._try_append_vertex(vertex)
 
-    def _put(self, vertex: graph_pb2.Vertex) -> bool:
-        if fits := self._fits(vertex):
+    def _try_append_vertex(self, vertex: graph_pb2.Vertex) -> bool:
+        if fits := self._try_reserve(vertex):
             self.vertices[vertex.name] = vertex
             self.reply.vertices.append(vertex)
         return fits
 
-    def _fits(self, message: graph_pb2.Vertex | graph_pb2.Edge) -> bool:
+    def _try_reserve(self, message: graph_pb2.Vertex | graph_pb2.Edge) -> bool:
         fits = self._budget.try_add(message)
         self.reply.truncated |= not fits
         return fits

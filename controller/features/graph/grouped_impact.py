@@ -22,11 +22,13 @@ def add_impacts(graph: GroupedGraph, vertex: str) -> None:
     if vertex not in graph.vertices:
         return
     sizes = Counter({name: message.group.node_count for name, message in graph.vertices.items()})
-    ends = {end: graph.vertex_of(end) for edge in graph.declared for end in (edge.start, edge.end)}
+    ends = {
+        end: graph.resolve_vertex(end) for edge in graph.declared for end in (edge.start, edge.end)
+    }
     group_by_node = {end: group for end, group in ends.items() if sizes[group]}
     sizes.subtract(group_by_node.values())
     uplinks = graph.uplinks | {node: graph.uplinks[group] for node, group in group_by_node.items()}
-    failing = graph.surroundings.within(vertex)
+    failing = graph.topology.failure_group(vertex)
     failing |= {
         name
         for name, message in graph.vertices.items()
@@ -37,35 +39,35 @@ def add_impacts(graph: GroupedGraph, vertex: str) -> None:
     impacted = failing | {dependent.vertex for _, dependent in affected}
     impacts: dict[tuple[str, EdgeType], graph_pb2.GroupedImpact] = {}
     for type_, dependent in affected:
-        name = graph.vertex_of(dependent.vertex)
+        name = graph.resolve_vertex(dependent.vertex)
         empty = graph_pb2.GroupedImpact(vertex=name, edge_type=graph_pb2.EdgeType.Name(type_))
         impact = impacts.setdefault((name, type_), empty)
         count = 1 if dependent.vertex.startswith(f"{NODES}/") else sizes[name]
         impact.node_count += count
         if dependent.lost:
             impact.lost_node_count += count
-            bypasses = graph.surroundings.out_of(dependent.vertex, (EdgeType.BYPASS,))
+            bypasses = graph.topology.outgoing(dependent.vertex, (EdgeType.BYPASS,))
             impact.bypass_node_count += count * any(edge.end not in impacted for edge in bypasses)
     ordered = sorted(impacts.values(), key=lambda entry: (-entry.node_count, entry.vertex))
-    graph.reply.impacts.extend(graph.bounded(ordered))
+    graph.reply.impacts.extend(graph.truncate(ordered))
 
 
 def _propagate_failure(
     graph: GroupedGraph, failing: set[str], uplinks: Mapping[str, str]
 ) -> Iterator[tuple[EdgeType, AffectedVertex]]:
-    topology = graph.surroundings
+    topology = graph.topology
     downlinks = defaultdict(list)
     for start, end in uplinks.items():
         downlinks[end].append(Edge(start, end, EdgeType.CONTROL))
 
     def incoming(type_: EdgeType, vertex: str) -> Iterator[Edge]:
-        yield from topology.visible(topology.declared.into(vertex), (type_,))
+        yield from topology.filter_visible(topology.declared.into(vertex), (type_,))
         if type_ is EdgeType.CONTROL:
             yield from downlinks[vertex]
 
     def outgoing(type_: EdgeType, vertex: str) -> list[Edge]:
         # Groups do not exist in the topology. A group's only edge is its uplink.
-        return [*topology.out_of(vertex, (type_,))] or [Edge(vertex, uplinks[vertex], type_)]
+        return [*topology.outgoing(vertex, (type_,))] or [Edge(vertex, uplinks[vertex], type_)]
 
     for type_ in DEPENDENCY_TYPES:
         affected, is_truncated = find_affected(

@@ -76,30 +76,32 @@ class EdgeEvaluator:
     """Computes edge health for a single request."""
 
     facts: Facts
-    surroundings: FleetTopology
+    topology: FleetTopology
     freshness: Freshness
     #: The connected peer controllers that are still catching up.
     catching_up: frozenset[str] = frozenset()
 
-    def condition_of(self, edge: Edge) -> HealthCondition | None:
+    def evaluate(self, edge: Edge) -> HealthCondition | None:
         """Returns the condition of an edge, or None for a type without health."""
         if edge.type not in TYPES_WITH_HEALTH:
             return None
         if edge.relationship:
-            if end := self.surroundings.ambiguous_end(edge):
+            if end := self.topology.ambiguous_end(edge):
                 return HealthCondition(
                     HealthState.UNKNOWN,
                     f"{end} is ambiguous: its ID is in use outside the relationship's domain",
                 )
-            return worse_condition(self._end(edge, edge.start), self._end(edge, edge.end))
+            return worse_condition(
+                self._endpoint_condition(edge, edge.start), self._endpoint_condition(edge, edge.end)
+            )
         if edge.start.startswith(f"{CONTROLLERS}/"):
-            return self._session(parse_vertex_id(edge.start), parse_vertex_id(edge.end))
-        return self._delivery(edge.start)
+            return self._session_condition(parse_vertex_id(edge.start), parse_vertex_id(edge.end))
+        return self._uplink_condition(edge.start)
 
     # Endpoints of declared edges.
 
-    def _end(self, edge: Edge, vertex: str) -> HealthCondition:
-        if not self.surroundings.exists(vertex):
+    def _endpoint_condition(self, edge: Edge, vertex: str) -> HealthCondition:
+        if not self.topology.exists(vertex):
             is_inherited = not get_authority_table(self.facts).is_within(
                 declaring_domain(edge), self.freshness.own_domain
             )
@@ -114,7 +116,7 @@ class EdgeEvaluator:
             )
         if not vertex.startswith(f"{NODES}/"):
             return self._unreachable_condition(vertex, parse_vertex_id(vertex)) or HEALTHY
-        domain = self.surroundings.domain_of(vertex)
+        domain = self.topology.vertex_domain(vertex)
         phase = LIFECYCLE.read(self.facts, domain, vertex)
         if phase is not None and phase.phase in _OUT_OF_SERVICE:
             return HealthCondition(HealthState.DOWN, f"{vertex} is {_OUT_OF_SERVICE[phase.phase]}")
@@ -125,7 +127,7 @@ class EdgeEvaluator:
 
         An autonomous node has unknown health, because it may still serve traffic without its controller.
         """
-        mode, since_ms = self._mode(vertex, domain)
+        mode, since_ms = self._read_mode(vertex, domain)
         if mode is Mode.DISCONNECTED:
             return HealthCondition(HealthState.DOWN, f"{vertex} is DISCONNECTED")
         if mode in (Mode.AUTONOMOUS, Mode.UNKNOWN):
@@ -142,13 +144,13 @@ class EdgeEvaluator:
 
     # Derived edges.
 
-    def _delivery(self, node: str) -> HealthCondition:
+    def _uplink_condition(self, node: str) -> HealthCondition:
         """Returns the condition of the edge from a node to its relay or controller."""
-        domain = self.surroundings.domain_of(node)
+        domain = self.topology.vertex_domain(node)
         unreachable = self._unreachable_condition(node, domain)
         if unreachable is not None:
             return unreachable
-        mode, since_ms = self._mode(node, domain)
+        mode, since_ms = self._read_mode(node, domain)
         if mode is Mode.UNKNOWN:
             return HealthCondition(HealthState.UNKNOWN, f"{node} has never connected", since_ms)
         return (
@@ -157,11 +159,11 @@ class EdgeEvaluator:
             else HealthCondition(UPLINK_HEALTH[mode], f"{node} is {mode.name}")
         )
 
-    def _session(self, child: str, parent: str) -> HealthCondition:
+    def _session_condition(self, child: str, parent: str) -> HealthCondition:
         """Returns the condition of a sync session, as reported by the endpoint closer to this controller."""
         local_controller = committed_state(self.facts).controller
-        domain = self.surroundings.domain_of(f"{CONTROLLERS}/{child}")
-        parent_domain = self.surroundings.domain_of(f"{CONTROLLERS}/{parent}")
+        domain = self.topology.vertex_domain(f"{CONTROLLERS}/{child}")
+        parent_domain = self.topology.vertex_domain(f"{CONTROLLERS}/{parent}")
         is_downstream = get_authority_table(self.facts).is_within(
             parent_domain, self.freshness.own_domain
         )
@@ -193,7 +195,7 @@ class EdgeEvaluator:
             HealthState.UNKNOWN, f"the controller of {vertex} {reason}", since_ms
         )
 
-    def _mode(self, vertex: str, domain: str) -> tuple[Mode, int | None]:
+    def _read_mode(self, vertex: str, domain: str) -> tuple[Mode, int | None]:
         link = LINK_STATE.read(self.facts, domain, vertex)
         if link is None or int(link.mode) not in set(Mode):
             return Mode.UNKNOWN, None

@@ -82,10 +82,10 @@ class GraphReader:
         self._nodes = nodes
         self._facts = facts
         self._freshness = freshness
-        self.surroundings = FleetTopology(facts, declared, can_view)
-        self.evaluator = EdgeEvaluator(facts, self.surroundings, freshness, catching_up)
+        self.topology = FleetTopology(facts, declared, can_view)
+        self.evaluator = EdgeEvaluator(facts, self.topology, freshness, catching_up)
 
-    def surroundings_of(self, request: Any) -> graph_pb2.GetGraphResponse:
+    def get_graph(self, request: Any) -> graph_pb2.GetGraphResponse:
         """Implements `GraphService.GetGraph`."""
         page = parse_page(request)
         first = _page_offset(page)
@@ -132,40 +132,42 @@ class GraphReader:
     def _neighborhood(self, request: Any, limit: int = MAX_VERTICES) -> tuple[Neighborhood, bool]:
         """Returns the neighborhood of the requested root, and whether it was truncated."""
         root = request.root or make_vertex_name(DOMAINS, self._freshness.own_domain)
-        self._require(root, "root")
+        self._require_vertex(root, "root")
         depth = _parse_limit(request.depth, DEFAULT_DEPTH, MAX_DEPTH, "depth")
         types = _parse_edge_types(request.edge_types, tuple(EdgeType))
         kinds = _parse_vertex_kinds(request.vertex_kinds)
         direction = _parse_direction(request.direction)
-        topology = self.surroundings
+        topology = self.topology
 
         def is_included(vertex: str) -> bool:
             if self._nodes and vertex.startswith(f"{NODES}/") and not self._nodes.has(vertex):
                 return False
-            return len(kinds) == len(VertexKind) or topology.kind_of(vertex) in kinds
+            return len(kinds) == len(VertexKind) or topology.vertex_kind(vertex) in kinds
 
         neighborhood = find_neighborhood(
             root, lambda v: topology.edges(v, types, direction), depth, is_included, limit
         )
         return neighborhood, neighborhood.truncated or topology.truncated
 
-    def impact(self, request: Any) -> graph_pb2.GetImpactResponse:
+    def get_impact(self, request: Any) -> graph_pb2.GetImpactResponse:
         """Implements `GraphService.GetImpact`."""
         page = parse_page(request)
         first = _page_offset(page)
-        self._require(request.vertex, "vertex")
+        self._require_vertex(request.vertex, "vertex")
         depth = _parse_limit(request.depth, MAX_DEPTH, MAX_DEPTH, "depth")
         types = _parse_edge_types(request.edge_types, DEPENDENCY_TYPES, DEPENDENCY_TYPES)
-        failing = self.surroundings.within(request.vertex)
+        failing = self.topology.failure_group(request.vertex)
         impacts: list[tuple[EdgeType, AffectedVertex]] = []
         truncated = False
         for type_ in types:
-            affected, hit_limit = self._affected(failing, type_, depth, MAX_VERTICES - len(impacts))
+            affected, hit_limit = self._find_affected(
+                failing, type_, depth, MAX_VERTICES - len(impacts)
+            )
             truncated = truncated or hit_limit
             impacts += [(type_, dependent) for dependent in affected]
         impacted = {dependent.vertex for _, dependent in impacts} | failing
         end = first + page.size
-        reply = graph_pb2.GetImpactResponse(truncated=truncated or self.surroundings.truncated)
+        reply = graph_pb2.GetImpactResponse(truncated=truncated or self.topology.truncated)
         page_impacts = impacts[first:end]
         for type_, dependent in page_impacts:
             reply.impacts.add(
@@ -177,7 +179,7 @@ class GraphReader:
                 remaining=dependent.remaining,
                 bypasses=sum(
                     1
-                    for edge in self.surroundings.out_of(dependent.vertex, (EdgeType.BYPASS,))
+                    for edge in self.topology.outgoing(dependent.vertex, (EdgeType.BYPASS,))
                     if edge.end not in impacted
                 ),
             )
@@ -188,39 +190,39 @@ class GraphReader:
         )
         return reply
 
-    def paths(self, request: Any) -> graph_pb2.FindPathsResponse:
+    def find_paths(self, request: Any) -> graph_pb2.FindPathsResponse:
         """Implements `GraphService.FindPaths`."""
         start, end = getattr(request, "from"), request.to
-        self._require(start, "from")
-        self._require(end, "to")
+        self._require_vertex(start, "from")
+        self._require_vertex(end, "to")
         depth = _parse_limit(request.depth, DEFAULT_PATH_DEPTH, MAX_DEPTH, "depth")
         limit = _parse_limit(request.max_paths, DEFAULT_PATHS, MAX_PATHS, "max_paths")
         types = _parse_edge_types(request.edge_types, DEFAULT_PATH_TYPES)
         direction = _parse_direction(request.direction)
         found_paths, hit_limit = paths_between(
-            start, end, lambda v: self.surroundings.edges(v, types, direction), depth, limit
+            start, end, lambda v: self.topology.edges(v, types, direction), depth, limit
         )
-        reply = graph_pb2.FindPathsResponse(truncated=hit_limit or self.surroundings.truncated)
+        reply = graph_pb2.FindPathsResponse(truncated=hit_limit or self.topology.truncated)
         for edges in found_paths:
             path = reply.paths.add()
             for edge in edges:
                 self._fill_edge(path.edges.add(), edge)
         return reply
 
-    def _affected(
+    def _find_affected(
         self, failing: set[str], type_: EdgeType, depth: int, limit: int
     ) -> tuple[list[AffectedVertex], bool]:
-        topology = self.surroundings
+        topology = self.topology
         return find_affected(
             failing,
-            lambda v: topology.into(v, (type_,)),
-            lambda v: topology.out_of(v, (type_,)),
+            lambda v: topology.incoming(v, (type_,)),
+            lambda v: topology.outgoing(v, (type_,)),
             propagates_failure,
             depth,
             limit,
         )
 
-    def _require(self, vertex: str, field: str) -> None:
+    def _require_vertex(self, vertex: str, field: str) -> None:
         collection, _, vertex_id = vertex.partition("/")
         if collection not in COLLECTIONS or not is_valid_id(vertex_id):
             raise InvalidField(
@@ -228,7 +230,7 @@ class GraphReader:
                 f"{vertex[:160]!r} is not a valid vertex name; expected one of "
                 + ", ".join(f'"{prefix}/{{id}}"' for prefix in COLLECTIONS),
             )
-        if not self.surroundings.exists(vertex):
+        if not self.topology.exists(vertex):
             raise NotFound(
                 f"{vertex} was deleted or is unknown to this controller; if it is in another domain, "
                 "query an upstream controller",
@@ -237,11 +239,11 @@ class GraphReader:
 
     def fill_vertex(self, message: graph_pb2.Vertex, vertex: str) -> None:
         """Populates `message` with a vertex's name, kind and state."""
-        topology = self.surroundings
+        topology = self.topology
         message.name = vertex
-        message.kind = graph_pb2.VertexKind.Name(topology.kind_of(vertex))  # type: ignore[assignment]
+        message.kind = graph_pb2.VertexKind.Name(topology.vertex_kind(vertex))  # type: ignore[assignment]
         message.missing = not topology.exists(vertex)
-        message.domain = topology.domain_of(vertex)
+        message.domain = topology.vertex_domain(vertex)
         collection = vertex.partition("/")[0]
         if message.missing:
             return
@@ -279,19 +281,19 @@ class GraphReader:
         message.to = edge.end
         message.type = graph_pb2.EdgeType.Name(edge.type)  # type: ignore[assignment]
         message.relationship = edge.relationship
-        condition = self.evaluator.condition_of(edge)
+        condition = self.evaluator.evaluate(edge)
         if condition is not None:
             fill_health(message.health, condition)
 
     def _fill_as_of(self, reply: Any, vertices: Iterable[str]) -> None:
-        topology = self.surroundings
+        topology = self.topology
         domains = {
             parse_vertex_id(vertex)
             if vertex.startswith(f"{DOMAINS}/")
-            else topology.domain_of(vertex)
+            else topology.vertex_domain(vertex)
             for vertex in vertices
         }
-        oldest = self._freshness.oldest(domain for domain in domains if domain)
+        oldest = self._freshness.oldest_as_of(domain for domain in domains if domain)
         if oldest is not None:
             reply.as_of_time.CopyFrom(oldest)
 

@@ -49,18 +49,18 @@ class FleetTopology:
     def __init__(
         self, facts: Facts, declared: DeclaredEdges, can_view: Callable[[str], bool]
     ) -> None:
-        self._sees = cache(can_view)
+        self._can_view = cache(can_view)
         self._facts = facts
         self._authority = get_authority_table(facts)
         self.declared = declared
         records = self._authority.records
         self._children: dict[str, list[str]] = {}
-        self._served: dict[str, list[str]] = {}
+        self._domains_by_controller: dict[str, list[str]] = {}
         for domain, record in records.items():
             if record.parent:
                 self._children.setdefault(record.parent, []).append(domain)
             if record.controller:
-                self._served.setdefault(record.controller, []).append(domain)
+                self._domains_by_controller.setdefault(record.controller, []).append(domain)
         #: Caches node lookups, because a search visits each node several times.
         self._nodes: dict[str, NodeAt | None] = {}
         #: Whether a domain had more than `MAX_NODES_READ` nodes.
@@ -73,7 +73,7 @@ class FleetTopology:
         if vertex not in self._nodes:
             node_at = find_node(self._facts, vertex)
             self._nodes[vertex] = (
-                node_at if node_at is not None and self._sees(node_at.home.domain) else None
+                node_at if node_at is not None and self._can_view(node_at.home.domain) else None
             )
         return self._nodes[vertex]
 
@@ -83,7 +83,7 @@ class FleetTopology:
         if collection == NODES:
             return self.node(vertex) is not None
         if collection == CONTROLLERS:
-            return vertex_id in self._served
+            return vertex_id in self._domains_by_controller
         domain_exists = vertex_id in self._authority.records and is_known_domain(
             self._facts, vertex_id
         )
@@ -91,24 +91,24 @@ class FleetTopology:
             return domain_exists and bool(self._authority.records[vertex_id].controller)
         return domain_exists
 
-    def kind_of(self, vertex: str) -> VertexKind:
+    def vertex_kind(self, vertex: str) -> VertexKind:
         """Returns the kind of a vertex."""
         kind = _KINDS.get(vertex.partition("/")[0], VertexKind.NODE)
         return VertexKind.RELAY if kind is VertexKind.NODE and self._is_relay(vertex) else kind
 
-    def domain_of(self, vertex: str) -> str:
+    def vertex_domain(self, vertex: str) -> str:
         """Returns the domain that contains a vertex (for a domain, its parent), or an empty string if unknown."""
         collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
             node_at = self.node(vertex)
             return node_at.home.domain if node_at is not None else ""
         if collection == CONTROLLERS:
-            served = self._served.get(vertex_id)
+            served = self._domains_by_controller.get(vertex_id)
             return min(served) if served else ""
         record = self._authority.records.get(vertex_id)
         return record.parent if record is not None and collection == DOMAINS else vertex_id
 
-    def serving_controller_of(self, domain: str) -> tuple[str, str]:
+    def serving_controller(self, domain: str) -> tuple[str, str]:
         """Returns (controller's domain, controller ID) for the controller that serves `domain`, or empty strings."""
         records = self._authority.records
         current = domain
@@ -128,47 +128,49 @@ class FleetTopology:
     ) -> Iterator[Edge]:
         """Yields the edges of a vertex, always in the same order."""
         if direction is not Direction.IN:
-            yield from self.out_of(vertex, types)
+            yield from self.outgoing(vertex, types)
         if direction is not Direction.OUT:
-            yield from self.into(vertex, types)
+            yield from self.incoming(vertex, types)
 
-    def out_of(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
+    def outgoing(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
         """Yields the edges that start at a vertex."""
-        yield from self.visible(self.declared.out_of(vertex), types)
+        yield from self.filter_visible(self.declared.out_of(vertex), types)
         collection, _, vertex_id = vertex.partition("/")
         if EdgeType.CONTAINS in types and collection == DOMAINS:
-            yield from self._contents(vertex, vertex_id)
+            yield from self._containment_edges(vertex, vertex_id)
         if EdgeType.CONTROL in types:
-            upstream = self._controlled_by(vertex, collection, vertex_id)
+            upstream = self._upstream_vertex(vertex, collection, vertex_id)
             if upstream:
                 yield Edge(vertex, upstream, EdgeType.CONTROL)
         if EdgeType.TRUST in types:
-            trust_domain = self._trusting(collection, vertex_id)
+            trust_domain = self._trust_domain(collection, vertex_id)
             if trust_domain:
                 yield Edge(vertex, make_vertex_name(TRUST_DOMAINS, trust_domain), EdgeType.TRUST)
 
-    def into(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
+    def incoming(self, vertex: str, types: Collection[EdgeType]) -> Iterator[Edge]:
         """Yields the edges that end at a vertex."""
-        yield from self.visible(self.declared.into(vertex), types)
+        yield from self.filter_visible(self.declared.into(vertex), types)
         collection, _, vertex_id = vertex.partition("/")
         if EdgeType.CONTAINS in types and collection != TRUST_DOMAINS:
-            domains = self._served.get(vertex_id, ()) if collection == CONTROLLERS else ()
-            for domain in sorted(domains) or [self.domain_of(vertex)]:
+            domains = (
+                self._domains_by_controller.get(vertex_id, ()) if collection == CONTROLLERS else ()
+            )
+            for domain in sorted(domains) or [self.vertex_domain(vertex)]:
                 if domain:
                     yield Edge(make_vertex_name(DOMAINS, domain), vertex, EdgeType.CONTAINS)
         if EdgeType.CONTROL in types:
-            for downstream in self._controls(vertex, collection, vertex_id):
+            for downstream in self._downstream_vertices(vertex, collection, vertex_id):
                 yield Edge(downstream, vertex, EdgeType.CONTROL)
         if EdgeType.TRUST in types and collection == TRUST_DOMAINS:
-            yield from self._trusted_by(vertex, vertex_id)
+            yield from self._incoming_trust_edges(vertex, vertex_id)
 
-    def visible(self, edges: Iterable[Edge], types: Collection[EdgeType]) -> Iterator[Edge]:
+    def filter_visible(self, edges: Iterable[Edge], types: Collection[EdgeType]) -> Iterator[Edge]:
         """Filters declared edges by type, and drops edges that are ambiguous or hidden from the caller."""
         return (
             edge
             for edge in edges
             if edge.type in types
-            and self._sees(declaring_domain(edge))
+            and self._can_view(declaring_domain(edge))
             and not self.ambiguous_end(edge)
         )
 
@@ -187,18 +189,18 @@ class FleetTopology:
                 return end
         return ""
 
-    def _contents(self, vertex: str, domain: str) -> Iterator[Edge]:
+    def _containment_edges(self, vertex: str, domain: str) -> Iterator[Edge]:
         record = self._authority.records.get(domain)
         if record is not None and record.controller:
             yield Edge(vertex, make_vertex_name(CONTROLLERS, record.controller), EdgeType.CONTAINS)
-        for child in self._domains_below(domain):
+        for child in self._child_domains(domain):
             yield Edge(vertex, make_vertex_name(DOMAINS, child), EdgeType.CONTAINS)
         for node_at in self.nodes_in(domain):
             yield Edge(vertex, node_at.subject, EdgeType.CONTAINS)
 
     def nodes_in(self, domain: str) -> Iterator[NodeAt]:
         """Yields up to `MAX_NODES_READ` of a domain's nodes, sorted by ID."""
-        if not self._sees(domain):
+        if not self._can_view(domain):
             return
         subjects = nsmallest(
             MAX_NODES_READ + 1, committed_state(self._facts).subjects_of(domain, NODES)
@@ -211,88 +213,88 @@ class FleetTopology:
             if node_at is not None and node_at.home.domain == domain:
                 yield node_at
 
-    def _domains_below(self, domain: str) -> list[str]:
+    def _child_domains(self, domain: str) -> list[str]:
         return sorted(d for d in self._children.get(domain, ()) if is_known_domain(self._facts, d))
 
-    def relay_of(self, node_at: NodeAt) -> str:
+    def last_relay(self, node_at: NodeAt) -> str:
         """Returns the ID of the relay through which a node last connected, or an empty string if there was none."""
         link = LINK_STATE.read(self._facts, node_at.home.domain, node_at.subject)
         relay: str = link.relay if link is not None else ""
         return relay
 
-    def _controlled_by(self, vertex: str, collection: str, vertex_id: str) -> str:
+    def _upstream_vertex(self, vertex: str, collection: str, vertex_id: str) -> str:
         """Returns a node's relay or controller, or a controller's parent. Returns an empty string if there is none."""
         if collection == NODES:
             node_at = self.node(vertex)
             if node_at is None:
                 return ""
-            relay = self.relay_of(node_at)
+            relay = self.last_relay(node_at)
             if relay and relay != vertex_id:
                 return make_vertex_name(NODES, relay)
-            controller = self.serving_controller_of(node_at.home.domain)[1]
+            controller = self.serving_controller(node_at.home.domain)[1]
             return make_vertex_name(CONTROLLERS, controller) if controller else ""
-        if collection == CONTROLLERS and vertex_id in self._served:
-            record = self._authority.records[min(self._served[vertex_id])]
-            parent = self.serving_controller_of(record.parent)[1] if record.parent else ""
+        if collection == CONTROLLERS and vertex_id in self._domains_by_controller:
+            record = self._authority.records[min(self._domains_by_controller[vertex_id])]
+            parent = self.serving_controller(record.parent)[1] if record.parent else ""
             return make_vertex_name(CONTROLLERS, parent) if parent and parent != vertex_id else ""
         return ""
 
-    def _controls(self, vertex: str, collection: str, vertex_id: str) -> Iterator[str]:
+    def _downstream_vertices(self, vertex: str, collection: str, vertex_id: str) -> Iterator[str]:
         """Yields the vertices that are controlled through a controller or a relay."""
         if collection == CONTROLLERS:
-            for domain in sorted(self._served.get(vertex_id, ())):
-                yield from self._controlled_within(domain, vertex_id)
+            for domain in sorted(self._domains_by_controller.get(vertex_id, ())):
+                yield from self._direct_dependents(domain, vertex_id)
         elif collection == NODES and self._is_relay(vertex):
             node_at = self.node(vertex)
             if node_at is not None:
-                serving = self.serving_controller_of(node_at.home.domain)[0]
+                serving = self.serving_controller(node_at.home.domain)[0]
                 for candidate in self._nodes_served_by(serving):
-                    if self.relay_of(candidate) == vertex_id:
+                    if self.last_relay(candidate) == vertex_id:
                         yield candidate.subject
 
-    def _controlled_within(self, domain: str, controller: str) -> Iterator[str]:
+    def _direct_dependents(self, domain: str, controller: str) -> Iterator[str]:
         """Yields the child controllers of `controller`, followed by its nodes that do not use a relay."""
-        for child in self._controllers_below(domain):
+        for child in self._child_controller_domains(domain):
             child_controller = self._authority.records[child].controller
             if child_controller != controller:
                 yield make_vertex_name(CONTROLLERS, child_controller)
         for node_at in self._nodes_served_by(domain):
-            if not self.relay_of(node_at):
+            if not self.last_relay(node_at):
                 yield node_at.subject
 
     def _nodes_served_by(self, domain: str) -> Iterator[NodeAt]:
         """Yields the nodes of a domain and of all descendant domains that share its controller."""
         yield from self.nodes_in(domain)
-        for child in self._domains_below(domain):
+        for child in self._child_domains(domain):
             if not self._authority.records[child].controller:
                 yield from self._nodes_served_by(child)
 
-    def _controllers_below(self, domain: str) -> Iterator[str]:
+    def _child_controller_domains(self, domain: str) -> Iterator[str]:
         """Yields the closest descendant domains that have their own controller."""
-        for child in self._domains_below(domain):
+        for child in self._child_domains(domain):
             if self._authority.records[child].controller:
                 yield child
             else:
-                yield from self._controllers_below(child)
+                yield from self._child_controller_domains(child)
 
-    def _trusting(self, collection: str, vertex_id: str) -> str:
+    def _trust_domain(self, collection: str, vertex_id: str) -> str:
         """Returns a domain's trust domain or, for a trust domain, the trust domain that granted its key."""
         if collection == DOMAINS:
-            return self.serving_controller_of(vertex_id)[0]
+            return self.serving_controller(vertex_id)[0]
         if collection == TRUST_DOMAINS:
             record = self._authority.records.get(vertex_id)
             return (
-                self.serving_controller_of(record.parent)[0]
+                self.serving_controller(record.parent)[0]
                 if record is not None and record.parent
                 else ""
             )
         return ""
 
-    def _trusted_by(self, vertex: str, domain: str) -> Iterator[Edge]:
+    def _incoming_trust_edges(self, vertex: str, domain: str) -> Iterator[Edge]:
         yield Edge(make_vertex_name(DOMAINS, domain), vertex, EdgeType.TRUST)
         queue = [domain]
         for current in queue:
-            for child in self._domains_below(current):
+            for child in self._child_domains(current):
                 if self._authority.records[child].controller:
                     yield Edge(make_vertex_name(TRUST_DOMAINS, child), vertex, EdgeType.TRUST)
                 else:
@@ -308,7 +310,7 @@ class FleetTopology:
 
     # Vertices that fail together.
 
-    def within(self, vertex: str) -> set[str]:
+    def failure_group(self, vertex: str) -> set[str]:
         """Returns the vertices that fail together with `vertex`, including `vertex` itself.
 
         For a domain, these are the domains and controllers in its subtree, and any of their nodes that a declared edge
@@ -326,7 +328,7 @@ class FleetTopology:
         for end in self.declared.ends():
             if (
                 end.startswith(f"{NODES}/")
-                and make_vertex_name(DOMAINS, self.domain_of(end)) in failing
+                and make_vertex_name(DOMAINS, self.vertex_domain(end)) in failing
             ):
                 failing.add(end)
         return failing

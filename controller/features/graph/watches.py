@@ -44,7 +44,7 @@ class GraphWatch:
         self._request = request
         self._query = query_digest(request)
 
-    async def steps(
+    async def stream(
         self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Yields responses for `max_age_s` seconds. Raises `InvalidWrite`, `NotFound` or `ServiceError`."""

@@ -48,7 +48,7 @@ class _DecommissionAction(NamedTuple):
 
     lifecycle: Key
     #: The command for the node's next step, or the revocation of its certificates, or None if neither is needed.
-    fact: tuple[Key, Message] | None
+    record: tuple[Key, Message] | None
     #: The step to mark as complete, or None if the node has yet to run it.
     step: lifecycle_pb2.DecommissionStep | None
     evidence: Mapping[str, str]
@@ -59,13 +59,13 @@ class DecommissionReconciler(Reconciler[str]):
 
     needs_recovery = True
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """See `Reconciler.begin`."""
         self.queue.add(_ALL_NODES)
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
-        for key in applied.of(LIFECYCLE):
+        for key in applied.keys_for(LIFECYCLE):
             self.queue.add(key.subject)
 
     async def reconcile(self, key: str) -> ReconcileResult:
@@ -77,20 +77,20 @@ class DecommissionReconciler(Reconciler[str]):
             for subject in columns.subjects(np.flatnonzero(mask)):
                 self.queue.add(subject)
             return POLL_INTERVAL_S
-        is_due = self._due(StateScan(self.state), key) is not None
+        is_due = self._plan_action(StateScan(self.state), key) is not None
         return partial(self._advance, subject=key) if is_due else None
 
-    def _due(self, facts: Facts, subject: str) -> _DecommissionAction | None:
+    def _plan_action(self, facts: Facts, subject: str) -> _DecommissionAction | None:
         """Returns the next action, or None if progress depends on the node, a user or another controller."""
         location = find_node(facts, subject)
-        if location is None or not self.decides(location.home.domain):
+        if location is None or not self.has_authority(location.home.domain):
             return None
         key = Key(location.home.domain, subject, LIFECYCLE)
         step = next_step(key.read(facts))
         if step is None or find_conflicted_aspects(facts, [(key, facts.siblings(key))]):
             return None
         if step in NODE_STEPS:
-            return self._due_by_node(facts, key, step)
+            return self._plan_node_step(facts, key, step)
         if step != _REVOKE_CERTIFICATES_STEP or self.replica.credentials is None:
             return _DecommissionAction(key, None, step, {})
         now_ms = self.replica.steady_clock.now_ms()
@@ -101,19 +101,21 @@ class DecommissionReconciler(Reconciler[str]):
         can_revoke = self.state.authority.is_within(
             revocation_key.domain, self.replica.config.controller.domain
         )
-        if not can_revoke or not self.replica.revocations.has_room(*revocation_key[:2]):
+        if not can_revoke or not self.replica.revocations.has_capacity(*revocation_key[:2]):
             return None
         return _DecommissionAction(
             key, (revocation_key, spec), step, {"revocation": resource_name(*revocation_key[:2])}
         )
 
-    def _due_by_node(
+    def _plan_node_step(
         self, facts: Facts, key: Key, step: lifecycle_pb2.DecommissionStep
     ) -> _DecommissionAction | None:
         node = key.subject.partition("/")[2]
-        start_ms = decommission_start_ms(self.replica.histories.of(key.subject, LIFECYCLE))
+        start_ms = decommission_start_ms(
+            self.replica.histories.get_transitions(key.subject, LIFECYCLE)
+        )
         command = build_step_command(
-            node, step, start_ms, self.me, self.replica.steady_clock.now_ms()
+            node, step, start_ms, self.controller_id, self.replica.steady_clock.now_ms()
         )
         command_key = Key(key.domain, command_subject(command.command_id), COMMAND)
         if facts.winner(command_key) is None:
@@ -123,11 +125,11 @@ class DecommissionReconciler(Reconciler[str]):
         return _DecommissionAction(key, None, step, extract_evidence(delivery)) if is_done else None
 
     def _advance(self, proposal: Proposal, subject: str) -> None:
-        action = self._due(proposal, subject)
+        action = self._plan_action(proposal, subject)
         if action is None:
             return
-        if action.fact is not None:
-            key, body = action.fact
+        if action.record is not None:
+            key, body = action.record
             proposal.write(*key, body, principal=self.principal)
         if action.step is None:
             return

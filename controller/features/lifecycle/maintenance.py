@@ -25,37 +25,37 @@ class MaintenanceExpiry(Reconciler[Key]):
 
     needs_recovery = True
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues the nodes that may be in maintenance."""
-        self.queue.scan(self._nodes)
+        self.queue.scan(self._scan_nodes)
 
-    def _nodes(self) -> Iterator[Key | None]:
+    def _scan_nodes(self) -> Iterator[Key | None]:
         state = self.state
-        for domain, subject in state.subjects_everywhere("nodes"):
+        for domain, subject in state.subjects_in_all_domains("nodes"):
             can_expire = may_have_flags(state, domain, subject, EXPIRES)
             yield Key(domain, subject, LIFECYCLE) if can_expire else None
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         if applied.authority_changed:
-            self.begin()
-        for key in applied.of(LIFECYCLE):
+            self.enqueue_initial()
+        for key in applied.keys_for(LIFECYCLE):
             self.queue.add(key)
 
     async def reconcile(self, key: Key) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
-        lifecycle = self._recorded(StateScan(self.state), key)
+        lifecycle = self._read_lifecycle(StateScan(self.state), key)
         if lifecycle is None or not lifecycle.HasField("expire_time"):
             return None
         remaining_ms = lifecycle.expire_time.ToMilliseconds() - self.replica.steady_clock.now_ms()
         return (
             min(remaining_ms / 1000, MAX_WAIT_S)
             if remaining_ms > 0
-            else partial(self._end, key=key)
+            else partial(self._end_maintenance, key=key)
         )
 
-    def _end(self, proposal: Proposal, key: Key) -> None:
-        new_state = end_expired_maintenance(self._recorded(proposal, key), proposal.wall_ms)
+    def _end_maintenance(self, proposal: Proposal, key: Key) -> None:
+        new_state = end_expired_maintenance(self._read_lifecycle(proposal, key), proposal.wall_ms)
         if new_state is not None:
             new_state.decided_by = self.principal
             proposal.write(*key, new_state, principal=self.principal)
@@ -64,11 +64,11 @@ class MaintenanceExpiry(Reconciler[Key]):
             )
             self.audit(proposal, key.domain, record)
 
-    def _recorded(self, facts: Facts, key: Key) -> lifecycle_pb2.LifecycleState | None:
+    def _read_lifecycle(self, facts: Facts, key: Key) -> lifecycle_pb2.LifecycleState | None:
         """Returns a node's lifecycle state, or None if the node was deleted or moved, or has another
         master-of-record.
         """
-        home = find_node_home(facts, key.subject) if self.decides(key.domain) else None
+        home = find_node_home(facts, key.subject) if self.has_authority(key.domain) else None
         if home is None or home.domain != key.domain or not exists(facts, *key[:2]):
             return None
         lifecycle: lifecycle_pb2.LifecycleState | None = key.read(facts)

@@ -54,7 +54,7 @@ class RuleBreaches:
     def __init__(self) -> None:
         self._since_s = {breach: np.empty(0) for breach in Breach}
 
-    def due(
+    def find_overdue(
         self, columns: NodeColumns, rules: RulesByDomain, now_s: float
     ) -> Iterator[tuple[str, Breach]]:
         """Updates the timers, and yields the subject and breach of each node whose grace period has expired."""
@@ -101,18 +101,18 @@ class QuarantineReconciler(Reconciler[str]):
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
         self._breaches = RuleBreaches()
-        self._due: dict[str, Breach] = {}
+        self._overdue_breaches: dict[str, Breach] = {}
         #: The cached rules of those domains, or None if they must be reloaded.
         self._rules: dict[str, domain_pb2.QuarantineRules] | None = None
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Resets the breach timers left from an earlier period as leader, and queues a scan."""
         self._breaches, self._rules = RuleBreaches(), None
         self.queue.add(_ALL_NODES)
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
-        if applied.authority_changed or applied.of(DOMAIN_SPEC):
+        if applied.authority_changed or applied.keys_for(DOMAIN_SPEC):
             self._rules = None
 
     async def reconcile(self, key: str) -> ReconcileResult:
@@ -120,12 +120,12 @@ class QuarantineReconciler(Reconciler[str]):
         if key == _ALL_NODES:
             self._requeue_all()
             return POLL_INTERVAL_S
-        is_due = self._decide(StateScan(self.state), key) is not None
+        is_due = self._plan_quarantine(StateScan(self.state), key) is not None
         return partial(self._quarantine, subject=key) if is_due else None
 
     def _requeue_all(self) -> None:
         if self._rules is None:
-            domains = filter(self.decides, self.state.authority.records)
+            domains = filter(self.has_authority, self.state.authority.records)
             domain_rules = (
                 (domain, effective_quarantine_rules(self.state, domain)) for domain in domains
             )
@@ -135,12 +135,14 @@ class QuarantineReconciler(Reconciler[str]):
             self._breaches = RuleBreaches()
             return
         columns = self.replica.nodes.columns
-        self._due = dict(self._breaches.due(columns, self._rules, time.monotonic()))
-        for subject in self._due:
+        self._overdue_breaches = dict(
+            self._breaches.find_overdue(columns, self._rules, time.monotonic())
+        )
+        for subject in self._overdue_breaches:
             self.queue.add(subject)
 
     def _quarantine(self, proposal: Proposal, subject: str) -> None:
-        decision = self._decide(proposal, subject)
+        decision = self._plan_quarantine(proposal, subject)
         if decision is None:
             return
         key, request = decision
@@ -149,24 +151,24 @@ class QuarantineReconciler(Reconciler[str]):
         record = audit_pb2.AuditRecord(
             action="node.quarantined",
             resource=f"domains/{key.domain}/{subject}",
-            reason=self._due[subject].name,
+            reason=self._overdue_breaches[subject].name,
             message=request.reason,
             origin=audit_pb2.AUDIT_ORIGIN_RULE,
         )
         self.audit(proposal, key.domain, record)
 
-    def _decide(self, facts: Facts, subject: str) -> tuple[Key, TransitionRequest] | None:
+    def _plan_quarantine(self, facts: Facts, subject: str) -> tuple[Key, TransitionRequest] | None:
         """Returns a node's lifecycle key and quarantine transition, or None if its current state does not warrant
         quarantine.
         """
-        location, breach = find_node(facts, subject), self._due.get(subject)
-        if location is None or breach is None or not self.decides(location.home.domain):
+        location, breach = find_node(facts, subject), self._overdue_breaches.get(subject)
+        if location is None or breach is None or not self.has_authority(location.home.domain):
             return None
         key = Key(location.home.domain, subject, LIFECYCLE)
         rules = effective_quarantine_rules(facts, key.domain)
         now_ms = wall_clock_ms()
         evidence = read_lifecycle_evidence(
-            facts, key.domain, subject, self.replica.histories.of, now_ms
+            facts, key.domain, subject, self.replica.histories.get_transitions, now_ms
         )
         if (
             rules is None
@@ -174,6 +176,6 @@ class QuarantineReconciler(Reconciler[str]):
             or find_conflicted_aspects(facts, [(key, facts.siblings(key))])
         ):
             return None
-        score = DriftAnalyzer(facts, now_ms).drift_of(location).score
+        score = DriftAnalyzer(facts, now_ms).compute_drift(location).score
         request = quarantine_for_breach(evidence, rules, breach, score)
         return (key, replace(request, decided_by=self.principal)) if request is not None else None

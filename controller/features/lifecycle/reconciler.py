@@ -57,7 +57,7 @@ class LifecycleReconciler(Reconciler[str]):
     """
 
     #: Batches transitions, so that powering on a whole rack takes only a few commits.
-    pause_s = 0.25
+    commit_interval_s = 0.25
     needs_recovery = True
 
     def __init__(self, replica: Replica) -> None:
@@ -69,26 +69,26 @@ class LifecycleReconciler(Reconciler[str]):
         self._domains: frozenset[str] = frozenset()
         self._timers: dict[str, _TransitionTimer] = {}
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Resets all timers, and queues the nodes of the domains for which this controller is master-of-record."""
         self.queue.clear()
         self._timers.clear()
         self._domains = frozenset()
-        self._follow_domains()
+        self._refresh_domains()
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         if applied.authority_changed:
-            self._follow_domains()
+            self._refresh_domains()
         self.queue.add_all(
             subject
-            for domain, subject, _ in applied.of(*TRIGGER_ASPECTS)
+            for domain, subject, _ in applied.keys_for(*TRIGGER_ASPECTS)
             if domain in self._domains
             and subject.startswith("nodes/")
-            and self._may_move(domain, subject)
+            and self._needs_evaluation(domain, subject)
         )
 
-    def _may_move(self, domain: str, subject: str) -> bool:
+    def _needs_evaluation(self, domain: str, subject: str) -> bool:
         """Returns whether a node needs to be evaluated. This skips most reports, which come from healthy,
         active nodes.
         """
@@ -98,19 +98,19 @@ class LifecycleReconciler(Reconciler[str]):
         lifecycle = LIFECYCLE.read(self.state, domain, subject)
         return lifecycle is None or not is_stable(lifecycle, report.unchecked_body())
 
-    def _follow_domains(self) -> None:
+    def _refresh_domains(self) -> None:
         """Queues the nodes of newly acquired domains. Starts over if a domain was lost, because its timers are
         invalid.
         """
-        domains = frozenset(filter(self.decides, self.state.authority.records))
+        domains = frozenset(filter(self.has_authority, self.state.authority.records))
         if self._domains - domains:
-            self.begin()
+            self.enqueue_initial()
             return
         for domain in domains - self._domains:
-            self.queue.scan(partial(self._nodes, domain))
+            self.queue.scan(partial(self._scan_nodes, domain))
         self._domains = domains
 
-    def _nodes(self, domain: str) -> Iterator[str | None]:
+    def _scan_nodes(self, domain: str) -> Iterator[str | None]:
         for subject in self.state.subjects_of(domain, "nodes"):
             yield subject if may_have_flags(self.state, domain, subject, MAY_TRANSITION) else None
 
@@ -118,10 +118,12 @@ class LifecycleReconciler(Reconciler[str]):
         """See `Reconciler.reconcile`."""
         transitions = self._due_transitions(StateScan(self.state), key)
         return (
-            partial(self._transition, subject=key) if isinstance(transitions, list) else transitions
+            partial(self._apply_transitions, subject=key)
+            if isinstance(transitions, list)
+            else transitions
         )
 
-    def _transition(self, proposal: Proposal, subject: str) -> None:
+    def _apply_transitions(self, proposal: Proposal, subject: str) -> None:
         transitions = self._due_transitions(proposal, subject)
         home = find_node_home(proposal, subject)
         if home is None or not isinstance(transitions, list):
@@ -136,8 +138,8 @@ class LifecycleReconciler(Reconciler[str]):
         self, facts: Facts, subject: str
     ) -> list[TransitionRequest] | float | None:
         """Returns the transitions that are due now, the seconds until the next check, or None if nothing is pending."""
-        domain = self._deciding_domain(facts, subject)
-        history, now_ms = self.replica.histories.of, wall_clock_ms()
+        domain = self._find_managed_domain(facts, subject)
+        history, now_ms = self.replica.histories.get_transitions, wall_clock_ms()
         evidence = (
             read_lifecycle_evidence(facts, domain, subject, history, now_ms) if domain else None
         )
@@ -162,7 +164,7 @@ class LifecycleReconciler(Reconciler[str]):
             else [TransitionRequest(pending.transition, pending.reason)]
         )
 
-    def _deciding_domain(self, facts: Facts, subject: str) -> str | None:
+    def _find_managed_domain(self, facts: Facts, subject: str) -> str | None:
         """Returns the node's domain, or None if it has another master-of-record or the node's lifecycle has a
         conflict.
         """

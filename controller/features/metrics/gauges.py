@@ -55,13 +55,13 @@ class GaugeCollector:
         self._replica = replica
         self._links = links
         self._node_links = node_links
-        self._worst_lag_s = 0.0
+        self._max_lag_s = 0.0
         self._readings: dict[str, list[Reading]] = {}
         for metric in catalogue.METRICS:
             if metric.kind == "gauge":
-                replica.telemetry.gauge(metric, self._reader(metric.name))
+                replica.telemetry.gauge(metric, self._create_callback(metric.name))
 
-    def _reader(self, name: str) -> Callable[[], Iterable[Reading]]:
+    def _create_callback(self, name: str) -> Callable[[], Iterable[Reading]]:
         return lambda: self._readings.get(name, ())
 
     async def run(self) -> None:
@@ -73,7 +73,7 @@ class GaugeCollector:
             due_s = loop.time() + LAG_SAMPLE_INTERVAL_S
             await asyncio.sleep(LAG_SAMPLE_INTERVAL_S)
             now_s = loop.time()
-            self._worst_lag_s = max(self._worst_lag_s, now_s - due_s)
+            self._max_lag_s = max(self._max_lag_s, now_s - due_s)
             if now_s >= next_read_s:
                 readings: defaultdict[str, list[Reading]] = defaultdict(list)
                 try:
@@ -82,7 +82,7 @@ class GaugeCollector:
                 except Exception:  # noqa: BLE001 no gauge may end the replica
                     _log.exception("failed to read gauges")
                 self._readings = readings
-                self._worst_lag_s = 0.0
+                self._max_lag_s = 0.0
                 next_read_s = now_s + interval_s
 
     def _read_all(self) -> Iterator[GaugeValue]:
@@ -96,7 +96,7 @@ class GaugeCollector:
             catalogue.CONFLICTS_OPEN,
             sum(key.domain not in retired for key in state.conflicts.open_keys),
         )
-        yield catalogue.LOOP_LAG, self._worst_lag_s
+        yield catalogue.LOOP_LAG, self._max_lag_s
         yield catalogue.MEMORY, _resident_bytes()
         yield from self._journal_gauges()
         yield from self._storage_gauges()
@@ -108,7 +108,7 @@ class GaugeCollector:
     def _journal_gauges(self) -> Iterator[GaugeValue]:
         try:
             journal = self._replica.journal()
-            queue_depth, token = journal.waiting, journal.fencing_token
+            queue_depth, token = journal.queue_length, journal.fencing_token
         except JournalClosed:
             queue_depth, token = 0, 0
         yield catalogue.QUEUE_DEPTH, queue_depth
@@ -118,7 +118,7 @@ class GaugeCollector:
     def _storage_gauges(self) -> Iterator[GaugeValue]:
         with contextlib.suppress(OSError):
             disk = get_disk_space(self._replica.config.controller.data_dir)
-            yield catalogue.DISK_FREE, 0 if disk.refusal() else disk.free_bytes
+            yield catalogue.DISK_FREE, 0 if disk.unwritable_reason() else disk.free_bytes
         storage = self._replica.log_storage
         if storage is not None:
             if (store := storage.store) is not None:
@@ -153,7 +153,7 @@ class GaugeCollector:
                 for number, count in enumerate(modes):
                     mode = enum_name(ConnectivityMode.DESCRIPTOR, number) or "unspecified"
                     yield catalogue.NODE_MODES, count, domain, mode.lower()
-                for number, count in enumerate(sums.by("drift_state")):
+                for number, count in enumerate(sums.counts_by("drift_state")):
                     drift = enum_name(DriftState.DESCRIPTOR, number) or "unspecified"
                     yield catalogue.NODE_DRIFT, count, domain, drift.lower()
 

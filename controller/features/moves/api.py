@@ -67,7 +67,7 @@ class MoveService(ServicePart):
         )
         check_id(controller_id_for_domain(move.successor), "successor")
         check_text(request.reason, "reason")
-        previous_move = self._last_move(move.source, caller)
+        previous_move = self._find_latest_move(move.source, caller)
         is_repeat = previous_move and (previous_move.parent, previous_move.successor) == (
             move.parent,
             move.successor,
@@ -75,7 +75,7 @@ class MoveService(ServicePart):
         if previous_move and is_repeat and self._has_effect(previous_move):
             self._require_admin(request, caller, previous_move.ancestor)
             return move_pb2.StartMoveResponse(move=build_move_message(self._state, previous_move))
-        move.ancestor = self._ancestor_of(move, caller)
+        move.ancestor = self._find_common_ancestor(move, caller)
         self._require_admin(request, caller, move.ancestor)
         self._check_ids(move)
         state, source = self._state, move.source
@@ -86,7 +86,7 @@ class MoveService(ServicePart):
                 subject for subject in subjects if is_placed_in(scan, source, subject)
             ],
         )
-        changes = await scan_nodes(state, source, NodeChangePreview(state, move).of)
+        changes = await scan_nodes(state, source, NodeChangePreview(state, move).find_changes)
         stranded_nodes: list[str] = []
         if self._replica.credentials is not None:
             stranded_nodes = await scan_nodes(
@@ -96,7 +96,7 @@ class MoveService(ServicePart):
         def decide(context: WriteContext) -> None:
             self._check_ids(move)
             if problems := list(
-                self._blockers(move, changes, stranded_nodes, context.proposal.wall_ms)
+                self._find_blockers(move, changes, stranded_nodes, context.proposal.wall_ms)
             ):
                 raise WrongState(f"cannot move {source}: {'; '.join(problems)}", domain=source)
             if self._replica.credentials is not None:
@@ -117,7 +117,7 @@ class MoveService(ServicePart):
         self, request: move_pb2.GetMoveRequest, caller: Caller
     ) -> move_pb2.GetMoveResponse:
         """Returns a domain's most recent move. Raises `NotFound` if there is none."""
-        move = self._required_move(request.domain, caller)
+        move = self._require_move(request.domain, caller)
         message = build_move_message(self._state, move)
         if MovePhase(move.phase) == MovePhase.DONE:
             absent_ids = await scan_nodes(
@@ -140,7 +140,7 @@ class MoveService(ServicePart):
             if MovePhase(move.phase) != MovePhase.CANCELLED:
                 moves.advance(proposal, move, MoveTrigger.CANCEL)
 
-        reply: move_pb2.CancelMoveResponse = await self._change(request, caller, cancel)
+        reply: move_pb2.CancelMoveResponse = await self._update_move(request, caller, cancel)
         return reply
 
     async def close_move(
@@ -161,14 +161,14 @@ class MoveService(ServicePart):
             if move.open_writers:
                 moves.close_writers(proposal, move, list(move.open_writers))
 
-        reply: move_pb2.CloseMoveResponse = await self._change(request, caller, close)
+        reply: move_pb2.CloseMoveResponse = await self._update_move(request, caller, close)
         return reply
 
-    async def _change(
+    async def _update_move(
         self, request: Any, caller: Caller, change: Callable[[Proposal, DomainMove], None]
     ) -> Any:
         """Applies `change` to a move that this controller coordinates. Raises `NotFound` or `WrongState`."""
-        move = self._required_move(request.domain, caller)
+        move = self._require_move(request.domain, caller)
 
         def decide(context: WriteContext) -> None:
             if move.coordinator != self._state.controller:
@@ -207,13 +207,13 @@ class MoveService(ServicePart):
             Role.DOMAIN_ADMIN, method_for_request(request), caller, ancestor
         )
 
-    def _last_move(self, domain: str, caller: Caller) -> DomainMove | None:
+    def _find_latest_move(self, domain: str, caller: Caller) -> DomainMove | None:
         """Returns the most recent move from or to a domain that is visible to the caller, or None.
 
         A binding move out of the domain ranks highest, so that a downstream coordinator cannot hide it. After that,
         moves in progress rank above finished moves.
         """
-        is_visible = self._replica.authorizer.sees(caller)
+        is_visible = self._replica.authorizer.visibility_for(caller)
         candidates = [
             move
             for move in known_moves(self._state)
@@ -231,18 +231,18 @@ class MoveService(ServicePart):
 
         return max(reversed(candidates), key=rank, default=None)
 
-    def _required_move(self, domain: str, caller: Caller) -> DomainMove:
+    def _require_move(self, domain: str, caller: Caller) -> DomainMove:
         """Returns a domain's most recent move. Raises `NotFound` if there is none."""
-        move = self._last_move(check_id(domain, "domain"), caller)
+        move = self._find_latest_move(check_id(domain, "domain"), caller)
         if move is None:
             raise NotFound(f"no move found for domain {domain} on this controller", domain=domain)
         return move
 
-    def _ancestor_of(self, move: DomainMove, caller: Caller) -> str:
+    def _find_common_ancestor(self, move: DomainMove, caller: Caller) -> str:
         """Validates a move, and returns the lowest common ancestor of both parents. Raises `NotFound` or
         `InvalidField`.
         """
-        table, is_visible = self._state.authority, self._replica.authorizer.sees(caller)
+        table, is_visible = self._state.authority, self._replica.authorizer.visibility_for(caller)
         for domain in (move.source, move.parent):
             if not (is_known_domain(self._state, domain) and is_visible(domain)):
                 raise NotFound(
@@ -285,12 +285,12 @@ class MoveService(ServicePart):
         if reason := successor_id_conflict_reason(self._state, move):
             raise AlreadyExists(reason, domain=move.successor, next_step=NEW_ID_HINT)
 
-    def _blockers(
+    def _find_blockers(
         self, move: DomainMove, changes: list[NodeChange], stranded_nodes: list[str], now_ms: int
     ) -> Iterator[str]:
         state, freshness = self._state, current_freshness(self._replica)
         for domain in (move.source, move.parent):
-            if freshness.reachable(domain) is False:
+            if freshness.is_reachable(domain) is False:
                 yield (
                     f"the controller of {domain} is not in sync with {move.coordinator} (wait for it to "
                     "reconnect)"

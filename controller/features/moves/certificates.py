@@ -29,7 +29,7 @@ def certify_successor(parent_ca: IssuingCa, move: DomainMove, now: datetime) -> 
     """
     source_certificate = parse_der(move.authority)
     constraints = get_extension(source_certificate, x509.BasicConstraints)
-    certificate = parent_ca.issue_authority(
+    certificate = parent_ca.issue_ca(
         source_certificate.public_key(),
         move.successor,
         now,
@@ -55,7 +55,7 @@ def open_successor_ca(
         TrustError: If the chain is invalid or was issued for a different domain.
     """
     chain = [parse_der(der) for der in move.offer.certificates]
-    ca = IssuingCa.opened(source_ca.key, chain, credentials.roots, now)
+    ca = IssuingCa.from_chain(source_ca.key, chain, credentials.roots, now)
     if ca.path[-2:] != (move.parent, move.successor):
         message = f"the offered CA certificate is for a different domain ({' > '.join(ca.path)})"
         raise CertificateRejected(Reason.OUT_OF_SCOPE, message)

@@ -36,15 +36,15 @@ class MoveCoordinator(Reconciler[int]):
         super().__init__(replica)
         self._moves: dict[int, DomainMove] = {}
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Reloads and queues all moves."""
         self._moves = {move.order_id: move for move in moves.coordinated_moves(self.state)}
         self.queue.add_all(self._moves)
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all moves if a move record changed, and otherwise the moves whose source received events."""
-        if applied.of(DOMAIN_MOVE, MOVE_REPLY, RETIREMENT):
-            self.begin()
+        if applied.keys_for(DOMAIN_MOVE, MOVE_REPLY, RETIREMENT):
+            self.enqueue_initial()
         elif self._moves:
             domains = {stream.domain for stream in applied.streams}
             self.queue.add_all(key for key, move in self._moves.items() if move.source in domains)
@@ -65,7 +65,9 @@ class MoveCoordinator(Reconciler[int]):
                     if can_move
                     else RETRY_S
                 )
-        return partial(self._lead, move=move) if moves.has_pending_work(self.state, move) else None
+        return (
+            partial(self._advance, move=move) if moves.has_pending_work(self.state, move) else None
+        )
 
     def _move_nodes(
         self, proposal: Proposal, move: DomainMove, pending_nodes: Sequence[str]
@@ -89,7 +91,7 @@ class MoveCoordinator(Reconciler[int]):
                 )
                 proposal.write(*key, marks, principal=move.principal)
 
-    def _lead(self, proposal: Proposal, move: DomainMove) -> None:
+    def _advance(self, proposal: Proposal, move: DomainMove) -> None:
         current_move = moves.reload_move(self.state, move)
         if current_move.phase != move.phase:
             return  # The phase changed after the nodes were scanned.

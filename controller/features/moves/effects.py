@@ -71,25 +71,25 @@ class NodeChangePreview:
 
     def __init__(self, state: FederationState, move: DomainMove) -> None:
         self._source = move.source
-        self._before = policies_on_path(state, move.source)
-        source_policies = [policy for policy in self._before if policy.domain == move.source]
-        self._after: list[PolicyAtRevision] = [
+        self._old_policies = policies_on_path(state, move.source)
+        source_policies = [policy for policy in self._old_policies if policy.domain == move.source]
+        self._new_policies: list[PolicyAtRevision] = [
             *policies_on_path(state, move.parent),
             *source_policies,
         ]
 
-    def of(self, facts: Facts, subjects: list[str]) -> Iterator[NodeChange]:
+    def find_changes(self, facts: Facts, subjects: list[str]) -> Iterator[NodeChange]:
         """Yields the desired state fields that would change for the nodes in `subjects`."""
         for subject in subjects:
             if not is_placed_in(facts, self._source, subject):
                 continue
             old, new = (
                 effective_state(facts, self._source, subject, policies).desired
-                for policies in (self._before, self._after)
+                for policies in (self._old_policies, self._new_policies)
             )
             for field in dict.fromkeys((*list_declared_fields(old), *list_declared_fields(new))):
                 old_value, new_value = (
-                    getattr(field.holder_in(desired), field.name) for desired in (old, new)
+                    getattr(field.containing_message(desired), field.name) for desired in (old, new)
                 )
                 if old_value != new_value:
                     values = (

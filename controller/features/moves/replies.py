@@ -65,18 +65,18 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         #: reply.
         self._steps: dict[int, tuple[str, Callable[[DomainMove], Awaitable[ReplyWriter]]]] = {
             MovePhase.ORDERED: ("parent", self._offer),
-            MovePhase.OFFERED: ("source", self._close),
-            MovePhase.COPIED: ("successor", self._serve),
+            MovePhase.OFFERED: ("source", self._close_source),
+            MovePhase.COPIED: ("successor", self._report_serving),
         }
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues all moves."""
         self.queue.add_all((move.coordinator, move.order_id) for move in known_moves(self.state))
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all moves if a move or retirement record changed."""
-        if applied.of(DOMAIN_MOVE, RETIREMENT):
-            self.begin()
+        if applied.keys_for(DOMAIN_MOVE, RETIREMENT):
+            self.enqueue_initial()
 
     async def reconcile(self, key: tuple[str, int]) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
@@ -119,24 +119,24 @@ class MoveResponder(Reconciler[tuple[str, int]]):
             raise WrongState(
                 "it has no address to advertise to other controllers (set listen.host)"
             )
-        offer = ParentOffer(controller=self.me, addresses=addresses)
+        offer = ParentOffer(controller=self.controller_id, addresses=addresses)
         if self.replica.credentials is not None:
-            issuer = self._required_issuer()
+            issuer = self._require_issuer()
             offer.certificates.extend(
-                await issuer.sign(certify_successor, issuer.authority(), move, issuer.now())
+                await issuer.sign(certify_successor, issuer.current_ca(), move, issuer.now())
             )
         return partial(moves.write_reply, move=move, answer=MoveReply(offer=offer))
 
-    async def _close(self, move: DomainMove) -> ReplyWriter:
+    async def _close_source(self, move: DomainMove) -> ReplyWriter:
         """As the source, verifies that the successor will be able to run, and then closes the domain to writes.
 
         The checks come first because the following phases cannot be rolled back. Raises `WrongState`, `CaUnavailable`
         or `TrustError`.
         """
-        for blocker in self._blockers(move, self.replica.steady_clock.now_ms()):
+        for blocker in self._find_blockers(move, self.replica.steady_clock.now_ms()):
             raise WrongState(blocker)
         credentials = self.replica.credentials
-        tls = await self._tls_of_successor(move, credentials.current) if credentials else None
+        tls = await self._build_successor_tls(move, credentials.current) if credentials else None
         try:
             async with Dialer(CHANNEL_OPTIONS) as dialer:
                 await (await dialer.open(move.offer.addresses, tls)).close()
@@ -146,7 +146,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         def close(proposal: Proposal) -> None:
             # The committed state does not include work started by earlier requests in the same proposal.
             proposed_aspects = {write.aspect for _, write in proposal.drafts_since(PROPOSAL_START)}
-            is_unblocked = proposed_aspects.isdisjoint(_WORK_ASPECTS) and not self._blockers(
+            is_unblocked = proposed_aspects.isdisjoint(_WORK_ASPECTS) and not self._find_blockers(
                 move, proposal.wall_ms
             )
             if (
@@ -157,12 +157,12 @@ class MoveResponder(Reconciler[tuple[str, int]]):
 
         return close
 
-    async def _tls_of_successor(self, move: DomainMove, credentials: Credentials) -> ClientTls:
+    async def _build_successor_tls(self, move: DomainMove, credentials: Credentials) -> ClientTls:
         """Builds the TLS configuration that the successor would use to connect to the new parent.
 
         Raises `WrongState`, `CaUnavailable` or `TrustError`.
         """
-        issuer = self._required_issuer()
+        issuer = self._require_issuer()
         if not self.replica.config.listen.enrollment_address:
             raise WrongState(
                 "its nodes need an enrollment listener (set listen.enrollment_address)"
@@ -175,7 +175,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         if stranded_nodes:
             raise WrongState(format_stranded_nodes(stranded_nodes))
         key, now = new_tls_key(), issuer.now()
-        ca = open_successor_ca(issuer.authority(), credentials, move, now)
+        ca = open_successor_ca(issuer.current_ca(), credentials, move, now)
         chain = await issuer.sign(
             issue_controller_chain,
             ca,
@@ -185,9 +185,9 @@ class MoveResponder(Reconciler[tuple[str, int]]):
             now,
         )
         name = domain_dns_name(ca.path[:-1], credentials.identity.trust_domain)
-        return ClientTls.of(Credentials(key, chain, credentials.roots), name)
+        return ClientTls.from_credentials(Credentials(key, chain, credentials.roots), name)
 
-    async def _serve(self, move: DomainMove) -> ReplyWriter:
+    async def _report_serving(self, move: DomainMove) -> ReplyWriter:
         """As the successor, reports that it is serving.
 
         The reply also proves that all copied data has arrived, because a successor cannot write until then (see
@@ -195,7 +195,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         """
         return partial(moves.write_reply, move=move, answer=MoveReply(serves={}))
 
-    def _blockers(self, move: DomainMove, now_ms: int) -> list[str]:
+    def _find_blockers(self, move: DomainMove, now_ms: int) -> list[str]:
         coordinator_domain = (
             self.state.authority.domain_served_by(move.coordinator) or move.ancestor
         )
@@ -204,7 +204,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         )
         return [*source_blockers, *find_incoming_move_blockers(self.state, move.source)]
 
-    def _required_issuer(self) -> Issuer:
+    def _require_issuer(self) -> Issuer:
         """Returns the certificate issuer. Raises `WrongState` if this controller has no CA."""
         if self._issuer is None:
             raise WrongState(

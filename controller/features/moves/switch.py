@@ -62,50 +62,54 @@ class SuccessorSwitch:
         self._replica = replica
         self._issuer = issuer
         self._owners = blobs.owners
-        self._shared: set[str] = set()
+        self._shared_successors: set[str] = set()
 
     async def run(self) -> None:
         """Watches moves until cancelled. Raises `DomainMoved` when this replica must restart as the successor."""
-        await self._replica.replayed()
+        await self._replica.wait_until_replayed()
         changed = asyncio.Event()
 
         def on_commit(applied: AppliedCommit) -> None:
-            if applied.of(DOMAIN_MOVE):
+            if applied.keys_for(DOMAIN_MOVE):
                 changed.set()
 
         with self._replica.changes.listen(on_commit):
             while True:
                 changed.clear()
                 try:
-                    await self._follow()
+                    await self._process_moves()
                 except (OSError, TrustError, CaUnavailable, ConfigError) as error:
                     _log.error("failed to apply a domain move", extra={"error": str(error)})
                     await asyncio.sleep(RETRY_S)
                 else:
                     await changed.wait()
 
-    async def _follow(self) -> None:
+    async def _process_moves(self) -> None:
         state = self._replica.state
         outgoing_move = find_outgoing_move(state, self._replica.config.controller.domain)
         for move in known_moves(state):
             is_known = state.authority.path_of(move.source) is not None
-            if move.phase in COPIED_PHASES and is_known and move.successor not in self._shared:
+            if (
+                move.phase in COPIED_PHASES
+                and is_known
+                and move.successor not in self._shared_successors
+            ):
                 for owners in (self._owners.reported, self._owners.uploaded):
                     source_entries = [
-                        entry for entry in await owners.all() if entry.domain == move.source
+                        entry for entry in await owners.list_claims() if entry.domain == move.source
                     ]
                     await asyncio.wrap_future(owners.share(source_entries, move.successor))
-                self._shared.add(move.successor)
+                self._shared_successors.add(move.successor)
         if outgoing_move is not None and outgoing_move.phase in COPIED_PHASES:
             trust = trust_key(outgoing_move.source).read(state) or CertificateAuthority()
-            await asyncio.to_thread(self._prepare, outgoing_move, trust)
+            await asyncio.to_thread(self._stage_files, outgoing_move, trust)
             _log.info(
                 "restarting as the successor domain's controller",
                 extra={"successor": outgoing_move.successor},
             )
             raise DomainMoved
 
-    def _prepare(self, move: DomainMove, trust: CertificateAuthority) -> None:
+    def _stage_files(self, move: DomainMove, trust: CertificateAuthority) -> None:
         """Stages the successor's files. The move list is written last and marks the staging as complete."""
         replica, controller = self._replica, controller_id_for_domain(move.successor)
         data_dir = replica.config.controller.data_dir
@@ -118,12 +122,12 @@ class SuccessorSwitch:
         if self._issuer is not None and replica.credentials is not None:
             credentials, source_ca, now = (
                 replica.credentials.current,
-                self._issuer.authority(),
+                self._issuer.current_ca(),
                 self._issuer.now(),
             )
             ca, key = open_successor_ca(source_ca, credentials, move, now), new_tls_key()
             store, shared_keys = KeyStore(data_dir / STAGING_DIRECTORY), replica.keys.store.shared
-            new_keys = shared_keys.changed(replica.signer.current, {CA_ENTRY: ca_to_pem(ca)})
+            new_keys = shared_keys.with_changes(replica.signer.current, {CA_ENTRY: ca_to_pem(ca)})
             # All replicas use the same version, so that a replica that switches late does not overwrite the others'
             # keys.
             store.replace(replace(new_keys, version=shared_keys.version + 1))

@@ -61,7 +61,7 @@ class NodeBatches(ServicePart):
 
     def __init__(self, host: Host) -> None:
         super().__init__(host.replica)
-        self._note_refusal = host.local_calls.note_refusal
+        self._record_rejection = host.local_calls.audit_denial
 
     async def batch_create_nodes(
         self, request: node_pb2.BatchCreateNodesRequest, caller: Caller
@@ -71,7 +71,7 @@ class NodeBatches(ServicePart):
         def prepare(index: int, item: Any) -> NodeWrite:
             return prepare_create(self._replica, item, caller, request.request_id, index)
 
-        return await self._run(request, caller, prepare)
+        return await self._run_batch(request, caller, prepare)
 
     async def batch_update_nodes(
         self, request: node_pb2.BatchUpdateNodesRequest, caller: Caller
@@ -81,9 +81,9 @@ class NodeBatches(ServicePart):
         def prepare(index: int, item: Any) -> NodeWrite:
             return prepare_update(self._replica, item, caller)
 
-        return await self._run(request, caller, prepare)
+        return await self._run_batch(request, caller, prepare)
 
-    async def _run(
+    async def _run_batch(
         self, request: Any, caller: Caller, prepare: Callable[[int, Any], NodeWrite]
     ) -> Any:
         if not 1 <= len(request.items) <= MAX_ITEMS:
@@ -130,7 +130,7 @@ class NodeBatches(ServicePart):
         if not request.validate_only:
             method = method_for_request(request)
             await asyncio.gather(
-                *(self._note_refusal(method, caller, *rejection) for rejection in rejections)
+                *(self._record_rejection(method, caller, *rejection) for rejection in rejections)
             )
         return reply
 

@@ -29,7 +29,7 @@ class FieldCause(NamedTuple):
 
     #: Name of the node or the policy.
     source: str
-    decides: bool
+    is_winner: bool
     note: str
 
 
@@ -136,7 +136,7 @@ def _explain_override(effective: EffectiveState, winner: Contribution, other: Co
         reason = _explain_precedence(policy, other_policy)
     else:
         reason = "it is more specific"
-    replaces = isinstance(winner.value, Struct) and not winner.merges
+    replaces = isinstance(winner.value, Struct) and not winner.is_patch
     return f"{reason}; it replaces the whole document" if replaces else reason
 
 

@@ -28,22 +28,22 @@ class ClusterMembers:
     """The combined members of one or more clusters."""
 
     #: The current node columns, and the rows of the nodes that are direct members.
-    present: NodeColumns
+    current_columns: NodeColumns
     rows: list[int] = field(default_factory=list)
     #: The domains whose nodes are all members.
-    whole: set[str] = field(default_factory=set)
+    member_domains: set[str] = field(default_factory=set)
     #: All domains that contain members.
     domains: set[str] = field(default_factory=set)
 
     def mask(self, columns: NodeColumns) -> Mask:
         """Returns a mask of the member rows in `columns`, which may be current or historical."""
-        mask = columns.in_domains(self.whole)
-        if columns is self.present:
+        mask = columns.in_domains(self.member_domains)
+        if columns is self.current_columns:
             mask[self.rows] = True
         else:
             mask |= np.isin(
                 columns.ids.column(np.arange(len(columns))),
-                self.present.ids.column(np.array(self.rows, np.int64)),
+                self.current_columns.ids.column(np.array(self.rows, np.int64)),
             )
         return mask & columns.in_domains(self.domains)
 
@@ -66,13 +66,13 @@ async def find_cluster_members(
                 continue
             member = parse_vertex_id(edge.start)
             if edge.start.startswith(f"{NODES}/"):
-                if (row := columns.ids.row_of(member)) is not None:
+                if (row := columns.ids.find_row(member)) is not None:
                     members.rows.append(row)
             elif is_visible(member) and is_known_domain(replica.state, member):
-                new_domains = set(replica.nodes.tree.subtree(member)) - members.whole
-                members.whole |= new_domains
+                new_domains = set(replica.nodes.tree.subtree(member)) - members.member_domains
+                members.member_domains |= new_domains
                 pending_domains += new_domains
     codes = np.unique(columns.column("domain", np.array(members.rows, np.int64)))
     node_domains = (columns.values["domain"].values[code] for code in codes)
-    members.domains = members.whole.union(filter(is_visible, node_domains))
+    members.domains = members.member_domains.union(filter(is_visible, node_domains))
     return members

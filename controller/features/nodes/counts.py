@@ -35,14 +35,16 @@ class NodeCounting(ServicePart):
             time_ms = parse_as_of_time_ms(request)
             facts, columns = await columns_at(replica, selection.domains(), time_ms)
             freshness = freshness_at(replica, facts, time_ms)
-            snapshot = Snapshot(columns, time_ms, freshness.cut_off(selection.domains()))
+            snapshot = Snapshot(
+                columns, time_ms, freshness.unreachable_domains(selection.domains())
+            )
             reply.read_model.next_offset = replica.state.next_offset
         else:
-            fill_freshness(reply.read_model, await replica.nodes.caught_up())
+            fill_freshness(reply.read_model, await replica.nodes.catch_up())
             freshness = current_freshness(replica)
             snapshot = take_node_snapshot(replica, freshness, selection.domains())
         max_groups = min(request.max_groups or DEFAULT_GROUPS, MAX_GROUPS)
-        sums = await grouping.sums(snapshot, selection.matching(snapshot), max_groups)
+        sums = await grouping.count_groups(snapshot, selection.match_rows(snapshot), max_groups)
         for group in sums.groups:
             condition = " AND ".join(filter(None, (request.filter, group.condition)))
             reply.groups.add(
@@ -51,7 +53,7 @@ class NodeCounting(ServicePart):
         if sums.other.nodes:
             reply.other.CopyFrom(_to_counts_message(sums.other))
         reply.total.CopyFrom(_to_counts_message(sums.total))
-        oldest = freshness.oldest(selection.domains())
+        oldest = freshness.oldest_as_of(selection.domains())
         if oldest is not None:
             reply.as_of_time.CopyFrom(oldest)
         return reply

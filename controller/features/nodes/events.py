@@ -81,7 +81,7 @@ class _EventCursor(NamedTuple):
     steps: int = 0
 
     @classmethod
-    def read(cls, text: str) -> _EventCursor:
+    def parse(cls, text: str) -> _EventCursor:
         try:
             time_ms, subject, returned_count, incomplete_ms, steps = text.split(" ")
             cursor = cls(int(time_ms), subject, int(returned_count), int(incomplete_ms), int(steps))
@@ -98,7 +98,7 @@ class FleetEvents(ServicePart):
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
         #: Cached searches by next page token, oldest first.
-        self._kept: dict[str, _EventSearch] = {}
+        self._cached_searches: dict[str, _EventSearch] = {}
 
     async def list_events(
         self, request: node_pb2.ListEventsRequest, caller: Caller
@@ -115,19 +115,21 @@ class FleetEvents(ServicePart):
         if not TIMELINE_SOURCES.keys() >= set(request.kinds):
             raise InvalidField("kinds", "contains an unknown event kind; omit it to list all kinds")
         kinds = [kind for kind in TIMELINE_SOURCES if kind in request.kinds or not request.kinds]
-        start_cursor = _EventCursor.read(page.after) if page.after else _EventCursor(last_ms)
+        start_cursor = _EventCursor.parse(page.after) if page.after else _EventCursor(last_ms)
         domains = selection.domains()
-        search = self._kept.pop(request.page_token, None)
+        search = self._cached_searches.pop(request.page_token, None)
         if search is None or search.domains != set(domains):
             if start_cursor.steps:  # Restarting an interrupted rewind might never make progress.
                 raise InvalidField("page_token", "has expired; restart from the first page")
-            subjects = await self._subjects(request, selection)
+            subjects = await self._select_subjects(request, selection)
             search = _EventSearch(
                 self._replica, subjects, set(domains), kinds, start_cursor, start_ms
             )
         if request.node:  # Only the node's own domains affect the freshness of its events.
             domains = [
-                *filter(selection.holds, subject_domains(self._state, f"nodes/{request.node}"))
+                *filter(
+                    selection.covers_domain, subject_domains(self._state, f"nodes/{request.node}")
+                )
             ]
         reply = self._empty_reply(domains, kinds)
         try:
@@ -138,17 +140,17 @@ class FleetEvents(ServicePart):
                     "the selected nodes have too many changes to reconstruct their history"
                 ) from error
             # Report a gap, because an error would also make the client discard the earlier pages.
-            search.note_gap(start_cursor.time_ms)
+            search.record_gap(start_cursor.time_ms)
         else:
             if not search.is_done:
                 reply.next_page_token = page.token(" ".join(map(str, search.cursor)))
-                self._keep(reply.next_page_token, search)
+                self._cache_search(reply.next_page_token, search)
         if search.cursor.incomplete_ms:
             set_time(reply.incomplete_until_time, search.cursor.incomplete_ms)
         return reply
 
-    def _keep(self, token: str, search: _EventSearch) -> None:
-        searches = self._kept
+    def _cache_search(self, token: str, search: _EventSearch) -> None:
+        searches = self._cached_searches
         searches[token] = search
         asyncio.get_running_loop().call_later(SEARCH_TTL_S, searches.pop, token, None)
         while (
@@ -168,10 +170,10 @@ class FleetEvents(ServicePart):
             if restriction.kind == OBSERVATIONS
         }
         return node_pb2.ListEventsResponse(
-            as_of_time=freshness.oldest(domains), restricted_data=restrictions.values()
+            as_of_time=freshness.oldest_as_of(domains), restricted_data=restrictions.values()
         )
 
-    async def _subjects(
+    async def _select_subjects(
         self, request: node_pb2.ListEventsRequest, selection: NodeSelector
     ) -> list[str]:
         replica, state = self._replica, self._state
@@ -181,13 +183,13 @@ class FleetEvents(ServicePart):
                     "filter", "cannot be combined with a node; specify only one of them"
                 )
             subject = f"nodes/{check_id(request.node, 'node')}"
-            if not any(map(selection.holds, subject_domains(state, subject))):
+            if not any(map(selection.covers_domain, subject_domains(state, subject))):
                 raise NotFound(f"{subject} not found in the selected domains", subject=subject)
             return [subject]
         if request.filter:
-            await replica.nodes.caught_up()
+            await replica.nodes.catch_up()
             snapshot = take_node_snapshot(replica, current_freshness(replica), selection.domains())
-            rows = np.flatnonzero(selection.matching(snapshot))
+            rows = np.flatnonzero(selection.match_rows(snapshot))
             subjects = list(snapshot.columns.subjects(rows[: MAX_NODES + 1]))
         else:
             all_subjects = (
@@ -218,10 +220,10 @@ class _EventSearch:
         self._aspects = {aspect for kind in kinds for aspect in TIMELINE_SOURCES[kind].aspects}
         self.cursor = first
         self._unopened = subjects
-        self._governing: dict[str, StatePeriod] = {}
+        self._policy_periods: dict[str, StatePeriod] = {}
         self._heap: list[tuple[int, str, _Timeline]] = []
         #: The events at the cursor that have not been returned yet.
-        self._found: deque[TimelineEvent] = deque()
+        self._buffered_events: deque[TimelineEvent] = deque()
 
     @property
     def node_count(self) -> int:
@@ -231,9 +233,9 @@ class _EventSearch:
     @property
     def is_done(self) -> bool:
         """Whether all events have been returned."""
-        return not self.node_count and not self._found
+        return not self.node_count and not self._buffered_events
 
-    def note_gap(self, time_ms: int) -> None:
+    def record_gap(self, time_ms: int) -> None:
         """Records that events up to `time_ms` may be missing."""
         self.cursor = self.cursor._replace(incomplete_ms=max(time_ms, self.cursor.incomplete_ms))
 
@@ -244,11 +246,11 @@ class _EventSearch:
         """
         budget, end_s = PageBudget(), time.monotonic() + PAGE_TIMEOUT_S
         while not self.is_done:
-            if not self._found:
-                self._reader.renew_limits()
-                await (self._open_next() if self._unopened else self._take_next())
-            elif len(reply.events) < size and budget.try_add(self._found[0]):
-                reply.events.append(self._found.popleft())
+            if not self._buffered_events:
+                self._reader.reset_limits()
+                await (self._open_next() if self._unopened else self._advance())
+            elif len(reply.events) < size and budget.try_add(self._buffered_events[0]):
+                reply.events.append(self._buffered_events.popleft())
                 self.cursor = self.cursor._replace(
                     returned_count=self.cursor.returned_count + 1, steps=0
                 )
@@ -257,7 +259,7 @@ class _EventSearch:
             if time.monotonic() > end_s:
                 return
 
-    async def _take_next(self) -> None:
+    async def _advance(self) -> None:
         _, subject, timeline = heapq.heappop(self._heap)
         time_ms, cursor = timeline.next_ms, self.cursor
         if (-time_ms, subject) > (-cursor.time_ms, cursor.subject):
@@ -265,12 +267,12 @@ class _EventSearch:
         else:
             self.cursor = cursor._replace(steps=cursor.steps + 1)
         try:
-            events = await timeline.take()
+            events = await timeline.pop_events()
         except ReadLimitExceeded:  # Skip this node instead of failing the whole listing.
-            self.note_gap(time_ms)
+            self.record_gap(time_ms)
             return
         if self.cursor[:2] == (time_ms, subject):
-            self._found.extend(events[self.cursor.returned_count :])
+            self._buffered_events.extend(events[self.cursor.returned_count :])
         self._push(subject, timeline, time_ms)
 
     async def _open_next(self) -> None:
@@ -281,12 +283,12 @@ class _EventSearch:
         self.cursor = cursor._replace(steps=cursor.steps + 1)
         await self._open(self._unopened.pop(), cursor.time_ms)
         if not self._unopened:
-            reader.forget_ahead()
+            reader.clear_prefetched()
             # Frees memory: a period references all earlier periods read so far.
-            self._governing.clear()
+            self._policy_periods.clear()
 
     async def _open(self, subject: str, time_ms: int) -> None:
-        state, reader, policy_periods = self._state, self._reader, self._governing
+        state, reader, policy_periods = self._state, self._reader, self._policy_periods
         node_domains = subject_domains(state, subject)
         selected_domains = [domain for domain in node_domains if domain in self.domains]
         if not selected_domains:
@@ -298,7 +300,7 @@ class _EventSearch:
             if aspect in (PLACEMENT, EXISTENCE)
             or (domain in selected_domains and aspect in self._aspects)
         ]
-        periods = [await StatePeriod.at(reader, keys, time_ms)]
+        periods = [await StatePeriod.read_at(reader, keys, time_ms)]
         ancestors = {
             ancestor
             for domain in selected_domains
@@ -306,7 +308,7 @@ class _EventSearch:
         }
         for domain in ancestors if EVENT_KIND_DRIFT in self._kinds else ():
             if domain not in policy_periods:
-                policy_periods[domain] = await StatePeriod.at(
+                policy_periods[domain] = await StatePeriod.read_at(
                     reader, governing_keys(state, domain), time_ms
                 )
             periods.append(policy_periods[domain])
@@ -314,8 +316,8 @@ class _EventSearch:
         self._push(subject, timeline, time_ms)
 
     def _push(self, subject: str, timeline: _Timeline, time_ms: int) -> None:
-        if timeline.node.lost:
-            self.note_gap(time_ms)
+        if timeline.node.missing_aspects:
+            self.record_gap(time_ms)
         if timeline.next_ms >= self._start_ms:
             heapq.heappush(self._heap, (-timeline.next_ms, subject, timeline))
 
@@ -337,38 +339,46 @@ class _Timeline:
         time_ms: int,
     ) -> None:
         self._state, self._subject, self._domains, self._kinds = state, subject, domains, kinds
-        self._enter(periods, time_ms)
+        self._set_periods(periods, time_ms)
 
     @property
     def next_ms(self) -> int:
         """The time of the most recent change that has not been processed yet, or 0 if there is none."""
-        return self._by_time[-1][1].now_ms if self._by_time else self.node.since_ms
+        return (
+            self._timed_drift_changes[-1][1].now_ms
+            if self._timed_drift_changes
+            else self.node.since_ms
+        )
 
-    async def take(self) -> list[TimelineEvent]:
+    async def pop_events(self) -> list[TimelineEvent]:
         """Returns the events at `next_ms`, and rewinds past them. Raises `ReadLimitExceeded` or `LogError`."""
         time_ms = self.next_ms
         events: list[TimelineEvent] = []
         for _ in range(MAX_SIMULTANEOUS_CHANGES):
             await asyncio.sleep(0)
             later_node, since = self.node, self._since
-            if self._by_time:
-                drift_changes = compare_drift(*self._by_time.pop())
+            if self._timed_drift_changes:
+                drift_changes = compare_drift(*self._timed_drift_changes.pop())
                 events += _fill_common_fields(
-                    drift_changes, later_node.at, EVENT_KIND_DRIFT, time_ms, timestamp(time_ms)
+                    drift_changes,
+                    later_node.location,
+                    EVENT_KIND_DRIFT,
+                    time_ms,
+                    timestamp(time_ms),
                 )
             else:
                 earlier_periods = [
-                    await period.earlier() if period.since == since else period
+                    await period.read_previous() if period.since == since else period
                     for period in self._periods
                 ]
-                self._enter(earlier_periods, time_ms)
+                self._set_periods(earlier_periods, time_ms)
                 default_time = find_report_time(self.node, later_node) or timestamp(
                     min(since.write_ms, time_ms)
                 )
                 for kind in self._kinds:
                     events += _fill_common_fields(
                         TIMELINE_SOURCES[kind].events(self.node, later_node),
-                        later_node.at or self.node.at,
+                        later_node.location or self.node.location,
                         kind,
                         time_ms,
                         default_time,
@@ -377,7 +387,7 @@ class _Timeline:
                 return events
         raise ReadLimitExceeded
 
-    def _enter(self, periods: list[StatePeriod], until_ms: int) -> None:
+    def _set_periods(self, periods: list[StatePeriod], until_ms: int) -> None:
         state, self._periods = self._state, periods
         # Policy changes before the node's first event are irrelevant.
         self._since = (
@@ -391,12 +401,14 @@ class _Timeline:
         location = (
             location if location is not None and location.home.domain in self._domains else None
         )
-        missing_aspects = {key.aspect for period in periods for key in period.lost}
+        missing_aspects = {key.aspect for period in periods for key in period.missing_keys}
         self.node = HistoricalNode(
             facts, location, self._since.receive_ms, until_ms, missing_aspects
         )
         #: (before, after) pairs for drift changes caused only by the passage of time, oldest first.
-        self._by_time = list(pairwise(self.node.drifts)) if EVENT_KIND_DRIFT in self._kinds else []
+        self._timed_drift_changes = (
+            list(pairwise(self.node.drifts)) if EVENT_KIND_DRIFT in self._kinds else []
+        )
 
 
 def _fill_common_fields(

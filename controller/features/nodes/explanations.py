@@ -150,7 +150,7 @@ class NodeExplanations(ServicePart):
             path = f"{DESIRED_STATE_PATH}.{GovernedField(VERSION_FIELD, primary_component)}"
         if value is not None:
             ParseDict(value, reply.value)
-        reply.chain.extend(_Explainer(self._replica, location).chain(path))
+        reply.chain.extend(_Explainer(self._replica, location).explain(path))
         return reply
 
 
@@ -162,38 +162,42 @@ class _Explainer:
         self._state = replica.state
         self._node_at = node_at
 
-    def chain(self, path: str) -> _Explanations:
+    def explain(self, path: str) -> _Explanations:
         """Yields the events that contribute to a field, starting with the event that determines its value."""
         part, _, subpath = path.partition(".")
         if part == "effective_desired_state":
-            yield from self._levels(subpath)
+            yield from self._explain_declarations(subpath)
         elif part == "drift":
-            yield from self._key(self._node_key(ACTUAL_STATE), _INPUT)
-            yield from self._followed() if path.startswith(POLICY_DRIFT_PATH) else self._governing()
-            yield from self._key(self._node_key(DRIFT_WAIVER), _INPUT)
+            yield from self._explain_key(self._node_key(ACTUAL_STATE), _INPUT)
+            yield from (
+                self._explain_desired_policy()
+                if path.startswith(POLICY_DRIFT_PATH)
+                else self._explain_desired_state()
+            )
+            yield from self._explain_key(self._node_key(DRIFT_WAIVER), _INPUT)
         elif inputs := INPUTS_BY_PATH.get(".".join(path.split(".")[:2])):
             for aspect in inputs:
-                yield from self._key(self._node_key(aspect), _INPUT)
+                yield from self._explain_key(self._node_key(aspect), _INPUT)
         elif (
             part == LIFECYCLE and subpath != "recorded_phase" and (reason := self._update_reason())
         ):
-            yield from self._key(self._node_key(ACTUAL_STATE), _DECIDES, reason)
-            yield from self._key(self._node_key(LIFECYCLE), _INPUT)
+            yield from self._explain_key(self._node_key(ACTUAL_STATE), _DECIDES, reason)
+            yield from self._explain_key(self._node_key(LIFECYCLE), _INPUT)
         elif part == "authority":
             # The authority records of the domain and its ancestors, nearest first.
             domain = self._node_at.home.domain
             for ancestor in reversed(self._state.authority.path_of(domain) or (domain,)):
                 for aspect in _AUTHORITY_ASPECTS:
                     key = Key(ancestor, f"domains/{ancestor}", aspect)
-                    yield from self._key(key, _DECIDES if ancestor == domain else _INPUT)
+                    yield from self._explain_key(key, _DECIDES if ancestor == domain else _INPUT)
         else:
             aspects = ASPECTS_BY_PART.get(
                 part, tuple(candidate for candidate in NODE_ASPECTS if candidate == part)
             )
             for aspect in aspects:
-                yield from self._key(self._node_key(aspect), _DECIDES)
+                yield from self._explain_key(self._node_key(aspect), _DECIDES)
             if len(aspects) == 1:
-                yield from self._earlier(self._node_key(aspects[0]))
+                yield from self._explain_history(self._node_key(aspects[0]))
 
     def _update_reason(self) -> str:
         """Describes the update that the node's displayed phase is derived from. Returns an empty string if it is not
@@ -210,35 +214,39 @@ class _Explainer:
     def _node_key(self, aspect: Aspect) -> Key:
         return Key(self._node_at.home.domain, self._node_at.subject, aspect)
 
-    def _key(self, key: Key, role: history_pb2.ExplanationRole, note: str = "") -> _Explanations:
+    def _explain_key(
+        self, key: Key, role: history_pb2.ExplanationRole, note: str = ""
+    ) -> _Explanations:
         """Yields the winning write of a key, then the concurrent writes that lost."""
         winner = self._state.winner(key)
         if winner is None:
             return
-        yield self._explanation(role, key, winner, note or _format_reason(winner))
+        yield self._build_explanation(role, key, winner, note or _format_reason(winner))
         for sibling in self._state.siblings(key):
             if sibling.dot != winner.dot:
                 reason = _explain_loss(
                     self._state.rank(key, winner), self._state.rank(key, sibling)
                 )
-                yield self._explanation(history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason)
+                yield self._build_explanation(
+                    history_pb2.EXPLANATION_ROLE_LOST, key, sibling, reason
+                )
 
-    def _earlier(self, key: Key) -> _Explanations:
+    def _explain_history(self, key: Key) -> _Explanations:
         """Yields the earlier modes, phases or attestation states, newest first."""
         current_dots = {sibling.dot for sibling in self._state.siblings(key)}
-        for write in reversed(self._replica.histories.of(key.subject, key.aspect)):
+        for write in reversed(self._replica.histories.get_transitions(key.subject, key.aspect)):
             if write.dot not in current_dots:
                 role = history_pb2.EXPLANATION_ROLE_EARLIER
-                yield self._explanation(role, key, write, _format_reason(write))
+                yield self._build_explanation(role, key, write, _format_reason(write))
 
-    def _levels(self, subpath: str) -> _Explanations:
+    def _explain_declarations(self, subpath: str) -> _Explanations:
         """Yields every declaration of a field: the winners first, then the others in descending precedence."""
         effective = effective_state(self._state, self._node_at.home.domain, self._node_at.subject)
         for cause in find_causes(effective, subpath.partition(".")[2]):
-            role = _DECIDES if cause.decides else history_pb2.EXPLANATION_ROLE_OVERRIDDEN
-            yield from self._declaration(effective, cause.source, role, cause.note)
+            role = _DECIDES if cause.is_winner else history_pb2.EXPLANATION_ROLE_OVERRIDDEN
+            yield from self._explain_source(effective, cause.source, role, cause.note)
 
-    def _declaration(
+    def _explain_source(
         self, effective: EffectiveState, source: str, role: history_pb2.ExplanationRole, note: str
     ) -> _Explanations:
         """Yields the event that declares the node's override, or the current revision of a policy."""
@@ -246,29 +254,29 @@ class _Explainer:
             (candidate for candidate in effective.policies if candidate.name == source), None
         )
         if policy is None:
-            yield from self._key(self._node_key(DESIRED_STATE), role, note)
+            yield from self._explain_key(self._node_key(DESIRED_STATE), role, note)
         elif (
             id_or_empty(read_policy_history(self._state, policy.domain, policy.policy).latest)
             == policy.revision
         ):
-            yield from self._key(policy.key, role, note)
+            yield from self._explain_key(policy.key, role, note)
         else:  # The last edit of the policy awaits approval.
             subject = RolloutId(policy.domain, policy.policy, policy.revision).subject
             key = Key(policy.domain, subject, POLICY_REVISION)
-            for explanation in self._key(key, role, note):
+            for explanation in self._explain_key(key, role, note):
                 explanation.event.resource = source
                 yield explanation
 
-    def _governing(self) -> _Explanations:
+    def _explain_desired_state(self) -> _Explanations:
         """Yields the winning declarations of the desired state, without duplicates."""
         seen = set()
-        for explanation in self._levels(""):
+        for explanation in self._explain_declarations(""):
             if explanation.role == _DECIDES and explanation.event.resource not in seen:
                 seen.add(explanation.event.resource)
                 explanation.role = _INPUT
                 yield explanation
 
-    def _followed(self) -> _Explanations:
+    def _explain_desired_policy(self) -> _Explanations:
         """Yields the node's desired policy, the declaration that selects it, and the policies that limit measured
         values.
         """
@@ -276,11 +284,11 @@ class _Explainer:
         desired_policy = policy_to_follow(effective)
         for policy in effective.policies:
             if policy is desired_policy or policy.spec.value_limits:
-                yield from self._key(policy.key, _INPUT)
+                yield from self._explain_key(policy.key, _INPUT)
         if effective.desired.policy:
-            yield from self._key(self._node_key(DESIRED_STATE), _INPUT)
+            yield from self._explain_key(self._node_key(DESIRED_STATE), _INPUT)
 
-    def _explanation(
+    def _build_explanation(
         self, role: history_pb2.ExplanationRole, key: Key, write: Write, note: str
     ) -> history_pb2.Explanation:
         event = build_event_message(self._replica, key, write, write.event())
@@ -294,7 +302,7 @@ def _explain_loss(winner: Precedence, loser: Precedence) -> str:
 
 def _format_reason(write: Write) -> str:
     """Returns the reason recorded in a write, followed by its evidence if there is any."""
-    body = write.body()
+    body = write.iter_body()
     parts = (getattr(body, name, "") for name in ("reason", "evidence"))
     return ": ".join(part for part in parts if part and isinstance(part, str))
 

@@ -54,7 +54,10 @@ class NodeHistory(ServicePart):
                     "aspects",
                     f"contains unknown aspect {aspect[:80]!r}; expected one of: {', '.join(LISTED_ASPECTS)}",
                 )
-        reader, is_visible = HistoryReader(self._replica), self._replica.authorizer.sees(caller)
+        reader, is_visible = (
+            HistoryReader(self._replica),
+            self._replica.authorizer.visibility_for(caller),
+        )
         start_refs = (
             _decode_refs(page.after, subject)
             if page.after
@@ -86,7 +89,7 @@ class NodeHistory(ServicePart):
             has_more = True
         if has_more:
             reply.next_page_token = page.token(_encode_refs(walk.pending))
-        reply.earlier_events_missing = reader.missing > 0
+        reply.earlier_events_missing = reader.missing_count > 0
         return reply
 
 

@@ -137,9 +137,12 @@ class NodeLifecycle(ServicePart):
         if self._replica.credentials is None:
             return
         principal, _ = certificate_owner(facts, domain, subject)
-        start_s = decommission_start_ms(self._replica.histories.of(subject, LIFECYCLE)) // 1000
+        start_s = (
+            decommission_start_ms(self._replica.histories.get_transitions(subject, LIFECYCLE))
+            // 1000
+        )
         for issuer in self._replica.state.authority.path_of(domain) or (domain,):
-            entry = self._replica.revocations.in_force(issuer, identity_subject(principal))
+            entry = self._replica.revocations.get_active(issuer, identity_subject(principal))
             if entry is not None and (entry.issued_before_s or 0) >= start_s:
                 return
         raise WrongState(

@@ -38,7 +38,7 @@ class StatePeriod:
     reader: HistoryReader
     siblings: dict[Key, Siblings] = field(default_factory=dict)
     #: The keys whose values for this period are no longer in the event log.
-    lost: set[Key] = field(default_factory=set)
+    missing_keys: set[Key] = field(default_factory=set)
     #: The start of the period.
     since: WritePosition = START_OF_HISTORY
     #: The last write of each key that has a value.
@@ -46,13 +46,13 @@ class StatePeriod:
     _earlier: StatePeriod | None = None
 
     @classmethod
-    async def at(cls, reader: HistoryReader, keys: Iterable[Key], time_ms: int) -> StatePeriod:
+    async def read_at(cls, reader: HistoryReader, keys: Iterable[Key], time_ms: int) -> StatePeriod:
         """Returns the period that contains `time_ms` (since the epoch). Raises `ReadLimitExceeded` or `LogError`."""
         period = cls(reader)
         await period._rewind({key: reader.present.siblings(key) for key in keys}, time_ms, {})
         return period
 
-    async def earlier(self) -> StatePeriod:
+    async def read_previous(self) -> StatePeriod:
         """Returns the preceding period, which is cached after the first call. Raises `ReadLimitExceeded` or
         `LogError`.
         """
@@ -60,7 +60,9 @@ class StatePeriod:
             dots_to_undo = {
                 key: dot for key, (moment, dot) in self._last.items() if moment == self.since
             }
-            period = StatePeriod(self.reader, {**self.siblings}, {*self.lost}, _last={**self._last})
+            period = StatePeriod(
+                self.reader, {**self.siblings}, {*self.missing_keys}, _last={**self._last}
+            )
             changed_siblings = {key: self.siblings[key] for key in dots_to_undo}
             await period._rewind(changed_siblings, self.since.receive_ms, dots_to_undo)
             self._earlier = period
@@ -73,18 +75,20 @@ class StatePeriod:
         for index, (key, siblings) in enumerate(later_siblings.items()):
             if index % KEYS_PER_SLICE == 0:
                 await asyncio.sleep(0)
-            missing_before = reader.missing
+            missing_before = reader.missing_count
             writes = await siblings_at(reader, key, time_ms, siblings, dots_to_undo.get(key))
-            if reader.missing > missing_before:
-                self.lost.add(key)
+            if reader.missing_count > missing_before:
+                self.missing_keys.add(key)
                 writes = ()
             self.siblings[key] = writes
             self._last.pop(key, None)
             if writes:
-                self._last[key] = max((self._moment(key, write), write.dot) for write in writes)
+                self._last[key] = max(
+                    (self._get_position(key, write), write.dot) for write in writes
+                )
         self.since = max((moment for moment, _ in self._last.values()), default=START_OF_HISTORY)
 
-    def _moment(self, key: Key, write: Write) -> WritePosition:
+    def _get_position(self, key: Key, write: Write) -> WritePosition:
         reader, ref = self.reader, EventRef(key, write.dot)
         return WritePosition(
             reader.time_ms(ref) or 0, reader.offset(ref) or 0, hlc_to_ms(write.stamp)

@@ -109,8 +109,8 @@ class NodeReads(ServicePart):
         with_drift = _needs_drift(request.read_mask)
         node = build_full_node(facts, subject, freshness, with_drift=with_drift)
         if not request.HasField("as_of_time"):
-            local_events = self._replica.histories.of(subject, LOCAL_EVENT)
-            fill_update_history(node, (write.body() for write in local_events))
+            local_events = self._replica.histories.get_transitions(subject, LOCAL_EVENT)
+            fill_update_history(node, (write.iter_body() for write in local_events))
             if with_drift:
                 self._explain_waits(node, freshness)
                 self._fill_pending_rollouts(node, freshness.now_ms)
@@ -151,7 +151,7 @@ class NodeReads(ServicePart):
             for subject in state.subjects_of(domain, kind)
         ):
             nodes.update_now([node.name])
-            row = nodes.columns.ids.row_of(node.id)
+            row = nodes.columns.ids.find_row(node.id)
             if row is not None and (pending := count_pending(np.array([row]), now_ms).item()):
                 node.connectivity.sync_debt.backlog.pending_rollouts = pending
 
@@ -162,23 +162,25 @@ class NodeReads(ServicePart):
         replica, query = self._replica, NodeQuery(self._replica, request)
         page = _NodePage(query, request)
         if request.include_members:
-            await replica.nodes.caught_up()
-            is_visible = replica.authorizer.sees(caller)
+            await replica.nodes.catch_up()
+            is_visible = replica.authorizer.visibility_for(caller)
             query.members = await find_cluster_members(replica, query.domains(), is_visible)
         if request.HasField("as_of_time"):
             time_ms = parse_as_of_time_ms(request)
             facts, columns = await columns_at(replica, query.domains(), time_ms)
             freshness = freshness_at(replica, facts, time_ms)
-            snapshot = Snapshot(columns, time_ms, freshness.cut_off(query.domains()))
-            reply = page.answer(facts, snapshot, freshness, fill_node)
+            snapshot = Snapshot(columns, time_ms, freshness.unreachable_domains(query.domains()))
+            reply = page.build_response(facts, snapshot, freshness, fill_node)
             reply.read_model.next_offset = replica.state.next_offset
             return reply
-        view_freshness = await replica.nodes.caught_up()
+        view_freshness = await replica.nodes.catch_up()
         freshness = current_freshness(replica)
         snapshot = take_node_snapshot(replica, freshness, query.domains())
-        subjects = replica.nodes.outdated() if page.is_basic else None
+        subjects = replica.nodes.outdated_subjects() if page.is_basic else None
         outdated = None if subjects is None else set(subjects)
-        reply = page.answer(replica.state, snapshot, freshness, self._node_cache.fill, outdated)
+        reply = page.build_response(
+            replica.state, snapshot, freshness, self._node_cache.fill, outdated
+        )
         fill_freshness(reply.read_model, view_freshness)
         return reply
 
@@ -187,15 +189,15 @@ class NodeReads(ServicePart):
     ) -> AsyncIterator[node_pb2.WatchNodesResponse]:
         """Yields the nodes that match, then every change."""
         replica, query = self._replica, NodeQuery(self._replica, request)
-        await replica.nodes.caught_up()
+        await replica.nodes.catch_up()
         view = _NodeView(replica, query, resumes=bool(request.resume_token))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
         sent_digests: dict[str, int] = {}
-        async for step in watch.steps(request.resume_token):
+        async for step in watch.events(request.resume_token):
             reply = to_watch_response(step, node_pb2.WatchNodesResponse)
             if reply.deleted:
                 sent_digests.pop(step.item, None)
-                view.explain_removal(reply, replica.authorizer.sees(caller))
+                view.explain_removal(reply, replica.authorizer.visibility_for(caller))
             elif request.read_mask.paths and not reply.bookmark:
                 apply_read_mask_in_place(request.read_mask, reply.changed)
                 # Skip changes that affect only fields outside the read mask.
@@ -224,7 +226,7 @@ def build_full_node(
     node = compose_node(facts, location, freshness)
     analyzer = DriftAnalyzer(facts, freshness.now_ms)
     assignments = analyzer.assignments(node.domain)
-    assignment, supply_policy = assignments.of(subject), assignments.supply_policy
+    assignment, supply_policy = assignments.read_node(subject), assignments.supply_policy
     effective = assignment.desired
     node.effective_desired_state.desired_state.CopyFrom(effective.desired)
     versions = target_versions(effective.desired, node.spec.component_type, node.actual_state)
@@ -266,10 +268,10 @@ def build_full_node(
     fill_trust_chain(node, facts, freshness.now_ms)
     explain_unknown(node.connectivity, node.domain)
     if with_drift:
-        drift = analyzer.drift_of(location)
+        drift = analyzer.compute_drift(location)
         until_ms = reported_until_ms(node, drift.report_ms or 0, freshness)
         until_ms = freshness.confirmed_ms(node.domain, until_ms)
-        node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
+        node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
         node.drift.delays.extend(explain_delays(drift))
         pending_updates(drift).fill(node)
     fill_last_known_good(node, ACTUAL_STATE.read(facts, node.domain, subject), supply_policy)
@@ -281,7 +283,7 @@ class NodeSelector:
 
     def __init__(self, replica: Replica, request: Any) -> None:
         self._scope = DomainScope(replica, request)
-        self.holds = self._scope.holds
+        self.covers_domain = self._scope.covers
         #: Cluster members to include even though they are in other domains.
         self.members: ClusterMembers | None = None
         text, for_change = request.filter, getattr(request, "for_change", False)
@@ -292,7 +294,7 @@ class NodeSelector:
         domains = self._scope.domains()
         return domains if self.members is None else [*self.members.domains.union(domains)]
 
-    def matching(self, snapshot: Snapshot) -> Mask:
+    def match_rows(self, snapshot: Snapshot) -> Mask:
         """Returns a mask of the matching node rows."""
         mask = snapshot.columns.in_domains(set(self._scope.domains()))
         if self.members is not None:
@@ -310,14 +312,16 @@ class NodeQuery(NodeSelector):
     def __init__(self, replica: Replica, request: Any) -> None:
         super().__init__(replica, request)
         check_mask(request.read_mask, node_pb2.Node, "read_mask")
-        self.shows_drift = _needs_drift(request.read_mask)
+        self.includes_drift = _needs_drift(request.read_mask)
 
-    def complete(self, node: node_pb2.Node, summary: NodeSummary, freshness: Freshness) -> None:
+    def fill_from_summary(
+        self, node: node_pb2.Node, summary: NodeSummary, freshness: Freshness
+    ) -> None:
         """Fills in a node's target versions and drift summary, and removes its certificates to save space."""
         if node.HasField("agent_key") and node.agent_key.encryption_key.certificates:
             node.agent_key.encryption_key.ClearField("certificates")
         fill_target_versions(node, summary.target_versions)
-        if not self.shows_drift:
+        if not self.includes_drift:
             return
         PendingUpdates(
             summary.version_updates, summary.config_updates, summary.policy_updates
@@ -356,7 +360,7 @@ class _NodePage:
         self._page = parse_page(request)
         self._after = read_cursor(self._page.after, self._order) if self._page.after else None
 
-    def answer(
+    def build_response(
         self,
         facts: Facts,
         snapshot: Snapshot,
@@ -369,20 +373,22 @@ class _NodePage:
         `outdated` contains the subjects whose rows are stale. If it is given, the BASIC view of all other nodes is
         built directly from the columns.
         """
-        matching = self._query.matching(snapshot)
+        matching = self._query.match_rows(snapshot)
         rows = next_rows(snapshot, matching, self._order, self._after, self._page.size + 1).tolist()
         reply = node_pb2.ListNodesResponse(
             total_size=int(np.count_nonzero(matching)),
-            as_of_time=freshness.oldest(self._query.domains()),
+            as_of_time=freshness.oldest_as_of(self._query.domains()),
         )
         if len(rows) > self._page.size:
             rows.pop()
             reply.next_page_token = self._token_after(snapshot, rows[-1])
         summaries = snapshot.columns.summaries(np.array(rows, np.int64))
-        trust_flags = [] if self.is_basic else snapshot.doubts(np.array(rows, np.int64)).tolist()
+        trust_flags = (
+            [] if self.is_basic else snapshot.trust_concerns(np.array(rows, np.int64)).tolist()
+        )
         budget = PageBudget()
         for index, (row, (summary, _)) in enumerate(zip(rows, summaries, strict=True)):
-            node_id = snapshot.columns.ids.id_of(row)
+            node_id = snapshot.columns.ids.id_at(row)
             subject = f"nodes/{node_id}"
             # Skip nodes that were deleted after the row was read.
             if summary is None:
@@ -393,7 +399,7 @@ class _NodePage:
             elif (location := find_node(facts, subject)) is not None:
                 node = reply.nodes.add()
                 fill(node, facts, location, freshness)
-                self._query.complete(node, summary, freshness)
+                self._query.fill_from_summary(node, summary, freshness)
                 if self.is_basic:
                     reduce_to_basic_view(node)
                 else:
@@ -426,7 +432,7 @@ class _NodeView:
         domains.
         """
         nodes = self._replica.nodes
-        pending = nodes.pending()
+        pending = nodes.pending_subjects()
         if self._resumes or pending is None:
             domains = self._query.domains()
             return sorted(
@@ -439,7 +445,7 @@ class _NodeView:
         snapshot = take_node_snapshot(
             self._replica, current_freshness(self._replica), self._query.domains()
         )
-        rows = np.flatnonzero(self._query.matching(snapshot))
+        rows = np.flatnonzero(self._query.match_rows(snapshot))
         matching = (
             f"nodes/{node_id.decode()}" for node_id in nodes.columns.ids.column(rows).tolist()
         )
@@ -455,7 +461,7 @@ class _NodeView:
             for key in applied.keys
             if key.subject.startswith("nodes/")
             and key.aspect not in HISTORY_ASPECTS
-            and self._query.holds(key.domain)
+            and self._query.covers_domain(key.domain)
         )
 
     def keys(self, item: str) -> Iterator[Key]:
@@ -471,7 +477,7 @@ class _NodeView:
     def show(self, item: str) -> node_pb2.Node | None:
         """Returns the node if the watch covers its domain and it matches the filter, otherwise None."""
         location = find_node(self._state, item)
-        if location is None or not self._query.holds(location.home.domain):
+        if location is None or not self._query.covers_domain(location.home.domain):
             return None
         nodes = self._replica.nodes
         row = nodes.read_now(item)
@@ -481,7 +487,7 @@ class _NodeView:
         if row is None or summary is None or not self._query.matches(snapshot, row):
             return None
         node = compose_node(self._state, location, freshness)
-        self._query.complete(node, summary, freshness)
+        self._query.fill_from_summary(node, summary, freshness)
         fill_trust(node, self._state, freshness)
         return node
 
@@ -490,7 +496,7 @@ class _NodeView:
     ) -> None:
         """Fills in why a node is no longer visible."""
         home = find_node_home(self._state, reply.deleted)
-        if home is not None and not self._query.holds(home.domain):
+        if home is not None and not self._query.covers_domain(home.domain):
             reply.cause = reads_pb2.REMOVAL_CAUSE_MOVED
             reply.moved_to_domain = home.domain if is_visible(home.domain) else ""
         elif find_node(self._state, reply.deleted) is None:
@@ -507,7 +513,7 @@ def fill_freshness(field: reads_pb2.ReadModelFreshness, view_freshness: ViewFres
 
 def take_node_snapshot(replica: Replica, freshness: Freshness, domains: list[str]) -> Snapshot:
     """Returns a current snapshot of the node read model, for queries about `domains`."""
-    return Snapshot(replica.nodes.columns, freshness.now_ms, freshness.cut_off(domains))
+    return Snapshot(replica.nodes.columns, freshness.now_ms, freshness.unreachable_domains(domains))
 
 
 def _needs_drift(mask: Any) -> bool:

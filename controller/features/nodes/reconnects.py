@@ -64,14 +64,14 @@ def _to_reconnect_message(replay: ReplayStatus) -> reconnect_pb2.Reconnect:
         reports_total=replay.total,
         reports_staged=replay.staged,
         reports_applied=replay.applied,
-        start_time=to_timestamp(replay.began_s),
+        start_time=to_timestamp(replay.start_s),
         resumed_reports=replay.resumed,
         reason=replay.reason,
         rate_per_s=replay.rate_per_s(now_s),
         drift_objects=replay.drift_objects,
     )
     until_s = now_s if replay.ended_s is None else replay.ended_s
-    message.elapsed.FromMilliseconds(int((until_s - replay.began_s) * 1000))
+    message.elapsed.FromMilliseconds(int((until_s - replay.start_s) * 1000))
     if replay.ended_s is not None:
         message.end_time.CopyFrom(to_timestamp(replay.ended_s))
     elif message.HasField("rate_per_s"):

@@ -45,15 +45,15 @@ class HistoricalNode:
 
     facts: Facts
     #: The node's location, or None if it did not exist in the requested domains.
-    at: NodeAt | None
+    location: NodeAt | None
     since_ms: int
     until_ms: int
     #: The node, policy and release aspects whose values for this interval are no longer in the event log.
-    lost: Collection[Aspect]
+    missing_aspects: Collection[Aspect]
 
-    def write(self, aspect: Aspect[B]) -> Write[B] | None:
+    def winning_write(self, aspect: Aspect[B]) -> Write[B] | None:
         """Returns the winning write of an aspect, or None."""
-        location = self.at
+        location = self.location
         return (
             None
             if location is None
@@ -62,20 +62,20 @@ class HistoricalNode:
 
     def value(self, aspect: Aspect[B]) -> B | None:
         """Returns the value of an aspect, or None."""
-        write = self.write(aspect)
-        return None if write is None else write.body()
+        write = self.winning_write(aspect)
+        return None if write is None else write.iter_body()
 
     @property
-    def is_drift_lost(self) -> bool:
+    def is_drift_unknown(self) -> bool:
         """Whether an input to the drift computation is no longer in the event log."""
-        return any(aspect not in _NON_DRIFT_ASPECTS for aspect in self.lost)
+        return any(aspect not in _NON_DRIFT_ASPECTS for aspect in self.missing_aspects)
 
     @cached_property
     def drifts(self) -> list[NodeDrift]:
         """The drift at the start of the interval and at each time it could change without a write. Empty if unknown."""
         drifts, time_ms = [], self.since_ms
-        while self.at is not None and not self.is_drift_lost and time_ms <= self.until_ms:
-            drifts.append(DriftAnalyzer(self.facts, time_ms).drift_of(self.at))
+        while self.location is not None and not self.is_drift_unknown and time_ms <= self.until_ms:
+            drifts.append(DriftAnalyzer(self.facts, time_ms).compute_drift(self.location))
             time_ms = drifts[-1].valid_until_ms
         return drifts
 
@@ -103,7 +103,7 @@ def compare_drift(old: NodeDrift | None, new: NodeDrift) -> Iterator[TimelineEve
 
 def _derive_drift_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
     if (
-        new.at is None
+        new.location is None
         and old.drifts
         and (state := old.drifts[-1].state) != drift_pb2.DRIFT_STATE_UNKNOWN
     ):
@@ -112,22 +112,22 @@ def _derive_drift_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[T
             state="UNKNOWN",
             text="deleted or moved",
         )
-    elif new.drifts and not old.is_drift_lost:
+    elif new.drifts and not old.is_drift_unknown:
         yield from compare_drift(old.drifts[-1] if old.drifts else None, new.drifts[0])
 
 
 def _find_new_write(old: HistoricalNode, new: HistoricalNode, aspect: Aspect[B]) -> Write[B] | None:
     """Returns an aspect's new winning write, or None if it is unchanged or was merely copied by a move."""
-    write = new.write(aspect)
-    if new.at is None or write is None or write.event().HasField("moved_from"):
+    write = new.winning_write(aspect)
+    if new.location is None or write is None or write.event().HasField("moved_from"):
         return None
-    previous_write = old.facts.winner(Key(new.at.home.domain, write.subject, aspect))
+    previous_write = old.facts.winner(Key(new.location.home.domain, write.subject, aspect))
     return None if previous_write is not None and previous_write.dot == write.dot else write
 
 
 def _build_transition_event(node: HistoricalNode, write: Write[Any], field: str) -> TimelineEvent:
     """Builds the event for a recorded transition. `field` is the name of the state field in the write's body."""
-    body = write.body()
+    body = write.iter_body()
     return TimelineEvent(
         previous_state=enum_field_name(body, f"previous_{field}"),
         state=enum_field_name(body, field),
@@ -147,7 +147,11 @@ def _derive_phase_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[T
     if (write := _find_new_write(old, new, LIFECYCLE)) is not None:
         event = _build_transition_event(new, write, "phase")
         event.text = "; ".join(filter(None, dict.fromkeys((after.state, event.text, after.reason))))
-    elif before is not None and before.phase != after.phase and ACTUAL_STATE not in old.lost:
+    elif (
+        before is not None
+        and before.phase != after.phase
+        and ACTUAL_STATE not in old.missing_aspects
+    ):
         is_derived = after != new.value(LIFECYCLE)
         event = TimelineEvent(text=after.reason if is_derived else "no updates are in progress")
     else:
@@ -166,13 +170,15 @@ def _derive_connectivity_events(
 
 
 def _derive_attestation_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
-    if (write := _find_new_write(old, new, ATTESTATION)) is not None and not write.body().renewal:
+    if (
+        write := _find_new_write(old, new, ATTESTATION)
+    ) is not None and not write.iter_body().renewal:
         yield _build_transition_event(new, write, "state")
 
 
 def _derive_local_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
     if (write := _find_new_write(old, new, LOCAL_EVENT)) is not None:
-        event = write.body()
+        event = write.iter_body()
         values = (f"{name}={value}" for name, value in sorted(event.values.items()))
         yield TimelineEvent(
             state=enum_field_name(event, "severity"),
@@ -182,7 +188,7 @@ def _derive_local_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[T
 
 
 def _derive_update_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
-    if ACTUAL_STATE in old.lost or _find_new_write(old, new, ACTUAL_STATE) is None:
+    if ACTUAL_STATE in old.missing_aspects or _find_new_write(old, new, ACTUAL_STATE) is None:
         return
     before, after = (
         {}
@@ -235,7 +241,11 @@ def find_report_time(old: HistoricalNode, new: HistoricalNode) -> Timestamp | No
     report.
     """
     write = _find_new_write(old, new, ACTUAL_STATE)
-    return write.body().report_time if write and write.body().HasField("report_time") else None
+    return (
+        write.iter_body().report_time
+        if write and write.iter_body().HasField("report_time")
+        else None
+    )
 
 
 class TimelineSource(NamedTuple):

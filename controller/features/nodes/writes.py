@@ -146,7 +146,7 @@ class NodeWrites(ServicePart):
                 any_value=request.any_value,
                 principal=caller.principal,
             )
-            drift = DriftAnalyzer(context.proposal, now_ms).drift_of(location)
+            drift = DriftAnalyzer(context.proposal, now_ms).compute_drift(location)
             differences = [*drift.objects, *(item for item, _ in drift.waived)]
             drift_waivers = DRIFT_WAIVER.read(
                 context.proposal, location.home.domain, location.subject
@@ -302,10 +302,10 @@ async def write_node(
         fill_node(reply.node, facts, location, freshness)
         redact_restricted_data(replica.state, reply.node, caller)
         if with_drift:
-            drift = DriftAnalyzer(facts, freshness.now_ms).drift_of(location)
+            drift = DriftAnalyzer(facts, freshness.now_ms).compute_drift(location)
             until_ms = reported_until_ms(reply.node, drift.report_ms or 0, freshness)
             until_ms = freshness.confirmed_ms(reply.node.domain, until_ms)
-            reply.node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
+            reply.node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
 
     return await write(
         replica,

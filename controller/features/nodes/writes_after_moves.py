@@ -31,15 +31,15 @@ RETRY_S = 1.0
 class LateWriteReconciler(Reconciler[str]):
     """Copies the late writes of moved nodes. Queue keys are node subjects ("nodes/{id}")."""
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues all nodes that have records in more than one domain."""
-        self.queue.scan(self._nodes)
+        self.queue.scan(self._scan_nodes)
 
-    def _nodes(self) -> Iterator[str | None]:
-        for _, subject in self.state.subjects_everywhere("nodes"):
+    def _scan_nodes(self) -> Iterator[str | None]:
+        for _, subject in self.state.subjects_in_all_domains("nodes"):
             yield subject if len(self.state.domains_of_subject[subject]) > 1 else None
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
         domains_by_subject = self.state.domains_of_subject
         self.queue.add_all(
@@ -48,17 +48,17 @@ class LateWriteReconciler(Reconciler[str]):
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
-        if find_partial_moves(self.state, self.me, key):
+        if find_partial_moves(self.state, self.controller_id, key):
             return partial(finish_partial_moves, subject=key)
-        late_writes = find_late_writes(self.state, self.me, key)
+        late_writes = find_late_writes(self.state, self.controller_id, key)
         if not late_writes:
             return None
         can_copy = any(
             is_fully_processed(self.state, late_key.domain) for late_key, _ in late_writes
         )
-        return partial(self._carry, subject=key) if can_copy else RETRY_S
+        return partial(self._copy_writes, subject=key) if can_copy else RETRY_S
 
-    def _carry(self, proposal: Proposal, subject: str) -> None:
+    def _copy_writes(self, proposal: Proposal, subject: str) -> None:
         home = find_node_home(proposal, subject)
         with (
             reassign_on_change(proposal, home.domain, subject, self.principal)

@@ -51,22 +51,22 @@ class OutageService(ServicePart):
         self, request: outage_pb2.ListOutagesRequest, caller: Caller
     ) -> outage_pb2.ListOutagesResponse:
         """Returns a page of outages, newest first. Raises `NotFound` for an unknown domain."""
-        history = LinkHistory.of(self._replica, self._domain_in(request.name))
+        history = LinkHistory.for_domain(self._replica, self._parse_domain(request.name))
         if history is None:
             return paginate(request, (), lambda _: None)
         periods = {
             f"{NEVER - period.end_offset:016x}{NEVER - period.start_ms:016x}": period
-            for period in await history.periods()
+            for period in await history.read_periods()
             if not (request.unplanned and period.is_planned)
         }
-        gaps = [TRUNCATED_MESSAGE] if history.is_cut_short else []
+        gaps = [TRUNCATED_MESSAGE] if history.is_truncated else []
         recorder = self._state.authority.domain_served_by(history.hop.near) or history.hop.domain
-        if current_freshness(self._replica).cut_off([recorder]):
+        if current_freshness(self._replica).unreachable_domains([recorder]):
             gaps.append(f"recent outages may be missing because {history.hop.near} is unreachable")
         return paginate(
             request,
             periods,
-            lambda key: history.message(periods[key]),
+            lambda key: history.build_message(periods[key]),
             gaps=gaps,
             total_size=len(periods),
         )
@@ -75,10 +75,10 @@ class OutageService(ServicePart):
         self, request: outage_pb2.ExplainOutageRequest, caller: Caller
     ) -> outage_pb2.ExplainOutageResponse:
         """Returns a page of an outage report. Raises `NotFound` if the domain or outage does not exist."""
-        domain, page = self._domain_in(request.name), parse_page(request)
+        domain, page = self._parse_domain(request.name), parse_page(request)
         time_ms = request.time.seconds * 1000 + 999 if request.HasField("time") else NEVER
         time_ms, after = _parse_position(page.after) if page.after else (time_ms, None)
-        history, period = await self._outage(domain, time_ms)
+        history, period = await self._find_outage(domain, time_ms)
         tree, allows = self._state.authority, self._replica.authorizer.allows
         ancestors = set(tree.path_of(domain) or ()) - {domain}
         hidden_ancestors = {
@@ -96,8 +96,8 @@ class OutageService(ServicePart):
                 )
                 await asyncio.sleep(0)
         reply = outage_pb2.ExplainOutageResponse(
-            outage=history.message(period),
-            gaps=self._gaps(history, period, events, hidden_ancestors),
+            outage=history.build_message(period),
+            gaps=self._describe_gaps(history, period, events, hidden_ancestors),
         )
         budget = PageBudget()
         if after is None:
@@ -119,36 +119,36 @@ class OutageService(ServicePart):
                 else current_freshness(self._replica).now_ms
             )
             reply.next_page_token = page.token(
-                f"{time_ms}/{last_cursor.stream.lane:d}/{last_cursor.text()}"
+                f"{time_ms}/{last_cursor.stream.lane:d}/{last_cursor.encode()}"
             )
-        if decisions.reader.missing:
+        if decisions.reader.missing_count:
             reply.gaps.append(
                 "some events are missing because they were pruned from the log or written by a newer release"
             )
         return reply
 
-    def _domain_in(self, name: str) -> str:
+    def _parse_domain(self, name: str) -> str:
         domain = parse_resource_id(name, "domains")
         check_domain(self._state, domain)
         return domain
 
-    async def _outage(self, domain: str, time_ms: int) -> tuple[LinkHistory, OutagePeriod]:
+    async def _find_outage(self, domain: str, time_ms: int) -> tuple[LinkHistory, OutagePeriod]:
         """Returns the latest outage that started at or before `time_ms`. Raises `NotFound`."""
-        history = LinkHistory.of(self._replica, domain)
+        history = LinkHistory.for_domain(self._replica, domain)
         cause = "its controller has no parent"
         if history is not None:
-            for period in await history.periods(time_ms):
+            for period in await history.read_periods(time_ms):
                 if period.start_ms <= time_ms:
                     return history, period
             cause = (
                 TRUNCATED_MESSAGE
-                if history.is_cut_short
+                if history.is_truncated
                 else f"see souverixctl get outages {domain}"
             )
         when = "" if time_ms == NEVER else " at or before the given time"
         raise NotFound(f"no outage found for {domain}{when}; {cause}", domain=domain)
 
-    def _gaps(
+    def _describe_gaps(
         self,
         history: LinkHistory,
         period: OutagePeriod,
@@ -160,7 +160,9 @@ class OutageService(ServicePart):
         # An outage ends only after the far controller's own events have arrived.
         synced_domains = self._state.authority.domains_represented_by(far) if history.is_end else ()
         other_domains = {stream.domain for stream in events}.difference(synced_domains)
-        disconnected_since = current_freshness(self._replica).cut_off(sorted(other_domains))
+        disconnected_since = current_freshness(self._replica).unreachable_domains(
+            sorted(other_domains)
+        )
         if period.end_ms == NEVER:
             yield f"the outage is ongoing, so changes made at or beyond {far} may be missing"
         elif stale_domains := {
@@ -211,12 +213,12 @@ async def _add_decisions(
     """Fills a page with decisions. Returns the cursor for the next page, or None if this is the last page."""
     for scanned, cursor in enumerate(decisions.candidates(after)):
         try:
-            decision = await decisions.at(cursor)
+            decision = await decisions.read_at(cursor)
         except ReadLimitExceeded:
             if scanned:
                 return after
             decision = None  # Skip the event, which would also exceed the limit on the next page.
-            decisions.reader.missing += 1
+            decisions.reader.missing_count += 1
         is_full = decision and (len(reply.decisions) == size or not budget.try_add(decision))
         if scanned == MAX_SCANNED or (is_full and scanned):
             return after

@@ -53,7 +53,7 @@ async def add_consequences(
         audit_resource_name(key.domain, key.subject)
         for stream, sequences in events.items()
         async for key, sequence in _iterate_cooperatively(
-            state.confirmations.waiting.get(stream, {}).items()
+            state.confirmations.unconfirmed.get(stream, {}).items()
         )
         if sequence in sequences
     }
@@ -95,7 +95,7 @@ async def _find_undelivered_commands(
             write = state.winner(key)
             if write is None or not _contains_event(events, key, write.origin, write.sequence):
                 continue
-            command, counts = write.body(), Counter[str]()
+            command, counts = write.iter_body(), Counter[str]()
             async for node in _iterate_cooperatively(command.nodes):
                 delivery = delivery_key(DeliveryTarget(domain, command.command_id, node))
                 counts[DeliveryState(get_delivery_state(state, delivery)).name.lower()] += 1

@@ -45,7 +45,7 @@ class DecisionReader:
     def candidates(self, after: AuditCursor | None) -> Iterator[AuditCursor]:
         """Yields the events after a cursor that may be decisions, newest first, without reading the event log."""
         tree = self._state.authority
-        upstream_controllers = {*tree.controllers_above(self._own_domain)} - {
+        upstream_controllers = {*tree.controllers_on_path(self._own_domain)} - {
             self._state.controller
         }
         streams = (
@@ -59,15 +59,18 @@ class DecisionReader:
             )
         )
         return heapq.merge(
-            *(self._of(stream_id, after) for stream_id in streams), key=lambda cursor: cursor.rank
+            *(self._stream_candidates(stream_id, after) for stream_id in streams),
+            key=lambda cursor: cursor.sort_key,
         )
 
-    def _of(self, stream: StreamId, after: AuditCursor | None) -> Iterator[AuditCursor]:
+    def _stream_candidates(
+        self, stream: StreamId, after: AuditCursor | None
+    ) -> Iterator[AuditCursor]:
         stream_state, sequences = self._state.streams[stream], self._events[stream][::-1]
         index = stream_state.index
 
         def cursor(sequence: int) -> AuditCursor:
-            return AuditCursor(index.made_by(index.run_of(sequence)), stream, sequence)
+            return AuditCursor(index.run_timestamp(index.find_run(sequence)), stream, sequence)
 
         def declarations_after(sequence: int) -> int:
             counts = index.counts_after(sequence)
@@ -75,11 +78,11 @@ class DecisionReader:
 
         if after is not None:
             sequences = sequences[
-                bisect_right(sequences, after.rank, key=lambda n: cursor(n).rank) :
+                bisect_right(sequences, after.sort_key, key=lambda n: cursor(n).sort_key) :
             ]
         while sequences:
             if stream.lane is Lane.STATE:  # Skip event runs that contain only node reports.
-                later_count = declarations_after(index.last_of(index.run_of(sequences[0])))
+                later_count = declarations_after(index.last_sequence(index.find_run(sequences[0])))
                 skipped = bisect_left(
                     sequences, later_count + 1, key=lambda n: declarations_after(n - 1)
                 )
@@ -87,7 +90,7 @@ class DecisionReader:
             yield from map(cursor, sequences[:1])
             sequences = sequences[1:]
 
-    async def at(self, cursor: AuditCursor) -> outage_pb2.OutageDecision | None:
+    async def read_at(self, cursor: AuditCursor) -> outage_pb2.OutageDecision | None:
         """Returns the decision at a cursor, or None if the event is not a relevant decision.
 
         Raises `ReadLimitExceeded` or `LogError`.
@@ -96,12 +99,12 @@ class DecisionReader:
         stream_state, tree = self._state.streams[stream], self._state.authority
         if sequence > stream_state.applied or stream_state.has_skipped(sequence):
             return None
-        historical = await self.reader.event_at(stream, sequence)
+        historical = await self.reader.read_event_at(stream, sequence)
         if historical is None:
             return None
         is_derived = historical.write.aspect != AUDIT
         entry = (
-            await self._derived(historical)
+            await self._derive_entry(historical)
             if is_derived
             else to_audit_entry(stream, sequence, historical.event)
         )
@@ -111,13 +114,15 @@ class DecisionReader:
         names = {change.resource or record.resource for change in record.changes} or {
             record.resource
         }
-        if not (tree.is_within(stream.domain, self._domain) or any(map(self._applies, names))):
+        if not (
+            tree.is_within(stream.domain, self._domain) or any(map(self._affects_subtree, names))
+        ):
             return None
         writer_domain = tree.domain_served_by(stream.origin.controller) or stream.domain
         is_upstream = not tree.is_within(writer_domain, self._link)
         return outage_pb2.OutageDecision(entry=entry, upstream=is_upstream, derived=is_derived)
 
-    def _applies(self, resource: str) -> bool:
+    def _affects_subtree(self, resource: str) -> bool:
         """Returns whether a resource is in the subtree or is inherited by it."""
         tree = self._state.authority
         kind, owner, collection, *_ = *resource.split("/"), "", ""
@@ -127,8 +132,8 @@ class DecisionReader:
         is_inherited = collection in INHERITED_COLLECTIONS and tree.is_within(self._domain, owner)
         return is_inherited or tree.is_within(owner, self._domain)
 
-    async def _derived(self, historical: HistoricalEvent) -> audit_pb2.AuditEntry | None:
-        key, body = historical.ref.key, historical.write.body()
+    async def _derive_entry(self, historical: HistoricalEvent) -> audit_pb2.AuditEntry | None:
+        key, body = historical.ref.key, historical.write.iter_body()
         aspect, predecessors = key.aspect, causal_predecessors(historical.ref, historical.event)
         is_declared = aspect.contested or aspect.options.HasField("write")
         is_by_user = is_member(historical.write.principal) and aspect not in UNAUDITED_ASPECTS
@@ -146,12 +151,12 @@ class DecisionReader:
         )
         # Do not read values from a node's former domain, where the caller may have no role.
         earlier_events = [
-            await self.reader.event(ref) if ref.key == key else None for ref in predecessors
+            await self.reader.read_event(ref) if ref.key == key else None for ref in predecessors
         ]
         writes = [event.write for event in earlier_events if event is not None]
         is_known = len(writes) == len(earlier_events)
         old_value = (
-            pick_winner(key, merge_writes(writes), self._state.rank).body()
+            pick_winner(key, merge_writes(writes), self._state.rank).iter_body()
             if writes and is_known
             else None
         )

@@ -33,15 +33,15 @@ class LinkHistory:
         )
         self.is_end = self.hop.near == replica.state.controller
         #: Whether earlier records were needed but were pruned or exceeded the read limit.
-        self.is_cut_short = False
+        self.is_truncated = False
 
     @classmethod
-    def of(cls, replica: Replica, domain: str) -> LinkHistory | None:
+    def for_domain(cls, replica: Replica, domain: str) -> LinkHistory | None:
         """Returns a domain's link history, or None if the root controller serves the domain."""
         chain = controller_chain(replica.state.authority, domain)
         return cls(replica, *chain[-1], chain[-2][1]) if len(chain) > 1 else None
 
-    def message(self, period: OutagePeriod) -> outage_pb2.Outage:
+    def build_message(self, period: OutagePeriod) -> outage_pb2.Outage:
         """Builds the API message for an outage."""
         return outage_pb2.Outage(
             controller=self._controller,
@@ -51,12 +51,12 @@ class LinkHistory:
             planned=period.is_planned,
         )
 
-    async def periods(self, back_to_ms: int = 0) -> list[OutagePeriod]:
+    async def read_periods(self, back_to_ms: int = 0) -> list[OutagePeriod]:
         """Returns the outages, newest first, at least back to the latest that started by `back_to_ms`. Raises
         `LogError`.
         """
         hop = self.hop
-        records, is_complete = await self._records(hop, back_to_ms, 0)
+        records, is_complete = await self._read_records(hop, back_to_ms, 0)
         near_periods = list(derive_periods(records))
         if is_complete and is_manual(self._replica.state.authority, hop):
             # Syncing by bundle creates no link records.
@@ -64,7 +64,9 @@ class LinkHistory:
                 (near_periods[0] if near_periods else OutagePeriod(0))._replace(start_ms=0)
             ]
         oldest_offset = 0 if is_complete or not records else records[0].offset
-        far_records, _ = await self._records(Hop(hop.far, hop.near, hop.domain), 0, oldest_offset)
+        far_records, _ = await self._read_records(
+            Hop(hop.far, hop.near, hop.domain), 0, oldest_offset
+        )
         # Only link-up records arrive immediately, so only their times can be translated to the local clock.
         link_up_offsets = {record.offset for record in far_records if record.is_up}
         far_periods = (
@@ -72,10 +74,10 @@ class LinkHistory:
         )
         periods = merge_periods(near_periods, far_periods, is_end=self.is_end)
         if not (periods and periods[0].end_ms == NEVER):
-            periods[:0] = self._unrecorded(is_first=not periods)
+            periods[:0] = self._find_unrecorded_outage(is_first=not periods)
         return periods
 
-    def _unrecorded(self, *, is_first: bool) -> list[OutagePeriod]:
+    def _find_unrecorded_outage(self, *, is_first: bool) -> list[OutagePeriod]:
         """Returns the ongoing outage that this replica observes but has not yet recorded, if any."""
         view = self._replica.live_view(time.monotonic()) if self.is_end else None
         since_ms = current_freshness(self._replica).link_down_since_ms(self.hop)
@@ -84,7 +86,7 @@ class LinkHistory:
         was_never_connected = is_first and view.reach.known_until_s(self.hop.far, 0) is None
         return [OutagePeriod(0 if was_never_connected else since_ms)]
 
-    async def _records(
+    async def _read_records(
         self, hop: Hop, back_to_ms: int, back_to_offset: int
     ) -> tuple[list[LinkRecord], bool]:
         """Returns the link records written by `hop.near`, oldest first, and whether the list is complete."""
@@ -109,7 +111,7 @@ class LinkHistory:
                 if earlier_syncs > 1:  # Two in-sync records enclose a complete outage.
                     return records[::-1], False
         except ReadLimitExceeded:
-            reader.missing += 1
-        if reader.missing:
-            self.is_cut_short = True
-        return records[::-1], not reader.missing
+            reader.missing_count += 1
+        if reader.missing_count:
+            self.is_truncated = True
+        return records[::-1], not reader.missing_count

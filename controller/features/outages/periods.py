@@ -137,7 +137,7 @@ def has_delayed_events(period: OutagePeriod, stream_state: StreamState, listed: 
 
 
 def _write_time_ms(stream_state: StreamState, sequence: int) -> int:
-    return hlc_to_ms(stream_state.index.made_by(stream_state.index.run_of(sequence)))
+    return hlc_to_ms(stream_state.index.run_timestamp(stream_state.index.find_run(sequence)))
 
 
 def find_outage_events(
@@ -163,10 +163,10 @@ def find_outage_events(
             ) : last_written
         ]
     # Prefer log offsets to times, because this controller's clock may have been adjusted during the outage.
-    detection_index = bisect_right(sequences, period.start_offset, key=index.offset_holding)
+    detection_index = bisect_right(sequences, period.start_offset, key=index.require_offset)
     first = bisect_left(
-        sequences[:detection_index], period.start_ms, key=lambda n: index.time_ms_of(n) or 0
+        sequences[:detection_index], period.start_ms, key=lambda n: index.commit_time_ms(n) or 0
     )
-    last = bisect_right(sequences, period.end_offset, key=index.offset_holding)
+    last = bisect_right(sequences, period.end_offset, key=index.require_offset)
     # Lanes are synced independently, so some events arrive after the far end's link record.
     return sequences[first : max(last, last_written) if writer_period else last]

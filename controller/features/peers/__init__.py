@@ -31,7 +31,9 @@ def install(host: Host) -> None:
     replica, links = host.replica, host.links
     host.run_on_leader(Bootstrap(replica))
     _install_sync(host)
-    host.run_always(PositionRecorder(host.config, replica.state, replica.changes, replica.replayed))
+    host.run_always(
+        PositionRecorder(host.config, replica.state, replica.changes, replica.wait_until_replayed)
+    )
     rotation = KeyRotation(replica)
     host.run_on_leader(rotation, needs_signing_key=False)
     host.run_on_leader(FederationReconciler(replica, links.latest_clock_ms))
@@ -62,7 +64,7 @@ def _install_sync(host: Host) -> None:
     if host.config.parent is not None:
         dialer = ParentDialer(replica, links, host.config.parent)
         host.run_on_leader(dialer, needs_signing_key=False)
-        host.signals.provide(RetirementNotice, dialer.notices)
+        host.signals.provide(RetirementNotice, dialer.retirement_notices)
         host.signals.provide(UnknownToParent, dialer.rejections)
         host.run_on_leader(links.parent_addresses, needs_signing_key=False)
     host.before_serving(links.grants.load)

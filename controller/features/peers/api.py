@@ -63,7 +63,7 @@ class ControllerService(ServicePart):
         links.
         """
         self._replica.require_leader()
-        peers = [await self._peer(view) for view in self._links.peers()]
+        peers = [await self._build_peer_message(view) for view in self._links.peers()]
         return controller_pb2.ListPeersResponse(peers=peers)
 
     async def backlog_for(self, controller: str) -> connectivity_pb2.SyncBacklog | None:
@@ -71,14 +71,14 @@ class ControllerService(ServicePart):
         view = next((link for link in self._links.peers() if link.controller == controller), None)
         if view is None or not self._replica.is_leader:
             return None
-        peer = await self._peer(view)
+        peer = await self._build_peer_message(view)
         return peer.lag.backlog if peer.HasField("lag") else None
 
     async def get_site(
         self, request: controller_pb2.GetSiteRequest, caller: Caller
     ) -> controller_pb2.GetSiteResponse:
         """Returns this controller's position in the domain tree."""
-        return describe_site(self._replica, self._replica.authorizer.sees(caller))
+        return describe_site(self._replica, self._replica.authorizer.visibility_for(caller))
 
     async def get_status(
         self, request: controller_pb2.GetStatusRequest, caller: Caller
@@ -87,7 +87,7 @@ class ControllerService(ServicePart):
         omitted.
         """
         replica, config = self._replica, self._replica.config
-        is_visible = replica.authorizer.sees(caller)
+        is_visible = replica.authorizer.visibility_for(caller)
         status = controller_pb2.GetStatusResponse(
             controller=config.controller.id,
             replica=config.controller.replica,
@@ -135,7 +135,7 @@ class ControllerService(ServicePart):
                     archive_bytes=storage.archive_bytes,
                     archived_commit_bytes=storage.archived_commit_bytes,
                     limit_gib=config.history.max_gib,
-                    limit_used_share=storage.used_share,
+                    limit_used_share=storage.used_fraction,
                 )
             )
             if storage.store is not None:
@@ -175,8 +175,8 @@ class ControllerService(ServicePart):
         deadline_s = now() + timeout_s
         async with aclosing(self._links.sync_now(timeout_s)) as steps:
             async for view in steps:
-                yield controller_pb2.SyncNowResponse(parent=await self._peer(view))
-        parent = await self._peer(self._links.peers()[0])
+                yield controller_pb2.SyncNowResponse(parent=await self._build_peer_message(view))
+        parent = await self._build_peer_message(self._links.peers()[0])
         yield controller_pb2.SyncNowResponse(parent=parent, in_sync=now() < deadline_s)
 
     async def list_streams(
@@ -199,15 +199,15 @@ class ControllerService(ServicePart):
                     applied=stream_state.applied,
                     pending_reason=stream_state.quarantine_reason or waiting_reason,
                     chain_hash=stream_state.chain_hash.hex(),
-                    unapplied_batches=state.evidence.undecided(stream) + quarantined_count,
+                    unapplied_batches=state.evidence.count_undecided(stream) + quarantined_count,
                 )
         return reply
 
-    async def _peer(self, view: PeerView) -> controller_pb2.Peer:
+    async def _build_peer_message(self, view: PeerView) -> controller_pb2.Peer:
         ledger_entry = await asyncio.to_thread(self._ledger.peer, view.controller)
         debt, now_ms = view.debt, wall_clock_ms()
         if debt is None and ledger_entry is not None:
-            debt = self._debt_by_bundle(view.controller, now_ms)
+            debt = self._compute_bundle_debt(view.controller, now_ms)
         peer = controller_pb2.Peer(
             controller=view.controller,
             domain=view.domain,
@@ -250,11 +250,11 @@ class ControllerService(ServicePart):
             peer.clock_skew.FromMilliseconds(view.skew_ms)
         return peer
 
-    def _debt_by_bundle(self, controller: str, now_ms: int) -> SyncDebt:
+    def _compute_bundle_debt(self, controller: str, now_ms: int) -> SyncDebt:
         """Computes a peer's sync debt from the acknowledgements in its bundles."""
         state = self._replica.state
         scope = get_bundle_peer(self._replica.config, state, controller).scope
-        peer_positions = self._ledger.held(controller, state)
+        peer_positions = self._ledger.acknowledged_positions(controller, state)
         return compute_sync_debt(state.streams, peer_positions, scope.is_sent, 0.0, now_ms)
 
 
@@ -268,7 +268,7 @@ def peer_state(view: PeerView) -> controller_pb2.PeerState:
         return controller_pb2.PEER_STATE_DISCONNECTED
     if view.phase is not SyncPhase.SYNCING:
         return controller_pb2.PEER_STATE_HANDSHAKE
-    is_behind = view.debt is not None and view.debt.events > 0 and not view.lacks_only_new_reports
+    is_behind = view.debt is not None and view.debt.events > 0 and not view.has_only_reports_pending
     return controller_pb2.PEER_STATE_CATCHING_UP if is_behind else controller_pb2.PEER_STATE_LIVE
 
 

@@ -90,20 +90,20 @@ class BundleMethods(ServicePart):
         self._blobs = blobs
         self._payloads = payloads
         self._directory = directory
-        self._private = private_key
+        self._private_key = private_key
         #: The record of bundles exchanged with each peer.
         self.ledger = BundleLedger(directory)
         #: Allow only one export and one import at a time, because each can use a whole CPU core and fill the disk.
-        self._exporting = asyncio.Lock()
-        self._importing = asyncio.Lock()
+        self._export_lock = asyncio.Lock()
+        self._import_lock = asyncio.Lock()
 
     async def export_bundle(
         self, request: controller_pb2.ExportBundleRequest, caller: Caller
     ) -> AsyncIterator[controller_pb2.ExportBundleResponse]:
         """Creates a bundle and streams its volumes to the caller."""
         self._replica.require_leader()
-        options = await self._export_options(request)
-        async with _exclusive_operation(self._exporting, "export"):
+        options = await self._build_export_options(request)
+        async with _exclusive_operation(self._export_lock, "export"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
             await asyncio.to_thread(_check_disk_space, self._directory, options.payloads.size_bytes)
             replica, stores = self._replica, (self._blobs, self._payloads)
@@ -154,7 +154,7 @@ class BundleMethods(ServicePart):
                             yield controller_pb2.ExportBundleResponse(data=data)
                 if not request.for_auditors:
                     await asyncio.to_thread(
-                        self.ledger.exported, manifest.audience, options.create_ms
+                        self.ledger.record_export, manifest.audience, options.create_ms
                     )
                 summary = controller_pb2.ExportSummary(
                     set_id=manifest.set_id,
@@ -162,7 +162,7 @@ class BundleMethods(ServicePart):
                     volumes=len(volumes),
                     expire_time=manifest.expire_time,
                     counter=manifest.counter,
-                    payloads=[*options.payloads.included, *options.payloads.lacking],
+                    payloads=[*options.payloads.included, *options.payloads.missing],
                     images=options.payloads.images,
                     feed_packs=options.payloads.feed_packs,
                 )
@@ -173,7 +173,7 @@ class BundleMethods(ServicePart):
     ) -> AsyncIterator[controller_pb2.ImportBundleResponse]:
         """Imports one bundle volume and streams the progress. Raises `ServiceError` if the volume is too large."""
         self._replica.require_leader()
-        async with _exclusive_operation(self._importing, "import"):
+        async with _exclusive_operation(self._import_lock, "import"):
             await asyncio.to_thread(self._directory.mkdir, parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile(dir=self._directory, prefix="import-") as file:
                 size, check_only = 0, False
@@ -197,7 +197,7 @@ class BundleMethods(ServicePart):
                     self._blobs,
                     self._payloads,
                     self.ledger,
-                    self._private,
+                    self._private_key,
                     wall_clock_ms(),
                 )
                 task = asyncio.create_task(importer.run(Path(file.name), check_only=check_only))
@@ -221,7 +221,7 @@ class BundleMethods(ServicePart):
                         with partial_write("the import"):
                             await run_uninterrupted(self._audit_import(caller, importer.imported))
             if not check_only:
-                await self._take_feeds(result.exporter, importer.feed_packs)
+                await self._import_feeds(result.exporter, importer.feed_packs)
             yield controller_pb2.ImportBundleResponse(result=result)
 
     async def _check_grant(
@@ -233,7 +233,7 @@ class BundleMethods(ServicePart):
         `unknown_key_error`. A valid grant is stored unless `check_only` is set.
         """
         with await open_in_thread(path, "rb") as file:
-            signed_grant = await asyncio.to_thread(read_unverified_grant, file, self._private)
+            signed_grant = await asyncio.to_thread(read_unverified_grant, file, self._private_key)
         if not signed_grant.runs:
             return
         try:
@@ -253,7 +253,7 @@ class BundleMethods(ServicePart):
             f"`{admit_command(grant.controller)}`, and import a bundle that it exported with --full",
         )
 
-    async def _take_feeds(self, exporter: str, packs: Iterable[str]) -> None:
+    async def _import_feeds(self, exporter: str, packs: Iterable[str]) -> None:
         """Merges a bundle's advisory packs and records the exporter's feed requests. Raises `PayloadError` or
         `OSError`.
         """
@@ -262,7 +262,7 @@ class BundleMethods(ServicePart):
         for digest in packs:
             await feeds.merge(digest)
         if (feed_requests := self.ledger.wanted_feeds().get(exporter)) is not None:
-            feeds.heard(exporter, feed_requests)
+            feeds.record_child_request(exporter, feed_requests)
 
     async def _choose_packs(
         self, request: controller_pb2.ExportBundleRequest, peer: BundlePeer, sboms: SbomSelection
@@ -276,7 +276,9 @@ class BundleMethods(ServicePart):
         )
         return [digest for digest in packs if digest not in request.without_payloads]
 
-    async def _export_options(self, request: controller_pb2.ExportBundleRequest) -> ExportOptions:
+    async def _build_export_options(
+        self, request: controller_pb2.ExportBundleRequest
+    ) -> ExportOptions:
         """Validates an export request and selects its content. Raises `InvalidWrite`, `NotFound` or `OSError`."""
         if request.for_auditors and (
             request.audience
@@ -359,7 +361,7 @@ class BundleMethods(ServicePart):
         # The digest of a multi-platform release expands to the payloads of its platforms.
         requested_content = find_content_by_digest(self._state, request.payloads)
         explicit_digests = {
-            d for d in request.payloads if not any(c.is_among([d]) for c in requested_content)
+            d for d in request.payloads if not any(c.matches_any([d]) for c in requested_content)
         }
         excluded_digests = set(request.without_payloads)
         if request.for_auditors or peer.is_parent:
@@ -375,7 +377,7 @@ class BundleMethods(ServicePart):
         contents = [
             content
             for content in required_content
-            if ALL not in excluded_digests and not content.is_among(excluded_digests)
+            if ALL not in excluded_digests and not content.matches_any(excluded_digests)
         ]
         peer_digests = set() if request.full else self.ledger.stored_payloads(peer.controller)
         needed_digests = (
@@ -386,12 +388,12 @@ class BundleMethods(ServicePart):
         authorizer = PayloadAuthorizer(self._replica, self._blobs.owners.uploaded)
         peer_domains = set(self._state.authority.subtree_of(peer.domain))
         allowed_digests = {
-            digest for digest in needed_digests if await authorizer.allows(peer_domains, digest)
+            digest for digest in needed_digests if await authorizer.is_allowed(peer_domains, digest)
         }
         selection = await select_payloads(
             self._payloads, allowed_digests, explicit_digests, excluded_digests
         )
-        selection.lacking.extend(
+        selection.missing.extend(
             payload_pb2.Payload(digest=digest, state=payload_pb2.PAYLOAD_STATE_ABSENT)
             for digest in sorted(needed_digests - allowed_digests - explicit_digests)
         )
@@ -405,8 +407,8 @@ class BundleMethods(ServicePart):
 
     def _peer_positions(self, controller: str) -> dict[StreamId, int]:
         """Returns the last sequence number of each stream that a peer has acknowledged, by bundle or sync session."""
-        peer_positions = self.ledger.held(controller, self._replica.state)
-        incarnation = self.ledger.incarnation_of(controller)
+        peer_positions = self.ledger.acknowledged_positions(controller, self._replica.state)
+        incarnation = self.ledger.peer_incarnation(controller)
         for stream, sequence in self._links.acknowledged_by(controller, incarnation).items():
             peer_positions[stream] = max(sequence, peer_positions.get(stream, 0))
         return peer_positions

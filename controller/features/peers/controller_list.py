@@ -57,7 +57,7 @@ class ControllerList(ServicePart):
 
     def _visible_controllers(self, caller: Caller) -> dict[str, controller_pb2.Controller]:
         """Returns the controllers visible to the caller, keyed so that parents sort before their children."""
-        state, is_visible = self._state, self._replica.authorizer.sees(caller)
+        state, is_visible = self._state, self._replica.authorizer.visibility_for(caller)
         records = {
             domain: record
             for domain, record in state.authority.records.items()
@@ -85,7 +85,7 @@ class ControllerList(ServicePart):
 
     def _fill_leaders(self, reply: controller_pb2.ListControllersResponse) -> None:
         """Sets the log backend, leader and lease of this controller and its connected peers."""
-        config, drivers = self._replica.config, self._links.syncing()
+        config, drivers = self._replica.config, self._links.active_sessions()
         for controller in reply.controllers:
             if controller.id == config.controller.id:
                 controller.current = True

@@ -22,19 +22,19 @@ class KeyRotation(Reconciler[str]):
     def __init__(self, replica: Replica) -> None:
         super().__init__(replica)
         #: Prevents a second rotation from overwriting the next key while the first is activating it.
-        self._rotating = asyncio.Lock()
+        self._rotation_lock = asyncio.Lock()
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues the periodic check for a new key file."""
-        self.queue.add(self.me)
+        self.queue.add(self.controller_id)
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         replica = self.replica
-        await replica.keys.settle(replica.journal())
+        await replica.keys.reconcile(replica.journal())
         await asyncio.to_thread(replica.signer.reload)
-        replica.follow_keys()
-        next_key = replica.signer.offered(self.state, key)
+        replica.refresh_signing_key()
+        next_key = replica.signer.find_offered_key(self.state, key)
         if next_key is not None and not replica.signing_blocked:
             await self.rotate(next_key, Caller(self.principal, "file", client=""))
         return POLL_INTERVAL_S
@@ -44,7 +44,7 @@ class KeyRotation(Reconciler[str]):
 
         Raises `FederationError`, `JournalError`, `LogError` or `TrustError`.
         """
-        async with self._rotating:
+        async with self._rotation_lock:
             keys, journal = self.replica.keys, self.replica.journal()
             # Flush the journal first. A cancelled rotation may still have a write in flight, and its key is needed
             # until that write commits.
@@ -54,20 +54,20 @@ class KeyRotation(Reconciler[str]):
             await keys.share(
                 journal, {NEXT_SIGNING_KEY: key.pem, ROTATION_INCARNATION: incarnation}
             )
-            await journal.submit(partial(self._write, key=key, caller=caller))
+            await journal.submit(partial(self._write_succession, key=key, caller=caller))
             with partial_write("the key rotation"):
-                await keys.settle(journal)
+                await keys.reconcile(journal)
             return old_key_id
 
-    def _write(self, proposal: Proposal, key: Ed25519Signer, caller: Caller) -> None:
-        if proposal.state.keys.knows(self.me, key.key_id):
+    def _write_succession(self, proposal: Proposal, key: Ed25519Signer, caller: Caller) -> None:
+        if proposal.state.keys.has_key(self.controller_id, key.key_id):
             return
         old_key_id = self.replica.signer.key_id
         record = caller.audit_record(
             "key.rotated",
-            resource=f"controllers/{self.me}",
+            resource=f"controllers/{self.controller_id}",
             changes=[{"field": "key_id", "old_value": old_key_id, "new_value": key.key_id}],
             details={"old_key_id": old_key_id, "key_id": key.key_id},
         )
         write_audit(proposal, record, domain=self.replica.config.controller.domain)
-        proposal.succeed(key.public_key, principal=caller.principal)
+        proposal.rotate_signing_key(key.public_key, principal=caller.principal)

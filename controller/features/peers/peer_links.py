@@ -41,10 +41,10 @@ class PeerLinkRecorder:
         self._replica = replica
         self._links = links
         connectivity = replica.config.connectivity
-        self._default: Thresholds = connectivity
-        self._of_domain = {override.domain: override for override in connectivity.domains}
+        self._default_thresholds: Thresholds = connectivity
+        self._domain_thresholds = {override.domain: override for override in connectivity.domains}
         #: For each peer, the record from an earlier incarnation that its state was last loaded from.
-        self._loaded: dict[str, Dot | None] = {}
+        self._loaded_records: dict[str, Dot | None] = {}
         #: For each peer with a session, the time since which it has been in sync.
         self._sessions: dict[str, float | None] = {}
 
@@ -67,7 +67,9 @@ class PeerLinkRecorder:
                 await asyncio.wait_for(self._links.schedules.synced.wait(), POLL_INTERVAL_S)
 
     def _announce_sessions(self) -> None:
-        sessions = {peer: self._links.in_sync_since_s(peer) for peer in self._links.syncing()}
+        sessions = {
+            peer: self._links.in_sync_since_s(peer) for peer in self._links.active_sessions()
+        }
         if sessions != self._sessions:
             self._sessions = sessions
             for listener in self._links.session_listeners:
@@ -87,10 +89,10 @@ class PeerLinkRecorder:
 
     def _check_link(self, peer_links: PeerLinks, hop: Hop, now_s: float) -> PeerChange | None:
         inherited_dot = self._inherited_record(hop)
-        if hop.far not in peer_links or inherited_dot not in (None, self._loaded[hop.far]):
-            self._loaded[hop.far] = inherited_dot
+        if hop.far not in peer_links or inherited_dot not in (None, self._loaded_records[hop.far]):
+            self._loaded_records[hop.far] = inherited_dot
             self._load_state(peer_links, hop, now_s)
-        driver = self._links.syncing().get(hop.far)
+        driver = self._links.active_sessions().get(hop.far)
         in_sync = driver.session.last_in_sync_ms is not None if driver is not None else None
         has_backlog = (
             driver is not None
@@ -98,8 +100,8 @@ class PeerLinkRecorder:
             and driver.session.heartbeats.peer_has_backlog
         )
         next_sync = self._links.schedules.next_syncs.get(hop.far)
-        contact = PeerContact(self._links.heard_s(hop.far), in_sync, next_sync, has_backlog)
-        thresholds = self._of_domain.get(hop.domain, self._default)
+        contact = PeerContact(self._links.last_frame_s(hop.far), in_sync, next_sync, has_backlog)
+        thresholds = self._domain_thresholds.get(hop.domain, self._default_thresholds)
         return peer_links.update(hop.far, contact, thresholds.autonomous_after_s, now_s)
 
     def _inherited_record(self, hop: Hop) -> Dot | None:
@@ -122,7 +124,8 @@ class PeerLinkRecorder:
                 time_ms
                 for stream, stream_state in state.streams.items()
                 if stream.origin.controller == hop.far
-                and (time_ms := stream_state.index.time_ms_of(stream_state.received)) is not None
+                and (time_ms := stream_state.index.commit_time_ms(stream_state.received))
+                is not None
             ),
             default=None,
         )
@@ -136,7 +139,7 @@ class PeerLinkRecorder:
             due_s = now_s + (link.next_sync_time.ToMilliseconds() - wall_clock_ms()) / 1000
             interval_s = link.sync_interval.ToMilliseconds() / 1000
             recorded_state = PeerLinkState.SCHEDULED
-            next_sync = NextSync.restored(min(due_s, now_s + interval_s), interval_s, now_s)
+            next_sync = NextSync.restore(min(due_s, now_s + interval_s), interval_s, now_s)
             self._links.schedules.next_syncs.setdefault(hop.far, next_sync)
         peer_links.restore(hop.far, recorded_state, heard_s, now_s, next_sync)
 

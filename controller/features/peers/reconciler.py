@@ -65,61 +65,63 @@ class FederationReconciler(Reconciler[str]):
         self._latest_ms = latest_ms
         self._own_domain = replica.config.controller.domain
         self._pending_audit = PendingAudit(self.state)
-        replica.store.keep("untold", self._pending_audit)
+        replica.store.register_fold("untold", self._pending_audit)
         self._next_observed_s = 0.0
         #: The value of `DroppedEvents.changes` when all dropped events were last fully recorded.
         self._drops_reported = 0
         self._listening = contextlib.ExitStack()
         self._listening.enter_context(replica.changes.listen(self._pending_audit.record_commit))
-        self._work: dict[str, Callable[[], ReconcileResult]] = {
+        self._handlers: dict[str, Callable[[], ReconcileResult]] = {
             "membership copies": self._copy_membership,
             "dropped events": self._record_drops,
             "transfers": self._transfer,
             "timestamp caps": self._cap_timestamps,
-            "overlooked writes": self._reappend_overlooked,
+            "overlooked writes": self._reappend_masked,
             "conflicts": self._record_conflicts,
-            "lost changes": self._show_lost_changes,
+            "lost changes": self._record_lost_changes,
             "confirmations": self._confirm,
             "observed facts": self._audit_observed,
         }
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues all kinds of work."""
-        for kind in self._work:
+        for kind in self._handlers:
             self.queue.add(kind)
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all kinds of work if a commit may have created any."""
         if (
             applied.authority_changed
             or self._pending_audit.unaudited
-            or self.state.conflicts.due
+            or self.state.conflicts.unrecorded
             or self.state.lost_changes
-            or self.state.dropped.changes != self._drops_reported
-            or self.state.confirmations.waiting
-            or self.state.reappending.masked
+            or self.state.dropped.change_count != self._drops_reported
+            or self.state.confirmations.unconfirmed
+            or self.state.reappend_queue.masked
             or pending_timestamp_caps(self.state, self._own_domain)
             or self.replica.membership_copies.has_work()
-            or applied.of(AUTHORITY_RELEASE)
+            or applied.keys_for(AUTHORITY_RELEASE)
         ):
-            self.begin()
+            self.enqueue_initial()
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
-        return self._work[key]()
+        return self._handlers[key]()
 
     # Authority transfers.
 
     def _transfer(self) -> ReconcileResult:
-        is_due = pending_releases(self.state, self.me) or pending_completions(self.state, self.me)
+        is_due = pending_releases(self.state, self.controller_id) or pending_completions(
+            self.state, self.controller_id
+        )
         return self._write_transfers if is_due else None
 
     def _write_transfers(self, proposal: Proposal) -> None:
-        for release in pending_releases(self.state, self.me):
+        for release in pending_releases(self.state, self.controller_id):
             proposal.write(*release_key(release.domain), release, principal=self.principal)
             details = {"term": str(release.term)}
             self._audit_transfer(proposal, "authority.released", release.domain, details)
-        for record in pending_completions(self.state, self.me):
+        for record in pending_completions(self.state, self.controller_id):
             proposal.write(*authority_key(record.domain), record, principal=self.principal)
             self._audit_transfer(
                 proposal, "authority.transferred", record.domain, _transfer_details(record)
@@ -133,16 +135,16 @@ class FederationReconciler(Reconciler[str]):
 
     # Timestamps in the future.
 
-    def _caps_due(self) -> list[tuple[Key, facts_pb2.Admission]]:
+    def _pending_caps(self) -> list[tuple[Key, facts_pb2.Admission]]:
         return pending_timestamp_caps(self.state, self._own_domain, self._latest_ms())
 
     def _cap_timestamps(self) -> ReconcileResult:
-        return self._write_caps if self._caps_due() else CLOCK_CHECK_INTERVAL_S
+        return self._write_caps if self._pending_caps() else CLOCK_CHECK_INTERVAL_S
 
     def _write_caps(self, proposal: Proposal) -> None:
-        for key, record in self._caps_due():
+        for key, record in self._pending_caps():
             proposal.write(*key, record, principal=self.principal)
-            if proposal.full:
+            if proposal.is_full:
                 return
 
     # Recovery after the event log was rolled back.
@@ -151,7 +153,7 @@ class FederationReconciler(Reconciler[str]):
         return self._write_membership if self.replica.membership_copies.has_work() else None
 
     def _write_membership(self, proposal: Proposal) -> None:
-        for key, write in self.replica.membership_copies.write_due(proposal):
+        for key, write in self.replica.membership_copies.write_pending(proposal):
             record = audit_pb2.AuditRecord(
                 action="membership.reinstated",
                 resource=f"domains/{key.domain}",
@@ -163,26 +165,30 @@ class FederationReconciler(Reconciler[str]):
     def _record_drops(self) -> ReconcileResult:
         if any(pending_drop_records(self.state, self._own_domain)):
             return self._write_drops
-        self._drops_reported = self.state.dropped.changes
+        self._drops_reported = self.state.dropped.change_count
         return None
 
     def _write_drops(self, proposal: Proposal) -> None:
         for key, dropped in pending_drop_records(self.state, self._own_domain):
             proposal.write(*key, dropped, principal=self.principal)
             self.audit(proposal, key.domain, _build_drop_audit_record(dropped))
-            if proposal.full:
+            if proposal.is_full:
                 return
 
-    def _reappend_overlooked(self) -> ReconcileResult:
-        return reappend_masked if self.state.reappending.masked else None
+    def _reappend_masked(self) -> ReconcileResult:
+        return reappend_masked if self.state.reappend_queue.masked else None
 
     # Conflicts.
 
     def _record_conflicts(self) -> ReconcileResult:
-        return self._write_conflicts if conflicts_to_record(self.state, self.me) else None
+        return (
+            self._write_conflicts if conflicts_to_record(self.state, self.controller_id) else None
+        )
 
     def _write_conflicts(self, proposal: Proposal) -> None:
-        for conflict in conflicts_to_record(self.state, self.me)[:MAX_CONFLICTS_PER_COMMIT]:
+        for conflict in conflicts_to_record(self.state, self.controller_id)[
+            :MAX_CONFLICTS_PER_COMMIT
+        ]:
             is_open = self.state.conflicts.open_keys.get(conflict.key) == conflict.conflict_id
             record = build_conflict_record(conflict, self.state.rank, resolved=not is_open)
             subject = f"conflicts/{record.conflict_id}"
@@ -196,16 +202,24 @@ class FederationReconciler(Reconciler[str]):
             )
             add_conflict_changes(entry, list(filter(None, writes)))
             self.audit(proposal, record.domain, entry)
-            if proposal.full:
+            if proposal.is_full:
                 return
 
     # Confirmation of writes that other controllers made in place of this master-of-record.
 
-    def _show_lost_changes(self) -> ReconcileResult:
-        return write_deletion_conflicts if pending_lost_changes(self.state, self.me) else None
+    def _record_lost_changes(self) -> ReconcileResult:
+        return (
+            write_deletion_conflicts
+            if pending_lost_changes(self.state, self.controller_id)
+            else None
+        )
 
     def _confirm(self) -> ReconcileResult:
-        return write_confirmations if any(pending_confirmations(self.state, self.me)) else None
+        return (
+            write_confirmations
+            if any(pending_confirmations(self.state, self.controller_id))
+            else None
+        )
 
     # Auditing of observed events.
 

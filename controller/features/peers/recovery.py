@@ -52,19 +52,19 @@ class RecoveryReconciler(Reconciler[str]):
     _is_catching_up = False
     _was_recovering = False
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues a reconciliation."""
-        self.queue.add(self.me)
+        self.queue.add(self.controller_id)
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Queues a reconciliation if a commit may require a new recovery record."""
         if (
             applied.authority_changed
-            or applied.of(LOG_ROLLED_BACK, CATCH_UP_TARGET)
-            or published_key(self.replica.identity.domain) in applied.of(SECRET_KEY)
+            or applied.keys_for(LOG_ROLLED_BACK, CATCH_UP_TARGET)
+            or published_key(self.replica.identity.domain) in applied.keys_for(SECRET_KEY)
             or (self._is_catching_up and any(s.lane is Lane.CONTROL for s in applied.streams))
         ):
-            self.begin()
+            self.enqueue_initial()
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
@@ -119,7 +119,7 @@ class MembershipConfirmation(ServicePart):
         replica.require_leader()
         resource = f"domains/{domain}"
         reason = request.reason or "preview"
-        preview = self._preview()
+        preview = self._build_preview()
         excluded = _find_members(preview.members, request.exclude, "exclude")
         for member in preview.members:
             member.excluded = any(
@@ -132,11 +132,15 @@ class MembershipConfirmation(ServicePart):
             member.admitted = True
         if not request.validate_only:
             _check_replacements_decided(preview.members)
-        seals = await self._seals(preview, excluded, reason) if request.void_writes else []
+        seals = (
+            await self._build_revocations(preview, excluded, reason) if request.void_writes else []
+        )
 
         def decide(context: WriteContext) -> None:
             check_etag(
-                request.etag or preview.etag, self._etag_of(self._members()), "the membership"
+                request.etag or preview.etag,
+                self._compute_etag(self._list_members()),
+                "the membership",
             )
             if (excluded or request.admit) and not replica.is_recovering:
                 check_autonomy(context, OPERATE)
@@ -155,7 +159,7 @@ class MembershipConfirmation(ServicePart):
         if preview.recovery_mode:
             reply.unsynced_children.extend(self._unsynced_children(preview))
         if request.validate_only:
-            is_visible = replica.authorizer.sees(caller)
+            is_visible = replica.authorizer.visibility_for(caller)
             losses = [loss for loss in await list_losses(replica) if is_visible(loss.domain)]
             reply.losses.extend(losses[:MAX_LISTED_LOSSES])
             reply.omitted_loss_count = len(losses) - len(reply.losses)
@@ -179,13 +183,13 @@ class MembershipConfirmation(ServicePart):
             and not member.excluded
         ]
 
-    def _preview(self) -> controller_pb2.ConfirmMembershipResponse:
-        state, members = self._state, self._members()
+    def _build_preview(self) -> controller_pb2.ConfirmMembershipResponse:
+        state, members = self._state, self._list_members()
         preview = controller_pb2.ConfirmMembershipResponse(
             recovery_mode=self._replica.is_recovering,
             members=members,
             lost_exclusion_count=lost_exclusion_count(state, self._own_domain),
-            etag=self._etag_of(members),
+            etag=self._compute_etag(members),
         )
         record = set_back.latest_record(state, self._own_domain)
         if record is not None and record.HasField("start_time"):
@@ -195,7 +199,7 @@ class MembershipConfirmation(ServicePart):
                 member.events_since_restore = counts[member.controller]
         return preview
 
-    def _etag_of(self, members: Iterable[Member]) -> str:
+    def _compute_etag(self, members: Iterable[Member]) -> str:
         lines = [f"{m.domain} {m.controller} {m.state} {m.grant_presented}" for m in members]
         lines.append(str(lost_exclusion_count(self._state, self._own_domain)))
         return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:ETAG_DIGITS]
@@ -234,9 +238,9 @@ class MembershipConfirmation(ServicePart):
         )
         write_audit(context.proposal, record, domain=self._own_domain)
 
-    def _members(self) -> list[Member]:
+    def _list_members(self) -> list[Member]:
         state, members = self._state, []
-        revoked_incarnation = state.validity.bounds.sealed_incarnation
+        revoked_incarnation = state.validity.restrictions.revoked_incarnation
         pending_grants = self._grants.pending()
         replaced = {
             name
@@ -275,7 +279,7 @@ class MembershipConfirmation(ServicePart):
             member.grant_presented = member.controller in pending_grants
         return sorted(members, key=lambda member: member.domain)
 
-    async def _seals(
+    async def _build_revocations(
         self,
         preview: controller_pb2.ConfirmMembershipResponse,
         excluded_members: Sequence[Member],

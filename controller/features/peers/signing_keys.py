@@ -74,7 +74,7 @@ class SigningKeyService(ServicePart):
         require_not_recovering(self._state, replica.identity, "rotate its signing key")
         try:
             await asyncio.to_thread(keys.reload)
-            next_key = keys.offered(self._state, controller_id)
+            next_key = keys.find_offered_key(self._state, controller_id)
             if request.validate_only:
                 if next_key is not None:
                     reply.key_id, reply.public_key = next_key.key_id, next_key.public_key
@@ -94,7 +94,7 @@ class SigningKeyService(ServicePart):
         Raises `InvalidWrite` for an invalid request, and propagates errors from `write_as_parent`.
         """
         state, controller = self._state, request.controller
-        domain = self._domain_of(request, caller)
+        domain = self._authorize_target(request, caller)
         subject = f"controllers/{controller}"
         since_ms = request.void_since.ToMilliseconds() if request.HasField("void_since") else None
         if since_ms is not None and since_ms <= 0:
@@ -130,7 +130,7 @@ class SigningKeyService(ServicePart):
         self, request: signing_key_pb2.GrantSigningKeyRequest, caller: Caller
     ) -> signing_key_pb2.GrantSigningKeyResponse:
         """Grants a signing key to a downstream controller."""
-        domain = self._domain_of(request, caller)
+        domain = self._authorize_target(request, caller)
         subject = f"controllers/{request.controller}"
 
         def decide(context: WriteContext) -> None:
@@ -171,7 +171,7 @@ class SigningKeyService(ServicePart):
             key = succession_key(domain)
             last_published = context.proposal.winner(key)
             unpublished = request.chain.successions[
-                last_published.body().number if last_published is not None else 0 :
+                last_published.iter_body().number if last_published is not None else 0 :
             ]
             for succession in unpublished:
                 context.write(*key, succession)
@@ -196,7 +196,7 @@ class SigningKeyService(ServicePart):
             check_chain(roots.verifier, successions)
         except InvalidRootChain as error:
             raise InvalidWrite(str(error), field="chain", why=error.rejection.value) from error
-        difference = roots.difference(successions)
+        difference = roots.find_mismatch(successions)
         if difference is RootChainMismatch.FORKED:
             raise WrongState(
                 "the chain diverges from the active root chain, which ends with root "
@@ -210,7 +210,7 @@ class SigningKeyService(ServicePart):
                 field="chain",
             )
 
-    def _domain_of(
+    def _authorize_target(
         self,
         request: signing_key_pb2.RevokeControllerRequest | signing_key_pb2.GrantSigningKeyRequest,
         caller: Caller,
@@ -269,7 +269,7 @@ async def _read_chain_hash(replica: Replica, stream: StreamId, last_sequence: in
     """Reads the chain hash of the event run that ends at sequence number `last_sequence`. Raises `LogError`."""
     if last_sequence == 0:
         return b""
-    offset = replica.state.streams[stream].index.offset_of(last_sequence)
+    offset = replica.state.streams[stream].index.find_offset(last_sequence)
     commits = await replica.read_commits(offset, 1) if offset is not None else []
     for run in commits[0].runs if commits else ():
         if run.seal.sequence == last_sequence and stream_from_message(run.stream) == stream:

@@ -126,8 +126,8 @@ def _build_pending_batch(
         state=state,
         reason=stream_state.quarantine_reason or stream_state.waiting_reason,
         size_bytes=stream_state.waiting_bytes,
-        receive_time=optional_timestamp(stream_state.index.time_ms_of(first)),
-        offset=stream_state.index.offset_of(first) or 0,
+        receive_time=optional_timestamp(stream_state.index.commit_time_ms(first)),
+        offset=stream_state.index.find_offset(first) or 0,
     )
 
 

@@ -65,11 +65,11 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         check_policy_spec(spec)
         check_strategy(spec.strategy, "spec.strategy")
 
-    def complete(self, resource: policy_pb2.Policy, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(self, resource: policy_pb2.Policy, facts: Facts, subject: str) -> None:
         """Adds the policy's revision status."""
         add_revisions(resource, facts, read_policy_history(facts, resource.domain, resource.id))
 
-    def subject_of(self, key: Key) -> str:
+    def subject_for_key(self, key: Key) -> str:
         """Returns the subject that a key affects. A revision's rollout marks affect its policy."""
         owner, policy = policy_for_key(key) or ("", "")
         subject = self.kind.subject(policy)
@@ -86,10 +86,10 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         self, request: policy_pb2.ListPolicyRevisionsRequest, caller: Caller
     ) -> Any:
         """Returns a page of a policy's revisions, newest first. Raises `InvalidWrite`, `NotFound`."""
-        domain, subject = self.kind.named(request.name)
+        domain, subject = self.kind.parse_name(request.name)
         history = read_policy_history(self._state, domain, subject.partition("/")[2])
         if not history.revisions or is_retired(self._state, domain):
-            raise self.kind.missing(domain, subject)
+            raise self.kind.not_found_error(domain, subject)
         by_position = {f"{n:06}": revision for n, revision in enumerate(history.revisions)}
         return paginate(
             request, by_position, lambda n: revision_message(self._state, history, by_position[n])
@@ -109,9 +109,9 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         self, request: policy_pb2.ExplainPolicyRequest, caller: Caller
     ) -> policy_pb2.ExplainPolicyResponse:
         """Returns advice on whether it is safe to apply a policy to more nodes."""
-        policy = self.required(request.name)
+        policy = self.get_or_raise(request.name)
         subtree = self._state.authority.subtree_of(policy.domain)
-        await self._replica.nodes.caught_up()
+        await self._replica.nodes.catch_up()
         freshness = current_freshness(self._replica)
         snapshot = take_node_snapshot(self._replica, freshness, subtree)
         is_selected = snapshot.columns.in_domains(set(subtree)) & _evaluate_filter(
@@ -124,7 +124,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             ),
             failed_count=int((is_selected & _evaluate_filter(snapshot, "health = FAILED")).sum()),
         )
-        reply.advice, reasons = _advise(reply, freshness.why_unknown(subtree))
+        reply.advice, reasons = _advise(reply, freshness.explain_unreachable(subtree))
         reply.reasons.extend(reasons)
         return reply
 
@@ -133,13 +133,13 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
     ) -> policy_pb2.PreviewPolicyResponse:
         """Previews the effects of editing or deleting a policy. Raises `AccessDenied`, `InvalidWrite`, `NotFound`."""
         state, nodes = self._state, self._replica.nodes
-        domain, subject = self.kind.named(request.name)
+        domain, subject = self.kind.parse_name(request.name)
         check_enums(request)
         self._validate(request.spec)
         check_domain(state, domain)
         preceding = self._preceding_edits(request, domain)
-        access = self._access(request, caller, {domain, *map(owner_domain, preceding)})
-        await nodes.caught_up()
+        access = self._authorize_plan(request, caller, {domain, *map(owner_domain, preceding)})
+        await nodes.catch_up()
         freshness, subtree = current_freshness(self._replica), state.authority.subtree_of(domain)
         history = read_policy_history(state, domain, subject.partition("/")[2])
         stored_spec = history.spec or policy_pb2.PolicySpec()
@@ -159,7 +159,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             access=access,
         )
         await effects.examine(nodes.columns, is_thorough=request.thorough)
-        reply = effects.response()
+        reply = effects.build_response()
         reply.warnings.extend(order_warnings(request.spec))
         reply.warnings.extend(secret_warnings(history, request.spec))
 
@@ -199,7 +199,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         """Returns the preceding edits that can affect nodes in the subtree of `domain`. Raises `InvalidWrite`."""
         tree, edits = self._state.authority, dict[str, PolicyAtRevision | None]()
         for edit in request.preceding:
-            owner, subject = self.kind.named(edit.name)
+            owner, subject = self.kind.parse_name(edit.name)
             if not (tree.is_within(domain, owner) or tree.is_within(owner, domain)):
                 continue
             check_policy_spec(edit.spec)
@@ -213,7 +213,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             edits[policy.name] = policy if edit.HasField("spec") else None
         return edits
 
-    def _access(self, request: Any, caller: Caller, domains: set[str]) -> PlanAccess:
+    def _authorize_plan(self, request: Any, caller: Caller, domains: set[str]) -> PlanAccess:
         """Returns the caller's permissions for a plan. Raises `AccessDenied` unless all `domains` are readable."""
         authorizer = self._replica.authorizer
         require_viewer = partial(
@@ -222,7 +222,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
         for domain in sorted(domains):
             require_viewer(domain)
         may_write = all(authorizer.allows(Role.DOMAIN_ADMIN, caller, domain) for domain in domains)
-        return PlanAccess(authorizer.sees(caller), require_viewer, may_write)
+        return PlanAccess(authorizer.visibility_for(caller), require_viewer, may_write)
 
     async def preview_node(
         self, request: policy_pb2.PreviewNodeRequest, caller: Caller
@@ -235,7 +235,7 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             raise InvalidField("policies", f"has more than {MAX_ASSUMED_POLICIES} entries")
         assumed_policies = []
         for policy in request.policies:
-            owner, subject = self.kind.named(policy.name)
+            owner, subject = self.kind.parse_name(policy.name)
             if state.authority.is_within(domain, owner):
                 check_policy_spec(policy.spec)
                 assumed_policies.append(

@@ -65,7 +65,7 @@ class PlanAccess(NamedTuple):
     """The caller's permissions, which limit the information that a plan may reveal."""
 
     #: Returns whether the caller may read a domain.
-    sees: Callable[[str], bool]
+    can_read: Callable[[str], bool]
     #: Raises `AccessDenied` unless the caller may read a domain.
     require_viewer: Callable[[str], None]
     #: Whether the caller is allowed to apply the edits, and could therefore see the inherited values that they expose.
@@ -115,7 +115,7 @@ class PolicyEffects:
     async def examine(self, columns: NodeColumns, *, is_thorough: bool) -> None:
         """Evaluates one node from each group of equivalent nodes, until a limit is reached. Raises `AccessDenied`."""
         edited_policies = [policy for policy in self._edits.values() if policy]
-        groups = await self._candidates.groups(
+        groups = await self._candidates.sample_groups(
             edited_policies, MAX_THOROUGH_SAMPLES if is_thorough else MAX_SAMPLES
         )
         owner, deadline_s = self._name.split("/")[1], time.monotonic() + MAX_READING_S
@@ -127,7 +127,9 @@ class PolicyEffects:
             ]
             node = find_node(self._state, subject := f"nodes/{ids[0]}")
             if node is not None and self._state.authority.is_within(node.home.domain, owner):
-                self._add(self._assignments(node.home.domain).of(subject), rows, ids)
+                self._add_node_group(
+                    self._assignments(node.home.domain).read_node(subject), rows, ids
+                )
             if len(self._effects) > MAX_COUNTED or time.monotonic() >= deadline_s:
                 break
 
@@ -137,7 +139,7 @@ class PolicyEffects:
             self._candidates.rows, np.concatenate(self._not_updated), assume_unique=True
         )
 
-    def response(self) -> policy_pb2.PreviewPolicyResponse:
+    def build_response(self) -> policy_pb2.PreviewPolicyResponse:
         """Returns the effects and warnings that `examine` has found."""
         effects = self._effects
         reply = policy_pb2.PreviewPolicyResponse(
@@ -174,16 +176,16 @@ class PolicyEffects:
                     f"an updater{hint}"
                 )
 
-    def _add(self, node: AssignedNode, rows: Rows, ids: list[str]) -> None:
-        old, new = before, after = self._merge_both(node, pinned=())
-        if behind := node.behind():
-            before, after = self._merge_both(node, pinned=behind)
+    def _add_node_group(self, node: AssignedNode, rows: Rows, ids: list[str]) -> None:
+        old, new = before, after = self._merge_before_and_after(node, pinned=())
+        if behind := node.policies_behind():
+            before, after = self._merge_before_and_after(node, pinned=behind)
         changes = [
             _Effect(path.removeprefix("."), before, after)
             for path, before, after in changes_between("", old.desired, new.desired)
         ]
-        undelivered = node.undelivered(self._name, after) if self._is_staged else ()
-        update = NodeUpdate(node, before, after, self._access.sees, undelivered)
+        undelivered = node.undelivered_components(self._name, after) if self._is_staged else ()
+        update = NodeUpdate(node, before, after, self._access.can_read, undelivered)
         effects = dict.fromkeys((*changes, *_find_overridden_values(self._name, new)), len(rows))
         warnings = dict.fromkeys(update.warnings(), len(rows))
 
@@ -200,17 +202,17 @@ class PolicyEffects:
         if not update.components:
             self._not_updated.append(rows)
 
-    def _merge_both(
+    def _merge_before_and_after(
         self, node: AssignedNode, pinned: Collection[str]
     ) -> tuple[EffectiveState, EffectiveState]:
         """Returns a node's state before and after the edit. The `pinned` policies stay at the node's revisions."""
         current = node.effective if pinned else node.desired
-        pins = {name: node.pinned(name) for name in pinned}
+        pins = {name: node.pinned_revision(name) for name in pinned}
 
         def merge(edits: Edits) -> EffectiveState:
             policies = node.declaration.select(self._policies_with(node.assignments, pins, edits))
             merged = node.declaration.merge(policies, node.assignments.supply_policy)
-            self._check_uncovered(current, merged)
+            self._authorize_exposed_values(current, merged)
             return merged
 
         return merge(self._preceding) if self._preceding else current, merge(self._edits)
@@ -239,13 +241,15 @@ class PolicyEffects:
             self._policies[key] = policies
         return self._policies[key]
 
-    def _check_uncovered(self, current: EffectiveState, assumed: EffectiveState) -> None:
+    def _authorize_exposed_values(self, current: EffectiveState, assumed: EffectiveState) -> None:
         """Raises `AccessDenied` if `assumed` reveals policies or values that the caller could not read otherwise."""
         access = self._access
         for policy in assumed.policies:
             if policy not in current.policies and (policy.spec.tags or not access.may_write):
                 access.require_viewer(policy.domain)
-        if not (access.may_write or all(access.sees(policy.domain) for policy in assumed.policies)):
+        if not (
+            access.may_write or all(access.can_read(policy.domain) for policy in assumed.policies)
+        ):
             for source, _, _ in sorted(_policy_values(assumed) - _policy_values(current)):
                 access.require_viewer(owner_domain(source))
 

@@ -32,28 +32,35 @@ class NodeUpdate:
         can_read: Callable[[str], bool],
         undelivered: Container[str],
     ) -> None:
-        self._node, self._sees, self._supply_policy = node, can_read, node.assignments.supply_policy
-        self._was_declared, self._declared = before.desired.components, after.desired.components
+        self._node, self._can_read, self._supply_policy = (
+            node,
+            can_read,
+            node.assignments.supply_policy,
+        )
+        self._previously_declared, self._declared = (
+            before.desired.components,
+            after.desired.components,
+        )
         self._before = render(before, node.report.actual, self._supply_policy, node.domain)
         self._after = render(after, node.report.actual, self._supply_policy, node.domain)
-        self._differing = sorted(
+        self._changed_names = sorted(
             name
             for name, spec in self._after.components.items()
             if self._before.components.get(name) != spec or name in undelivered
         )
-        expected = node.expected(self._after, self._differing)
+        expected = node.expected_components(self._after, self._changed_names)
         #: The components that the node would update.
-        self.components = [component for component in expected if not node.runs(component)]
+        self.components = [component for component in expected if not node.is_running(component)]
         #: The changed components that the node ignores, because they are not installed and have no updater.
-        self.ignored = set(self._differing) - {component.name for component in expected}
+        self.ignored = set(self._changed_names) - {component.name for component in expected}
 
     def warnings(self) -> Iterator[str]:
         """Yields warnings about changes that cannot be applied or could not be rolled back."""
         report = self._node.report
         for name, reason in self._after.guarded.items():
-            if self._was_declared.get(name) != self._declared[name]:
+            if self._previously_declared.get(name) != self._declared[name]:
                 yield f"{name} will not be updated: {reason}"
-        for name in self._differing:
+        for name in self._changed_names:
             spec = self._after.components[name]
             if name in self.ignored:
                 yield f"{name} is not installed, and no updater is declared for it"
@@ -62,7 +69,7 @@ class NodeUpdate:
             ):
                 yield f"{name} will not be updated: {reason}"
         for component in self.components:
-            state = report.state_of(component.name)
+            state = report.component_state(component.name)
             if component.version not in ("", state.version):
                 yield from self._version_warnings(component)
             if component.config_hash not in ("", state.config_hash):
@@ -71,7 +78,7 @@ class NodeUpdate:
     def _version_warnings(self, component: StepComponent) -> Iterator[str]:
         supply_policy, domain = self._supply_policy, self._node.domain
         name, version = component.name, component.version
-        state = self._node.report.state_of(name)
+        state = self._node.report.component_state(name)
         if supply_policy.artifact(domain, version, name) is None:
             yield (
                 f"no artifact is registered for {name} {version}, so the updater must fetch that version "
@@ -98,7 +105,7 @@ class NodeUpdate:
             yield f"{no_rollback}: no policy or override declares it"
 
     def _configuration_warnings(self, name: str) -> Iterator[str]:
-        state, previous = self._node.report.state_of(name), self._before.components.get(name)
+        state, previous = self._node.report.component_state(name), self._before.components.get(name)
         if previous and previous.HasField("configuration"):
             old = previous.configuration
         else:
@@ -116,7 +123,7 @@ class NodeUpdate:
         index = self._supply_policy.index
         artifacts = [
             artifact
-            for domain in filter(self._sees, index.path(self._node.domain))
+            for domain in filter(self._can_read, index.path(self._node.domain))
             for artifact in index.all_artifacts(domain)
             if artifact.exists and artifact.claim.component == component
         ]

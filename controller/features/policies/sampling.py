@@ -42,8 +42,8 @@ class CandidateNodes:
         self._state, self._nodes, self._columns = state, nodes, nodes.columns
         self._domains = state.authority.subtree_of(history.owner)
         self._is_outdated = np.zeros(len(self._columns), np.bool_)
-        outdated = [subject.partition("/")[2] for subject in nodes.outdated() or ()]
-        self._is_outdated[self._columns.ids.rows_of(outdated)] = True
+        outdated = [subject.partition("/")[2] for subject in nodes.outdated_subjects() or ()]
+        self._is_outdated[self._columns.ids.find_rows(outdated)] = True
 
         selected = self._is_outdated | self._where("declared", lambda d: d[0] == history.policy)
         # A node can still pin a revision that has been pruned from the history.
@@ -66,7 +66,9 @@ class CandidateNodes:
         installed = self._columns.values["installed"].values
         return {item.component for code in codes for item in installed[code]}
 
-    async def groups(self, edited_policies: Collection[PolicyAtRevision], limit: int) -> list[Rows]:
+    async def sample_groups(
+        self, edited_policies: Collection[PolicyAtRevision], limit: int
+    ) -> list[Rows]:
         """Returns at most `limit` groups of nodes that are equivalent under the stored policies and `edited_policies`.
 
         The result starts with one group for each combination of installed versions, so that the plan detects a
@@ -75,21 +77,23 @@ class CandidateNodes:
         inputs = self._columns.column("inputs", self.rows)
         installed = self._columns.column("installed", self.rows)
         tags = {tag for policy in edited_policies for tag in policy.spec.tags}
-        tags.update(chain.from_iterable(map(self._nodes.domain_inputs.tags_of, self._domains)))
+        tags.update(
+            chain.from_iterable(map(self._nodes.domain_inputs.selector_tags, self._domains))
+        )
         owners = {policy.domain for policy in edited_policies}
-        contexts = {domain: self._context_of(domain, owners) for domain in self._domains}
+        contexts = {domain: self._domain_key(domain, owners) for domain in self._domains}
 
         hashes = inputs.view(np.uint64)[::2] * _MIXER
         for codes in (
-            self._classes("domain", contexts.get),
-            self._classes("tags", frozenset(tags).intersection),
+            self._classify("domain", contexts.get),
+            self._classify("tags", frozenset(tags).intersection),
         ):
             hashes = (hashes + codes) * _MIXER
         needs_own_group = (inputs == UNSHARED) | self._is_outdated[self.rows]
         hashes[needs_own_group] = self.rows[needs_own_group]
         return await asyncio.to_thread(_choose_groups, self.rows, hashes, installed, limit)
 
-    def _context_of(self, domain: str, owners: Collection[str]) -> Hashable:
+    def _domain_key(self, domain: str, owners: Collection[str]) -> Hashable:
         """Returns a key that is equal for domains with the same policies, releases and vulnerability rules."""
         declaring_domains = (
             ancestor
@@ -99,13 +103,13 @@ class CandidateNodes:
             or any(self._state.subjects_of(ancestor, "vex-documents"))
             or any(self._state.subjects_of(ancestor, "exemptions"))
         )
-        return self._nodes.domain_inputs.of(domain).policies, *declaring_domains
+        return self._nodes.domain_inputs.get(domain).policies, *declaring_domains
 
     def _where(self, column: str, predicate: Callable[[Any], bool]) -> Column:
-        by_code = CachedPredicate(predicate).where(self._columns.values[column])
+        by_code = CachedPredicate(predicate).evaluate(self._columns.values[column])
         return by_code.take(self._columns.column(column))
 
-    def _classes(self, column: str, key: Callable[[Any], Hashable]) -> Column:
+    def _classify(self, column: str, key: Callable[[Any], Hashable]) -> Column:
         """Returns a class number for each candidate. Candidates share a number if `key` maps their `column` values
         alike.
         """

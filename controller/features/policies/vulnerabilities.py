@@ -26,7 +26,7 @@ def release_changes(
     """Yields a node's release changes. The old release is identified by its measured digest, not by its version."""
     supply_policy, domain = node.assignments.supply_policy, node.domain
     for expected in components:
-        state = node.report.state_of(expected.name)
+        state = node.report.component_state(expected.name)
         component, running_version = expected.name, state.version
         if expected.version in ("", running_version):
             continue
@@ -39,14 +39,16 @@ def release_changes(
                 platform = (
                     installed_release.content.platform if installed_release.spec.platforms else None
                 )
-                old = ReviewedRelease.of(
+                old = ReviewedRelease.from_spec(
                     domain,
                     installed_release.artifact,
                     _narrow_to_platform(platform, installed_release.spec),
                 )
         if (artifact := supply_policy.artifact(domain, expected.version, component)) is not None:
             coverage, spec, _ = artifact
-            new = ReviewedRelease.of(domain, coverage.artifact, _narrow_to_platform(platform, spec))
+            new = ReviewedRelease.from_spec(
+                domain, coverage.artifact, _narrow_to_platform(platform, spec)
+            )
         yield ReleaseChange(component, running_version, expected.version, old, new)
 
 
@@ -117,5 +119,5 @@ async def downstream_severity_warnings(
 async def _rejection_reasons(
     review: ReleaseReview, releases: Iterable[ReviewedRelease]
 ) -> list[str]:
-    reasons = [await review.why_refused(release) for release in dict.fromkeys(releases)]
+    reasons = [await review.rejection_reason(release) for release in dict.fromkeys(releases)]
     return list(dict.fromkeys(filter(None, reasons)))

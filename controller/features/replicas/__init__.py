@@ -35,7 +35,7 @@ def install(host: Host) -> None:
             host.replica, directory, host.blobs, host.payloads, host.issuer, host.links.feeds
         )
         host.run_always(replicator)
-        host.before_serving(replicator.begin)
+        host.before_serving(replicator.discover_peers)
         host.signals.provide(ContentReplicationSignal, content.signals)
         if isinstance(host.replica.log, ArchivedLog):
-            host.replica.log.complete_from(replicator.segment)
+            host.replica.log.set_segment_fetcher(replicator.fetch_segment)

@@ -35,7 +35,7 @@ class ReplicaMethods(ServicePart):
     ) -> replica_pb2.ListReplicasResponse:
         """Returns the replicas with their liveness, and the remaining fault tolerance."""
         response = await self._availability.observe()
-        missing_content = self._content.lacking()
+        missing_content = self._content.lagging_replicas()
         for replica in response.replicas:
             replica.missing_content = missing_content.get(replica.id, "")
         return response

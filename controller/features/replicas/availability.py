@@ -39,14 +39,14 @@ class AvailabilityMonitor:
         self._replica = replica
         self._directory = directory
         self._endpoints: Mapping[str, EndpointHealth] = {}
-        self._last_known = ListReplicasResponse(replicas=[directory.own])
+        self._last_known = ListReplicasResponse(replicas=[directory.local_record])
         #: When each replica (by ID) or endpoint (by address) was first seen down, in monotonic seconds.
         self._down_since_s: dict[str, float] = {}
         self._is_current = False
 
     async def run(self) -> None:
         """Keeps the signals, gauges and endpoint health up to date until cancelled."""
-        await self._replica.replayed()
+        await self._replica.wait_until_replayed()
         await self.observe()
         while (etcd := self._directory.etcd) is not None:
             if self._replica.config.log.endpoints:

@@ -85,7 +85,7 @@ def move_log_command(path: Path, member_port: int | None, etcd_binary: str | Non
 
 def _member_settings(config: ControllerConfig, port: int) -> dict[str, str]:
     """Returns the [log] settings for running an etcd member. Raises `ConfigError` if they conflict with `config`."""
-    host = parse_host(config.listen.advertised(config.listen.address))
+    host = parse_host(config.listen.advertised_address(config.listen.address))
     if not host:
         raise ConfigError(
             "set listen.host to a host name or IP address that the other replicas can reach"

@@ -42,13 +42,15 @@ class ContentMethods(ServicePart):
             content_pb2.CONTENT_STORE_PAYLOADS: payloads.additions,
         }
 
-    def lacking(self, for_s: float = 0.0) -> dict[str, str]:
+    def lagging_replicas(self, for_s: float = 0.0) -> dict[str, str]:
         """Returns the replicas that may have been missing content for at least `for_s` seconds, with the reasons."""
-        return self._blobs.additions.lacking(for_s) | self._payloads.additions.lacking(for_s)
+        return self._blobs.additions.lagging_replicas(
+            for_s
+        ) | self._payloads.additions.lagging_replicas(for_s)
 
     def signals(self) -> Iterator[ContentReplicationSignal]:
         """Yields a signal for each replica that has been missing content for at least `NOTICE_AFTER_S`."""
-        for replica, reason in self.lacking(NOTICE_AFTER_S).items():
+        for replica, reason in self.lagging_replicas(NOTICE_AFTER_S).items():
             yield ContentReplicationSignal(replica, reason)
 
     async def get_additions(
@@ -58,15 +60,17 @@ class ContentMethods(ServicePart):
 
         Raises `WrongState` if the request was meant for another replica, or `InvalidField` if the store is invalid.
         """
-        self._admit(caller)
+        self._require_replica(caller)
         if request.source != (own_replica := self._replica.config.controller.replica):
             raise WrongState(
                 f"the request was meant for another replica but reached {own_replica}; set listen.host on every replica"
             )
         if request.store not in self._additions:
             raise InvalidField("store", "is required")
-        self._heard(request.replica, for_blobs=request.store == content_pb2.CONTENT_STORE_BLOBS)
-        reply = await self._additions[request.store].after(request)
+        self._record_activity(
+            request.replica, for_blobs=request.store == content_pb2.CONTENT_STORE_BLOBS
+        )
+        reply = await self._additions[request.store].poll(request)
         reply.feed_stamp = self._feeds.own_stamp
         return reply
 
@@ -74,8 +78,8 @@ class ContentMethods(ServicePart):
         self, request: content_pb2.DownloadIndexRequest, caller: Caller
     ) -> AsyncIterator[content_pb2.DownloadIndexResponse]:
         """Streams the full index of a content store. Raises `OSError` if the store cannot be read."""
-        self._admit(caller)
-        async for items in self._index(request.store):
+        self._require_replica(caller)
+        async for items in self._read_index(request.store):
             for start in range(0, len(items), PAGE_ITEMS):
                 yield content_pb2.DownloadIndexResponse(items=items[start : start + PAGE_ITEMS])
 
@@ -87,32 +91,32 @@ class ContentMethods(ServicePart):
         Raises `NotFound` if this replica does not have it, and `PayloadError`, `LogError` or `OSError` if it cannot be
         read.
         """
-        self._admit(caller)
-        self._heard(request.replica, for_blobs=bool(request.chunk))
+        self._require_replica(caller)
+        self._record_activity(request.replica, for_blobs=bool(request.chunk))
         if request.payload and (await self._payloads.stat(request.payload)).uploaded:
             async with aclosing(self._payloads.read(request.payload, request.offset)) as chunks:
                 async for _, data, size_bytes in chunks:
-                    self._heard(request.replica, for_blobs=False)
+                    self._record_activity(request.replica, for_blobs=False)
                     yield content_pb2.DownloadContentResponse(data=data, size_bytes=size_bytes)
             return
-        data = await self._small_file(request)
+        data = await self._read_segment_or_chunk(request)
         for start in range(0, len(data), CHUNK_BYTES):
             chunk = data[start : start + CHUNK_BYTES]
             yield content_pb2.DownloadContentResponse(data=chunk, size_bytes=len(data))
 
-    async def _small_file(self, request: content_pb2.DownloadContentRequest) -> bytes:
+    async def _read_segment_or_chunk(self, request: content_pb2.DownloadContentRequest) -> bytes:
         log = self._replica.log
         if (
             request.HasField("commit")
             and isinstance(log, ArchivedLog)
-            and (segment := await log.file_at(request.commit))
+            and (segment := await log.read_segment_file(request.commit))
         ):
             return segment[1]
         with suppress(ChunkMissing, InvalidChunk):
             return await self._blobs.get(request.chunk)
         raise NotFound("the requested content is not stored on this replica")
 
-    async def _index(self, store: int) -> AsyncIterator[list[Item]]:
+    async def _read_index(self, store: int) -> AsyncIterator[list[Item]]:
         if store == content_pb2.CONTENT_STORE_PAYLOADS:
             yield await run_disk_io(self._payloads.index)
             return
@@ -124,7 +128,7 @@ class ContentMethods(ServicePart):
             ]
             yield [*chunks, *await self._blobs.owners.index(prefix)]
 
-    def _admit(self, caller: Caller) -> None:
+    def _require_replica(self, caller: Caller) -> None:
         """Raises `AccessDenied` unless the caller is a replica of this controller. Without TLS, replicas are
         anonymous.
         """
@@ -136,12 +140,12 @@ class ContentMethods(ServicePart):
                 principal=caller.principal,
             )
 
-    def _heard(self, replica: str, *, for_blobs: bool) -> None:
+    def _record_activity(self, replica: str, *, for_blobs: bool) -> None:
         """Records that a replica is alive.
 
         Any RPC proves liveness for payload replication, because storing a large payload takes a long time. Only blob
         RPCs do so for blob replication, so that node reports are not delayed by a replica with a hung disk.
         """
-        self._payloads.additions.heard(replica)
+        self._payloads.additions.record_heartbeat(replica)
         if for_blobs:
-            self._blobs.additions.heard(replica)
+            self._blobs.additions.record_heartbeat(replica)

@@ -69,7 +69,7 @@ class ContentReplicator:
         feeds: FeedExchange,
     ) -> None:
         self._replica = replica
-        self._own = replica.config.controller.replica
+        self._replica_id = replica.config.controller.replica
         self._directory = directory
         self._blobs = blobs
         self._feeds = feeds
@@ -78,54 +78,54 @@ class ContentReplicator:
 
     async def run(self) -> None:
         """Runs one replication task per store for each other replica in the directory, until cancelled."""
-        await self._replica.replayed()
+        await self._replica.wait_until_replayed()
         followers: dict[tuple[str, str, int], asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._complete_archive())
+            tasks.create_task(self._backfill_archive())
             while True:
                 with suppress(LogError):  # An unavailable log store is reported elsewhere.
-                    peers = await self._others()
+                    peers = await self._refresh_peers()
                     desired_keys = {(*peer, store) for peer in peers.items() for store in _STORES}
                     await cancel_and_wait(*map(followers.pop, followers.keys() - desired_keys))
                     for key in desired_keys - followers.keys():
                         followers[key] = tasks.create_task(self._follow(*key))
                 await asyncio.sleep(INTERVAL_S)
 
-    async def begin(self) -> None:
+    async def discover_peers(self) -> None:
         """Discovers the other replicas before serving starts, so that even the first upload waits for replication."""
         with suppress(LogError):
-            await self._others()
+            await self._refresh_peers()
 
-    async def _others(self) -> dict[str, str]:
+    async def _refresh_peers(self) -> dict[str, str]:
         """Reads the other replicas' addresses by ID, and registers those replicas as replication targets.
 
         Raises `LogError` if the replica directory cannot be read.
         """
         replicas = (await self._directory.read()).values()
         peers = {replica.id: replica.address or replica.local_address for replica in replicas}
-        del peers[self._own]
+        del peers[self._replica_id]
         for additions in (self._blobs.additions, self._payloads.additions):
-            additions.expect(peers)
-        self._feeds.expect(peers)
+            additions.set_followers(peers)
+        self._feeds.set_replicas(peers)
         return peers
 
-    async def segment(self, commit: int) -> bytes | None:
+    async def fetch_segment(self, commit: int) -> bytes | None:
         """Downloads the archive segment that contains `commit` from another replica. Returns None if none provides it.
 
         Raises `LogError` if the replica directory cannot be read.
         """
-        for address in filter(None, (await self._others()).values()):
+        for address in filter(None, (await self._refresh_peers()).values()):
             await self._replica.keys.fetch()
             with suppress(*_LINK_ERRORS, PayloadNotFound):
                 async with (
                     Dialer(OPTIONS) as dialer,
-                    await self._open(dialer, address) as connection,
+                    await self._connect(dialer, address) as connection,
                 ):
                     stub = content_pb2_grpc.ContentServiceStub(connection.channel)
-                    return await self._whole(stub, commit=commit)
+                    return await self._download(stub, commit=commit)
         return None
 
-    async def _complete_archive(self) -> None:
+    async def _backfill_archive(self) -> None:
         """Downloads the older archive segments that replay did not need, in case the other replicas lose their
         copies.
         """
@@ -135,9 +135,13 @@ class ContentReplicator:
                 await log.fetch_back_to(0)
             await asyncio.sleep(MESSAGE_TIMEOUT_S)
 
-    async def _open(self, dialer: Dialer, address: str) -> Connection:
+    async def _connect(self, dialer: Dialer, address: str) -> Connection:
         credentials = await self._credentials()
-        tls = ClientTls.of(credentials, credentials.controller_name()) if credentials else None
+        tls = (
+            ClientTls.from_credentials(credentials, credentials.controller_name())
+            if credentials
+            else None
+        )
         return await dialer.open([address], tls, CONNECT_TIMEOUT_S)
 
     def _loaded_credentials(self) -> Credentials | None:
@@ -157,8 +161,8 @@ class ContentReplicator:
         ):
             return current
         with suppress(CaUnavailable, TrustError):  # The certificate renewer reports these errors.
-            chain = self._issuer.authority().certificates
-            if chain != current.authorities:
+            chain = self._issuer.current_ca().certificates
+            if chain != current.ca_chain:
                 key, roots = new_tls_key(), tuple(dict.fromkeys((*current.roots, chain[-1])))
                 certificates = await self._issuer.sign(self._issuer.issue_own, key.public_key())
                 return Credentials(key, certificates, roots)
@@ -166,7 +170,9 @@ class ContentReplicator:
 
     async def _follow(self, source: str, address: str, store: Any) -> None:
         """Replicates one store from the `source` replica until cancelled, reconnecting after errors."""
-        request = content_pb2.GetAdditionsRequest(replica=self._own, source=source, store=store)
+        request = content_pb2.GetAdditionsRequest(
+            replica=self._replica_id, source=source, store=store
+        )
         logged_error = ""
         while address:
             retry_delay_s, problem = INTERVAL_S, ""
@@ -174,7 +180,7 @@ class ContentReplicator:
             try:
                 async with (
                     Dialer(OPTIONS) as dialer,
-                    await self._open(dialer, address) as connection,
+                    await self._connect(dialer, address) as connection,
                 ):
                     stub = content_pb2_grpc.ContentServiceStub(connection.channel)
                     try:
@@ -205,7 +211,7 @@ class ContentReplicator:
         try:
             while index_task is not None or self._loaded_credentials() is credentials:
                 reply = await stub.GetAdditions(request, timeout=MESSAGE_TIMEOUT_S)
-                self._feeds.heard(request.source, reply.feed_stamp)
+                self._feeds.record_replica_stamp(request.source, reply.feed_stamp)
                 if reply.has_gap or (index_task is None and not request.has_index):
                     await cancel_and_wait(*filter(None, [index_task]))
                     request.has_index = False
@@ -233,11 +239,11 @@ class ContentReplicator:
             async for page in pages:
                 await self._copy(stub, store, page.items)
         is_payloads = store == content_pb2.CONTENT_STORE_PAYLOADS
-        (self._payloads if is_payloads else self._blobs).additions.note_compared(source)
+        (self._payloads if is_payloads else self._blobs).additions.mark_index_scanned(source)
 
     async def _copy(self, stub: Any, store: int, items: Sequence[Item]) -> None:
         def download_payload(digest: str, offset: int) -> PayloadChunks:
-            return self._pieces(stub, payload=digest, offset=offset)
+            return self._download_chunks(stub, payload=digest, offset=offset)
 
         if store == content_pb2.CONTENT_STORE_PAYLOADS:
             for item in sort_deletions_first(items):
@@ -248,15 +254,17 @@ class ContentReplicator:
             ]
             for digest in await self._blobs.missing(chunks):
                 with suppress(PayloadNotFound):  # The source's copy was corrupt.
-                    await self._blobs.put(digest, await self._whole(stub, chunk=digest))
+                    await self._blobs.put(digest, await self._download(stub, chunk=digest))
             await self._blobs.owners.copy(items)
 
-    async def _whole(self, stub: Any, **file: Any) -> bytes:
-        return b"".join([chunk.data async for chunk in self._pieces(stub, **file)])
+    async def _download(self, stub: Any, **file: Any) -> bytes:
+        return b"".join([chunk.data async for chunk in self._download_chunks(stub, **file)])
 
-    async def _pieces(self, stub: Any, **file: Any) -> PayloadChunks:
+    async def _download_chunks(self, stub: Any, **file: Any) -> PayloadChunks:
         """Downloads a file in chunks. Raises `PayloadNotFound` if the source replica does not have it."""
-        call = stub.DownloadContent(content_pb2.DownloadContentRequest(replica=self._own, **file))
+        call = stub.DownloadContent(
+            content_pb2.DownloadContentRequest(replica=self._replica_id, **file)
+        )
         try:
             async with aclosing(_read_with_timeout(call)) as messages:
                 async for message in messages:

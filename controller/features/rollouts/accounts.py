@@ -63,7 +63,7 @@ def rebalance_slots(
 
 def outstanding_slots(account: RolloutAccount) -> int:
     """Returns the number of slots that were granted and have not been returned."""
-    return _to_account(account).held
+    return _to_account(account).outstanding
 
 
 def has_slots(run: RolloutRun) -> bool:

@@ -85,7 +85,7 @@ class RolloutMethods(ServicePart):
         view = _RolloutWatchView(self._state, DomainScope(replica, request))
         async for step in Watch(
             self._state, replica.changes, view, request, replica.log_nonce
-        ).steps(request.resume_token):
+        ).events(request.resume_token):
             yield to_watch_response(step, rollout_pb2.WatchRolloutsResponse)
 
 
@@ -95,7 +95,7 @@ async def require_rollout_status(replica: Replica, name: str) -> rollout_pb2.Rol
     if (status := _status_with_freshness(replica.state, run, current_freshness(replica))) is None:
         raise NotFound(f"{name} not found on this controller", subject=name, domain=run.domain)
     if status.complete and status.waves and not run.is_job:
-        await replica.nodes.caught_up()
+        await replica.nodes.catch_up()
         if not replica.nodes.has_stale_rows():
             _recount(replica, run, status)
     return status
@@ -125,8 +125,10 @@ def _status_with_freshness(
 ) -> rollout_pb2.Rollout | None:
     if run.domain not in state.authority.records:
         return None
-    status = build_rollout_status(state, run, is_unreachable=bool(freshness.lost([run.domain])))
-    if status is not None and (since_ms := freshness.cut_off([run.owner, run.domain])):
+    status = build_rollout_status(
+        state, run, is_unreachable=bool(freshness.unexpectedly_unreachable([run.domain]))
+    )
+    if status is not None and (since_ms := freshness.unreachable_domains([run.owner, run.domain])):
         status.unreachable_since_time.FromMilliseconds(min(since_ms.values()))
     return status
 
@@ -156,9 +158,9 @@ class _RolloutWatchView:
         return sorted(run.name for run in _owned_runs(self._state, self._scope))
 
     def touched(self, applied: AppliedCommit) -> Iterator[str]:
-        for key in applied.except_nodes():
+        for key in applied.non_node_keys():
             run = parse_run_subject(key.domain, key.subject) or owner_run_for_key(key)
-            if run is not None and key.domain == run.owner and self._scope.holds(run.owner):
+            if run is not None and key.domain == run.owner and self._scope.covers(run.owner):
                 yield run.name
 
     def keys(self, item: str) -> Iterator[Key]:

@@ -40,7 +40,7 @@ class Account(NamedTuple):
     returned: int = 0
 
     @property
-    def held(self) -> int:
+    def outstanding(self) -> int:
         """The number of slots that were granted and have not been returned."""
         return max(0, self.granted - self.returned)
 
@@ -56,13 +56,13 @@ class Ledger:
     #: Accounts with child domains, by holder.
     downstream: Mapping[str, Account] = field(default_factory=dict)
 
-    def free(self, used: int) -> int:
+    def free_slots(self, used: int) -> int:
         """Returns the number of free slots, given that this domain's own nodes occupy `used` slots.
 
         The result can be negative after the budget has been reduced.
         """
-        owned = self.budget + sum(account.held for account in self.upstream.values())
-        return owned - used - sum(account.held for account in self.downstream.values())
+        owned = self.budget + sum(account.outstanding for account in self.upstream.values())
+        return owned - used - sum(account.outstanding for account in self.downstream.values())
 
 
 class SlotAllocation(NamedTuple):
@@ -88,8 +88,8 @@ def allocate_slots(
         demand: The number of additional slots that the domain's own nodes need.
         child_demand: The number of additional slots that each child holder needs.
     """
-    uncovered = max(0, -ledger.free(used))
-    free = max(0, ledger.free(used))
+    uncovered = max(0, -ledger.free_slots(used))
+    free = max(0, ledger.free_slots(used))
     needs = {"": demand, **child_demand}
     shares = divide_fairly(free, needs)
     available = shares.pop("")
@@ -100,7 +100,7 @@ def allocate_slots(
     unused = free - available - sum(shares.values())
     upstream = {}
     for holder, account in ledger.upstream.items():
-        surplus = min(unused, account.held)
+        surplus = min(unused, account.outstanding)
         upstream[holder] = account._replace(returned=account.returned + surplus)
         unused -= surplus
     unmet_demand = sum(needs.values()) - available - sum(shares.values())

@@ -76,7 +76,7 @@ class _PrefetchPlan:
     codes: Rows = field(default_factory=lambda: np.empty(0, np.int64))
     #: The cached rows of the nodes that will receive a release. Set only while none of these nodes can start before the
     #: next relevant commit.
-    dormant: Rows | None = None
+    cached_rows: Rows | None = None
 
 
 class ReleasePrefetcher:
@@ -87,7 +87,7 @@ class ReleasePrefetcher:
         self._links, self._withheld = links.links, links.drift_corrector.withheld
         self._payloads = payloads
         #: The prefetch plan of each run that has waiting nodes. A value of None means that the plan must be recomputed.
-        self._outlooks: dict[DomainRun, _PrefetchPlan | None] = {}
+        self._plans: dict[DomainRun, _PrefetchPlan | None] = {}
         self._has_scanned = False
         #: The nodes to re-evaluate in the next pass, and the nodes to re-evaluate after their first report.
         self._changed: set[str] = set()
@@ -105,7 +105,7 @@ class ReleasePrefetcher:
                 while True:
                     await asyncio.sleep(PASS_S)
                     try:
-                        await self.look_ahead()
+                        await self.run_pass()
                     except Exception:  # noqa: BLE001 rollouts continue without prefetching
                         _log.exception("failed to determine which releases to prefetch")
                         await asyncio.sleep(SLOW_RETRY_S)
@@ -116,54 +116,56 @@ class ReleasePrefetcher:
         """Invalidates the cached results that a commit affects."""
         if applied.authority_changed:
             self._has_scanned = False
-        for key in applied.of(aspects.ROLLOUT_RUN):
-            if (run := parse_run_subject(key.domain, key.subject)) and self._decides(run.domain):
-                self._outlooks.setdefault(run)
-        if self._outlooks:
-            if any(map(affects_assignments, applied.except_nodes())):
-                self._outlooks = dict.fromkeys(self._outlooks)
+        for key in applied.keys_for(aspects.ROLLOUT_RUN):
+            if (run := parse_run_subject(key.domain, key.subject)) and self._is_master_of_record(
+                run.domain
+            ):
+                self._plans.setdefault(run)
+        if self._plans:
+            if any(map(affects_assignments, applied.non_node_keys())):
+                self._plans = dict.fromkeys(self._plans)
                 self._unreported.clear()
-            self._changed.update(key.subject for key in applied.of(*_NODE_ASPECTS))
-            reported = (key.subject for key in applied.of(aspects.ACTUAL_STATE))
+            self._changed.update(key.subject for key in applied.keys_for(*_NODE_ASPECTS))
+            reported = (key.subject for key in applied.keys_for(aspects.ACTUAL_STATE))
             self._changed.update(self._unreported.intersection(reported))
-            if applied.of(aspects.ROLLOUT_RUN, aspects.LINK_STATE, aspects.LIFECYCLE):
-                for plan in filter(None, self._outlooks.values()):
-                    plan.dormant = None
+            if applied.keys_for(aspects.ROLLOUT_RUN, aspects.LINK_STATE, aspects.LIFECYCLE):
+                for plan in filter(None, self._plans.values()):
+                    plan.cached_rows = None
 
-    async def look_ahead(self) -> None:
+    async def run_pass(self) -> None:
         """Runs one pass: determines the required payloads, and notifies nodes of payloads that are ready to
         download.
         """
         state, ids = self._state, self._replica.nodes.columns.ids
         if not self._has_scanned:
-            domains = filter(self._decides, state.authority.records)
-            self._outlooks = dict.fromkeys(
-                run for domain in domains for run in runs_in(state, domain)
-            )
+            domains = filter(self._is_master_of_record, state.authority.records)
+            self._plans = dict.fromkeys(run for domain in domains for run in runs_in(state, domain))
             self._has_scanned = True
         changed, self._changed = self._changed, set()
         self._unreported -= changed
         rows = [
-            row for subject in changed if (row := ids.row_of(subject.partition("/")[2])) is not None
+            row
+            for subject in changed
+            if (row := ids.find_row(subject.partition("/")[2])) is not None
         ]
         for node in [node_id for node_id in self._withheld if self._links.get(node_id) is None]:
             del self._withheld[node]
         by_node, contents = defaultdict(bytes, self._withheld), set(self._withheld.values())
-        for run in list(self._outlooks):
-            if (plan := self._outlook_of(run)) is None:
+        for run in list(self._plans):
+            if (plan := self._get_plan(run)) is None:
                 continue
             plan.codes[[row for row in rows if row < len(plan.codes)]] = _UNKNOWN
-            if rows or plan.dormant is None:
-                recipient_rows, waiting_rows = await self._coming(plan)
+            if rows or plan.cached_rows is None:
+                recipient_rows, waiting_rows = await self._find_recipients(plan)
             else:
-                recipient_rows, waiting_rows = plan.dormant, np.empty(0, np.int64)
+                recipient_rows, waiting_rows = plan.cached_rows, np.empty(0, np.int64)
             values = plan.contents.values
             contents.update(values[code] for code in np.unique(plan.codes[recipient_rows]))
             for row, code in zip(
                 waiting_rows.tolist(), plan.codes[waiting_rows].tolist(), strict=True
             ):
                 # Concatenating protobuf messages merges them.
-                by_node[ids.id_of(row)] += values[code]
+                by_node[ids.id_at(row)] += values[code]
         self._due_s = {
             digest: self._due_s.get(digest, 0.0)
             for content in contents
@@ -171,24 +173,24 @@ class ReleasePrefetcher:
         }
         self._notify(by_node)
 
-    def _decides(self, domain: str) -> bool:
-        return self._state.authority.is_decided_by(self._state.controller, domain)
+    def _is_master_of_record(self, domain: str) -> bool:
+        return self._state.authority.is_master_of_record(self._state.controller, domain)
 
-    def _outlook_of(self, run: DomainRun) -> _PrefetchPlan | None:
+    def _get_plan(self, run: DomainRun) -> _PrefetchPlan | None:
         """Returns a run's prefetch plan, or None if there is nothing to prefetch. Drops runs without waiting nodes."""
-        state, plan = self._state, self._outlooks[run]
+        state, plan = self._state, self._plans[run]
         is_waiting = count_nodes(read_run_record(state, run, run.domain).waves, "ready", "deferred")
         rollout = (plan.nodes.rollout if plan else read_rollout(state, run)) if is_waiting else None
         job = rollout.job if rollout else None
         if rollout is None or (job and (rollout.is_aborted or job.has_expired(wall_clock_ms()))):
-            del self._outlooks[run]
+            del self._plans[run]
             return None
-        plan = self._outlooks[run] = plan or _PrefetchPlan(RolloutNodes(state, rollout))
+        plan = self._plans[run] = plan or _PrefetchPlan(RolloutNodes(state, rollout))
         index = ReleaseIndex(state)
         has_artifacts = any(any(index.all_artifacts(domain)) for domain in index.path(run.domain))
-        return plan if has_artifacts and not (job and rollout.unapproved) else None
+        return plan if has_artifacts and not (job and rollout.approval_blocker) else None
 
-    async def _coming(self, plan: _PrefetchPlan) -> tuple[Rows, Rows]:
+    async def _find_recipients(self, plan: _PrefetchPlan) -> tuple[Rows, Rows]:
         """Returns the rows of the nodes that will receive a release, and the subset waiting only for a window or a
         slot.
         """
@@ -203,7 +205,7 @@ class ReleasePrefetcher:
                 DesiredStates(self._state),
             )
             for row in unknown.tolist():
-                node = assignments.of(f"nodes/{(node_id := columns.ids.id_of(row))}")
+                node = assignments.read_node(f"nodes/{(node_id := columns.ids.id_at(row))}")
                 if not node.report.actual.ByteSize():
                     self._unreported.add(node.subject)
                 codes[row] = plan.contents.code(
@@ -215,7 +217,7 @@ class ReleasePrefetcher:
             selection.snapshot, rows[is_recipient & selection.flag("may_step")]
         )
         is_active = len(unknown) or may_start.any() or self._replica.nodes.freshness().pending
-        plan.dormant = None if is_active else rows[is_recipient]
+        plan.cached_rows = None if is_active else rows[is_recipient]
         return rows[is_recipient], rows[is_recipient & selection.startable()]
 
     async def fetch_due(self) -> None:
@@ -268,5 +270,5 @@ def _versions_for(node: AssignedNode, rollout: Rollout) -> dict[str, str]:
         }
     return {
         component.name: component.version
-        for component in node.changes(rollout.run.name, rollout.target)
+        for component in node.components_to_update(rollout.run.name, rollout.target)
     }

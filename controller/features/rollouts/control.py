@@ -54,7 +54,7 @@ class RolloutControl(ServicePart):
         """
         is_job = request.name.split("/")[2:3] == [_JOB.collection]
         kind = _JOB if is_job else POLICY
-        domain, subject = kind.named(request.name)
+        domain, subject = kind.parse_name(request.name)
         _validate(request, is_job=is_job)
         revision = ""
 
@@ -70,7 +70,7 @@ class RolloutControl(ServicePart):
             elif job := read_job(facts, request.name):
                 _control_job(context, job, request)
             else:
-                raise kind.missing(domain, subject)
+                raise kind.not_found_error(domain, subject)
 
         def show(facts: Facts, reply: ControlRolloutResponse) -> None:
             if rollout := rollout_message(facts, request.name):

@@ -125,11 +125,11 @@ class Engine:
 
     def note(self, applied: AppliedCommit) -> list[DomainRun]:
         """Returns the runs that a commit affects."""
-        if applied.authority_changed or applied.of(*_DOMAIN_ASPECTS):
+        if applied.authority_changed or applied.keys_for(*_DOMAIN_ASPECTS):
             return self.runs()
-        runs = [run for key in applied.except_nodes() for run in self._runs_reading(key)]
+        runs = [run for key in applied.non_node_keys() for run in self._runs_depending_on(key)]
         domains: dict[str, None] = {}
-        for domain, subject, _ in applied.of(*_NODE_ASPECTS):
+        for domain, subject, _ in applied.keys_for(*_NODE_ASPECTS):
             if self._active.get(domain) and subject.startswith("nodes/"):
                 domains[domain] = None
                 if self._changed is not None:
@@ -164,16 +164,16 @@ class Engine:
         """Refreshes about `limit` rows that decisions depend on. Returns whether all of them are up to date."""
         live = self._live
         if live.has_stale_rows():
-            live.work(limit)
+            live.refresh_slice(limit)
             return False
         if self._changed is None:
-            self._changed = set(live.outdated() or ())
+            self._changed = set(live.outdated_subjects() or ())
         live.update_now([self._changed.pop() for _ in range(min(limit, len(self._changed)))])
         return not self._changed
 
     def is_needed(self, run: DomainRun) -> bool:
         """Returns whether a run may have work to do. Unstaged policies and ended jobs normally have none."""
-        return self._rollout_of(run) is not None
+        return self._rollout_with_work(run) is not None
 
     def decide(
         self, run: DomainRun, origin: Origin, now_ms: int, unreachable: Collection[str] = ()
@@ -189,7 +189,7 @@ class Engine:
         Raises:
             InvalidWrite: If one of the rollout's node filters is invalid.
         """
-        state, rollout = self._state, self._rollout_of(run)
+        state, rollout = self._state, self._rollout_with_work(run)
         active = self._active.get(run.domain, {}).pop(run, None)
         if rollout is None:
             return None
@@ -245,7 +245,9 @@ class Engine:
             )
         starts = selection.starts(update.slots, is_covered=update.is_covered) if can_deliver else []
         if stands_in:
-            update, starts = self._as_stand_in(rollout, previous_record, update.stop, selection)
+            update, starts = self._decide_as_stand_in(
+                rollout, previous_record, update.stop, selection
+            )
         if adopts_stop or update.stop:
             return RolloutDecision(rollout, update, unconfirmed=stands_in)
         deadlines_ms = (
@@ -280,7 +282,7 @@ class Engine:
         )
         return decision._replace(update=None, starts=remaining_starts) if remaining_starts else None
 
-    def _as_stand_in(
+    def _decide_as_stand_in(
         self,
         rollout: Rollout,
         before: RolloutRun,
@@ -291,12 +293,12 @@ class Engine:
         new slot.
         """
         # A stand-in does not update the run record, so only the marks show whether these failures were already handled.
-        if stop and not self._stopped(self._state, rollout, stop, selection.snapshot.now_ms):
+        if stop and not self._draft_stop(self._state, rollout, stop, selection.snapshot.now_ms):
             stop = None
         starts = selection.starts_without_budget(may_pin=self.roles.may_operate_isolated())
         return NextRun(before, stop=stop), starts
 
-    def _stopped(
+    def _draft_stop(
         self, facts: Facts, rollout: Rollout, stop: AutomaticStop, now_ms: int
     ) -> marks.MarksDraft | None:
         if rollout.id is None:
@@ -318,7 +320,7 @@ class Engine:
 
         if rollout.id is not None:
             if stop := update.stop:
-                write_marks(self._stopped(proposal, rollout, stop, now_ms))
+                write_marks(self._draft_stop(proposal, rollout, stop, now_ms))
             write_marks(adopted := marks.draft_adoption(proposal, rollout.id, run.domain))
             if update.promotes and adopted is None:
                 write_marks(marks.draft_promotion(proposal, rollout.id, now_ms))
@@ -335,7 +337,7 @@ class Engine:
     def _all_active(self) -> list[DomainRun]:
         return [run for runs in self._active.values() for run in runs]
 
-    def _rollout_of(self, run: DomainRun) -> Rollout | None:
+    def _rollout_with_work(self, run: DomainRun) -> Rollout | None:
         """Returns a run's rollout, or None if this controller has no work to do for the run."""
         state = self._state
         is_driven_here = self.roles.drives(run.domain) and state.authority.is_within(
@@ -351,10 +353,10 @@ class Engine:
             has_ended = owner_record.state in _JOB_ENDED or (
                 owner_record.state == rollout_pb2.ROLLOUT_STATE_ABORTED and not owner_record.used
             )
-            return None if has_ended and rollout.is_counted_in(owner_record) else rollout
+            return None if has_ended and rollout.matches_record(owner_record) else rollout
         if rollout.is_staged or record.state not in (0, rollout_pb2.ROLLOUT_STATE_COMPLETED):
             return rollout
-        if run.is_owner and (rollout.unapproved or why_unapproved_downstream(state, run)):
+        if run.is_owner and (rollout.approval_blocker or why_unapproved_downstream(state, run)):
             return rollout
         # Slots from an earlier staged revision may still have to be returned.
         tree = state.authority
@@ -365,7 +367,7 @@ class Engine:
             else None
         )
 
-    def _runs_reading(self, key: Key) -> Iterable[DomainRun]:
+    def _runs_depending_on(self, key: Key) -> Iterable[DomainRun]:
         """Returns the runs that depend on a non-node key."""
         tree = self._state.authority
         if key.aspect == aspects.ROLLOUT_RUN and (
@@ -399,11 +401,11 @@ class Engine:
         """Counts the nodes of child domains that have not reported yet as deferred, so that the totals include all
         nodes.
         """
-        if not tree_view.silent:
+        if not tree_view.silent_children:
             return local_nodes
         domains = {
             domain
-            for child in tree_view.silent
+            for child in tree_view.silent_children
             for domain in self._state.authority.subtree_of(child)
         }
         rows = np.flatnonzero(snapshot.columns.in_domains(domains))

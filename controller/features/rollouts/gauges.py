@@ -25,7 +25,9 @@ def rollout_gauges(state: FederationState) -> Iterator[GaugeValue]:
     """Yields the node counts, by state, of each unfinished rollout owned by one of this controller's domains."""
     tree = state.authority
     for domain in tree.records:
-        for run in runs_in(state, domain) if tree.is_decided_by(state.controller, domain) else ():
+        for run in (
+            runs_in(state, domain) if tree.is_master_of_record(state.controller, domain) else ()
+        ):
             if not run.is_owner or (run.is_job and not exists(state, domain, run.subject)):
                 continue
             if (record := read_run_record(state, run, domain)).state in _UNFINISHED_STATES:

@@ -48,7 +48,7 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
                 "spec.ttl", f"must be positive and at most {MAX_TTL_MS // DAY_MS} days"
             )
 
-    def complete(self, resource: job_pb2.Job, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(self, resource: job_pb2.Job, facts: Facts, subject: str) -> None:
         """Adds the job's deadline and progress."""
         if job := read_job(facts, resource.name):
             set_time(resource.expire_time, job.expire_ms)
@@ -60,18 +60,18 @@ class JobMethods(ResourceMethods[job_pb2.Job]):
     ) -> job_pb2.PreviewJobResponse:
         """Plans a job without creating it. Raises `InvalidWrite`, `NotFound`."""
         state, replica, spec = self._state, self._replica, request.spec
-        domain, _ = self.kind.named(request.name)
+        domain, _ = self.kind.parse_name(request.name)
         if not request.HasField("spec"):
             raise InvalidField("spec", "is required")
         check_enums(request)
         self._validate(spec)
         check_domain(state, domain)
-        await replica.nodes.caught_up()
+        await replica.nodes.catch_up()
         subtree = state.authority.subtree_of(domain)
         snapshot = take_node_snapshot(replica, current_freshness(replica), subtree)
         rows = np.flatnonzero(snapshot.columns.in_domains(set(subtree)))
         rows = rows[rollout_filter(spec.node_filter, domain)(snapshot, rows)]
-        topmost = replica.authorizer.topmost(OVERRIDING_ROLE, caller, domain)
+        topmost = replica.authorizer.highest_domain_with_role(OVERRIDING_ROLE, caller, domain)
         plan, blockers = plan_rollout(
             state,
             snapshot,

@@ -84,12 +84,12 @@ class StepStart(NamedTuple):
 
     node: str
     wave: int
-    kind: NodeClass
+    node_class: NodeClass
 
     @property
     def needs_slot(self) -> bool:
         """Whether the step needs a new budget slot."""
-        return self.kind.needs_update and not self.kind.has_slot
+        return self.node_class.needs_update and not self.node_class.has_slot
 
 
 class LocalNodeSummary(NamedTuple):
@@ -138,7 +138,7 @@ class RolloutSelection(NamedTuple):
 
     def node(self, index: int) -> str:
         """Returns the ID of a node."""
-        return self.snapshot.columns.ids.id_of(int(self.rows[index]))
+        return self.snapshot.columns.ids.id_at(int(self.rows[index]))
 
     def counts(self, wave_count: int) -> list[Counts]:
         """Returns the counts by wave."""
@@ -159,7 +159,7 @@ class RolloutSelection(NamedTuple):
         is_candidate = (self.in_state("ready") & self.flag("changes")) | self.in_state(*IN_PROGRESS)
         candidates = (
             CanaryCandidate(node=start.node, wave=start.wave)
-            for start in self._first(is_candidate, 1)
+            for start in self._earliest_starts(is_candidate, 1)
         )
         return LocalNodeSummary(
             self.counts(wave_count),
@@ -186,8 +186,8 @@ class RolloutSelection(NamedTuple):
         if not is_covered:
             startable &= ~self.flag("has_slot") | self.flag("is_broken") | self.flag("is_rollback")
         return [
-            *self._first(startable & ~needs_slot, MAX_STARTS),
-            *self._first(startable & needs_slot, min(slots, MAX_STARTS)),
+            *self._earliest_starts(startable & ~needs_slot, MAX_STARTS),
+            *self._earliest_starts(startable & needs_slot, min(slots, MAX_STARTS)),
         ]
 
     def starts_without_budget(self, *, may_pin: bool) -> list[StepStart]:
@@ -198,12 +198,12 @@ class RolloutSelection(NamedTuple):
         is_free = self.flag("is_rollback") & self.flag("has_slot")
         if may_pin:
             is_free |= ~self.flag("needs_update")
-        return self._first(self.startable() & is_free, MAX_STARTS)
+        return self._earliest_starts(self.startable() & is_free, MAX_STARTS)
 
     def _needs_slot(self) -> Mask:
         return self.flag("needs_update") & ~self.flag("has_slot")
 
-    def _first(self, mask: Mask, limit: int) -> list[StepStart]:
+    def _earliest_starts(self, mask: Mask, limit: int) -> list[StepStart]:
         indexes = np.flatnonzero(mask)
         indexes = indexes[np.argsort(self.waves[indexes], kind="stable")][:limit]
         return [
@@ -258,25 +258,25 @@ class RolloutNodes:
         rollout = self.rollout
         rows = rows[~snapshot.in_stages((LifecycleStage.RETIRED,), rows)]
         owner_record = read_run_record(self._facts, rollout.run, rollout.run.owner)
-        if not rollout.is_counted_in(owner_record):
+        if not rollout.matches_record(owner_record):
             owner_record.Clear()
         canaries = [
             row
             for node in owner_record.canaries
-            if (row := snapshot.columns.ids.row_of(node)) is not None
+            if (row := snapshot.columns.ids.find_row(node)) is not None
         ]
         is_canary = is_one_of(rows, canaries)
-        waves = np.where(is_canary, 0, self._waves.of(snapshot, rows))
+        waves = np.where(is_canary, 0, self._waves.assign(snapshot, rows))
         is_open = (
             (waves < max(1, owner_record.released_waves)) | rollout.skips_waves | rollout.is_stable
         )
-        classes, indexes = self._classes_of(
+        classes, indexes = self._group_into_classes(
             snapshot, rows, is_open, changes_nothing=owner_record.changes_nothing
         )
 
         start_waves = np.array([node_class.wave for node_class in classes], np.int64)[indexes]
         if (by_id := (start_waves == _BY_ID) & ~is_canary).any():
-            waves[by_id] = self._waves.of(snapshot, rows, uses_filters=False)[by_id]
+            waves[by_id] = self._waves.assign(snapshot, rows, uses_filters=False)[by_id]
         waves = np.where(start_waves < 0, waves, np.minimum(start_waves, self.wave_count - 1))
         states = np.array(
             [
@@ -300,7 +300,9 @@ class RolloutNodes:
         snapshot, rows = selection.snapshot, selection.rows[selection.flag("is_behind")]
         if not len(rows):
             return None
-        deadlines_ms = [check_levels(self._levels_of(snapshot, rows), snapshot.now_ms).until_ms]
+        deadlines_ms = [
+            check_levels(self._constraint_levels(snapshot, rows), snapshot.now_ms).until_ms
+        ]
         if self.rollout.strategy.condition and is_reachable(snapshot, rows).any():
             deadlines_ms.append(snapshot.now_ms + CONDITION_RECHECK_MS)
         return min(filter(None, deadlines_ms), default=None)
@@ -312,10 +314,10 @@ class RolloutNodes:
         snapshot, rows = selection.snapshot, selection.rows[selection.in_state("deferred")]
         if not len(rows := rows[is_reachable(snapshot, rows)]):
             return False
-        verdict = check_levels(self._levels_of(snapshot, rows), snapshot.now_ms)
+        verdict = check_levels(self._constraint_levels(snapshot, rows), snapshot.now_ms)
         return bool(verdict.reasons and verdict.until_ms)
 
-    def _levels_of(self, snapshot: Snapshot, rows: Rows) -> list[ConstraintLevel]:
+    def _constraint_levels(self, snapshot: Snapshot, rows: Rows) -> list[ConstraintLevel]:
         values = snapshot.columns.values["constraints"].values
         return inherited_constraints(self._facts, self.rollout.run.domain) + [
             ConstraintLevel("", node_pb2.Constraints.FromString(values[code]))
@@ -336,7 +338,7 @@ class RolloutNodes:
         can_pin = not check_levels(without_windows(levels), snapshot.now_ms).reasons
         return np.where(selection.flag("needs_update")[group], can_update, can_pin)
 
-    def _classes_of(
+    def _group_into_classes(
         self, snapshot: Snapshot, rows: Rows, is_open: Mask, *, changes_nothing: bool
     ) -> tuple[list[NodeClass], Rows]:
         """Returns the distinct classes, and the index of each node's class."""

@@ -63,7 +63,7 @@ def plan_rollout(
         ready = int(is_ready[members].sum())
         plan.domains.add(name=domain, ready=ready, deferred=len(members) - ready)
 
-    waves = Waves(name, strategy).of(snapshot, rows)
+    waves = Waves(name, strategy).assign(snapshot, rows)
     if not is_ready.any():
         blockers.append("no node can be updated now, so the rollout would wait for a canary")
     elif not is_ready[waves == 0].any():
@@ -108,8 +108,8 @@ def filter_warnings(
 def coverage_warnings(replica: Replica, owner: str) -> Iterator[str]:
     """Yields warnings if this replica's view of the nodes in the subtree of `owner` may be stale or incomplete."""
     freshness, tree = current_freshness(replica), replica.state.authority
-    yield from freshness.why_unknown(tree.subtree_of(owner))
-    if (outdated := replica.nodes.outdated()) is None or outdated:
+    yield from freshness.explain_unreachable(tree.subtree_of(owner))
+    if (outdated := replica.nodes.outdated_subjects()) is None or outdated:
         yield "this controller is still indexing some nodes"
     if not tree.is_within(owner, freshness.own_domain):
         yield f"this controller knows only the nodes in {freshness.own_domain} and its subdomains"

@@ -75,15 +75,15 @@ _STEP_INPUTS: Final = (
 class RolloutReconciler(Reconciler[DomainRun | str]):
     """Reconciles rollout runs, and the nodes ("nodes/{id}") that have active steps."""
 
-    pause_s = 0.5
+    commit_interval_s = 0.5
     needs_recovery = True
 
     def __init__(self, replica: Replica, links: Links) -> None:
         super().__init__(replica)
-        self._engine = Engine(self.state, self.me, replica.nodes)
+        self._engine = Engine(self.state, self.controller_id, replica.nodes)
         self._unreachable: dict[str, list[str]] = {}
         #: The domain and assignment outline of each node whose steps can be advanced by a report.
-        self._followed: dict[str, tuple[str, bytes]] = {}
+        self._tracked_nodes: dict[str, tuple[str, bytes]] = {}
         self._assignments: dict[str, Assignments] = {}
         links.session_listeners.append(partial(self.queue.add, _LINKS))
 
@@ -92,37 +92,40 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         with self.replica.nodes.listen(self._note_rows):
             await super().run(journal)
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues all runs and all nodes with active steps."""
-        self._engine = Engine(self.state, self.me, self.replica.nodes)
-        self._followed.clear()
+        self._engine = Engine(self.state, self.controller_id, self.replica.nodes)
+        self._tracked_nodes.clear()
         self._assignments.clear()
         self.queue.add(_LINKS)
         self.queue.scan(self._engine.runs)
         self.queue.add(_ALL_NODES)
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
-        if applied.authority_changed or applied.of(aspects.PEER_LINK):
+        if applied.authority_changed or applied.keys_for(aspects.PEER_LINK):
             self.queue.add(_LINKS)
         self.queue.add_all(self._engine.note(applied))
-        if applied.authority_changed or any(map(affects_assignments, applied.except_nodes())):
+        if applied.authority_changed or any(map(affects_assignments, applied.non_node_keys())):
             self._assignments.clear()
-            self._review_followed()
-        elif self._followed and any(map(self._has_completed, applied.of(aspects.ROLLOUT_RUN))):
-            self._review_followed()
+            self._review_tracked_nodes()
+        elif self._tracked_nodes and any(
+            map(self._has_completed, applied.keys_for(aspects.ROLLOUT_RUN))
+        ):
+            self._review_tracked_nodes()
         if applied.authority_changed:
             self.queue.add(_ALL_NODES)
-        for domain, subject, _ in applied.of(aspects.NODE_ASSIGNMENT, aspects.PLACEMENT):
-            if self._engine.roles.follows(domain) and self.state.siblings(
+        for domain, subject, _ in applied.keys_for(aspects.NODE_ASSIGNMENT, aspects.PLACEMENT):
+            if self._engine.roles.tracks_steps(domain) and self.state.siblings(
                 Key(domain, subject, aspects.NODE_ASSIGNMENT)
             ):
                 self.queue.add(subject)
-        if self._followed:
+        if self._tracked_nodes:
             nodes = (
-                f"nodes/{key.subject.rpartition('/')[2]}" for key in applied.of(*_PROGRESS_ASPECTS)
+                f"nodes/{key.subject.rpartition('/')[2]}"
+                for key in applied.keys_for(*_PROGRESS_ASPECTS)
             )
-            self.queue.add_all(filter(self._followed.__contains__, nodes))
+            self.queue.add_all(filter(self._tracked_nodes.__contains__, nodes))
 
     def _has_completed(self, key: Key) -> bool:
         """Returns whether a run record shows a completed rollout, whose updated nodes no longer need tracking."""
@@ -149,7 +152,7 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
         if self._engine.is_needed(run):
             while not self._engine.refresh(REFRESH_BATCH_ROWS):  # noqa: ASYNC110 this only lets other tasks run
                 await asyncio.sleep(0)
-        origin = Origin(self.me, self.replica.incarnation)
+        origin = Origin(self.controller_id, self.replica.incarnation)
         decision = self._engine.decide(run, origin, wall_clock_ms(), self._check_links(run.domain))
         if decision is None:
             return None
@@ -203,14 +206,14 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
 
     def _queue_nodes_with_steps(self) -> ReconcileResult:
         """Queues the nodes that a previous leader or master-of-record was tracking."""
-        if (outdated := self.replica.nodes.outdated()) is None:
-            return self.pause_s
+        if (outdated := self.replica.nodes.outdated_subjects()) is None:
+            return self.commit_interval_s
         self.queue.scan(partial(self._nodes_with_steps, outdated))
         return None
 
     def _nodes_with_steps(self, outdated: list[str]) -> Iterator[str | None]:
         columns = self.replica.nodes.columns
-        for domain in list(filter(self._engine.roles.follows, self.state.authority.records)):
+        for domain in list(filter(self._engine.roles.tracks_steps, self.state.authority.records)):
             rows = np.flatnonzero(columns.in_domains({domain}))
             codes = columns.column("steps", rows)
             for code in np.unique(codes).tolist():
@@ -221,10 +224,10 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
                 yield None
         yield from outdated
 
-    def _review_followed(self) -> None:
+    def _review_tracked_nodes(self) -> None:
         """After a policy or job has changed, queues nodes with unfinished steps and stops tracking finished nodes."""
         groups = defaultdict(list)
-        for subject, group in self._followed.items():
+        for subject, group in self._tracked_nodes.items():
             groups[group].append(subject)
         for (domain, outline), subjects in groups.items():
             record = Assignment.FromString(outline)
@@ -234,30 +237,30 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
                 self.queue.add_all(subjects)
             elif not needs_tracking(outline, self._assignments_in(domain)):
                 for subject in subjects:
-                    del self._followed[subject]
+                    del self._tracked_nodes[subject]
 
     def _reconcile_node(self, subject: str) -> ReconcileResult:
-        self._followed.pop(subject, None)
+        self._tracked_nodes.pop(subject, None)
         node = find_node(self.state, subject)
-        if node is None or not self._engine.roles.follows(domain := node.home.domain):
+        if node is None or not self._engine.roles.tracks_steps(domain := node.home.domain):
             return None
         assignments, has_recent_heartbeat = (
             self._assignments_in(domain),
-            partial(self._was_just_heard, subject),
+            partial(self._has_recent_heartbeat, subject),
         )
         record, is_changed, deadline_ms = advance_steps(
             self.state, domain, subject, wall_clock_ms(), has_recent_heartbeat, assignments
         )
         outline = serialize_outline(record)
         if deadline_ms or is_changed or needs_tracking(outline, assignments):
-            self._followed[subject] = domain, outline
+            self._tracked_nodes[subject] = domain, outline
         if not is_changed:
             return _requeue_delay_s(deadline_ms)
         keys = [Key(domain, subject, aspect) for aspect in _STEP_INPUTS]
         inputs = list(map(self.state.siblings, keys))
 
         def write(proposal: Proposal) -> None:
-            if not self._engine.roles.follows(domain):
+            if not self._engine.roles.tracks_steps(domain):
                 return
             save = partial(write_assignment, unconfirmed=self._engine.roles.stands_in(domain))
             if (
@@ -279,10 +282,10 @@ class RolloutReconciler(Reconciler[DomainRun | str]):
             self._assignments[domain] = Assignments(self.state, domain)
         return self._assignments[domain]
 
-    def _was_just_heard(self, subject: str) -> bool:
+    def _has_recent_heartbeat(self, subject: str) -> bool:
         """Returns whether a node's last heartbeat is recent. In a large zone, a dead node stays LIVE for a while."""
         now_s = time.monotonic()
-        measured = self.replica.connectivity.measured(subject.partition("/")[2], now_s)
+        measured = self.replica.connectivity.get_measurements(subject.partition("/")[2], now_s)
         if measured is None or measured.last_seen_s is None:
             return True
         interval_s = self.replica.config.agents.heartbeat_interval_s

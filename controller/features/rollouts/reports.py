@@ -64,7 +64,7 @@ class RolloutReports(ServicePart):
         Raises `InvalidWrite` or `NotFound`.
         """
         state, run, page = self._state, parse_run_name(request.name), parse_page(request)
-        await self._replica.nodes.caught_up()
+        await self._replica.nodes.catch_up()
         freshness, reply = current_freshness(self._replica), rollout_pb2.ExplainRolloutResponse()
         status = await require_rollout_status(self._replica, request.name)
         if not status.HasField("strategy"):
@@ -75,21 +75,21 @@ class RolloutReports(ServicePart):
             if is_known_domain(state, domain)
         ]
         if run.is_owner:
-            stale_reasons = freshness.why_unknown(subtree)
+            stale_reasons = freshness.explain_unreachable(subtree)
             if silent_count := read_run_record(state, run, run.owner).silent_domains:
                 stale_reasons.append(
                     f"no report on this revision yet from {counted(silent_count, 'domain')}"
                 )
             reply.advice, reasons = advise(status, stale_reasons)
             reply.reasons.extend(reasons)
-        unreachable, domains = set(freshness.lost(subtree)), []
+        unreachable, domains = set(freshness.unexpectedly_unreachable(subtree)), []
         for name in subtree:
             if rollout := read_rollout(state, run._replace(domain=name)):
                 selection = RolloutNodes(state, rollout).select(
                     take_node_snapshot(self._replica, freshness, [name])
                 )
                 domains.append(_DomainReport(state, rollout, selection, name in unreachable))
-                reply.domains.extend(domains[-1].slots())
+                reply.domains.extend(domains[-1].budget_usage())
                 await asyncio.sleep(0)
         if not domains:
             return reply
@@ -98,13 +98,13 @@ class RolloutReports(ServicePart):
         failures = [failure for domain in domains if (failure := domain.failure_before_abort())]
         reply.warnings.extend(failures[:MAX_EXAMPLES])
 
-        tables = [domain.remaining(index) for index, domain in enumerate(domains)]
+        tables = [domain.remaining_nodes(index) for index, domain in enumerate(domains)]
         states, waves, rows, domain_indexes, indexes = np.concatenate(tables, axis=1)
         ids = self._replica.nodes.columns.ids
         order, reply.node_count = np.lexsort((ids.column(rows), waves, states)), len(rows)
 
         def sort_key(position: int) -> str:
-            return f"{states[position]:02} {waves[position]:03} {ids.id_of(rows[position])}"
+            return f"{states[position]:02} {waves[position]:03} {ids.id_at(rows[position])}"
 
         start = bisect_right(order, page.after, key=sort_key)
         page_positions = order[start : start + page.size]
@@ -128,7 +128,7 @@ def _missing_components(domains: Sequence[_DomainReport]) -> Iterator[str]:
     history = domains[0].rollout.history
     if history is None or history.target is None:
         return
-    reports = [report for domain in domains for report in domain.installed()]
+    reports = [report for domain in domains for report in domain.installed_components()]
     installed = {item.component for report in reports for item in report}
     for name, spec in sorted(history.target.spec.components.items()):
         if reports and spec.target_version and not spec.updater and name not in installed:
@@ -143,7 +143,7 @@ class _DomainReport(NamedTuple):
     selection: RolloutSelection
     is_unreachable: bool
 
-    def slots(self) -> Iterator[rollout_pb2.RolloutDomain]:
+    def budget_usage(self) -> Iterator[rollout_pb2.RolloutDomain]:
         """Yields the domain's budget usage, if the domain takes part in the rollout."""
         state, run = self.state, self.rollout.run
         record, parent = (
@@ -183,14 +183,14 @@ class _DomainReport(NamedTuple):
         is_relevant = rollout.is_aborted and record.revision == rollout.revision
         return record.sample_failure if is_relevant else ""
 
-    def installed(self) -> list[tuple[InstalledComponent, ...]]:
+    def installed_components(self) -> list[tuple[InstalledComponent, ...]]:
         """Returns the distinct sets of components that the selected nodes have reported."""
         snapshot, rows = self.selection.snapshot, self.selection.rows
         reporting = rows[snapshot.column("report_ms", rows) != NEVER]
         codes = np.unique(snapshot.columns.column("installed", reporting)).tolist()
         return [snapshot.columns.values["installed"].values[code] for code in codes]
 
-    def remaining(self, domain_index: int) -> Rows:
+    def remaining_nodes(self, domain_index: int) -> Rows:
         """Returns five arrays for the nodes that are not up to date: state, wave, row, `domain_index` and index."""
         selection, job = self.selection, self.rollout.job
         is_shown = ~selection.in_state(*_UP_TO_DATE)
@@ -211,7 +211,9 @@ class _DomainReport(NamedTuple):
         )
         return table[:, is_shown]
 
-    def node(self, index: int, state: str, desired: DesiredStates) -> rollout_pb2.RolloutNode:
+    def describe_node(
+        self, index: int, state: str, desired: DesiredStates
+    ) -> rollout_pb2.RolloutNode:
         """Builds the API message for the node at `index` in the selection."""
         selection, run = self.selection, self.rollout.run
         node = rollout_pb2.RolloutNode(

@@ -20,40 +20,50 @@ class RolloutRoles:
     def __init__(self, state: FederationState, controller: str) -> None:
         self._state, self._controller = state, controller
         #: The domains whose serving controller is disconnected from their master-of-record.
-        self._split: set[str] = set()
+        self._partitioned_domains: set[str] = set()
 
     def update(self, is_disconnected: Callable[[str], bool]) -> bool:
         """Recomputes the roles after a connectivity or authority change, and returns whether they changed.
 
         `is_disconnected` returns whether the controller that serves a given domain is unreachable.
         """
-        tree, before, self._split = self._state.authority, self._split, set()
+        tree, before, self._partitioned_domains = (
+            self._state.authority,
+            self._partitioned_domains,
+            set(),
+        )
         for domain, record in tree.records.items():
             if self._serves(domain) != (record.master_of_record == self._controller):
                 authority_domain = tree.domain_served_by(record.master_of_record)
                 if (
                     peer_domain := authority_domain if self._serves(domain) else domain
                 ) and is_disconnected(peer_domain):
-                    self._split.add(domain)
-        return self._split != before
+                    self._partitioned_domains.add(domain)
+        return self._partitioned_domains != before
 
     def stands_in(self, domain: str) -> bool:
         """Returns whether this controller acts for the domain's master-of-record. Its writes are then unconfirmed."""
-        record = self._state.authority.records.get(domain) if domain in self._split else None
+        record = (
+            self._state.authority.records.get(domain)
+            if domain in self._partitioned_domains
+            else None
+        )
         return bool(record and record.master_of_record != self._controller and self._serves(domain))
 
     def drives(self, domain: str) -> bool:
         """Returns whether this controller is the domain's master-of-record or stands in for it."""
-        is_master_of_record = self._state.authority.is_decided_by(self._controller, domain)
+        is_master_of_record = self._state.authority.is_master_of_record(self._controller, domain)
         return is_master_of_record or self.stands_in(domain)
 
-    def follows(self, domain: str) -> bool:
+    def tracks_steps(self, domain: str) -> bool:
         """Returns whether this controller advances the steps of the domain's nodes, which needs current reports."""
-        return self.drives(domain) and (domain not in self._split or self._serves(domain))
+        return self.drives(domain) and (
+            domain not in self._partitioned_domains or self._serves(domain)
+        )
 
     def can_deliver(self, domain: str) -> bool:
         """Returns whether a new step would reach the domain's nodes, either now or with a scheduled sync."""
-        if domain not in self._split or self._serves(domain):
+        if domain not in self._partitioned_domains or self._serves(domain):
             return True
         tree = self._state.authority
         hops = hops_between(tree, tree.domain_served_by(self._controller) or "", domain)

@@ -37,7 +37,7 @@ class Rollout:
     is_aborted: bool = False
     stop_reason: str = ""
     #: Why the latest change needs approval in this domain, or an empty string.
-    unapproved: str = ""
+    approval_blocker: str = ""
     skips_waves: bool = False
     #: See `RolloutRun.epoch`.
     epoch: str = ""
@@ -46,12 +46,12 @@ class Rollout:
 
     @property
     def is_approved(self) -> bool:
-        """Whether the job or the target revision may proceed. A later edit can still be `unapproved`."""
+        """Whether the job or the target revision may proceed. A later edit can still be `approval_blocker`."""
         if self.history is None:
-            return not self.unapproved
+            return not self.approval_blocker
         return self.history.target is None or self.history.target.is_approved
 
-    def is_counted_in(self, record: RolloutRun) -> bool:
+    def matches_record(self, record: RolloutRun) -> bool:
         """Returns whether a domain's record refers to the same current revision and target."""
         return bool(record.holder) and (record.revision, record.target) == (
             self.revision,
@@ -108,8 +108,10 @@ def why_unapproved_downstream(facts: Facts, run: DomainRun) -> str:
     for domain in domains_requiring_approval(
         facts, get_authority_table(facts).subtree_of(run.domain)[1:]
     ):
-        if (rollout := read_rollout(facts, run._replace(domain=domain))) and rollout.unapproved:
-            return rollout.unapproved
+        if (
+            rollout := read_rollout(facts, run._replace(domain=domain))
+        ) and rollout.approval_blocker:
+            return rollout.approval_blocker
     return ""
 
 
@@ -122,7 +124,7 @@ def _build_policy_rollout(facts: Facts, run: DomainRun, history: PolicyHistory) 
             history.strategy,
             is_staged=False,
             is_stable=True,
-            unapproved=unapproved,
+            approval_blocker=unapproved,
             history=history,
         )
     return Rollout(
@@ -136,7 +138,7 @@ def _build_policy_rollout(facts: Facts, run: DomainRun, history: PolicyHistory) 
         is_paused=current.is_paused,
         is_aborted=current.is_aborted,
         stop_reason=_stop_reason(current.marks),
-        unapproved=unapproved,
+        approval_blocker=unapproved,
         skips_waves=current.skips_waves,
         epoch=f"{current.id}/{(target or current).marks.resumes}",
         history=history,
@@ -154,7 +156,7 @@ def _build_job_rollout(facts: Facts, run: DomainRun, job: jobs.Job) -> Rollout:
         is_paused=job.marks.is_paused,
         is_aborted=job.marks.has_abort,
         stop_reason=_stop_reason(job.marks),
-        unapproved=jobs.why_unapproved(facts, job, run.domain),
+        approval_blocker=jobs.why_unapproved(facts, job, run.domain),
         epoch=f"{job.revision}/{job.marks.resumes}",
         job=job,
     )

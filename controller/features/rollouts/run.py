@@ -57,17 +57,17 @@ class RolloutTreeView:
     """A domain's view of a rollout in the rest of the domain tree."""
 
     #: The run records of the owner domain and the parent domain. Both are None in the owner domain.
-    lead: RolloutRun | None = None
+    owner_record: RolloutRun | None = None
     parent: RolloutRun | None = None
     children: Sequence[RolloutRun] = ()
     #: The children that have not reported on the target, and how many of them are expected to report soon.
-    silent: Sequence[str] = ()
-    awaited: int = 0
+    silent_children: Sequence[str] = ()
+    awaited_count: int = 0
     unreachable: Container[str] = ()
     retired: Container[str] = ()
     #: Whether a domain ID collision hides this domain from a controller that granted its slots. That controller may
     #: free the slots at any time.
-    is_unseen: bool = False
+    is_hidden_by_collision: bool = False
     #: Set only in the owner domain: why some nodes are waiting for user action, and which release's digest has changed.
     blocker: str = ""
     changed_release: str = ""
@@ -128,7 +128,7 @@ def read_tree_view(
         if rollout.is_aborted and record.revision == rollout.revision:
             # A child that has not approved the stable revision rolls back to an earlier one. Accept its report anyway.
             view = read_rollout(state, run._replace(domain=child))
-            if view is not None and view.is_aborted and view.is_counted_in(record):
+            if view is not None and view.is_aborted and view.matches_record(record):
                 record.target = rollout.target
         if child in unreachable:
             mark_unreachable(record, rollout)
@@ -136,7 +136,7 @@ def read_tree_view(
         name
         for name, child_record in children.items()
         if rollout.is_staged
-        and not rollout.is_counted_in(child_record)
+        and not rollout.matches_record(child_record)
         and not is_orphaned(state, name)
     ]
     # A child that has not approved the revision will not report on it.
@@ -145,16 +145,16 @@ def read_tree_view(
     )
     target = rollout.history.target if rollout.history and run.is_owner else None
     return RolloutTreeView(
-        lead=None if run.is_owner else read_run_record(state, run, run.owner),
+        owner_record=None if run.is_owner else read_run_record(state, run, run.owner),
         parent=None
         if run.is_owner
         else read_run_record(state, run, tree.records[run.domain].parent),
         children=[child_record for child_record in children.values() if child_record.holder],
-        silent=silent,
-        awaited=sum(view is not None and view.revision == rollout.revision for view in views),
+        silent_children=silent,
+        awaited_count=sum(view is not None and view.revision == rollout.revision for view in views),
         unreachable=unreachable,
         retired=tree.retired,
-        is_unseen=_is_hidden_by_collision(state, run),
+        is_hidden_by_collision=_is_hidden_by_collision(state, run),
         blocker=_find_blocker(state, rollout) if run.is_owner else "",
         changed_release=why_release_changed(state, target) if target else "",
     )
@@ -168,7 +168,7 @@ def mark_unreachable(record: RolloutRun, rollout: Rollout) -> None:
     record.awaited_domains, record.expects_nodes = 0, False
     if record.candidate.node:
         record.candidate.is_unreachable = True
-    if not rollout.is_counted_in(record):
+    if not rollout.matches_record(record):
         record.needed = 0
 
 
@@ -196,7 +196,9 @@ def next_run(
         stop = stop or AutomaticStop(holder, _HOLDER_REPLACED)
     # After a budget reduction, descendants return their slots and then receive fewer.
     may_spend = not (
-        stop or tree_view.is_unseen or (tree_view.lead is not None and tree_view.lead.uncovered)
+        stop
+        or tree_view.is_hidden_by_collision
+        or (tree_view.owner_record is not None and tree_view.owner_record.uncovered)
     )
     slots = _update_slot_accounts(
         previous,
@@ -205,9 +207,9 @@ def next_run(
         tree_view,
         local_nodes if may_spend else local_nodes._replace(demand=0),
     )
-    owner_record = tree_view.lead if rollout.is_staged else None
+    owner_record = tree_view.owner_record if rollout.is_staged else None
     is_finished = _is_idle(run) and (owner_record is None or _is_idle(owner_record))
-    if is_finished and rollout.is_counted_in(previous) and _is_idle(previous):
+    if is_finished and rollout.matches_record(previous) and _is_idle(previous):
         # Freeze the counts of a finished rollout, so that nodes joining or leaving later cause no writes.
         del run.waves[:]
         run.waves.extend(previous.waves)
@@ -230,14 +232,20 @@ def _aggregate_counts(
     run: RolloutRun, rollout: Rollout, tree_view: RolloutTreeView, local_nodes: LocalNodeSummary
 ) -> None:
     """Fills `run` with the combined counts of the domain's own nodes and its children."""
-    reports = list(filter(rollout.is_counted_in, tree_view.children))
+    reports = list(filter(rollout.matches_record, tree_view.children))
     run.waves.extend(sum_by_wave([local_nodes.waves, *(report.waves for report in reports)]))
-    run.silent_domains = len(tree_view.silent) + sum(report.silent_domains for report in reports)
-    run.awaited_domains = tree_view.awaited + sum(report.awaited_domains for report in reports)
+    run.silent_domains = len(tree_view.silent_children) + sum(
+        report.silent_domains for report in reports
+    )
+    run.awaited_domains = tree_view.awaited_count + sum(
+        report.awaited_domains for report in reports
+    )
     run.has_changes = local_nodes.has_changes or any(report.has_changes for report in reports)
     run.expects_nodes = local_nodes.expects_nodes or any(report.expects_nodes for report in reports)
     run.is_stable = (
-        rollout.is_stable and not tree_view.silent and all(report.is_stable for report in reports)
+        rollout.is_stable
+        and not tree_view.silent_children
+        and all(report.is_stable for report in reports)
     )
     reports_within_limits = (
         report
@@ -275,7 +283,7 @@ def _stop_for_failures(
     previous: RolloutRun, run: RolloutRun, rollout: Rollout, local_nodes: LocalNodeSummary
 ) -> AutomaticStop | None:
     """Applies `on_failure` if a new failure exceeds a limit. Known failures do not stop a resumed rollout again."""
-    known = previous if rollout.is_counted_in(previous) else RolloutRun()
+    known = previous if rollout.matches_record(previous) else RolloutRun()
     is_new = run.failures > known.failures or (
         run.failures == known.failures and run.failures_checksum != known.failures_checksum
     )
@@ -302,7 +310,7 @@ def _update_slot_accounts(
         # A new holder starts without slots, because it may not know which ones are in use.
         run.upstream.MergeFrom(previous.upstream)
         run.downstream.MergeFrom(previous.downstream)
-    run.epoch = rollout.epoch if tree_view.lead is None else tree_view.lead.epoch
+    run.epoch = rollout.epoch if tree_view.owner_record is None else tree_view.owner_record.epoch
     if run.epoch != previous.epoch:
         write_off(run, parent, children)
     free_written_off(run, parent, children, tree_view.retired)
@@ -340,7 +348,7 @@ def _update_owner_fields(
 ) -> bool:
     """Updates the fields that only the owner domain maintains, and returns whether the target has become stable."""
     run.released_waves = 1
-    if rollout.is_counted_in(previous):
+    if rollout.matches_record(previous):
         run.released_waves = min(max(1, previous.released_waves), len(run.waves))
         run.changes_nothing = previous.changes_nothing
         run.canaries.extend(previous.canaries)
@@ -360,13 +368,13 @@ def _is_hidden_by_collision(state: FederationState, run: DomainRun) -> bool:
     """Returns whether a domain ID collision hides the run's domain from a controller that grants its slots."""
     tree = state.authority
     return any(
-        tree.is_decided_by(controller, parent)
+        tree.is_master_of_record(controller, parent)
         for parent, domain in pairwise(tree.path_of(run.domain) or ())
         for link in domains_with_collision(state, f"domains/{domain}")
         if tree.is_within(parent, link) and not tree.is_within(run.owner, domain)
         # Upstream of this link, the ID refers to the other domain, which won the collision.
-        if state.controller not in tree.controllers_above(link)[1:]
-        for controller in tree.controllers_above(link)[1:]
+        if state.controller not in tree.controllers_on_path(link)[1:]
+        for controller in tree.controllers_on_path(link)[1:]
     )
 
 

@@ -40,18 +40,18 @@ def start_policy_steps(
     domain, principal = rollout.run.domain, f"controller:{controller}"
     assignments = Assignments(proposal, domain)
     for start in starts[:STEPS_PER_COMMIT]:
-        if proposal.full or not _is_eligible(proposal, domain, start):
+        if proposal.is_full or not _is_eligible(proposal, domain, start):
             continue
-        node = assignments.of(f"nodes/{start.node}")
+        node = assignments.read_node(f"nodes/{start.node}")
         last_step = find_step(node.record, rollout.run.name)
-        if start.kind.is_broken and not (last_step and last_step.state in BROKEN):
+        if start.node_class.is_broken and not (last_step and last_step.state in BROKEN):
             continue  # The node has recovered, so it may have to wait for its wave.
         if start.needs_slot:
             _pin_hidden_revisions(node, rollout.run.name, proposal.wall_ms)
         result = start_step(
             node,
             rollout.run.name,
-            start.kind.revision,
+            start.node_class.revision,
             wave=start.wave,
             is_wave_by_id=_is_wave_by_id(rollout, start),
             has_free_slot=start.needs_slot,
@@ -80,9 +80,9 @@ def start_job_steps(
     command_id = derive_command_id(principal, f"{domain} {job.name} {now_ms} {starts[0].node}")
     assignments, nodes = Assignments(proposal, domain), []
     for start in starts:
-        if proposal.full or not _is_eligible(proposal, domain, start):
+        if proposal.is_full or not _is_eligible(proposal, domain, start):
             continue
-        node = assignments.of(f"nodes/{start.node}")
+        node = assignments.read_node(f"nodes/{start.node}")
         result = start_job_step(
             node,
             job.name,
@@ -144,7 +144,7 @@ def _is_wave_by_id(rollout: Rollout, start: StepStart) -> bool:
 
 def _is_eligible(facts: Facts, domain: str, start: StepStart) -> bool:
     """Returns whether a node is still in the domain, and whether its lifecycle stage allows the step."""
-    subject, node_class = f"nodes/{start.node}", start.kind
+    subject, node_class = f"nodes/{start.node}", start.node_class
     node = find_node(facts, subject)
     if node is None or node.home.domain != domain:
         return False

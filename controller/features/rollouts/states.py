@@ -52,8 +52,10 @@ RULES: Final = (
     RolloutStateRule(
         ROLLOUT_STATE_WAITING,
         "the latest change is awaiting approval (unless it is an aborted job)",
-        lambda now: now.rollout.unapproved and not (now.rollout.job and now.rollout.is_aborted),
-        lambda now: now.rollout.unapproved,
+        lambda now: (
+            now.rollout.approval_blocker and not (now.rollout.job and now.rollout.is_aborted)
+        ),
+        lambda now: now.rollout.approval_blocker,
     ),
     RolloutStateRule(
         ROLLOUT_STATE_ABORTED,

@@ -74,7 +74,7 @@ def build_rollout_status(
 def _build_owner_status(facts: Facts, rollout: Rollout) -> rollout_pb2.Rollout:
     run, status = rollout.run, _build_base_status(rollout)
     owner_record = read_run_record(facts, run, run.owner)
-    approval_blocker = rollout.unapproved or why_unapproved_downstream(facts, run)
+    approval_blocker = rollout.approval_blocker or why_unapproved_downstream(facts, run)
     status.state, status.reason = _current_state(rollout, owner_record, approval_blocker)
     status.awaits_approval, status.complete = (
         bool(approval_blocker),
@@ -82,11 +82,11 @@ def _build_owner_status(facts: Facts, rollout: Rollout) -> rollout_pb2.Rollout:
     )
     if status.HasField("strategy"):
         status.budget, status.used = disruption_budget(rollout.strategy), owner_record.used
-    if rollout.is_staged and rollout.is_counted_in(owner_record):
+    if rollout.is_staged and rollout.matches_record(owner_record):
         status.waves.extend(owner_record.waves)
         status.released_waves = owner_record.released_waves
         status.complete = is_complete(owner_record) and not (approval_blocker or rollout.is_aborted)
-    if rollout.is_counted_in(owner_record) and owner_record.state == status.state:
+    if rollout.matches_record(owner_record) and owner_record.state == status.state:
         status.state_time.CopyFrom(owner_record.state_time)
     return status
 
@@ -95,7 +95,7 @@ def _current_state(
     rollout: Rollout, owner_record: RolloutRun, approval_blocker: str
 ) -> tuple[rollout_pb2.RolloutState, str]:
     """Returns a rollout's state and reason. The owner's record can lag behind user actions, and is ignored if stale."""
-    is_record_current = rollout.is_counted_in(owner_record)
+    is_record_current = rollout.matches_record(owner_record)
     if is_record_current and owner_record.state == rollout_pb2.ROLLOUT_STATE_EXPIRED:
         return owner_record.state, owner_record.reason
     state, reason = derive_state(
@@ -126,25 +126,27 @@ def _build_share_status(facts: Facts, rollout: Rollout, record: RolloutRun) -> r
     share.name = f"domains/{run.domain}/{run.subject.partition('/')[0]}/{run.owner}.{run.id}"
     share.share_domain, share.awaits_approval, share.approver = (
         run.domain,
-        bool(rollout.unapproved),
+        bool(rollout.approval_blocker),
         "",
     )
     share.strategy.CopyFrom(
         rollout_pb2.RolloutStrategy(waves=[{"name": wave.name} for wave in rollout.strategy.waves])
     )
     owner_record = read_run_record(facts, run, run.owner)
-    share.state, _ = _current_state(rollout, owner_record, rollout.unapproved)
-    if rollout.is_counted_in(owner_record):
+    share.state, _ = _current_state(rollout, owner_record, rollout.approval_blocker)
+    if rollout.matches_record(owner_record):
         share.released_waves = owner_record.released_waves
         share.complete = share.state == rollout_pb2.ROLLOUT_STATE_COMPLETED
         if owner_record.state == share.state:
             share.state_time.CopyFrom(owner_record.state_time)
-    if not rollout.is_counted_in(record):
+    if not rollout.matches_record(record):
         share.reason = f"{run.domain} has not reported on this revision yet"
         return share
     share.waves.extend(record.waves)
     share.used = record.used
-    share.reason = rollout.unapproved or why_unsafe(rollout.strategy, record.waves, is_whole=False)
+    share.reason = rollout.approval_blocker or why_unsafe(
+        rollout.strategy, record.waves, is_whole=False
+    )
     return share
 
 

@@ -96,18 +96,18 @@ class Waves:
         self._filters = [rollout_filter(wave.node_filter, owner) for wave in strategy.waves]
         self._hashed_rows = self._percentiles = np.empty(0, np.int64)
 
-    def of(self, snapshot: Snapshot, rows: Rows, *, uses_filters: bool = True) -> Rows:
+    def assign(self, snapshot: Snapshot, rows: Rows, *, uses_filters: bool = True) -> Rows:
         """Returns each node's wave index. If `uses_filters` is false, waves that have a filter are skipped."""
         waves = np.full(len(rows), len(self._waves))
         for index, wave in reversed(list(enumerate(self._waves))):
             if uses_filters or not wave.node_filter:
                 in_wave = self._filters[index](snapshot, rows)
                 if wave.percent:
-                    in_wave = in_wave & (self._percentiles_of(snapshot, rows) < wave.percent)
+                    in_wave = in_wave & (self._compute_percentiles(snapshot, rows) < wave.percent)
                 waves[in_wave] = index
         return waves
 
-    def _percentiles_of(self, snapshot: Snapshot, rows: Rows) -> Rows:
+    def _compute_percentiles(self, snapshot: Snapshot, rows: Rows) -> Rows:
         """Hashes each node ID to a number from 0 to 99, which is the same for every revision and on every
         controller.
         """

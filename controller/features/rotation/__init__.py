@@ -20,7 +20,7 @@ def install(host: Host) -> None:
     host.run_on_leader(CompromisePropagator(replica))
     if authenticator is None:
         return
-    authenticator.checks.append(users.note)
+    authenticator.checks.append(users.record_client)
     host.run_on_leader(users, needs_signing_key=False)
     host.run_always(TrustFollower(replica, authenticator))
     search = StragglerSearch(replica, authenticator, host.issuer, host.node_links.links, users)

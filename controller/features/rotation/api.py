@@ -92,7 +92,7 @@ class RotationService(ServicePart):
         super().__init__(replica)
         self._forwarder = forwarder
         self._authenticator = authenticator
-        self._people = users
+        self._users = users
 
     async def start_rotation(
         self, request: rotation_pb2.StartRotationRequest, caller: Caller
@@ -113,7 +113,7 @@ class RotationService(ServicePart):
             )
             return ca_record, ""
 
-        reply: rotation_pb2.StartRotationResponse = await self._change(request, caller, start)
+        reply: rotation_pb2.StartRotationResponse = await self._apply_change(request, caller, start)
         return reply
 
     async def sign_rotation(
@@ -126,9 +126,9 @@ class RotationService(ServicePart):
         def sign(facts: Facts, trust: DomainTrust, _: int) -> tuple[CertificateAuthority, str]:
             with _raise_as_invalid_field("certificate"):
                 certificate = parse_der(request.certificate)
-                known_cas = self._credentials().authorities
+                known_cas = self._credentials().ca_chain
                 chain = (certificate, *resolve_issuer_chain(facts, certificate, known_cas))
-                self._check_authority(trust, chain, self._credentials().roots, "certificate")
+                self._check_ca_chain(trust, chain, self._credentials().roots, "certificate")
                 csr = read_pending_csr(facts, trust)
                 if csr and verify_csr(csr) != certificate.public_key():
                     raise InvalidField(
@@ -139,7 +139,7 @@ class RotationService(ServicePart):
                 raise InvalidField("certificate", "is signed by a withdrawn CA")
             return phases.add_signed_ca(trust, certificate), ""
 
-        reply: rotation_pb2.SignRotationResponse = await self._change(request, caller, sign)
+        reply: rotation_pb2.SignRotationResponse = await self._apply_change(request, caller, sign)
         return reply
 
     async def advance_rotation(
@@ -159,7 +159,7 @@ class RotationService(ServicePart):
         ) -> tuple[CertificateAuthority, str]:
             if step is RotationStep.ROLL_BACK or not phases.is_step_allowed(trust, step):
                 return phases.apply_step(trust, step, now_ms), ""
-            stragglers = self._status(facts, trust).stragglers
+            stragglers = self._build_status(facts, trust).stragglers
             blocker_count = (
                 stragglers.blocking_count + (not request.skip_offline) * stragglers.offline_count
             )
@@ -174,7 +174,9 @@ class RotationService(ServicePart):
                 )
             return phases.apply_step(trust, step, now_ms), names
 
-        reply: rotation_pb2.AdvanceRotationResponse = await self._change(request, caller, advance)
+        reply: rotation_pb2.AdvanceRotationResponse = await self._apply_change(
+            request, caller, advance
+        )
         return reply
 
     async def get_rotation(
@@ -184,14 +186,14 @@ class RotationService(ServicePart):
 
         Raises `DomainOutOfScope` for a domain outside this controller's subtree, whose progress it cannot fully see.
         """
-        domain = self._known(request.domain or self._own_domain)
+        domain = self._require_domain(request.domain or self._own_domain)
         if not self._state.authority.is_within(domain, self._own_domain):
             raise DomainOutOfScope(
                 f"domain {domain} is not {self._own_domain} or one of its subdomains; send the "
                 "request to its controller or a controller upstream of it",
                 domain=domain,
             )
-        status = self._status(self._state, self._trust(self._state, domain))
+        status = self._build_status(self._state, self._read_trust(self._state, domain))
         return rotation_pb2.GetRotationResponse(rotation=status)
 
     async def get_trust_bundle(
@@ -202,16 +204,16 @@ class RotationService(ServicePart):
         """
         self._replica.require_leader()
         if isinstance(client := current_identity(), ClientIdentity) and request.HasField("held"):
-            self._people.note(client, request.held)
+            self._users.record_client(client, request.held)
         bundle = self._authenticator.trust_bundle() if self._authenticator else None
         return rotation_pb2.GetTrustBundleResponse(bundle=bundle)
 
-    async def _change(self, request: Any, caller: Caller, change: CaRecordChange) -> Any:
+    async def _apply_change(self, request: Any, caller: Caller, change: CaRecordChange) -> Any:
         """Applies `change` to a domain's CA record, forwarding the request to the parent's controller if necessary.
 
         Propagates errors from `rpc.writes.write`.
         """
-        table, domain = self._state.authority, self._known(request.domain)
+        table, domain = self._state.authority, self._require_domain(request.domain)
         parent = table.records[domain].parent
         if not parent:
             self._replica.authorizer.require(
@@ -234,7 +236,7 @@ class RotationService(ServicePart):
         def decide(context: WriteContext) -> None:
             proposal = context.proposal
             ca_record, skipped_stragglers = change(
-                proposal, self._trust(proposal, domain), proposal.wall_ms
+                proposal, self._read_trust(proposal, domain), proposal.wall_ms
             )
             if isinstance(client, ClientIdentity) and not getattr(request, "force", False):
                 _check_caller_keeps_access(client, ca_record)
@@ -244,7 +246,7 @@ class RotationService(ServicePart):
             write_audit(proposal, record, domain=parent or domain)
 
         def fill_reply(facts: Facts, reply: Any) -> None:
-            reply.rotation.CopyFrom(self._status(facts, self._trust(facts, domain)))
+            reply.rotation.CopyFrom(self._build_status(facts, self._read_trust(facts, domain)))
 
         resource = f"domains/{domain}"
         return await write(
@@ -258,7 +260,7 @@ class RotationService(ServicePart):
             needs_authority=False,
         )
 
-    def _known(self, domain: str) -> str:
+    def _require_domain(self, domain: str) -> str:
         retirement = find_retirement(self._state, check_id(domain, "domain"))
         if retirement is not None and retirement.successor:
             raise NotFound(
@@ -275,18 +277,20 @@ class RotationService(ServicePart):
             raise WrongState("this controller runs without TLS, so it has no CA to rotate")
         return self._authenticator.credentials.current
 
-    def _trust(self, facts: Facts, domain: str) -> DomainTrust:
+    def _read_trust(self, facts: Facts, domain: str) -> DomainTrust:
         """Returns a domain's CA record. A missing record for the local domain is derived from the certificate chain."""
         trust = read_domain_trust(facts, domain)
         if trust is None and domain == self._own_domain:
-            certificates = [to_der(ca) for ca in self._credentials().authorities[:-1][:1]]
-            trust = DomainTrust.of(CertificateAuthority(domain=domain, certificates=certificates))
+            certificates = [to_der(ca) for ca in self._credentials().ca_chain[:-1][:1]]
+            trust = DomainTrust.parse(
+                CertificateAuthority(domain=domain, certificates=certificates)
+            )
         if trust is None or not trust.certificates:
             raise WrongState(f"no CA found for domain {domain}", domain=domain)
         return trust
 
-    def _status(self, facts: Facts, trust: DomainTrust) -> rotation_pb2.Rotation:
-        reachable = current_freshness(self._replica).reachable
+    def _build_status(self, facts: Facts, trust: DomainTrust) -> rotation_pb2.Rotation:
+        reachable = current_freshness(self._replica).is_reachable
         status = build_rotation_status(
             facts, trust, lambda domain: domain == self._own_domain or reachable(domain) is True
         )
@@ -317,11 +321,11 @@ class RotationService(ServicePart):
                 raise InvalidField(
                     "new_root", "reuses a current or former root key; generate a new key"
                 )
-            self._check_authority(trust, (ca, root), (root,), "new_root")
+            self._check_ca_chain(trust, (ca, root), (root,), "new_root")
         if ca.public_key() != trust.certificates[0].public_key():
             raise InvalidField("new_root", "must include a certificate for the active CA key")
 
-    def _check_authority(
+    def _check_ca_chain(
         self,
         trust: DomainTrust,
         chain: tuple[x509.Certificate, ...],
@@ -339,7 +343,7 @@ class RotationService(ServicePart):
 
 
 def _check_caller_keeps_access(client: ClientIdentity, ca_record: CertificateAuthority) -> None:
-    if client.issuer_key in DomainTrust.of(ca_record).withdrawn:
+    if client.issuer_key in DomainTrust.parse(ca_record).withdrawn:
         raise CallerLockedOut(
             f"this step would invalidate your own certificate ({client.principal}); obtain a new "
             "certificate first",

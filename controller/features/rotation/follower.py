@@ -33,12 +33,14 @@ class TrustFollower:
 
     async def run(self) -> None:
         """Updates the key store whenever the CA records or this replica's certificate change, until cancelled."""
-        await self._replica.replayed()  # The CA records are outdated until replay has finished.
+        await (
+            self._replica.wait_until_replayed()
+        )  # The CA records are outdated until replay has finished.
         while True:
             self._changed.clear()
             try:
                 current = self._credentials.current
-                if (desired := self._wanted(current)) != current:
+                if (desired := self._desired_credentials(current)) != current:
                     await asyncio.to_thread(self._write, current, desired)
             except (OSError, TrustError) as error:
                 _log.error("failed to store root and CA certificates", extra={"error": str(error)})
@@ -46,12 +48,12 @@ class TrustFollower:
             else:
                 await self._changed.wait()
 
-    def _wanted(self, current: Credentials) -> Credentials:
+    def _desired_credentials(self, current: Credentials) -> Credentials:
         state, domain = self._replica.state, self._replica.config.controller.domain
         if not has_rotated(state, domain):
             return current
         root = read_root_trust(state, domain)
-        chain = resolve_issuer_chain(state, current.leaf, current.authorities)
+        chain = resolve_issuer_chain(state, current.leaf, current.ca_chain)
         return rechain_credentials(current, root.roots if root else current.roots, chain[:-1])
 
     def _write(self, current: Credentials, desired: Credentials) -> None:

@@ -39,14 +39,16 @@ class UserTracker:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._domain = replica.config.controller.domain
-        self._people: dict[str, KnownUser] = {}
+        self._users: dict[str, KnownUser] = {}
         #: The certificate fingerprint that each user last presented, which lets most RPCs skip the update.
         self._last_seen: dict[str, str] = {}
         self._changed = asyncio.Event()
         #: Whether the persisted record has been loaded and is being maintained.
-        self.is_complete = False
+        self.is_loaded = False
 
-    def note(self, client: ClientIdentity, installed_trust: InstalledTrust | None = None) -> None:
+    def record_client(
+        self, client: ClientIdentity, installed_trust: InstalledTrust | None = None
+    ) -> None:
         """Records a user's certificate and, if the client reported them, its installed roots and CAs."""
         if client.identity.kind is not Kind.USER or client.domain != self._domain:
             return
@@ -58,13 +60,13 @@ class UserTracker:
         user.expire_time.FromDatetime(client.not_after)
         if installed_trust is not None:
             user.held.CopyFrom(truncate_installed_trust(installed_trust))
-        self._keep(name, user)
+        self._store_if_newer(name, user)
         self._last_seen[name] = client.fingerprint
 
-    def valid(self) -> Iterator[tuple[str, KnownUser]]:
+    def active_users(self) -> Iterator[tuple[str, KnownUser]]:
         """Yields the users whose certificates are neither expired nor revoked."""
         now_ms, revocations = wall_clock_ms(), self._replica.revocations
-        for name, user in sorted(self._people.items()):
+        for name, user in sorted(self._users.items()):
             if user.expire_time.ToMilliseconds() > now_ms and not revocations.find(
                 (), self._domain, name, user.issue_time.seconds, ()
             ):
@@ -77,26 +79,26 @@ class UserTracker:
             for name, user in KnownUsers.FromString(
                 await log.get_record(RECORD_NAME)
             ).users.items():
-                recent_entry = self._people.pop(name, None)
-                self._people[name] = user
+                recent_entry = self._users.pop(name, None)
+                self._users[name] = user
                 if recent_entry is not None:
-                    self._keep(name, recent_entry)
-        self.is_complete = True
+                    self._store_if_newer(name, recent_entry)
+        self.is_loaded = True
         try:
             while True:
                 await self._changed.wait()
                 self._changed.clear()
-                record = KnownUsers(users=dict(self.valid())).SerializeToString()
+                record = KnownUsers(users=dict(self.active_users())).SerializeToString()
                 try:
                     await log.put_record(Leadership(journal.fencing_token), RECORD_NAME, record)
                 except LogError:
                     self._changed.set()  # Retry. Log store failures are reported elsewhere.
                 await asyncio.sleep(WRITE_INTERVAL_S)
         finally:
-            self.is_complete = False
+            self.is_loaded = False
 
-    def _keep(self, name: str, user: KnownUser) -> None:
-        existing = self._people.get(name)
+    def _store_if_newer(self, name: str, user: KnownUser) -> None:
+        existing = self._users.get(name)
         if existing is not None:
             if existing.issue_time.seconds > user.issue_time.seconds:
                 return
@@ -106,12 +108,12 @@ class UserTracker:
             )
             if is_same and not user.HasField("held"):
                 return
-        elif len(self._people) >= MAX_USERS:
+        elif len(self._users) >= MAX_USERS:
             first_to_expire = min(
-                self._people, key=lambda principal: self._people[principal].expire_time.seconds
+                self._users, key=lambda principal: self._users[principal].expire_time.seconds
             )
-            del self._people[first_to_expire]
+            del self._users[first_to_expire]
             self._last_seen.pop(first_to_expire, None)
         if user != existing:
-            self._people[name] = user
+            self._users[name] = user
             self._changed.set()

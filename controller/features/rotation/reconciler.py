@@ -80,29 +80,31 @@ class RotationReconciler(Reconciler[str]):
         self._domain = replica.config.controller.domain
         self._next_search_s = 0.0
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues the tasks for the local domain and all child domains."""
         self._next_search_s = 0.0
         self.queue.add_all(
             [OWN_KEYS, OWN_CA, *self.state.authority.children_of(self._domain), REPORT]
         )
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all tasks when a CA, the domain tree or recovery mode changes, and a child when it reports
         progress.
         """
-        if applied.authority_changed or applied.of(CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK):
-            self.begin()
+        if applied.authority_changed or applied.keys_for(CERTIFICATE_AUTHORITY, LOG_ROLLED_BACK):
+            self.enqueue_initial()
         children = self.state.authority.children_of
         self.queue.add_all(
-            key.domain for key in applied.of(TRUST_REPORT) if key.domain in children(self._domain)
+            key.domain
+            for key in applied.keys_for(TRUST_REPORT)
+            if key.domain in children(self._domain)
         )
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         problems = self._issuer.key_problems if self._issuer is not None else {}
         try:
-            outcome = await (self._place_keys() if key == OWN_KEYS else self._rotate(key))
+            outcome = await (self._move_keys_to_token() if key == OWN_KEYS else self._rotate(key))
         except KeyUnavailable as error:
             effect = (
                 "ca.key has not been fully applied"
@@ -130,13 +132,13 @@ class RotationReconciler(Reconciler[str]):
         if self._issuer is None:
             return None
         if key == OWN_CA:
-            await self._hold_authority(self._issuer)
+            await self._reconcile_own_ca(self._issuer)
             return None
         return await self._sign_child(self._issuer, key)
 
     # The local CA.
 
-    async def _place_keys(self) -> ReconcileResult:
+    async def _move_keys_to_token(self) -> ReconcileResult:
         """Moves all CA keys into the PKCS#11 token given by `ca.key`.
 
         This runs in the rotation reconciler so that a rotation cannot change the keys concurrently.
@@ -144,12 +146,12 @@ class RotationReconciler(Reconciler[str]):
         section = self.replica.config.ca
         if self._issuer is None or section is None or (uri := self._issuer.key_uri) is None:
             return None
-        current_ca, changes = self._issuer.authority(), {}
+        current_ca, changes = self._issuer.current_ca(), {}
         if not is_in_token(current_ca.key, uri):
             token_key = await asyncio.to_thread(move_to_token, current_ca.key, uri)
             current_ca = IssuingCa(token_key, current_ca.certificates)
             changes[CA_ENTRY] = ca_to_pem(current_ca)
-        for name, key in self._spares().items():
+        for name, key in self._load_spare_keys().items():
             if is_in_token(key, uri):
                 continue
             if key.public_key() == current_ca.key.public_key():
@@ -167,12 +169,12 @@ class RotationReconciler(Reconciler[str]):
             )
         return None
 
-    async def _hold_authority(self, issuer: Issuer) -> None:
+    async def _reconcile_own_ca(self, issuer: Issuer) -> None:
         """Generates the next CA key, activates the CA for the current phase, and deletes withdrawn keys."""
-        trust, spare_keys = read_domain_trust(self.state, self._domain), self._spares()
+        trust, spare_keys = read_domain_trust(self.state, self._domain), self._load_spare_keys()
         if trust is None:
             return
-        current_ca = issuer.authority()
+        current_ca = issuer.current_ca()
         changes: dict[str, bytes | None] = {}
         published_keys = set(map(certificate_key_hash, trust.certificates))
         needs_new_key = (
@@ -186,7 +188,7 @@ class RotationReconciler(Reconciler[str]):
             changes[SPARE_KEY_PREFIX + trust.rotation.id] = to_pem(
                 await _generate_next_key(issuer, trust)
             )
-        desired_ca = self._wanted(trust, current_ca)
+        desired_ca = self._desired_ca(trust, current_ca)
         if desired_ca is not None and desired_ca.certificates != current_ca.certificates:
             changes[CA_ENTRY] = ca_to_pem(desired_ca)
             previous_key_hash = certificate_key_hash(current_ca.certificate)
@@ -197,14 +199,14 @@ class RotationReconciler(Reconciler[str]):
                 changes[SPARE_KEY_PREFIX + previous_key_hash.hex()] = to_pem(current_ca.key)
         if changes:
             await self.replica.keys.share(self.replica.journal(), changes)
-            self.begin()
+            self.enqueue_initial()
 
-    def _wanted(self, trust: DomainTrust, current_ca: IssuingCa) -> IssuingCa | None:
+    def _desired_ca(self, trust: DomainTrust, current_ca: IssuingCa) -> IssuingCa | None:
         """Returns the first published CA whose key is available, or None if there is none or its chain is
         incomplete.
         """
         for certificate in trust.certificates:
-            if (key := self._key_of(certificate, current_ca)) is not None:
+            if (key := self._find_private_key(certificate, current_ca)) is not None:
                 chain = (
                     certificate,
                     *resolve_issuer_chain(self.state, certificate, current_ca.certificates),
@@ -212,11 +214,13 @@ class RotationReconciler(Reconciler[str]):
                 return IssuingCa(key, chain) if certificate_identity(chain[-1]).is_root else None
         return None
 
-    def _key_of(self, certificate: x509.Certificate, current_ca: IssuingCa) -> TlsKey | None:
-        keys = (current_ca.key, *self._spares().values())
+    def _find_private_key(
+        self, certificate: x509.Certificate, current_ca: IssuingCa
+    ) -> TlsKey | None:
+        keys = (current_ca.key, *self._load_spare_keys().values())
         return next((key for key in keys if key.public_key() == certificate.public_key()), None)
 
-    def _spares(self) -> dict[str, TlsKey]:
+    def _load_spare_keys(self) -> dict[str, TlsKey]:
         entries = self.replica.keys.store.shared.entries
         return {
             name: read_ca_key(pem)
@@ -232,7 +236,7 @@ class RotationReconciler(Reconciler[str]):
             read_domain_trust(self.state, domain),
             read_domain_trust(self.state, self._domain),
         )
-        ca = issuer.authority()
+        ca = issuer.current_ca()
         if trust is None or not trust.certificates or self.replica.is_recovering:
             return None
         if own_trust is not None and own_trust.is_withdrawn(ca.certificate):
@@ -248,7 +252,8 @@ class RotationReconciler(Reconciler[str]):
             ca_record.certificates[:] = [
                 to_der(
                     cert
-                    if find_issuer(cert, [ca.certificate]) or self._is_refused(trust, cert)
+                    if find_issuer(cert, [ca.certificate])
+                    or self._is_revoked_or_withdrawn(trust, cert)
                     else await issuer.sign(
                         ca.issue_successor, cert.public_key(), cert, issuer.now()
                     )
@@ -261,7 +266,7 @@ class RotationReconciler(Reconciler[str]):
             else partial(self._publish, expected=trust, ca_record=ca_record)
         )
 
-    def _is_refused(self, trust: DomainTrust, certificate: x509.Certificate) -> bool:
+    def _is_revoked_or_withdrawn(self, trust: DomainTrust, certificate: x509.Certificate) -> bool:
         reference = CertificateRef(
             self._domain, fingerprint(certificate), f"{certificate.serial_number:x}"
         )
@@ -284,7 +289,7 @@ class RotationReconciler(Reconciler[str]):
         start_s = time.monotonic()
         if start_s < self._next_search_s:
             return self._next_search_s - start_s
-        if not self._search.people.is_complete:
+        if not self._search.users.is_loaded:
             return SEARCH_INTERVAL_S
         key = report_key(self._domain)
         trust_records = [
@@ -300,27 +305,29 @@ class RotationReconciler(Reconciler[str]):
                 continue
             is_own = trust.fact.domain == self._domain
             stragglers = await self._search.find(
-                trust, is_key_missing=is_own and self._lacks_key(trust)
+                trust, is_key_missing=is_own and self._is_key_missing(trust)
             )
             progress.stragglers.CopyFrom(stragglers)
             if is_own and trust.awaits_signature:
-                progress.request = read_pending_csr(self.state, trust) or await self._request(trust)
+                progress.request = read_pending_csr(self.state, trust) or await self._create_csr(
+                    trust
+                )
         pause_s = max(SEARCH_INTERVAL_S, SEARCH_PAUSE_FACTOR * (time.monotonic() - start_s))
         self._next_search_s = time.monotonic() + pause_s
         if report != previous_report:
             return partial(self._write_report, report=report)
         return pause_s if any(trust.is_rotating for trust in trust_records) else None
 
-    async def _request(self, trust: DomainTrust) -> bytes:
-        key = self._spares().get(SPARE_KEY_PREFIX + trust.rotation.id)
+    async def _create_csr(self, trust: DomainTrust) -> bytes:
+        key = self._load_spare_keys().get(SPARE_KEY_PREFIX + trust.rotation.id)
         return b"" if key is None else await asyncio.to_thread(new_csr, key)
 
-    def _lacks_key(self, trust: DomainTrust) -> bool:
+    def _is_key_missing(self, trust: DomainTrust) -> bool:
         if self._issuer is None or not trust.rotation.signed:
             return False
         is_preparing = phases.RotationPhase(trust.rotation.phase) is phases.RotationPhase.PREPARING
         certificate = trust.certificates[-1 if is_preparing else 0]
-        return self._key_of(certificate, self._issuer.authority()) is None
+        return self._find_private_key(certificate, self._issuer.current_ca()) is None
 
     def _write_report(self, proposal: Proposal, report: TrustReport) -> None:
         proposal.write(*report_key(self._domain), report, principal=self.principal)
@@ -331,7 +338,7 @@ async def _generate_next_key(issuer: Issuer, trust: DomainTrust) -> TlsKey:
 
     Raises `KeyUnavailable` if the token fails.
     """
-    current_key = issuer.authority().key
+    current_key = issuer.current_ca().key
     uri = issuer.key_uri or (current_key.uri if isinstance(current_key, Pkcs11Key) else None)
     if uri is None:
         return new_tls_key()

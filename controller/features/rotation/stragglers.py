@@ -50,7 +50,7 @@ class PhaseRequirements:
         return self.trust.rotation.phase == rotation_pb2.ROTATION_PHASE_PREPARING
 
     @cached_property
-    def is_theft(self) -> bool:
+    def is_compromised(self) -> bool:
         """Whether the old key was compromised."""
         return self.trust.rotation.HasField("compromise_time")
 
@@ -63,32 +63,32 @@ class PhaseRequirements:
             (*map(certificate_key_hash, outgoing_certificates(self.trust)), *self.trust.withdrawn)
         )
 
-    def is_refused(self, issuer_key: bytes) -> bool:
+    def is_locked_out(self, issuer_key: bytes) -> bool:
         """Returns whether certificates from `issuer_key` are already rejected, so the rotation need not wait
         for them.
         """
-        return self.is_theft or issuer_key in self.trust.withdrawn
+        return self.is_compromised or issuer_key in self.trust.withdrawn
 
-    def stolen_ms(self, issuer_key: bytes) -> int | None:
+    def compromise_time_ms(self, issuer_key: bytes) -> int | None:
         """Returns the compromise time before which an agent key must have been pinned, or None if there is none."""
         withdrawn = self.trust.withdrawn
         if issuer_key in withdrawn:
-            return withdrawn[issuer_key].first_theft_ms(withdrawn.values())
-        return self.trust.rotation.compromise_time.ToMilliseconds() if self.is_theft else None
+            return withdrawn[issuer_key].earliest_compromise_ms(withdrawn.values())
+        return self.trust.rotation.compromise_time.ToMilliseconds() if self.is_compromised else None
 
     @cached_property
-    def authority(self) -> bytes:
+    def active_ca_id(self) -> bytes:
         """The certificate ID of the domain's active CA."""
         return certificate_id(self.trust.certificates[0])
 
     @cached_property
-    def _root(self) -> bytes:
+    def _required_root_id(self) -> bytes:
         """The certificate ID of the root that must be trusted, or empty if the root is not being rotated."""
         trust = self.trust
         root = find_issuer(trust.certificates[-1 if self.is_preparing else 0], trust.roots)
         return certificate_id(root) if root and trust.rotation.replaces_root else b""
 
-    def lacks(self, issuer_key: bytes, installed_trust: InstalledTrust | None) -> str:
+    def find_unmet(self, issuer_key: bytes, installed_trust: InstalledTrust | None) -> str:
         """Describes the first requirement that a certificate holder does not meet, or returns an empty string.
 
         `installed_trust` is None if the holder has not reported its installed roots and CAs.
@@ -98,16 +98,16 @@ class PhaseRequirements:
             return (
                 f"has a certificate from {'a withdrawn CA' if is_withdrawn else 'the outgoing CA'}"
             )
-        if not self._root:
+        if not self._required_root_id:
             return ""
         if installed_trust is None:
             return "has not reported which roots it trusts"
-        if self._root not in installed_trust.roots:
+        if self._required_root_id not in installed_trust.roots:
             return "does not trust the required root yet"
         if (
             not self.is_preparing
             and installed_trust.authorities
-            and self.authority not in installed_trust.authorities
+            and self.active_ca_id not in installed_trust.authorities
         ):
             return "still presents a certificate chain to the outgoing root"
         return ""
@@ -136,7 +136,7 @@ class StragglerSearch:
         self._credentials = authenticator.credentials
         self._issuer = issuer
         self._links = links
-        self.people = users
+        self.users = users
 
     async def find(self, trust: DomainTrust, *, is_key_missing: bool) -> Stragglers:
         """Returns the stragglers for an active rotation of the local domain or an ancestor.
@@ -144,14 +144,14 @@ class StragglerSearch:
         `is_key_missing` is true if this controller does not have the private key of its new CA.
         """
         requirements = PhaseRequirements(trust)
-        own_stragglers = list(self._controller(requirements, is_key_missing))
+        own_stragglers = list(self._check_controller(requirements, is_key_missing))
         entries = [
-            *self._people(requirements),
-            *[entry async for entry in self._machines(requirements)],
+            *self._check_users(requirements),
+            *[entry async for entry in self._check_nodes(requirements)],
         ]
         clients = [entry.straggler for entry in entries]
         awaited_clients = [
-            entry.straggler for entry in entries if not requirements.is_refused(entry.issuer_key)
+            entry.straggler for entry in entries if not requirements.is_locked_out(entry.issuer_key)
         ]
         offline_count = sum(straggler.state == OFFLINE for straggler in awaited_clients)
         clients.sort(key=lambda straggler: straggler.state != MANUAL)
@@ -162,15 +162,15 @@ class StragglerSearch:
             offline_count=offline_count,
         )
 
-    def _controller(
+    def _check_controller(
         self, requirements: PhaseRequirements, is_key_missing: bool
     ) -> Iterator[Straggler]:
         config, credentials = self._replica.config, self._credentials.current
         issuer_key, installed_trust = (
-            certificate_key_hash(credentials.authorities[0]),
+            certificate_key_hash(credentials.ca_chain[0]),
             summarize_installed_trust(credentials),
         )
-        state, reason = WAITING, requirements.lacks(issuer_key, installed_trust)
+        state, reason = WAITING, requirements.find_unmet(issuer_key, installed_trust)
         renews_automatically = self._issuer is not None and not (
             config.tls and config.tls.certificate
         )
@@ -184,17 +184,17 @@ class StragglerSearch:
         elif not (
             reason
             or requirements.is_preparing
-            or requirements.authority in installed_trust.authorities
+            or requirements.active_ca_id in installed_trust.authorities
         ):
             reason = f"its certificate chain does not include the active CA of {requirements.trust.fact.domain} yet"
         if reason:
             yield _straggler(self._domain, f"controller:{config.controller.id}", state, reason)
 
-    def _people(self, requirements: PhaseRequirements) -> Iterator[_StragglerEntry]:
-        for name, user in self.people.valid():
+    def _check_users(self, requirements: PhaseRequirements) -> Iterator[_StragglerEntry]:
+        for name, user in self.users.active_users():
             installed_trust = user.held if user.HasField("held") else None
-            if reason := requirements.lacks(user.issuer_key, installed_trust):
-                is_locked_out = requirements.is_refused(user.issuer_key)
+            if reason := requirements.find_unmet(user.issuer_key, installed_trust):
+                is_locked_out = requirements.is_locked_out(user.issuer_key)
                 remedy = (
                     "needs a new certificate"
                     if is_locked_out
@@ -211,7 +211,7 @@ class StragglerSearch:
             reason = "users who authenticate with OIDC tokens must manually add the new root to their `ca` file"
             yield _StragglerEntry(_straggler(self._domain, "listen.user_address", MANUAL, reason))
 
-    async def _machines(self, requirements: PhaseRequirements) -> AsyncIterator[_StragglerEntry]:
+    async def _check_nodes(self, requirements: PhaseRequirements) -> AsyncIterator[_StragglerEntry]:
         if requirements.is_preparing and not requirements.trust.rotation.replaces_root:
             return
         state = self._state
@@ -219,7 +219,7 @@ class StragglerSearch:
             async for subject in _iterate_cooperatively(sorted(state.subjects_of(domain, "nodes"))):
                 chain = TRUST_CHAIN.read(state, domain, subject)
                 if chain is not None and (
-                    straggler := self._node(requirements, domain, subject, chain)
+                    straggler := self._check_node(requirements, domain, subject, chain)
                 ):
                     yield _StragglerEntry(straggler, chain.issuer_key)
         enrollment_subjects = sorted(state.subjects_of(self._domain, enrollments.COLLECTION))
@@ -234,12 +234,12 @@ class StragglerSearch:
                 )
                 yield _StragglerEntry(_straggler(self._domain, f"node:{node}", MANUAL, reason))
 
-    def _node(
+    def _check_node(
         self, requirements: PhaseRequirements, domain: str, subject: str, chain: TrustChain
     ) -> Straggler | None:
         state, node = self._state, subject.removeprefix("nodes/")
         installed_trust = chain.held if chain.HasField("held") else None
-        reason = requirements.lacks(chain.issuer_key, installed_trust)
+        reason = requirements.find_unmet(chain.issuer_key, installed_trust)
         if not reason:
             return None
         home = find_node_home(state, subject)
@@ -250,10 +250,10 @@ class StragglerSearch:
             and is_bound_to_certificate(state, self._replica.revocations, domain, node)
         ):
             return None  # The node has been moved, deleted or revoked.
-        straggler_state, remedy = self._cure(requirements, domain, node, chain)
+        straggler_state, remedy = self._choose_remedy(requirements, domain, node, chain)
         return _straggler(domain, f"node:{node}", straggler_state, f"{reason}; {remedy}")
 
-    def _cure(
+    def _choose_remedy(
         self, requirements: PhaseRequirements, domain: str, node: str, chain: TrustChain
     ) -> tuple[StragglerState, str]:
         rotation, is_connected = requirements.trust.rotation, self._links.get(node) is not None
@@ -262,14 +262,14 @@ class StragglerSearch:
                 MANUAL,
                 "the agent does not manage its certificate, so replace the files manually",
             )
-        if requirements.is_theft and rotation.replaces_root:
+        if requirements.is_compromised and rotation.replaces_root:
             return (
                 MANUAL,
                 "after the switch, run `souverix-node recover --root-fingerprint` on the node",
             )
         if self._issuer is None and not rotation.replaces_root:
             return MANUAL, "issue a new certificate: souverixctl pki issue --replace"
-        compromised_ms = requirements.stolen_ms(chain.issuer_key)
+        compromised_ms = requirements.compromise_time_ms(chain.issuer_key)
         if compromised_ms is not None and not is_pinned_before(
             self._state, domain, node, compromised_ms
         ):
@@ -294,7 +294,7 @@ class StragglerSearch:
             return False
         certificate = parse_der(der)
         issuer = find_issuer(certificate, requirements.trust.certificates)
-        is_recoverable = utc_now() < certificate.not_valid_after_utc + self._issuer.recovery
+        is_recoverable = utc_now() < certificate.not_valid_after_utc + self._issuer.recovery_window
         return (
             is_recoverable
             and issuer is not None

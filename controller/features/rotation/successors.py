@@ -19,34 +19,40 @@ from souverix.internal.v1.moves_pb2 import DomainMove
 class CompromisePropagator(Reconciler[str]):
     """Starts emergency rotations for successor domains. Queue keys are the successors of locally coordinated moves."""
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues all successor domains."""
         self.queue.add_all(move.successor for move in coordinated_moves(self.state))
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Queues all successor domains when a CA record changes, which includes the creation of a successor."""
-        if applied.of(CERTIFICATE_AUTHORITY):
-            self.begin()
+        if applied.keys_for(CERTIFICATE_AUTHORITY):
+            self.enqueue_initial()
 
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         trust = read_domain_trust(self.state, key)
         for move in coordinated_moves(self.state):
             shares_key = move.successor == key and MovePhase(move.phase) in COPYING_PHASES
-            if shares_key and trust and (compromise := self._undeclared(move, trust)):
-                return partial(self._declare, expected=trust, compromise=compromise)
+            if (
+                shares_key
+                and trust
+                and (compromise := self._find_unrecorded_compromise(move, trust))
+            ):
+                return partial(self._start_rotation, expected=trust, compromise=compromise)
         return None
 
-    def _undeclared(self, move: DomainMove, successor: DomainTrust) -> tuple[str, int] | None:
+    def _find_unrecorded_compromise(
+        self, move: DomainMove, successor: DomainTrust
+    ) -> tuple[str, int] | None:
         """Returns the rotation ID and time of a compromise that the successor has not recorded yet, if any."""
         for write in self.state.siblings(trust_key(move.source)):
-            source = DomainTrust.of(write.body())
+            source = DomainTrust.parse(write.iter_body())
             for key, withdrawn in source.withdrawn.items() if is_before_cutoff(move, write) else ():
-                if withdrawn.stolen_ms is not None and successor.misses_theft(key):
-                    return source.rotation.id, withdrawn.stolen_ms
+                if withdrawn.compromised_ms is not None and successor.is_uncompromised_key(key):
+                    return source.rotation.id, withdrawn.compromised_ms
         return None
 
-    def _declare(
+    def _start_rotation(
         self, proposal: Proposal, expected: DomainTrust, compromise: tuple[str, int]
     ) -> None:
         current = read_domain_trust(proposal, expected.fact.domain)

@@ -59,7 +59,7 @@ class SecretService(ServicePart):
         key = current_secret_key(state, domain)
         if key is None:
             self._replica.require_leader()
-            self._reconciler.request()
+            self._reconciler.request_keys()
         return secret_pb2.RequestSecretKeyResponse(key=key, controller=controller)
 
     async def list_secrets(
@@ -76,7 +76,7 @@ class SecretService(ServicePart):
             self._domains_readable_by(request.readable_by) if request.readable_by else None
         )
         is_lost = cache(self._keys.is_lost)
-        has_private_key = cache(lambda name: self._keys.private(name) is not None)
+        has_private_key = cache(lambda name: self._keys.find_private_key(name) is not None)
 
         def build_entry(sort_key: str) -> secret_pb2.Secret | None:
             secret = secrets[sort_key]

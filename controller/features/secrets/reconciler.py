@@ -39,21 +39,21 @@ class SecretKeyReconciler(Reconciler[str]):
         self._keys = DomainKeys(replica.keys.store, self.state, replica.config.controller)
         self._is_requested = False
 
-    def request(self) -> None:
+    def request_keys(self) -> None:
         """Triggers the creation of any missing keys."""
         if not self._is_requested:
             self._is_requested = True
-            self.begin()
+            self.enqueue_initial()
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Queues all domains in the subtree, if keys are needed."""
         self._add_subtree(self._domain)
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
-        if applied.authority_changed or applied.of(STREAM_SEALED, LOG_ROLLED_BACK):
-            self.begin()
-        for key in applied.of(SECRET_KEY):
+        if applied.authority_changed or applied.keys_for(STREAM_SEALED, LOG_ROLLED_BACK):
+            self.enqueue_initial()
+        for key in applied.keys_for(SECRET_KEY):
             is_in_subtree = self.state.authority.is_within(key.domain, self._domain)
             self._add_subtree(key.domain if is_in_subtree else self._domain)
 
@@ -76,7 +76,7 @@ class SecretKeyReconciler(Reconciler[str]):
             # revocation or retirement that caused the rotation, and that must take effect before the key is wrapped.
             return MEMBERSHIP_RETRY_S
         tree = self.state.authority
-        if key in tree.domains_represented_by(self.me):
+        if key in tree.domains_represented_by(self.controller_id):
             return await self._publish(key)
         return self._wrap_for(key) if key in tree.records and tree.records[key].controller else None
 
@@ -85,7 +85,7 @@ class SecretKeyReconciler(Reconciler[str]):
         if replica.keys.store.get(entry) is None:
             await replica.keys.share(replica.journal(), {entry: new_seed()})
         new_key, old_key = (
-            self._keys.public(domain),
+            self._keys.derive_public_key(domain),
             current_secret_key(self.state, domain) or SecretKey(),
         )
         if replica.credentials is not None:
@@ -112,7 +112,10 @@ class SecretKeyReconciler(Reconciler[str]):
         tree, recipient = self.state.authority, current_secret_key(self.state, domain)
         if recipient is None:
             return None
-        path, own_domains = tree.path_of(domain) or (), tree.domains_represented_by(self.me)
+        path, own_domains = (
+            tree.path_of(domain) or (),
+            tree.domains_represented_by(self.controller_id),
+        )
         for name in (
             name
             for ancestor in path
@@ -123,7 +126,7 @@ class SecretKeyReconciler(Reconciler[str]):
             existing = record_key.read(self.state)
             if existing is not None and existing.controller_key == recipient.controller_key:
                 continue
-            if (key := self._keys.private(name)) is not None:
+            if (key := self._keys.find_private_key(name)) is not None:
                 if self.replica.credentials is not None:
                     check_domain_key(
                         recipient, domain, path, self.replica.credentials.current.roots

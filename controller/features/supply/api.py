@@ -46,15 +46,15 @@ class SupplyQueries(ServicePart):
             verified_count=counts[COMPONENT_VERDICT_VERIFIED],
             unverified_count=counts[COMPONENT_VERDICT_UNVERIFIED],
             unknown_count=counts[COMPONENT_VERDICT_UNKNOWN] + counts[COMPONENT_VERDICT_UNSPECIFIED],
-            as_of_time=freshness.oldest(domains),
+            as_of_time=freshness.oldest_as_of(domains),
         )
         is_listed = np.isin(verdicts, (COMPONENT_VERDICT_UNVERIFIED, COMPONENT_VERDICT_UNKNOWN))
         rows = columns.ids.next_rows(selected & is_listed, page.after, page.size + 1).tolist()
         if len(rows) > page.size:
             rows.pop()
-            reply.next_page_token = page.token(columns.ids.id_of(rows[-1]))
+            reply.next_page_token = page.token(columns.ids.id_at(rows[-1]))
         for row in rows:
-            reply.nodes.add(node=columns.ids.id_of(row)).MergeFrom(findings[finding_indices[row]])
+            reply.nodes.add(node=columns.ids.id_at(row)).MergeFrom(findings[finding_indices[row]])
         return reply
 
 

@@ -73,25 +73,27 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         self._verifier = verifier
         self._owners = owners
         self._index = ReleaseIndex(replica.state)
-        self._indexed: tuple[Facts, int] | None = None
+        self._index_key: tuple[Facts, int] | None = None
 
-    def complete(self, resource: artifact_pb2.Artifact, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(
+        self, resource: artifact_pb2.Artifact, facts: Facts, subject: str
+    ) -> None:
         """Sets the artifact's verdict, missing content and `held_back` reason."""
         domain, spec = resource.domain, resource.spec
         claim = VersionClaim(domain, spec.component, spec.version, spec.digest)
-        resource.held_back = self._index_of(facts).why_held_back(claim)
+        resource.held_back = self._get_release_index(facts).claim_conflict_reason(claim)
         resource.missing_content.extend(missing_content(facts, domain, subject))
         verdict = recorded_verdict(facts, domain, subject, resource.spec)
         if verdict is not None:
             resource.verdict.CopyFrom(verdict)
             resource.verdict_stale = is_stale(facts, domain, verdict, wall_clock_ms())
 
-    def _index_of(self, facts: Facts) -> ReleaseIndex:
+    def _get_release_index(self, facts: Facts) -> ReleaseIndex:
         """Returns a release index. The live state's index is cached until the next commit, to speed up lists."""
         if facts is not self._state:
             return ReleaseIndex(facts)
-        if self._indexed != (facts, self._state.next_offset):
-            self._indexed, self._index = (facts, self._state.next_offset), ReleaseIndex(facts)
+        if self._index_key != (facts, self._state.next_offset):
+            self._index_key, self._index = (facts, self._state.next_offset), ReleaseIndex(facts)
         return self._index
 
     def matches(self, request: Any, resource: artifact_pb2.Artifact) -> bool:
@@ -107,18 +109,18 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         await self._grant_to_domain(
             request, caller, request.domain, referenced_digests(request.spec)
         )
-        return await self._verified(await super().create(request, caller))
+        return await self._add_verdict(await super().create(request, caller))
 
     async def update(self, request: Any, caller: Caller) -> Any:
         """Updates and reverifies an artifact."""
-        domain, subject = self.kind.named(request.artifact.name)
+        domain, subject = self.kind.parse_name(request.artifact.name)
         existing = ARTIFACT.read(self._state, domain, subject)
         if existing is not None:
             # Grant only the new digests. A less privileged user may have added the existing digests, and an unrelated
             # edit must not give that user access to their content.
             new_digests = referenced_digests(request.artifact.spec) - referenced_digests(existing)
             await self._grant_to_domain(request, caller, domain, new_digests)
-        return await self._verified(await super().update(request, caller))
+        return await self._add_verdict(await super().update(request, caller))
 
     async def attach_envelope(
         self, request: artifact_pb2.AttachEnvelopeRequest, caller: Caller
@@ -133,7 +135,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
             check_envelopes(spec)
             return spec
 
-        return await self._verified(await self.replace(request, caller, request, attach))
+        return await self._add_verdict(await self.replace(request, caller, request, attach))
 
     async def verify_artifact(
         self, request: artifact_pb2.VerifyArtifactRequest, caller: Caller
@@ -142,11 +144,11 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
 
         Raises `InvalidWrite` if `for_domain` is not within the artifact's domain.
         """
-        artifact, state = self.required(request.name), self._state
+        artifact, state = self.get_or_raise(request.name), self._state
         trust_domain = domain = artifact.domain
         if request.for_domain:
             trust_domain = check_id(request.for_domain, "for_domain")
-            if self._replica.authorizer.sees(caller)(trust_domain):
+            if self._replica.authorizer.visibility_for(caller)(trust_domain):
                 check_domain(state, trust_domain)
             if not state.authority.is_within(trust_domain, domain):
                 raise InvalidWrite(
@@ -154,7 +156,7 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
                     f"descendant of {domain}",
                     field="for_domain",
                 )
-        verdict = await self._verifier.verdict_of(
+        verdict = await self._verifier.compute_verdict(
             domain, artifact.spec, wall_clock_ms(), trust_domain
         )
         artifact_verdict = artifact.verdict if artifact.HasField("verdict") else None
@@ -175,14 +177,14 @@ class ArtifactMethods(ResourceMethods[artifact_pb2.Artifact]):
         if is_descendant and can_read_all_content and not request.validate_only:
             await record_owner(self._owners, domain, digests)
 
-    async def _verified(self, reply: Any) -> Any:
+    async def _add_verdict(self, reply: Any) -> Any:
         """Adds the verdict to a write response, unless the write was forwarded and the response already has it."""
         artifact = reply.artifact
         if not artifact.name or artifact.HasField("verdict"):
             return reply
-        domain, subject = self.kind.named(artifact.name)
+        domain, subject = self.kind.parse_name(artifact.name)
         if not reply.receipt.domain:  # This was a dry run.
-            verdict = await self._verifier.verdict_of(domain, artifact.spec, wall_clock_ms())
+            verdict = await self._verifier.compute_verdict(domain, artifact.spec, wall_clock_ms())
             artifact.verdict.CopyFrom(verdict)
             return reply
         await self._verifier.verify_now(domain, subject)
@@ -196,14 +198,16 @@ class SupplyPolicyMethods(ResourceMethods[artifact_pb2.SupplyPolicy]):
     kind = SingletonKind(artifact_pb2.SupplyPolicy, "supply-policy", SUPPLY_POLICY)
     check = staticmethod(check_supply_policy)
 
-    def keep(self, request: Any, old: Any, new: Any) -> None:
+    def preserve_fields(self, request: Any, old: Any, new: Any) -> None:
         """Preserves pin successions unless explicitly updated, because offline nodes need the full chain to
         catch up.
         """
         if not new.pin_successions and "spec.pin_successions" not in request.update_mask.paths:
             new.pin_successions.extend(old.pin_successions)
 
-    def complete(self, resource: artifact_pb2.SupplyPolicy, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(
+        self, resource: artifact_pb2.SupplyPolicy, facts: Facts, subject: str
+    ) -> None:
         """Sets the domain's effective policy and its trust digest."""
         resource.effective.CopyFrom(effective_policy(facts, resource.domain))
         resource.trust_digest = trust_digest(resource.effective)
@@ -224,7 +228,7 @@ class DocumentUploads(ServicePart):
         self, requests: AsyncIterator[Any], caller: Caller
     ) -> artifact_pb2.UploadSbomResponse:
         """Stores an SBOM. Raises `AccessDenied`, `InvalidWrite`, `NotFound`, `ServiceError`."""
-        async with self._slot():
+        async with self._upload_slot():
             content, owner = await self._receive(requests, caller, "SBOM", MAX_SBOM_BYTES)
             sbom = await _parse_in_thread("SBOM", partial(read_sbom, content))
             blob = await self._store(content, owner, "sbom", sbom.media_type)
@@ -241,7 +245,7 @@ class DocumentUploads(ServicePart):
         self, requests: AsyncIterator[Any], caller: Caller
     ) -> artifact_pb2.UploadEnvelopeResponse:
         """Stores an envelope. Raises `AccessDenied`, `InvalidWrite`, `NotFound`, `ServiceError`."""
-        async with self._slot():
+        async with self._upload_slot():
             content, owner = await self._receive(
                 requests, caller, "envelope", MAX_ATTESTATION_BYTES
             )
@@ -254,7 +258,7 @@ class DocumentUploads(ServicePart):
             return artifact_pb2.UploadEnvelopeResponse(blob=blob)
 
     @asynccontextmanager
-    async def _slot(self) -> AsyncIterator[None]:
+    async def _upload_slot(self) -> AsyncIterator[None]:
         """Limits the number and the duration of uploads. Raises `ServiceError`."""
         if self._in_progress >= MAX_UPLOADS:
             raise ServiceError(
@@ -281,7 +285,7 @@ class DocumentUploads(ServicePart):
         """Reads an upload stream, and returns the document and the domain that will own it."""
         document, owner = bytearray(), ""
         async for request in requests:
-            owner = owner or self._owner(request, caller, document_kind)
+            owner = owner or self._authorize_upload(request, caller, document_kind)
             if len(request.data) > MAX_CHUNK_BYTES:
                 raise InvalidWrite(
                     f"chunk size of {len(request.data)} bytes exceeds the limit of {MAX_CHUNK_BYTES}",
@@ -294,7 +298,7 @@ class DocumentUploads(ServicePart):
                 )
         return bytes(document), owner
 
-    def _owner(self, request: Any, caller: Caller, document_kind: str) -> str:
+    def _authorize_upload(self, request: Any, caller: Caller, document_kind: str) -> str:
         """Authorizes an upload and returns the owning domain. Raises `AccessDenied`, `InvalidWrite` or `NotFound`.
 
         A descendant domain's operators may upload only if this controller needs the document to verify their artifacts.
@@ -340,7 +344,7 @@ class DocumentUploads(ServicePart):
                 ) from error
         await record_owner(self._blobs.owners.uploaded, owner, [reference.digest])
         self._on_change(reference.digest)
-        await self._blobs.additions.copied()
+        await self._blobs.additions.wait_until_replicated()
         return reference
 
 

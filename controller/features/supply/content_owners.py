@@ -22,16 +22,16 @@ class ContentOwners:
         self._replica = replica
         self._state = replica.state
         self._owners = blobs.owners
-        self._listening = contextlib.ExitStack()
+        self._subscriptions = contextlib.ExitStack()
 
     async def start(self) -> None:
         """Starts watching for node moves. Call after the log has been replayed."""
-        self._listening.enter_context(self._replica.changes.listen(self._on_commit))
+        self._subscriptions.enter_context(self._replica.changes.listen(self._on_commit))
 
     def _on_commit(self, applied: AppliedCommit) -> None:
         """Shares a moved node's blobs with its new domain, if the controller that moved the node may read them."""
         state, table = self._state, self._state.authority
-        for key in applied.of(INVENTORY):
+        for key in applied.keys_for(INVENTORY):
             if len(state.domains_of_subject.get(key.subject, ())) < 2:
                 continue
             for write in state.siblings(key):

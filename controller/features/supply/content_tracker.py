@@ -39,13 +39,13 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         self._domain = replica.config.controller.domain
         self._payloads, self._rights, self._blobs = payloads, rights, blobs
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Enqueues all artifacts."""
         self.queue.scan(self._artifacts)
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
-        for domain, subject, _ in applied.of(ARTIFACT, ARTIFACT_CONTENT, EXISTENCE):
+        for domain, subject, _ in applied.keys_for(ARTIFACT, ARTIFACT_CONTENT, EXISTENCE):
             if subject.startswith("artifacts/"):
                 self.queue.add((domain, subject))
 
@@ -64,15 +64,17 @@ class ContentTracker(Reconciler[tuple[str, str]]):
             return None
         record_key = Key(*key, ARTIFACT_CONTENT)
         local_writes = tuple(
-            write for write in state.siblings(record_key) if write.origin.controller == self.me
+            write
+            for write in state.siblings(record_key)
+            if write.origin.controller == self.controller_id
         )
-        records = [write.body() for write in local_writes] or [ArtifactContent()]
+        records = [write.iter_body() for write in local_writes] or [ArtifactContent()]
         was_stored = {digest for record in records for digest in record.stored_digests}
         was_missing = {digest for record in records for digest in record.missing_digests}
         expected = (was_stored | was_missing) & referenced_digests(spec)
 
         is_copying = incomplete_reason(self._payloads.additions, self._blobs.additions)
-        stored = await self._stored(domain, spec, expected)
+        stored = await self._find_stored_digests(domain, spec, expected)
         missing = {
             digest for digest in expected - stored if not await self._payloads.is_deleted(digest)
         }
@@ -84,13 +86,15 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         return RECHECK_INTERVAL_S if missing else None
 
     def _artifacts(self) -> Iterator[tuple[str, str]]:
-        return self.state.subjects_everywhere("artifacts")
+        return self.state.subjects_in_all_domains("artifacts")
 
     def _is_writable(self, domain: str) -> bool:
         tree = self.state.authority
         return domain in tree.records and tree.is_within(domain, self._domain)
 
-    async def _stored(self, domain: str, spec: ArtifactSpec, expected: set[str]) -> set[str]:
+    async def _find_stored_digests(
+        self, domain: str, spec: ArtifactSpec, expected: set[str]
+    ) -> set[str]:
         """Returns the digests of an artifact's uploads that this replica can serve to the artifact's domain."""
         blobs = {blob.digest: blob for blob in referenced_blobs(spec)}
         readers = self.state.authority.subtree_of(domain)
@@ -98,14 +102,14 @@ class ContentTracker(Reconciler[tuple[str, str]]):
         for digest in referenced_digests(spec):
             if digest in blobs:
                 # Only the master-of-record needs blobs, for verification. Other controllers merely cache them.
-                is_tracked = self.decides(domain) or digest in expected
+                is_tracked = self.has_authority(domain) or digest in expected
                 is_stored = is_tracked and not await self._blobs.missing(
                     chunk_digests(blobs[digest])
                 )
             else:
                 is_stored = (await self._payloads.stat(digest)).uploaded
             # The domain can read the record, which must not reveal the uploads of other domains.
-            if is_stored and await self._rights.allows(readers, digest):
+            if is_stored and await self._rights.is_allowed(readers, digest):
                 stored.add(digest)
         return stored
 

@@ -49,8 +49,8 @@ class ArtifactEvaluation:
     valid_sboms: set[str] = field(default_factory=set)
     findings: list[artifact_pb2.Finding] = field(default_factory=list)
     #: The accumulated proof for each platform, keyed by its index in `release_contents`.
-    proved: dict[int, EvidenceProof] = field(default_factory=dict)
-    ends: list[int] = field(default_factory=list)
+    proofs: dict[int, EvidenceProof] = field(default_factory=dict)
+    expiry_times_ms: list[int] = field(default_factory=list)
 
     def reject(self, evidence: str, reason: str, message: str, signer: str = "") -> None:
         """Records a finding that explains why evidence was rejected.
@@ -95,40 +95,42 @@ class ArtifactEvaluation:
         )
         for subject, proof in proofs:
             for position in subject.positions:
-                self._add(position, subject, proof)
-        self.ends.extend(time_ms for time_ms in expiry_times_ms if time_ms is not None)
+                self._add_proof(position, subject, proof)
+        self.expiry_times_ms.extend(time_ms for time_ms in expiry_times_ms if time_ms is not None)
 
-    def _add(self, position: int, subject: EvidenceSubject, proof: EvidenceProof) -> None:
-        requirements, previous = proof.requirements, self.proved.get(position, EvidenceProof())
+    def _add_proof(self, position: int, subject: EvidenceSubject, proof: EvidenceProof) -> None:
+        requirements, previous = proof.requirements, self.proofs.get(position, EvidenceProof())
         if (
             not proof.is_summary
-            and self.sbom_of(release_contents(self.spec)[position]) != subject.sbom
+            and self.platform_sbom(release_contents(self.spec)[position]) != subject.sbom
         ):
             requirements -= {artifact_pb2.REQUIREMENT_SBOM}
         level = max(previous.level, proof.level)
-        self.proved[position] = EvidenceProof(previous.requirements | requirements, level)
+        self.proofs[position] = EvidenceProof(previous.requirements | requirements, level)
 
-    def sbom_of(self, content: release_pb2.PlatformContent) -> observation_pb2.BlobRef:
+    def platform_sbom(self, content: release_pb2.PlatformContent) -> observation_pb2.BlobRef:
         """Returns the SBOM for a platform's content, or an empty reference if there is none."""
         return select_sbom(self.spec, content)
 
-    def subjects_of(self, statement: Statement) -> list[EvidenceSubject]:
+    def match_subjects(self, statement: Statement) -> list[EvidenceSubject]:
         """Returns the whole release if the statement lists its digest, and otherwise the platforms that it lists."""
         if self.digest in statement.subjects:
-            return [self.whole]
+            return [self.whole_release]
         return [
-            EvidenceSubject([position], self.sbom_of(content), format_platform(content.platform))
+            EvidenceSubject(
+                [position], self.platform_sbom(content), format_platform(content.platform)
+            )
             for position, content in enumerate(self.spec.platforms)
             if content.digest.partition(":")[2] in statement.subjects
         ]
 
     @property
-    def whole(self) -> EvidenceSubject:
+    def whole_release(self) -> EvidenceSubject:
         """The subject that represents the whole release."""
         contents = release_contents(self.spec)
         is_single = contents[0].digest == self.spec.digest
         return EvidenceSubject(
-            range(len(contents)), self.sbom_of(contents[0]) if is_single else self.spec.sbom
+            range(len(contents)), self.platform_sbom(contents[0]) if is_single else self.spec.sbom
         )
 
     @property
@@ -142,5 +144,5 @@ class ArtifactEvaluation:
         return [
             signer
             for signer in self.trust.signers
-            if signer.speaks_for(self.spec.component, self.now_ms)
+            if signer.is_trusted_for(self.spec.component, self.now_ms)
         ]

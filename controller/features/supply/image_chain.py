@@ -36,7 +36,7 @@ class ImageChainVerifier:
         self._payloads = payloads
         self._rights = rights
 
-    async def problem_of(
+    async def find_problem(
         self, domain: str, spec: artifact_pb2.ArtifactSpec
     ) -> artifact_pb2.Finding | None:
         """Returns a finding if an image's platforms cannot be verified. Returns None if they match, or for
@@ -49,7 +49,9 @@ class ImageChainVerifier:
             try:
                 async with asyncio.timeout(READ_TIMEOUT_S):
                     digests = {spec.digest, content.digest, content.image_id}
-                    documents = {digest: await self._document(domain, digest) for digest in digests}
+                    documents = {
+                        digest: await self._read_document(domain, digest) for digest in digests
+                    }
             except (PayloadError, OSError):
                 message = (
                     f"the image index, manifest or configuration for {platform} is not available on this "
@@ -66,11 +68,11 @@ class ImageChainVerifier:
                 )
         return None
 
-    async def _document(self, domain: str, digest: str) -> bytes:
+    async def _read_document(self, domain: str, digest: str) -> bytes:
         """Reads a payload, stopping once it exceeds the document size limit. Raises `PayloadError` or `OSError`."""
         table = self._replica.state.authority
         if not table.is_within(self._replica.config.controller.domain, domain):
-            await self._rights.check({domain, *table.subtree_of(domain)}, digest)
+            await self._rights.require_access({domain, *table.subtree_of(domain)}, digest)
         data = bytearray()
         async with aclosing(self._payloads.read(digest, 0)) as chunks:
             async for chunk in chunks:

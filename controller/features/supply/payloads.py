@@ -100,12 +100,12 @@ class PayloadMethods(ServicePart):
                 yield PayloadChunk(0, request.data, first.size_bytes)
                 request = await _next_request(requests)
 
-        await self._payloads.take(first.digest, read_chunks)
-        pending_replicas = self._payloads.additions.lacking()
+        await self._payloads.store_upload(first.digest, read_chunks)
+        pending_replicas = self._payloads.additions.lagging_replicas()
         await record_owner(self._rights.owners, owner, [first.digest])
         self._on_change(first.digest)
         await audit_upload(self._replica, caller, first, owner, f"payloads/{first.digest}")
-        await self._blobs.additions.copied()
+        await self._blobs.additions.wait_until_replicated()
         return payload_pb2.UploadPayloadResponse(
             payload=await self._payloads.stat(first.digest), pending_replicas=pending_replicas
         )
@@ -114,8 +114,8 @@ class PayloadMethods(ServicePart):
         self, request: payload_pb2.DownloadPayloadRequest, caller: Caller
     ) -> AsyncGenerator[bytes]:
         """Streams a payload as serialized responses, even while it is still being fetched from the parent."""
-        with self._doubting_absence(request.digest):
-            await self._check_download(request.digest, caller)
+        with self._translate_not_found(request.digest):
+            await self._authorize_download(request.digest, caller)
             arguments = (request.digest, request.offset, request.chunk_bytes)
             async with aclosing(self._payloads.read(*arguments)) as chunks:
                 async for chunk in chunks:
@@ -126,15 +126,15 @@ class PayloadMethods(ServicePart):
     ) -> AsyncGenerator[bytes]:
         """Like `download_payload`, but sends only as much data as the caller's flow-control grants allow."""
         first = await next_grant(grants)
-        with self._doubting_absence(first.digest):
-            await self._check_download(first.digest, caller)
+        with self._translate_not_found(first.digest):
+            await self._authorize_download(first.digest, caller)
             source = self._payloads.read(first.digest, first.offset)
             async with aclosing(pace_chunks(source, first, grants)) as chunks:
                 async for chunk in chunks:
                     yield _serialize_chunk(chunk)
 
     @contextmanager
-    def _doubting_absence(self, digest: str) -> Iterator[None]:
+    def _translate_not_found(self, digest: str) -> Iterator[None]:
         """Converts not-found errors to `ContentNotCopied` if the payload may still be on another replica."""
         # Check first, because replication may finish during the lookup. Payload ownership replicates with the blobs.
         reason = incomplete_reason(self._payloads.additions, self._blobs.additions)
@@ -145,21 +145,21 @@ class PayloadMethods(ServicePart):
                 raise ContentNotCopied(digest, reason) from error
             raise
 
-    async def _check_download(self, digest: str, caller: Caller) -> None:
+    async def _authorize_download(self, digest: str, caller: Caller) -> None:
         """Authorizes a payload download. Raises `InvalidField`, `AccessDenied` or `PayloadError`."""
         check_digest(digest, "digest")
-        readers = self._readers(caller)
+        readers = self._reader_domains(caller)
         check_reader(self._replica, caller, PAYLOADS)
         if not readers:
             return
-        for delta in self._payloads.deltas_with(digest):
+        for delta in self._payloads.deltas_with_digest(digest):
             endpoints = (delta.base_digest, delta.payload_digest)
-            if all([await self._rights.allows(readers, endpoint) for endpoint in endpoints]):
+            if all([await self._rights.is_allowed(readers, endpoint) for endpoint in endpoints]):
                 return
         try:
-            await self._rights.check(readers, digest)
+            await self._rights.require_access(readers, digest)
         except PayloadError as error:
-            self._payloads.remember(digest, error)
+            self._payloads.record_result(digest, error)
             raise
 
     async def find_delta(
@@ -169,20 +169,22 @@ class PayloadMethods(ServicePart):
 
         The caller needs access to both payloads, because a delta reveals information about both.
         """
-        with self._doubting_absence(request.digest):
-            await self._check_download(request.digest, caller)
-        readers = self._readers(caller)
+        with self._translate_not_found(request.digest):
+            await self._authorize_download(request.digest, caller)
+        readers = self._reader_domains(caller)
         domains = readers or self._state.authority.subtree_of(self._own_domain)
         valid_bases = find_delta_base_digests(self._state, domains, request.digest)
         bases = [
             base
             for base in request.base_digests[:MAX_BASES]
-            if base in valid_bases and (not readers or await self._rights.allows(readers, base))
+            if base in valid_bases and (not readers or await self._rights.is_allowed(readers, base))
         ]
-        delta = await self._payloads.find(request.digest, bases, partial(self._may_make, caller))
+        delta = await self._payloads.find(
+            request.digest, bases, partial(self._try_consume_delta_token, caller)
+        )
         return payload_pb2.FindDeltaResponse(delta=delta)
 
-    def _may_make(self, caller: Caller) -> bool:
+    def _try_consume_delta_token(self, caller: Caller) -> bool:
         """Consumes a delta token, if available. A child's subtree shares one bucket, so new domains add no quota."""
         path = self._state.authority.path_of(caller.issued_by) or ()
         branch = next((child for parent, child in pairwise(path) if parent == self._own_domain), "")
@@ -195,8 +197,8 @@ class PayloadMethods(ServicePart):
     ) -> payload_pb2.GetPayloadOwnersResponse:
         """Returns the domains in the calling controller's subtree that own a payload."""
         check_digest(request.digest, "digest")
-        self._check_below(caller)
-        problem = await self._rights.learn(request.digest) or incomplete_reason(
+        self._require_caller_in_subtree(caller)
+        problem = await self._rights.fetch_upstream_owners(request.digest) or incomplete_reason(
             self._blobs.additions
         )
         subtree_root = caller.issued_by or self._own_domain
@@ -204,7 +206,7 @@ class PayloadMethods(ServicePart):
             domains=await self._rights.owners_within(subtree_root, request.digest), problem=problem
         )
 
-    def _readers(self, caller: Caller) -> set[str]:
+    def _reader_domains(self, caller: Caller) -> set[str]:
         """Returns the domains on whose behalf a machine may download. Raises `AccessDenied`.
 
         An empty set means unrestricted access. It is returned for users, who are authorized by RBAC, and when TLS is
@@ -214,7 +216,7 @@ class PayloadMethods(ServicePart):
         kind, _, name = caller.principal.partition(":")
         if not domain or kind not in _MACHINE_KINDS:
             return set()
-        self._check_below(caller)
+        self._require_caller_in_subtree(caller)
         if kind == "controller":
             return {domain, *table.subtree_of(domain)}
         # A domain without its own controller uses certificates issued by an ancestor.
@@ -230,7 +232,7 @@ class PayloadMethods(ServicePart):
             *(candidate for candidate in served_domains if table.is_within(candidate, domain)),
         }
 
-    def _check_below(self, caller: Caller) -> None:
+    def _require_caller_in_subtree(self, caller: Caller) -> None:
         """Raises `AccessDenied` if the caller's certificate was issued outside this controller's subtree."""
         domain = caller.issued_by
         if domain and not self._state.authority.is_within(domain, self._own_domain):
@@ -255,7 +257,7 @@ class PayloadMethods(ServicePart):
         Raises `NotFound` or `ContentNotCopied` if the payload is not stored locally, and `WrongState` if it is in use.
         """
         check_digest(request.digest, "digest")
-        with self._doubting_absence(request.digest):
+        with self._translate_not_found(request.digest):
             if not (await self._payloads.stat(request.digest)).stored_bytes:
                 raise NotFound(
                     f"payload {request.digest} not found on this controller", digest=request.digest

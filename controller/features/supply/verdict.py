@@ -93,7 +93,8 @@ def verify_artifact(
 def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
     trust, spec = evaluation.trust, evaluation.spec
     proofs = [
-        evaluation.proved.get(position, EvidenceProof()) for position in evaluation.whole.positions
+        evaluation.proofs.get(position, EvidenceProof())
+        for position in evaluation.whole_release.positions
     ]
     fulfilled = frozenset.intersection(*(proof.requirements for proof in proofs))
     level = min(proof.level for proof in proofs)
@@ -125,7 +126,7 @@ def _build_verification(evaluation: ArtifactEvaluation) -> Verification:
         tuple(evaluation.findings),
         fulfilled,
         level,
-        min(evaluation.ends, default=None),
+        min(evaluation.expiry_times_ms, default=None),
     )
 
 
@@ -180,8 +181,8 @@ def _verify_envelope(
         evaluation.reject(evidence, error.reason, str(error))
         return
     signer_name = signers[0].signer.name if signers else controllers[0].controller
-    subjects = evaluation.subjects_of(statement)
-    if not subjects and statement.is_vague:
+    subjects = evaluation.match_subjects(statement)
+    if not subjects and statement.has_unknown_subjects:
         detail = (
             "cannot determine whether the attestation covers this payload, because a subject has no "
             "SHA-256 digest"
@@ -211,7 +212,7 @@ def _verify_statement(
     signers: Sequence[VerifiedSigner],
     signer_name: str,
 ) -> None:
-    subjects = evaluation.subjects_of(statement)
+    subjects = evaluation.match_subjects(statement)
     use, prove = _select_prover(statement, subjects)
     problems: list[tuple[str, str]] = []
     for signature in signers:
@@ -394,7 +395,7 @@ def _verify_summary(
         return
     proof = EvidenceProof(summary.fulfilled, summary.slsa_build_level, is_summary=True)
     evaluation.accept(
-        evidence, signer_name, [(evaluation.whole, proof)], (expire_ms, summary.expire_ms)
+        evidence, signer_name, [(evaluation.whole_release, proof)], (expire_ms, summary.expire_ms)
     )
 
 
@@ -413,7 +414,7 @@ def _verify_payload_signature(
         evaluation.reject(evidence, error.reason, str(error))
         return
     if signers:
-        proof = (evaluation.whole, EvidenceProof(frozenset({_SIGNATURE})))
+        proof = (evaluation.whole_release, EvidenceProof(frozenset({_SIGNATURE})))
         evaluation.accept(evidence, signers[0].signer.name, [proof], (signers[0].expire_ms,))
     else:
         message = f"not signed by any signer that domain {evaluation.trust.domain} trusts"

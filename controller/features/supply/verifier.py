@@ -66,19 +66,19 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         self._blobs = blobs
         self._images = images
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Enqueues all artifacts."""
         self.queue.scan(self._artifacts)
 
     def _artifacts(self) -> Iterator[tuple[str, str]]:
-        return self.state.subjects_everywhere("artifacts")
+        return self.state.subjects_in_all_domains("artifacts")
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """See `Reconciler.note`."""
-        for key in applied.of(ARTIFACT, ARTIFACT_CONTENT):
+        for key in applied.keys_for(ARTIFACT, ARTIFACT_CONTENT):
             self.queue.add((key.domain, key.subject))
-        if applied.of(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED):
-            self.begin()
+        if applied.keys_for(SUPPLY_POLICY, AUTHORITY, STREAM_SEALED):
+            self.enqueue_initial()
 
     async def reconcile(self, key: tuple[str, str]) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
@@ -88,9 +88,9 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         now_ms = wall_clock_ms()
         if verdict is None or is_stale(self.state, domain, verdict, now_ms):
             return await self._verify(domain, subject)
-        bounds = self.state.validity.bounds
+        bounds = self.state.validity.restrictions
         if any(
-            bounds.sealed_incarnation(finding.signer) or finding.reason in _MISSING_BLOB_REASONS
+            bounds.revoked_incarnation(finding.signer) or finding.reason in _MISSING_BLOB_REASONS
             for finding in verdict.findings
         ):
             # A summary's signing key may have been revoked, or a missing blob may have arrived.
@@ -100,9 +100,9 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         missing_image = next(
             (finding for finding in verdict.findings if finding.reason == IMAGE_NOT_HELD), None
         )
-        if spec is not None and missing_image is not None and self.decides(domain):
+        if spec is not None and missing_image is not None and self.has_authority(domain):
             # Poll, because a payload's arrival does not produce a commit.
-            is_changed = await self._images.problem_of(domain, spec) != missing_image
+            is_changed = await self._images.find_problem(domain, spec) != missing_image
             return await self._verify(domain, subject) if is_changed else MAX_RECHECK_INTERVAL_S
         if not verdict.HasField("expire_time"):
             return None
@@ -116,7 +116,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         if callable(outcome):
             await self.replica.journal().submit(outcome)
 
-    async def verdict_of(
+    async def compute_verdict(
         self, domain: str, spec: artifact_pb2.ArtifactSpec, now_ms: int, for_domain: str = ""
     ) -> artifact_pb2.ArtifactVerdict:
         """Computes an unsigned verdict without recording it.
@@ -132,22 +132,22 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
         blobs = {
             blob.digest: document
             for blob in referenced_blobs(spec)
-            if (document := await self._document(domain, blob)) is not None
+            if (document := await self._read_blob(domain, blob)) is not None
         }
         summary_trust = collect_summary_trust(self.state, trust_domain)
         verification = await asyncio.to_thread(
             verify_artifact, spec, trust, blobs, now_ms, *summary_trust
         )
         if verification.state == artifact_pb2.VERIFICATION_STATE_VERIFIED:
-            verification = await self._tied_to_release(verification, domain, spec)
-        return build_verdict(verification, spec, trust.digest, self.me, now_ms)
+            verification = await self._check_release_claims(verification, domain, spec)
+        return build_verdict(verification, spec, trust.digest, self.controller_id, now_ms)
 
-    async def _tied_to_release(
+    async def _check_release_claims(
         self, verification: Verification, domain: str, spec: artifact_pb2.ArtifactSpec
     ) -> Verification:
         """Checks that the declared platforms and version belong to the digest that the evidence verified."""
         unverifiable = artifact_pb2.VERIFICATION_STATE_UNVERIFIABLE
-        if (problem := await self._images.problem_of(domain, spec)) is not None:
+        if (problem := await self._images.find_problem(domain, spec)) is not None:
             is_mismatch = problem.reason == IMAGE_MISMATCH
             state = artifact_pb2.VERIFICATION_STATE_FAILED if is_mismatch else unverifiable
             return verification.with_finding(problem, state)
@@ -165,9 +165,9 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
     async def _verify(self, domain: str, subject: str) -> ReconcileResult:
         """Verifies an artifact. Returns a write callback if the verdict changed."""
         spec = _read_artifact(self.state, domain, subject)
-        if spec is None or not self.decides(domain):
+        if spec is None or not self.has_authority(domain):
             return None
-        verdict = await self.verdict_of(domain, spec, wall_clock_ms())
+        verdict = await self.compute_verdict(domain, spec, wall_clock_ms())
         previous = recorded_verdict(self.state, domain, subject, spec)
         if previous is not None and is_same_verdict(previous, verdict):
             return MAX_RECHECK_INTERVAL_S
@@ -187,11 +187,11 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             key = Key(domain, subject, ARTIFACT_VERDICT)
             proposal.write(*key, verdict, principal=self.principal)
 
-    async def _document(self, domain: str, reference: observation_pb2.BlobRef) -> bytes | None:
+    async def _read_blob(self, domain: str, reference: observation_pb2.BlobRef) -> bytes | None:
         """Reads an artifact's blob, or returns None if it is not stored locally or the domain may not access it."""
         table, own_domain = self.state.authority, self.replica.config.controller.domain
         if not table.is_within(own_domain, domain):
-            owners = await self._blobs.owners.uploaded.of(reference.digest)
+            owners = await self._blobs.owners.uploaded.owning_domains(reference.digest)
             if not can_access_content(
                 self.state, own_domain, table.subtree_of(domain), reference.digest, owners
             ):

@@ -11,5 +11,5 @@ def install(host: Host) -> None:
     """Registers TunnelService, and the handler for tunnel requests from the parent controller."""
     tunnels = TunnelService(host)
     host.serve(tunnel_pb2, tunnels)
-    host.links.on_tunnel = tunnels.requested
+    host.links.on_tunnel = tunnels.handle_parent_request
     host.on_stop(tunnels.stop)

@@ -63,8 +63,8 @@ class TunnelService(ServicePart):
         super().__init__(host.replica)
         self._host, self._routes, self._id = host, TunnelRouter(host), host.config.controller.id
         self._attacher = Attacher(self._id, partial(tls_to_parent, host.replica), host.carry)
-        self._awaited: dict[bytes, _PendingTunnel] = {}
-        self._open = Counter[tuple[str, str]]()
+        self._pending_tunnels: dict[bytes, _PendingTunnel] = {}
+        self._open_by_caller = Counter[tuple[str, str]]()
         self._open_to_node = Counter[tuple[str, str, str]]()
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
@@ -86,7 +86,7 @@ class TunnelService(ServicePart):
         """
         with _convert_tunnel_errors():
             first_request = await read_first_request(requests)
-            pending_tunnel = self._awaited.get(first_request.id)
+            pending_tunnel = self._pending_tunnels.get(first_request.id)
             if (
                 pending_tunnel is None
                 or pending_tunnel.stream.done()
@@ -105,7 +105,7 @@ class TunnelService(ServicePart):
             async for response in responses:
                 yield response
 
-    def requested(self, driver: SessionDriver, request: TunnelRequest) -> None:
+    def handle_parent_request(self, driver: SessionDriver, request: TunnelRequest) -> None:
         """Handles a tunnel request from the parent by connecting back to it.
 
         Invalid and excess requests are dropped silently, because sending a rejection would also use up a connection.
@@ -160,7 +160,7 @@ class TunnelService(ServicePart):
             )
             upstream = ServedStream(requests, CALLER_DISCONNECTED)
             # A separate task can close the tunnel even while the caller is not reading.
-            task = asyncio.create_task(self._carry(request, caller, upstream))
+            task = asyncio.create_task(self._run_tunnel(request, caller, upstream))
             self._track(task)
             task.add_done_callback(lambda _: upstream.close())
             try:
@@ -176,19 +176,24 @@ class TunnelService(ServicePart):
         self, request: TunnelRequest, caller: Caller, upstream: TunnelStream
     ) -> None:
         try:
-            await self._carry(request, caller, upstream)
+            await self._run_tunnel(request, caller, upstream)
         except AccessDenied as error:
-            await self._host.local_calls.note_refusal(get_tunnel_method(request), caller, error)
+            await self._host.local_calls.audit_denial(get_tunnel_method(request), caller, error)
             raise TunnelError(f"at {self._id}: {error}", StatusCode.PERMISSION_DENIED) from error
 
-    async def _carry(self, request: TunnelRequest, caller: Caller, upstream: TunnelStream) -> None:
+    async def _run_tunnel(
+        self, request: TunnelRequest, caller: Caller, upstream: TunnelStream
+    ) -> None:
         """Authorizes, audits and relays one tunnel. Raises `AccessDenied` or `TunnelError`."""
         if max(map(len, (request.node, request.port, request.logs.component))) > MAX_NAME_LENGTH:
             message = f"node, port and log names must be at most {MAX_NAME_LENGTH} characters"
             raise TunnelError(message, StatusCode.INVALID_ARGUMENT)
         next_hop, hop = self._routes.next_hop(request, caller), Hop()
         caller_key = (caller.principal, caller.issued_by)
-        if self._open.total() >= MAX_TUNNELS or self._open[caller_key] >= MAX_TUNNELS_PER_CALLER:
+        if (
+            self._open_by_caller.total() >= MAX_TUNNELS
+            or self._open_by_caller[caller_key] >= MAX_TUNNELS_PER_CALLER
+        ):
             message = (
                 f"too many open tunnels on {self._id} (limit {MAX_TUNNELS} in total, {MAX_TUNNELS_PER_CALLER} "
                 "per caller); close a tunnel and retry"
@@ -207,7 +212,7 @@ class TunnelService(ServicePart):
             raise TunnelError(message, StatusCode.RESOURCE_EXHAUSTED)
         # Audit entries are not replicated downstream, so the node's controller writes its own.
         is_audited = not caller.via or next_hop.link is not None
-        self._open[caller_key] += 1
+        self._open_by_caller[caller_key] += 1
         self._open_to_node[node_key] += 1
         try:
             async with (
@@ -216,38 +221,38 @@ class TunnelService(ServicePart):
                 else nullcontext()
             ):
                 await first_done(
-                    self._pass_on(request, caller, next_hop, partial(hop.run, upstream)),
-                    self._keep_checking(request, caller, next_hop),
+                    self._forward(request, caller, next_hop, partial(hop.run, upstream)),
+                    self._monitor_route(request, caller, next_hop),
                 )
         finally:
-            self._open -= Counter([caller_key])
+            self._open_by_caller -= Counter([caller_key])
             self._open_to_node -= Counter([node_key])
 
-    def _check(self, request: TunnelRequest, caller: Caller, next_hop: NextHop) -> None:
+    def _check_route(self, request: TunnelRequest, caller: Caller, next_hop: NextHop) -> None:
         if self._routes.next_hop(request, caller) != next_hop:
             raise TunnelError(f"the link from {self._id} towards {request.node} was closed")
 
-    async def _keep_checking(
+    async def _monitor_route(
         self, request: TunnelRequest, caller: Caller, next_hop: NextHop
     ) -> None:
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            self._check(request, caller, next_hop)
+            self._check_route(request, caller, next_hop)
 
-    async def _pass_on(
+    async def _forward(
         self,
         request: TunnelRequest,
         caller: Caller,
         next_hop: NextHop,
         run: Callable[[ServedStream], Coroutine[Any, Any, None]],
     ) -> None:
-        self._check(
+        self._check_route(
             request, caller, next_hop
         )  # Check again, because writing the audit entry took time.
         tunnel_id, attached = secrets.token_bytes(ID_BYTES), asyncio.Future[ServedStream]()
-        self._awaited[tunnel_id] = _PendingTunnel(request.node, next_hop, attached)
+        self._pending_tunnels[tunnel_id] = _PendingTunnel(request.node, next_hop, attached)
         try:
-            self._ask(next_hop, request, tunnel_id)
+            self._send_request(next_hop, request, tunnel_id)
             await asyncio.wait([attached], timeout=STALL_TIMEOUT_S)
             if not attached.done():
                 raise TunnelError(
@@ -255,13 +260,13 @@ class TunnelService(ServicePart):
                 )
             await run(attached.result())
         finally:
-            del self._awaited[tunnel_id]
+            del self._pending_tunnels[tunnel_id]
             if attached.done():
                 attached.result().close()
             if next_hop.link is not None and next_hop.link.relay:
                 next_hop.link.send(nodelink_pb2.ConnectResponse(tunnel=TunnelRequest(id=tunnel_id)))
 
-    def _ask(self, next_hop: NextHop, request: TunnelRequest, id: bytes) -> None:
+    def _send_request(self, next_hop: NextHop, request: TunnelRequest, id: bytes) -> None:
         forwarded_request = TunnelRequest()
         forwarded_request.CopyFrom(request)
         forwarded_request.id = id

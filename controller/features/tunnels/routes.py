@@ -43,7 +43,7 @@ class TunnelRouter:
 
     def __init__(self, host: Host) -> None:
         self._host, self._state = host, host.replica.state
-        self._own = host.config.controller
+        self._controller = host.config.controller
 
     def domain_of(self, node: str) -> str:
         """Returns a node's domain, or `UNKNOWN_DOMAIN` if the node does not exist."""
@@ -65,21 +65,23 @@ class TunnelRouter:
         authorizer, table = self._host.replica.authorizer, self._state.authority
         node, domain, method = request.node, request.domain, get_tunnel_method(request)
         authorizer.check_domain(method, caller, domain)
-        if not table.is_within(domain, self._own.domain):
-            message = f"node {node} not found in the subtree of {self._own.id}"
+        if not table.is_within(domain, self._controller.domain):
+            message = f"node {node} not found in the subtree of {self._controller.id}"
             raise TunnelError(message, StatusCode.NOT_FOUND)
         if self.domain_of(node) != domain:
-            raise TunnelError(f"node {node} is not in domain {domain} according to {self._own.id}")
+            raise TunnelError(
+                f"node {node} is not in domain {domain} according to {self._controller.id}"
+            )
         self._check_data_policy(request, caller)
-        if delivering_controller(table, domain) == self._own.id:
-            return self._to_node(request)
+        if delivering_controller(table, domain) == self._controller.id:
+            return self._route_to_node(request)
         route = [delivering_controller(table, ancestor) for ancestor in table.path_of(domain) or ()]
         downstream = (
             controller
-            for controller in route[route.index(self._own.id) :]
-            if controller != self._own.id
+            for controller in route[route.index(self._controller.id) :]
+            if controller != self._controller.id
         )
-        return self._to_child(next(downstream) or "", node)
+        return self._route_to_child(next(downstream) or "", node)
 
     def _check_data_policy(self, request: TunnelRequest, caller: Caller) -> None:
         """Raises `DataRestricted` if a data policy forbids the tunnel.
@@ -91,8 +93,8 @@ class TunnelRouter:
         ]
         for kind in (BLOBS,) if request.HasField("logs") else (BLOBS, PAYLOADS):
             for reader_domain in (
-                self._own.domain,
-                caller.issued_by or self._own.domain,
+                self._controller.domain,
+                caller.issued_by or self._controller.domain,
                 *transit_domains,
             ):
                 if restricted_by := restricting_domain(
@@ -106,22 +108,22 @@ class TunnelRouter:
                         domain=restricted_by,
                     )
 
-    def _to_child(self, child: str, node: str) -> NextHop:
+    def _route_to_child(self, child: str, node: str) -> NextHop:
         driver = self._host.links.children.get(child)
         if driver is None or driver.closed or driver.session.peer_hello.sync_interval_ms:
             raise TunnelError(
-                f"cannot reach {node}: {self._own.id} has no continuous link to {child}, which is "
+                f"cannot reach {node}: {self._controller.id} has no continuous link to {child}, which is "
                 f"disconnected, air-gapped or syncs on a schedule; connect to {child} directly"
             )
         return NextHop(f"controller:{child}", driver.session.peer_domain)
 
-    def _to_node(self, request: TunnelRequest) -> NextHop:
+    def _route_to_node(self, request: TunnelRequest) -> NextHop:
         node, link = request.node, self._host.node_links.links.get(request.node)
         if link is None or not link.is_open:
-            raise TunnelError(f"{node} is not connected to {self._own.id}")
+            raise TunnelError(f"{node} is not connected to {self._controller.id}")
         if link.connect_interval_s:
             raise TunnelError(
-                f"cannot open a tunnel: {node} connects to {self._own.id} only at intervals"
+                f"cannot open a tunnel: {node} connects to {self._controller.id} only at intervals"
             )
         if not link.supports_tunnels:
             raise TunnelError(
@@ -129,7 +131,7 @@ class TunnelRouter:
             )
         if request.HasField("port") and is_isolated(self._state, request.domain, node):
             message = (
-                f"{node} is quarantined or otherwise isolated at {self._own.id}, so port forwarding is "
+                f"{node} is quarantined or otherwise isolated at {self._controller.id}, so port forwarding is "
                 "disabled; only its logs can be read"
             )
             raise TunnelError(message, StatusCode.FAILED_PRECONDITION)

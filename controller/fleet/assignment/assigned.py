@@ -71,7 +71,7 @@ class Assignments:
         self._policies: dict[frozenset[tuple[str, str]], list[PolicyAtRevision]] = {}
         self._merged: dict[tuple[tuple[str, str, str], ...], EffectiveState] = {}
 
-    def of(self, subject: str) -> AssignedNode:
+    def read_node(self, subject: str) -> AssignedNode:
         """Reads the assignment of a node ("nodes/{id}")."""
         return AssignedNode(self, subject)
 
@@ -135,7 +135,7 @@ class AssignedNode:
 
     # Pins.
 
-    def pinned(self, policy: str) -> str:
+    def pinned_revision(self, policy: str) -> str:
         """Returns the ID of the policy revision that is assigned to the node."""
         history = self.assignments.histories[policy]
         pin, baseline = self.record.pins.get(policy, ""), history.baseline
@@ -165,19 +165,19 @@ class AssignedNode:
         )
         return is_match and not stored_revision.is_deletion
 
-    def holds(self, policy: str, revision: str) -> bool:
+    def is_at_revision(self, policy: str, revision: str) -> bool:
         """Returns whether `revision` is assigned to the node, or neither it nor the assigned revision selects
         the node.
         """
-        return self._is_equivalent(policy, revision, self.pinned(policy))
+        return self._is_equivalent(policy, revision, self.pinned_revision(policy))
 
-    def behind(self) -> list[str]:
+    def policies_behind(self) -> list[str]:
         """Returns the policies whose current revision is not yet assigned to the node."""
         staged = self.assignments.staged
         return [
             name
             for name, history in staged.items()
-            if not self.holds(name, id_or_empty(history.current))
+            if not self.is_at_revision(name, id_or_empty(history.current))
         ]
 
     def _is_equivalent(self, policy: str, first: str, second: str) -> bool:
@@ -215,7 +215,9 @@ class AssignedNode:
     def blocker(self) -> str:
         """Why this controller cannot compute the node's spec, or an empty string."""
         for policy in self.assignments.staged:
-            if (pin := self.pinned(policy)) and self.assignments.revision(policy, pin) is None:
+            if (pin := self.pinned_revision(policy)) and self.assignments.revision(
+                policy, pin
+            ) is None:
                 return _missing_revision_message(policy, pin)
         return self._why_waiting()
 
@@ -232,7 +234,7 @@ class AssignedNode:
     def _merge(self, replaced: Mapping[str, str]) -> EffectiveState:
         staged = self.assignments.staged
         if (record := self.record.SerializeToString()) not in self._pins:
-            self._pins[record] = {name: self.pinned(name) for name in staged}
+            self._pins[record] = {name: self.pinned_revision(name) for name in staged}
         pins = {name: replaced.get(name, pin) for name, pin in self._pins[record].items()}
         if (key := tuple(pins.values())) not in self._merged:
             self._merged[key] = self.assignments.merge(self.declaration, pins)
@@ -252,30 +254,34 @@ class AssignedNode:
 
     # Steps.
 
-    def expected(self, rendered: RenderedSpec, names: Iterable[str]) -> list[StepComponent]:
+    def expected_components(
+        self, rendered: RenderedSpec, names: Iterable[str]
+    ) -> list[StepComponent]:
         """Returns the expected state of the named components in a spec, omitting components that the node
         cannot apply.
         """
         specs = rendered.components
-        expected = (self.report.expectation(name, specs[name]) for name in names if name in specs)
+        expected = (
+            self.report.expected_state(name, specs[name]) for name in names if name in specs
+        )
         return [component for component in expected if component is not None]
 
-    def runs(self, expected: StepComponent) -> bool:
-        """Returns whether a component's reported state matches `expected`, including the release's content digest."""
-        if not self.report.has([expected]):
+    def is_running(self, expected: StepComponent) -> bool:
+        """Returns whether a component's reported state matches `expected_components`, including the release's content digest."""
+        if not self.report.matches_all([expected]):
             return False
-        installed = to_installed_component(self.report.state_of(expected.name))
+        installed = to_installed_component(self.report.component_state(expected.name))
         if not (expected.version and installed.digest):
             return True
         content = compare_content(self.assignments.supply_policy, self.domain, installed)
         return content.match is not ContentMatch.OTHER
 
-    def differing(self, policy: str, revision: str) -> set[str]:
+    def differing_components(self, policy: str, revision: str) -> set[str]:
         """Returns the components that would be delivered with a different spec under another revision."""
         before, after = self.rendered.components, self.render_with(policy, revision).components
         return {name for name, spec in after.items() if before.get(name) != spec}
 
-    def changes(
+    def components_to_update(
         self, policy: str, revision: str, in_flight: Iterable[str] = ()
     ) -> list[StepComponent]:
         """Returns the components that a step to `revision` would update. If there are none, the step needs no slot.
@@ -283,9 +289,11 @@ class AssignedNode:
         A component whose reported state already matches is skipped, unless that report is unreliable because the
         component is broken or is being updated. `in_flight` lists the components that are being updated.
         """
-        names = self.differing(policy, revision) | self._retried(policy, revision)
+        names = self.differing_components(policy, revision) | self._components_to_retry(
+            policy, revision
+        )
         if revision != id_or_empty(self.assignments.histories[policy].baseline):
-            names |= self.undelivered(policy, self._merge({policy: revision}))
+            names |= self.undelivered_components(policy, self._merge({policy: revision}))
         if not names:
             return []
         unreliable_names = set(in_flight)
@@ -300,16 +308,16 @@ class AssignedNode:
                 unreliable_names |= step_names
                 # Also redeliver the components of another policy's step, if this revision changes all that are down.
                 down_names = {name for name in step_names if is_down(self.report, name)}
-                if down_names and down_names <= self.differing(policy, revision):
+                if down_names and down_names <= self.differing_components(policy, revision):
                     names |= step_names
-        expected = self.expected(self.render_with(policy, revision), sorted(names))
+        expected = self.expected_components(self.render_with(policy, revision), sorted(names))
         return [
             component
             for component in expected
-            if component.name in unreliable_names or not self.runs(component)
+            if component.name in unreliable_names or not self.is_running(component)
         ]
 
-    def undelivered(self, policy: str, after: EffectiveState) -> set[str]:
+    def undelivered_components(self, policy: str, after: EffectiveState) -> set[str]:
         """Returns the components that a policy's first staged step must deliver even if `after` does not change them.
 
         Without drift correction, a node may never have received the unstaged revision that is assigned to it. A node
@@ -320,7 +328,7 @@ class AssignedNode:
         if (
             history is None
             or history.baseline is None
-            or self.pinned(policy) != history.baseline.id
+            or self.pinned_revision(policy) != history.baseline.id
             or effective_drift_correction(self.facts, self.domain) == DRIFT_CORRECTION_CORRECT
             or _MergeResult(after, guarded={}).overriding_source(policy)
         ):
@@ -360,19 +368,19 @@ class AssignedNode:
             elif step.state == StepPhase.EXCUSED.value:
                 failed = dict.fromkeys(names, "") | failed
             elif step.state in UNSUCCESSFUL:
-                expected = self.expected(self.rendered, names)
+                expected = self.expected_components(self.rendered, names)
                 failed |= {
                     component.name: step.source
                     for component in expected
-                    if not self.runs(component)
+                    if not self.is_running(component)
                 }
         return failed
 
-    def _retried(self, policy: str, revision: str) -> set[str]:
+    def _components_to_retry(self, policy: str, revision: str) -> set[str]:
         """Returns the components to redeliver because the rollout was retried or the node's pinned revision
         was lost.
         """
-        history, pinned = self.assignments.histories[policy], self.pinned(policy)
+        history, pinned = self.assignments.histories[policy], self.pinned_revision(policy)
         old, new = (
             self.assignments.revision(policy, revision_id) for revision_id in (pinned, revision)
         )
@@ -405,13 +413,13 @@ class AssignedNode:
             for field, version in get_declared_versions(after.desired).items()
             if field in declared_versions
             and version
-            not in (declared_versions[field], self.report.state_of(field.component).version)
+            not in (declared_versions[field], self.report.component_state(field.component).version)
         }
         return failed | (supplied - overridden)
 
     # Policy status.
 
-    def standings(self) -> bytes:
+    def serialize_policy_statuses(self) -> bytes:
         """Serializes the node's status for each staged policy. The read model stores it, so rollouts can count nodes
         cheaply.
         """
@@ -421,26 +429,32 @@ class AssignedNode:
         assigned = _MergeResult(self.effective, self.rendered.guarded)
         for policy, history in self.assignments.staged.items():
             revisions = (
-                self.pinned(policy),
+                self.pinned_revision(policy),
                 id_or_empty(history.current),
                 id_or_empty(history.stable),
             )
             if any(self.is_selected_by(policy, revision) for revision in revisions):
-                standings.policies[policy].CopyFrom(self._standing(policy, assigned, failed))
+                standings.policies[policy].CopyFrom(self._policy_status(policy, assigned, failed))
         return standings.SerializeToString(deterministic=True)
 
-    def _standing(self, policy: str, assigned: _MergeResult, failed: Iterable[str]) -> Standing:
-        history, pinned = self.assignments.histories[policy], self.pinned(policy)
+    def _policy_status(
+        self, policy: str, assigned: _MergeResult, failed: Iterable[str]
+    ) -> Standing:
+        history, pinned = self.assignments.histories[policy], self.pinned_revision(policy)
         pinned_revision, target = (
             self.assignments.revision(policy, pinned),
             id_or_empty(history.target),
         )
-        status = Standing(pinned=pinned, target=target, holds_target=self.holds(policy, target))
+        status = Standing(
+            pinned=pinned, target=target, holds_target=self.is_at_revision(policy, target)
+        )
         if not status.holds_target:
-            status.changes = bool(self.changes(policy, target))
+            status.changes = bool(self.components_to_update(policy, target))
             status.blocker = self.why_blocked(policy, target)
         if pinned_revision is not None and pinned_revision.is_aborted:
-            status.stable_changes = bool(self.changes(policy, id_or_empty(history.stable)))
+            status.stable_changes = bool(
+                self.components_to_update(policy, id_or_empty(history.stable))
+            )
         if history.target is not None and self.is_selected_by(policy, target):
             outcome, declared = assigned, history.target.spec.components
             if pinned != target:
@@ -461,7 +475,7 @@ class _MergeResult:
     def __init__(self, effective: EffectiveState, guarded: Mapping[str, str]) -> None:
         self._effective, self.guarded = effective, guarded
         self._specs = {policy.name: policy.spec for policy in effective.policies}
-        self._deciding = cache(
+        self._winners = cache(
             lambda field, keys: winning_contributions(effective.contributions[field], keys)
         )
 
@@ -485,13 +499,13 @@ class _MergeResult:
                     if other.component == field.component
                 )
                 return next((values[-1].source for values in related), "")
-            merged = getattr(field.holder_in(effective.desired), field.name)
+            merged = getattr(field.containing_message(effective.desired), field.name)
             if policy_contribution is contributions[-1] or policy_contribution.value == merged:
                 continue
             for keys in policy_contribution.key_paths():
                 if not keys or value_at(merged, keys) != value_at(policy_contribution.value, keys):
                     sources: set[str] = {
-                        contribution.source for contribution in self._deciding(field, keys).values()
+                        contribution.source for contribution in self._winners(field, keys).values()
                     }
                     if others := sources - {policy}:
                         return min(others)

@@ -82,7 +82,7 @@ class DesiredStates:
         self._domains: dict[str, _DomainCache] = {}
         self._upcoming: dict[bytes, bytes] = {}
 
-    def of(self, domain: str, node: str) -> action_pb2.ResolvedConfig:
+    def resolve_spec(self, domain: str, node: str) -> action_pb2.ResolvedConfig:
         """Returns a node's whole assigned spec with its releases. The result is empty if the spec is unknown."""
         assigned = self._node(domain, node)
         if assigned.blocker:
@@ -99,7 +99,10 @@ class DesiredStates:
         `apply_desired_state` becomes an `apply_config` action with the assigned spec. If there is nothing to deliver,
         the action is unchanged, and the node rejects it.
         """
-        if action.HasField("apply_desired_state") and (apply := self.of(domain, node)).ByteSize():
+        if (
+            action.HasField("apply_desired_state")
+            and (apply := self.resolve_spec(domain, node)).ByteSize()
+        ):
             apply.is_desired_state = True
             return action_pb2.ResolvedAction(apply_config=apply)
         resolved = _copy_client_fields(action)
@@ -127,7 +130,7 @@ class DesiredStates:
             if exemption is not None:
                 until_ms = min(until_ms, exemption.until_ms or until_ms)
             if exemption is None or exemption.reasons:
-                return self._waiting(assigned, names, now_ms, until_ms)
+                return self._waiting_state(assigned, names, now_ms, until_ms)
             names = {component.name for component in steps[-1].components}
         apply = self._resolve(assigned, names, steps)
         # A release has both a digest and a rejection only if it has no content for the node's platform.
@@ -155,7 +158,7 @@ class DesiredStates:
         subject, upcoming = f"nodes/{node}", action_pb2.ResolvedConfig()
         report = read_latest_report(self._facts, domain, subject)
         for name, version in versions.items():
-            if version in ("", report.state_of(name).version):
+            if version in ("", report.component_state(name).version):
                 continue
             release = self._release(domain, subject, name, version)
             is_admitted = self._supply_policy.admits(domain, version, name)
@@ -211,7 +214,7 @@ class DesiredStates:
         return self._domains[domain]
 
     def _node(self, domain: str, node: str) -> AssignedNode:
-        return self._domain(domain).assignments.of(f"nodes/{node}")
+        return self._domain(domain).assignments.read_node(f"nodes/{node}")
 
     def _components_to_maintain(self, node: AssignedNode) -> set[str] | None:
         """Returns the components to deliver, an empty set to deliver only the policy name, or None to deliver
@@ -266,7 +269,7 @@ class DesiredStates:
             inherited_freezes(self._facts, node.domain, revision.emergency.domain), now_ms
         )
 
-    def _waiting(
+    def _waiting_state(
         self, node: AssignedNode, names: Collection[str], now_ms: int, until_ms: int
     ) -> MaintainedState:
         """Returns an empty state, with the content to prefetch if the node waits only for its window."""
@@ -350,7 +353,9 @@ def _failed_steps(node: AssignedNode) -> list[Step]:
     """Returns the failed steps whose spec is still assigned to a node."""
 
     def is_assigned(step: Step) -> bool:
-        expected = node.expected(node.rendered, [component.name for component in step.components])
+        expected = node.expected_components(
+            node.rendered, [component.name for component in step.components]
+        )
         return bool(expected) and comparable_specs(expected) == comparable_specs(step.components)
 
     return [

@@ -65,7 +65,7 @@ def observe(
         update.state for _, update in _updates_for(step, report) if not is_replaced_soak(update)
     }
     if states.isdisjoint(_CHANGING) and (states or _is_fresh(step, report, now_ms, live_since_ms)):
-        runs_target = report.has(step.components) and not has_other_content
+        runs_target = report.matches_all(step.components) and not has_other_content
         if states & _STUCK:
             if not (runs_target and _is_healthy(step, report)):
                 return _classify_failure(step, report, StepObservation.UNHEALTHY)
@@ -164,7 +164,7 @@ def is_idle(step: Step, report: LatestReport, now_ms: int, live_since_ms: int | 
     """
     is_known = live_since_ms is not None and _is_fresh(step, report, now_ms, live_since_ms)
     # The agent can still roll back while it soaks the step's target.
-    is_soaking = report.has(step.components) and any(
+    is_soaking = report.matches_all(step.components) and any(
         update.state in _AGENT_SOAKING for _, update in _updates_for(step, report)
     )
     return is_known and not (
@@ -188,14 +188,14 @@ def has_rolled_back(component: node_pb2.ComponentState) -> bool:
 
 def is_down(report: LatestReport, name: str) -> bool:
     """Returns whether a component has failed. If its health is unknown, the node's health is used instead."""
-    health = report.state_of(name).health
+    health = report.component_state(name).health
     effective_health = health if health in _HEALTHS else report.actual.runtime.health
     return effective_health == node_pb2.RUNTIME_HEALTH_FAILED
 
 
 def has_failed(step: Step, report: LatestReport) -> bool:
     """Returns whether any of a step's components has failed. If none has a known health, the node's health is used."""
-    healths = (report.state_of(component.name).health for component in step.components)
+    healths = (report.component_state(component.name).health for component in step.components)
     known_healths = [health for health in healths if health in _HEALTHS]
     return node_pb2.RUNTIME_HEALTH_FAILED in (known_healths or [report.actual.runtime.health])
 
@@ -223,7 +223,7 @@ def _updates_for(
     """Yields the name of each component in a step, with the latest update that the node reported for that step."""
     previous_report_time = _time_key(step.known_report_time)
     for expected in step.components:
-        for update in report.state_of(expected.name).updates:
+        for update in report.component_state(expected.name).updates:
             if update.attempt:
                 is_for_step = update.attempt == step.id
             else:
@@ -258,7 +258,7 @@ def _is_worse_than_before(step: Step, report: LatestReport) -> bool:
         health not in _HEALTHS
         or _health_rank(health) > _health_rank(step.known_health)
         or any(
-            _health_rank(report.state_of(component.name).health)
+            _health_rank(report.component_state(component.name).health)
             > _health_rank(component.known_health)
             for component in step.components
         )

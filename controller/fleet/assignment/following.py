@@ -68,8 +68,8 @@ def advance_steps(
         has_recent_heartbeat: Returns whether the node's last heartbeat is recent.
         assignments: An optional cache, which must have been created for the same `facts` and `domain`.
     """
-    node = (assignments or Assignments(facts, domain)).of(subject)
-    return _StepTracker(node, now_ms, has_recent_heartbeat).follow()
+    node = (assignments or Assignments(facts, domain)).read_node(subject)
+    return _StepTracker(node, now_ms, has_recent_heartbeat).advance_all()
 
 
 def needs_tracking(outline: bytes, assignments: Assignments) -> bool:
@@ -114,11 +114,11 @@ class _StepTracker:
         self, node: AssignedNode, now_ms: int, has_recent_heartbeat: Callable[[], bool]
     ) -> None:
         self._node, self._report = node, node.report
-        self._now_ms, self._was_just_heard = now_ms, has_recent_heartbeat
+        self._now_ms, self._has_recent_heartbeat = now_ms, has_recent_heartbeat
         self._is_changed = False
         self._deadlines_ms: list[int] = []
 
-    def follow(self) -> StepProgress:
+    def advance_all(self) -> StepProgress:
         record = self._node.record
         for step in record.steps:
             if not _is_active(step, self._node.assignments):
@@ -138,8 +138,8 @@ class _StepTracker:
         node, pending = self._node, self._node.record.pending_components
         remaining = [
             component.name
-            for component in node.expected(node.rendered, pending)
-            if not node.runs(component)
+            for component in node.expected_components(node.rendered, pending)
+            if not node.is_running(component)
         ]
         if len(remaining) < len(pending) and not evidence.is_changing(self._report):
             pending[:] = remaining
@@ -156,7 +156,9 @@ class _StepTracker:
         if transition.to is StepPhase.SUCCEEDED:
             step.has_succeeded = True
             step.ClearField("reason")
-        elif transition.to in UNSUCCESSFUL and (details := self._details(step, observation)):
+        elif transition.to in UNSUCCESSFUL and (
+            details := self._failure_details(step, observation)
+        ):
             step.reason += f": {details[:MAX_DETAIL_LENGTH]}"
 
     def _observe_open(self, step: Step) -> StepObservation | None:
@@ -176,7 +178,7 @@ class _StepTracker:
             if live_since_ms > now_ms + MAX_AHEAD_MS:
                 live_since_ms = start_ms
             self._deadlines_ms.append(max(live_since_ms, start_ms) + evidence.REACTION_MS)
-        if not (step.command_id or self._refresh(step)):
+        if not (step.command_id or self._refresh_expectations(step)):
             as_of = evidence.last_scheduled_connection(step, link) or (now_ms, live_since_ms)
             if evidence.is_idle(step, report, *as_of):
                 return StepObservation.OVERRIDDEN
@@ -208,7 +210,7 @@ class _StepTracker:
             observed = evidence.observe(
                 step, report, limits, now_ms, live_since_ms, has_other_content=differs
             )
-            if observed is StepObservation.SOAKED and not self._was_just_heard():
+            if observed is StepObservation.SOAKED and not self._has_recent_heartbeat():
                 self._deadlines_ms.append(now_ms + HEARTBEAT_RECHECK_MS)
                 observed = None
         self._deadlines_ms.append(evidence.overdue_at_ms(step, limits))
@@ -244,10 +246,14 @@ class _StepTracker:
         report, record = self._report, self._node.record
         if step.command_id and step != record.steps[-1]:
             return StepObservation.RECOVERED  # The node's health now reflects a later step.
-        if evidence.is_changing(report) or step_in_progress(record) or not self._is_inspected(step):
+        if (
+            evidence.is_changing(report)
+            or step_in_progress(record)
+            or not self._is_health_known(step)
+        ):
             return None
-        if not report.has(step.components):
-            expected = self._node.expected(self._node.rendered, _component_names(step))
+        if not report.matches_all(step.components):
+            expected = self._node.expected_components(self._node.rendered, _component_names(step))
             if comparable_specs(expected) == comparable_specs(step.components):
                 return StepObservation.TARGET_LOST
             # Another source has since changed the spec, so a new failure is not attributed to this step.
@@ -267,19 +273,21 @@ class _StepTracker:
     def _observe_failed(self, step: Step) -> StepObservation | None:
         """Looks for a repair by another source, such as an override of the bad value."""
         node = self._node
-        is_repaired = all(map(node.runs, node.expected(node.rendered, _component_names(step))))
+        is_repaired = all(
+            map(node.is_running, node.expected_components(node.rendered, _component_names(step)))
+        )
         if not is_repaired or evidence.is_changing(self._report) or self._differing_files(step):
             return None
         return None if evidence.has_failed(step, self._report) else StepObservation.RECOVERED
 
-    def _refresh(self, step: Step) -> bool:
+    def _refresh_expectations(self, step: Step) -> bool:
         """Updates a step's expected components after another policy or an override has changed them.
 
         Returns False if the step's revision no longer affects these components. Also returns False if the step left the
         node unhealthy, because a recovery with different values must not count as a success for the revision.
         """
         node = self._node
-        expected = node.expected(node.rendered, _component_names(step))
+        expected = node.expected_components(node.rendered, _component_names(step))
         if comparable_specs(expected) == comparable_specs(step.components) or node.blocker:
             return True
         if step.state == StepPhase.STUCK.value or not (expected and self._has_effect(step)):
@@ -296,7 +304,7 @@ class _StepTracker:
     def _has_effect(self, step: Step) -> bool:
         """Returns whether a step's revision still makes a difference to one of the step's components."""
         node, policy = self._node, step.source
-        if policy not in node.assignments.staged or not node.holds(policy, step.revision):
+        if policy not in node.assignments.staged or not node.is_at_revision(policy, step.revision):
             return False
         if step.revision == step.previous_revision:
             return True  # The step rolls back an unfinished update.
@@ -306,20 +314,22 @@ class _StepTracker:
             name in after and after[name] != before.get(name) for name in _component_names(step)
         )
 
-    def _is_inspected(self, step: Step) -> bool:
-        healths = [self._report.state_of(name).health for name in _component_names(step)]
+    def _is_health_known(self, step: Step) -> bool:
+        healths = [self._report.component_state(name).health for name in _component_names(step)]
         reported = [health for health in healths if health] or [self._report.actual.runtime.health]
         return node_pb2.RUNTIME_HEALTH_UNKNOWN not in reported
 
     def _has_other_content(self, step: Step) -> bool:
-        return not all(map(self._node.runs, step.components)) or bool(self._differing_files(step))
+        return not all(map(self._node.is_running, step.components)) or bool(
+            self._differing_files(step)
+        )
 
     def _differing_files(self, step: Step) -> str:
         """Describes configuration files that differ from the target, ignoring differences caused by changed node
         labels.
         """
         node, names = self._node, _component_names(step)
-        if not (names and self._report.has(step.components)):
+        if not (names and self._report.matches_all(step.components)):
             return ""
         supply_policy, desired = node.assignments.supply_policy, node.effective.desired
         drifts = file_drifts(supply_policy, node.domain, node.subject, desired, self._report.actual)
@@ -329,11 +339,11 @@ class _StepTracker:
             if name in names and drift.impact != OTHER_LABELS
         )
 
-    def _details(self, step: Step, observation: StepObservation) -> str:
+    def _failure_details(self, step: Step, observation: StepObservation) -> str:
         if observation is not StepObservation.TARGET_LOST:
             return evidence.reported_reason(step, self._report) or self._differing_files(step)
         for component in step.components:
-            version = self._report.state_of(component.name).version
+            version = self._report.component_state(component.name).version
             if component.version not in ("", version):
                 return f"{component.name} runs {version or 'no version'}"
         return self._differing_files(step) or "see the node's drift for details"

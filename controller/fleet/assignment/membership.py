@@ -46,15 +46,15 @@ def reassign_on_change(
         yield
         return
     assignments = Assignments(proposal, domain)
-    old, is_new = assignments.of(subject), not exists(proposal, domain, subject)
+    old, is_new = assignments.read_node(subject), not exists(proposal, domain, subject)
     selection = {policy: _selection_flags(old, policy, old) for policy in assignments.staged}
     yield
-    node = assignments.of(subject)
+    node = assignments.read_node(subject)
     drafted_record = deepcopy(node.record)
 
     def needs_stable(policy: str) -> bool:
         # The block copied a late write that includes a pin.
-        if node.pinned(policy) != old.pinned(policy):
+        if node.pinned_revision(policy) != old.pinned_revision(policy):
             return _is_unapproved(node, policy)
         return is_new or _selection_flags(node, policy, old) != selection[policy]
 
@@ -100,8 +100,8 @@ def assignment_after_reparenting(
 def _assignment_after_move(
     facts: Facts, subject: str, old_domain: str, new_domain: str, *, is_successor: bool = False
 ) -> Assignment | None:
-    old = Assignments(facts, old_domain).of(subject)
-    node = Assignments(facts, new_domain).of(subject)
+    old = Assignments(facts, old_domain).read_node(subject)
+    node = Assignments(facts, new_domain).read_node(subject)
     # The node's records have not been copied to the new domain yet.
     node.declaration = old.declaration._replace(domain=new_domain)
     earlier_generation = node.record.generation
@@ -163,8 +163,8 @@ def _selection_flags(node: AssignedNode, policy: str, old: AssignedNode) -> list
     history = node.assignments.histories[policy]
     old_revisions = [
         revision
-        for revision in (old.pinned(policy), id_or_empty(history.target))
-        if old.holds(policy, revision)
+        for revision in (old.pinned_revision(policy), id_or_empty(history.target))
+        if old.is_at_revision(policy, revision)
     ]
     return [
         node.is_selected_by(policy, revision)
@@ -177,7 +177,7 @@ def _declared_components(node: AssignedNode, policies: Iterable[str]) -> set[str
     return {
         name
         for policy in policies
-        if (revision := node.assignments.revision(policy, node.pinned(policy)))
+        if (revision := node.assignments.revision(policy, node.pinned_revision(policy)))
         and node.is_selected_by(policy, revision.id)
         for name in revision.spec.components
     }

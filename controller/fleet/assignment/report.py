@@ -28,11 +28,11 @@ class LatestReport(NamedTuple):
                 return state
         return None
 
-    def state_of(self, name: str) -> node_pb2.ComponentState:
+    def component_state(self, name: str) -> node_pb2.ComponentState:
         """Like `component`, but returns an empty state for a component that is not reported."""
         return self.component(name) or _UNREPORTED
 
-    def lacks(self, name: str) -> bool:
+    def is_missing(self, name: str) -> bool:
         """Returns whether a component is known not to be installed. A stored configuration alone is not an
         installation.
         """
@@ -41,21 +41,23 @@ class LatestReport(NamedTuple):
             return bool(self.actual.ByteSize())
         return component.updater in REMOVALS or (component.is_unmanaged and not component.version)
 
-    def expectation(self, name: str, spec: node_pb2.ComponentSpec) -> StepComponent | None:
+    def expected_state(self, name: str, spec: node_pb2.ComponentSpec) -> StepComponent | None:
         """Returns the component state expected after applying `spec`, or None if the node cannot apply the spec."""
         expected = StepComponent(name=name, version=spec.target_version, updater=spec.updater)
         if spec.HasField("configuration"):
             expected.config_hash = configuration_hash(spec.configuration)
-        if spec.updater or not self.lacks(name):
+        if spec.updater or not self.is_missing(name):
             return expected
-        stores_configuration = self.actual.stores_documents or self.state_of(name).is_unmanaged
+        stores_configuration = (
+            self.actual.stores_documents or self.component_state(name).is_unmanaged
+        )
         is_configuration_only = expected.config_hash and not expected.version
         return expected if stores_configuration and is_configuration_only else None
 
-    def has(self, expected: Iterable[StepComponent]) -> bool:
+    def matches_all(self, expected: Iterable[StepComponent]) -> bool:
         """Returns whether the node reports all of the expected versions, configurations and updaters."""
         for component in expected:
-            state = self.state_of(component.name)
+            state = self.component_state(component.name)
             if not matches(component, state.version, state.config_hash):
                 return False
             if component.updater and not is_updater_satisfied(

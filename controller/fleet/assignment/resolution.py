@@ -40,7 +40,9 @@ def resolve_node_release(
     artifacts = supply_policy.release_artifacts(domain, version, component)
     claim = index.claim(domain, version, component)
     if claim is not None:
-        if claim.domain != index.path(domain)[0] or index.why_disputed(domain, version, component):
+        if claim.domain != index.path(domain)[0] or index.dispute_reason(
+            domain, version, component
+        ):
             declared_in = _declaring_domain(supply_policy, domain, subject, component, version)
             if claim.domain not in index.path(declared_in):
                 if supply_policy.mode(domain) != artifact_pb2.ENFORCEMENT_MODE_ENFORCE:
@@ -48,18 +50,18 @@ def resolve_node_release(
                 return _rejected_release(
                     f"domain {declared_in} declares version {version}, but has no artifact for it"
                 )
-            if reason := index.why_disputed(declared_in, version, component):
+            if reason := index.dispute_reason(declared_in, version, component):
                 return _rejected_release(reason)
         if not artifacts:
             return _rejected_release(f"{claim}, but its artifact has been deleted")
     if not artifacts:
         return None
-    has_platforms = bool(artifacts[0].write.body().platforms)
+    has_platforms = bool(artifacts[0].write.iter_body().platforms)
     platform = (
         read_node_platform(facts, domain, subject) if has_platforms else release_pb2.Platform()
     )
     for artifact in artifacts:
-        if (content := select_content(artifact.write.body(), platform)) is not None:
+        if (content := select_content(artifact.write.iter_body(), platform)) is not None:
             return build_node_release(supply_policy, domain, artifact, content)
     release = build_node_release(supply_policy, domain, artifacts[0], None)
     supported_platforms = ", ".join(
@@ -84,7 +86,7 @@ def _declaring_domain(
     supply_policy: AdmissionPolicy, domain: str, subject: str, component: str, version: str
 ) -> str:
     """Returns the domain of the policy or job that declares a node's version, or else the node's own domain."""
-    node = Assignments(supply_policy.facts, domain, supply_policy).of(subject)
+    node = Assignments(supply_policy.facts, domain, supply_policy).read_node(subject)
     field = GovernedField(VERSION_FIELD, component)
     for state in (node.effective, node.desired):
         source = state.decided_by.get(str(field), subject)

@@ -59,16 +59,20 @@ def start_step(
         has_free_slot: Whether a budget slot is available for the node.
         now_ms: The current time, in milliseconds since the epoch.
     """
-    if _is_busy(node, policy) or node.holds(policy, revision) or node.why_blocked(policy, revision):
+    if (
+        _is_busy(node, policy)
+        or node.is_at_revision(policy, revision)
+        or node.why_blocked(policy, revision)
+    ):
         return StartResult.NOTHING
     last_step = find_step(node.record, policy) or Step()
     in_flight = [
         component.name for component in last_step.components if last_step.state in IN_PROGRESS
     ]
-    components = node.changes(policy, revision, in_flight)
+    components = node.components_to_update(policy, revision, in_flight)
     if not components:
         node.pin(policy, revision)
-        if in_flight and node.expected(node.rendered, in_flight):
+        if in_flight and node.expected_components(node.rendered, in_flight):
             # The update in progress has the same spec, so its result applies to the new revision.
             last_step.revision, last_step.wave, last_step.is_wave_by_id = (
                 revision,
@@ -79,7 +83,7 @@ def start_step(
     has_slot = last_step.state in UNAVAILABLE
     if not (has_slot or has_free_slot):
         return StartResult.NOTHING
-    history, pinned = node.assignments.histories[policy], node.pinned(policy)
+    history, pinned = node.assignments.histories[policy], node.pinned_revision(policy)
     pinned_revision = node.assignments.revision(policy, pinned)
     is_rollback = (
         pinned_revision is not None
@@ -188,12 +192,12 @@ def _record_health(
     }
     failed_by = node.failed_components()
     for component in components:
-        state = node.report.state_of(component.name)
+        state = node.report.component_state(component.name)
         if earlier := inherited.get(component.name):
             component.known_health, component.had_failed = earlier.known_health, earlier.had_failed
             continue
-        has_rejected_spec = has_rolled_back(state) and not node.report.has(
-            node.expected(node.rendered, [component.name])
+        has_rejected_spec = has_rolled_back(state) and not node.report.matches_all(
+            node.expected_components(node.rendered, [component.name])
         )
         has_failed = has_rejected_spec or is_down(node.report, component.name)
         component.known_health = state.health

@@ -80,7 +80,7 @@ class ProviderKeysSignal(NamedTuple):
     #: The error from the last attempt to load the keys, or empty if the attempt succeeded.
     problem: str
     #: Whether tokens are being rejected, because no keys are loaded or a recent token used an unknown key.
-    refuses: bool
+    rejects_tokens: bool
 
 
 class VulnerabilityItem(NamedTuple):

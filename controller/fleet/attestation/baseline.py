@@ -54,7 +54,7 @@ class Baseline:
     #: The previous version of each component, with the old values of the measurements that the upgrade changed.
     previous: tuple[Update, ...] = ()
     #: Time of the last accepted TPM counter regression, or 0 if there was none.
-    step_back_ms: int = 0
+    counter_regression_ms: int = 0
     #: Digest of the last accepted boot log and its PCRs, or empty if none was accepted.
     boot_digest: bytes = b""
     #: The digests in the "configuration" register, by component. Valid only if `knows_configurations` is true.
@@ -69,15 +69,15 @@ class Baseline:
         return self.registers.get(CONFIGURATION) == configuration_value(self.configurations)
 
     @property
-    def open_updates(self) -> list[Update]:
+    def pending_updates(self) -> list[Update]:
         """The updates that were sent to the node but have not been accepted into the baseline yet."""
         return [update for update in self.updates if not update.HasField("accept_time")]
 
-    def updates_of(self, component: str) -> list[Update]:
+    def component_updates(self, component: str) -> list[Update]:
         """Returns the updates of a component, oldest first."""
         return [update for update in self.updates if update.component == component]
 
-    def previous_of(self, component: str) -> Update:
+    def previous_version(self, component: str) -> Update:
         """Returns a component's previous version and its measurements, or an empty message if they are unknown."""
         return next((update for update in self.previous if update.component == component), Update())
 
@@ -90,13 +90,13 @@ def configuration_value(config_hashes: Mapping[str, str]) -> str:
 def uninspected_components(measurements: Measurements) -> set[str]:
     """Returns the components whose configuration the agent could not measure."""
     marker = format_digest(NOT_INSPECTED)
-    return {name for name, digest in measurements.parts_of(CONFIGURATION) if digest == marker}
+    return {name for name, digest in measurements.get_parts(CONFIGURATION) if digest == marker}
 
 
 def add_planned_update(baseline: Baseline, update: Update) -> Baseline:
     """Returns the baseline with a planned update added, or the same baseline if the update adds nothing."""
-    updates = baseline.updates_of(update.component)
-    previous = baseline.previous_of(update.component)
+    updates = baseline.component_updates(update.component)
+    previous = baseline.previous_version(update.component)
     if not any(_update_target(update)):
         return baseline
     if update.version and update.version == previous.version:
@@ -130,7 +130,7 @@ def accept_installed_updates(
 def _accept_component_updates(
     component: str, baseline: Baseline, reported: node_pb2.ActualState, now_ms: int
 ) -> Baseline:
-    updates = baseline.updates_of(component)
+    updates = baseline.component_updates(component)
     installed_indexes = [
         index for index, update in enumerate(updates) if _is_installed(update, reported)
     ]
@@ -178,21 +178,21 @@ def is_expected(baseline: Baseline, register: str, measurements: Measurements) -
             baseline, measurements
         )
     if register == FILES and baseline.files:
-        return unexpected_files(baseline, measurements.parts_of(FILES)) == []
+        return unexpected_files(baseline, measurements.get_parts(FILES)) == []
     return any(
         (measurement.register, measurement.value) == (register, value)
-        for update in baseline.open_updates
+        for update in baseline.pending_updates
         for measurement in update.measurements.registers
     )
 
 
 def _has_expected_configurations(baseline: Baseline, measurements: Measurements) -> bool:
     """Returns whether every inspected component has either its accepted configuration or a pending one."""
-    parts = measurements.parts_of(CONFIGURATION)
+    parts = measurements.get_parts(CONFIGURATION)
     missing = [(name, "") for name in baseline.configurations.keys() - dict(parts).keys()]
     allowed = set(baseline.configurations.items()) | {
         (update.component, measurement.value)
-        for update in baseline.open_updates
+        for update in baseline.pending_updates
         for measurement in update.measurements.registers
         if measurement.register == CONFIGURATION
     }
@@ -211,7 +211,7 @@ def unexpected_files(
         return None
     planned = {
         (file.name, file.digest)
-        for update in baseline.open_updates
+        for update in baseline.pending_updates
         for file in update.measurements.files
     }
     allowed = planned | set(baseline.files.items())
@@ -253,7 +253,7 @@ def _record_previous_version(
     # If the node passed through an intermediate version since its last statement, the old measurements do not belong to
     # that version.
     pending_versions = {
-        item.version for item in baseline.open_updates if item.component == component
+        item.version for item in baseline.pending_updates if item.component == component
     }
     others = tuple(update for update in baseline.previous if update.component != component)
     if not version or version in pending_versions:

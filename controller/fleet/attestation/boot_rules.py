@@ -47,7 +47,7 @@ class ReleasedPrograms:
         self._supply_policy = supply_policy
         self._programs: dict[tuple[str, str], dict[str, EfiProgram]] = {}
 
-    def of(self, domain: str, rule_domain: str) -> Mapping[str, EfiProgram]:
+    def get_programs(self, domain: str, rule_domain: str) -> Mapping[str, EfiProgram]:
         """Returns the declared programs by digest, with their verification status in `domain`.
 
         If several artifacts declare a program, the best status wins. Only artifacts of `rule_domain` and its ancestors
@@ -60,11 +60,11 @@ class ReleasedPrograms:
                 for ancestor in index.path(rule_domain)
                 for candidate in index.all_artifacts(ancestor)
             ):
-                measurements = artifact.write.body().measurements
+                measurements = artifact.write.iter_body().measurements
                 has_programs = artifact.exists and (
                     measurements.kernels or measurements.boot_loaders
                 )
-                if has_programs and not index.why_held_back(artifact.claim):
+                if has_programs and not index.claim_conflict_reason(artifact.claim):
                     coverage = self._supply_policy.evaluate(domain, artifact)
                     programs += [
                         (entry.digest, EfiProgram(coverage, is_kernel=True))
@@ -87,7 +87,7 @@ class BootVerdict(NamedTuple):
     #: The artifact that declares the kernel. Empty if the kernel rule does not apply or is violated.
     kernel_artifact: str = ""
     #: Whether the result depends on an artifact whose verification is still pending.
-    is_open: bool = False
+    is_pending: bool = False
 
 
 def appraise_boot(
@@ -120,7 +120,7 @@ def appraise_boot(
         )
     if KERNEL not in rules:
         return BootVerdict()
-    return _appraise_programs(boot, released.of(domain, rules[KERNEL]), rules[KERNEL])
+    return _appraise_programs(boot, released.get_programs(domain, rules[KERNEL]), rules[KERNEL])
 
 
 def check_boot_log(boot: MeasuredBoot, accepted_digest: bytes) -> tuple[RegisterFinding, ...]:
@@ -163,7 +163,7 @@ def _appraise_programs(
             KERNEL, _MISSING, "none of the booted EFI programs is declared as a kernel"
         )
     if not all(program.coverage.is_verified for program in programs):
-        return BootVerdict(is_open=True)
+        return BootVerdict(is_pending=True)
     return BootVerdict(kernel_artifact=kernel.coverage.artifact)
 
 

@@ -36,9 +36,9 @@ class Challenge:
     nonce: bytes
     attester: Attester
     link: bytes
-    made_s: float
+    created_s: float
     #: Time of the operator's attestation request that was pending when the challenge was created, if any.
-    demand_ms: int | None
+    trigger_ms: int | None
     #: Extra time added to the challenge's lifetime.
     extension_s: float = 0.0
     #: The boot that the controller has already evaluated, if any. The node does not need to resend that boot log.
@@ -51,25 +51,25 @@ class Challenges:
     def __init__(self, ttl_s: float = CHALLENGE_TTL_S, capacity: int = MAX_OUTSTANDING) -> None:
         self._ttl_s = ttl_s
         self._capacity = capacity
-        self._open: OrderedDict[str, Challenge] = OrderedDict()
+        self._outstanding: OrderedDict[str, Challenge] = OrderedDict()
         self._closed_reasons: OrderedDict[bytes, str] = OrderedDict()
 
     def __len__(self) -> int:
-        return len(self._open)
+        return len(self._outstanding)
 
     @property
     def is_full(self) -> bool:
         """Whether the limit on outstanding challenges has been reached."""
-        return len(self._open) >= self._capacity
+        return len(self._outstanding) >= self._capacity
 
-    def make(self, challenge: Challenge) -> None:
+    def add(self, challenge: Challenge) -> None:
         """Adds a challenge, replacing any earlier challenge for the same node. The caller must check
         `is_full` first.
         """
         self.drop(challenge.attester.node)
-        self._open[challenge.attester.node] = challenge
+        self._outstanding[challenge.attester.node] = challenge
 
-    def take(self, node: str, link: bytes, nonce: bytes, now_s: float) -> Challenge:
+    def consume(self, node: str, link: bytes, nonce: bytes, now_s: float) -> Challenge:
         """Removes and returns the challenge that a statement answers.
 
         A statement with the wrong nonce or connection leaves the outstanding challenge in place.
@@ -83,23 +83,23 @@ class Challenges:
         Raises:
             StatementRejected: If the statement is replayed, late or unsolicited.
         """
-        challenge = self._open.get(node)
+        challenge = self._outstanding.get(node)
         if challenge is None or challenge.nonce != nonce or challenge.link != link:
-            raise self._refusal(nonce)
-        del self._open[node]
-        if now_s > self._ends_s(challenge):
+            raise self._rejection_error(nonce)
+        del self._outstanding[node]
+        if now_s > self._expiry_s(challenge):
             self._remember(nonce, "LATE")
-            raise self._refusal(nonce)
+            raise self._rejection_error(nonce)
         self._remember(nonce, "REPLAYED")
         return challenge
 
     def drop(self, node: str) -> None:
         """Cancels a node's challenge, for example because the node disconnected."""
-        challenge = self._open.pop(node, None)
+        challenge = self._outstanding.pop(node, None)
         if challenge is not None:
             self._remember(challenge.nonce, "LATE")
 
-    def unanswered(
+    def expire_unanswered(
         self, now_s: float, is_delayed: Callable[[Challenge], bool] = lambda challenge: False
     ) -> list[str]:
         """Removes expired challenges and returns the names of their nodes.
@@ -107,34 +107,34 @@ class Challenges:
         A challenge for which `is_delayed` returns true is extended instead, up to `MAX_CHALLENGE_AGE_S`.
         """
         expired_nodes = []
-        while self._open:
-            node, oldest = next(iter(self._open.items()))
-            if now_s <= self._ends_s(oldest):
+        while self._outstanding:
+            node, oldest = next(iter(self._outstanding.items()))
+            if now_s <= self._expiry_s(oldest):
                 break
-            age_s = now_s - oldest.made_s
+            age_s = now_s - oldest.created_s
             if age_s + self._ttl_s <= MAX_CHALLENGE_AGE_S and is_delayed(oldest):
-                self._open[node] = replace(oldest, extension_s=age_s)
-                self._open.move_to_end(node)
+                self._outstanding[node] = replace(oldest, extension_s=age_s)
+                self._outstanding.move_to_end(node)
                 continue
             self.drop(node)
             expired_nodes.append(node)
         return expired_nodes
 
-    def ends_s(self) -> float | None:
+    def next_expiry_s(self) -> float | None:
         """Returns when the oldest challenge expires, or None if there is none."""
-        if not self._open:
+        if not self._outstanding:
             return None
-        return self._ends_s(next(iter(self._open.values())))
+        return self._expiry_s(next(iter(self._outstanding.values())))
 
     def clear(self) -> None:
         """Discards all challenges. Called when a new leadership term starts."""
-        self._open.clear()
+        self._outstanding.clear()
         self._closed_reasons.clear()
 
-    def _ends_s(self, challenge: Challenge) -> float:
-        return challenge.made_s + challenge.extension_s + self._ttl_s
+    def _expiry_s(self, challenge: Challenge) -> float:
+        return challenge.created_s + challenge.extension_s + self._ttl_s
 
-    def _refusal(self, nonce: bytes) -> StatementRejected:
+    def _rejection_error(self, nonce: bytes) -> StatementRejected:
         reason = self._closed_reasons.get(nonce, "UNSOLICITED")
         detail = {
             "REPLAYED": "the challenge has already been answered and cannot be reused",

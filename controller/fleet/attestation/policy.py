@@ -141,7 +141,7 @@ class AttestationVerdict:
     #: The new baseline if values were accepted on first use or through an update, otherwise None.
     new_baseline: Baseline | None = None
     #: The registers that an update changed. Set only for the first statement after the update was installed.
-    updated: tuple[str, ...] = ()
+    updated_registers: tuple[str, ...] = ()
 
 
 def appraise(
@@ -187,7 +187,7 @@ def appraise(
         files=files,
     )
     if CONFIGURATION in expected.pinned and not new_baseline.knows_configurations:
-        parts = measurements.parts_of(CONFIGURATION)
+        parts = measurements.get_parts(CONFIGURATION)
         new_baseline = replace(new_baseline, configurations=dict(parts[:MAX_FILES]))
     return AttestationVerdict(
         AttestationEvidence.HOLDS,
@@ -203,7 +203,7 @@ def _pinned_file_digests(
     """Returns the digests of the measured files, if their register is pinned and has its accepted value."""
     if FILES not in expected.pinned or measurements.registers[FILES] != accepted[FILES]:
         return {}
-    parts = measurements.parts_of(FILES)
+    parts = measurements.get_parts(FILES)
     return dict(parts) if len(parts) <= MAX_FILES else {}
 
 
@@ -270,6 +270,6 @@ def _collect_findings(
         elif not is_expected(baseline, name, measurements):
             add(name, _R.FINDING_REASON_BASELINE_MISMATCH, pinned)
             if name == FILES:
-                mismatches = unexpected_files(baseline, measurements.parts_of(FILES)) or ()
+                mismatches = unexpected_files(baseline, measurements.get_parts(FILES)) or ()
                 findings[name].parts.extend(MeasuredPart(name=n, digest=d) for n, d in mismatches)
     return tuple(findings[name] for name in sorted(findings))

@@ -70,7 +70,7 @@ def verify_challenge_response(
     binding = read_active_binding(facts, domain, attester.node)
     if binding is None:
         measurements = verify_statement(statement, attester, verifier)
-        return Submission(attester.node, domain, measurements, challenge.demand_ms)
+        return Submission(attester.node, domain, measurements, challenge.trigger_ms)
     quoted = _verify_quote(statement, attester, binding.attestation_key)
     reset, restart, clock_ms = quoted.counters
     tpm = TpmAttestation(
@@ -79,7 +79,7 @@ def verify_challenge_response(
     )
     previous_counters = last_counters.exchange(statement.public_key, tpm.counters)
     measurements = extract_measurements(statement, attester, tpm)
-    return Submission(attester.node, domain, measurements, challenge.demand_ms, previous_counters)
+    return Submission(attester.node, domain, measurements, challenge.trigger_ms, previous_counters)
 
 
 def _verify_quote(statement: AttestationStatement, attester: Attester, key: bytes) -> Attest:

@@ -127,7 +127,7 @@ def build_next_record(
     has_transitioned = (
         new_state is not old_state
         or new_state is not recorded_integrity(old_entry)
-        or bool(verdict.updated)
+        or bool(verdict.updated_registers)
     )
     has_changed = has_transitioned or _comparable_findings(entry) != _comparable_findings(old_entry)
     entry.renewal = not has_changed
@@ -242,7 +242,7 @@ def _verdict_reason(verdict: AttestationVerdict) -> str:
         return "OTHER_KEY"
     if names and names[0] in _TPM_REASONS:
         return _TPM_REASONS[names[0]]
-    return "UPDATED" if verdict.updated else _REASONS[verdict.evidence]
+    return "UPDATED" if verdict.updated_registers else _REASONS[verdict.evidence]
 
 
 def _stable_tpm_fields(entry: attestation_pb2.NodeAttestation) -> tuple[object, ...]:
@@ -283,7 +283,7 @@ def _fill_findings(entry: attestation_pb2.NodeAttestation, verdict: AttestationV
         message.CopyFrom(finding)
         parts = [(part.name, part.digest) for part in finding.parts]
         if not parts and verdict.statement is not None:
-            parts = verdict.statement.parts_of(finding.register)
+            parts = verdict.statement.get_parts(finding.register)
         del message.parts[:]
         for name, digest in parts[:remaining]:
             message.parts.add(name=name, digest=digest)
@@ -305,7 +305,7 @@ class Submission:
     domain: str
     statement: Measurements | AttestationEvidence
     #: Time of the operator request that the statement answers, if any.
-    demand_ms: int | None = None
+    trigger_ms: int | None = None
     #: The counters of the previous quote from the same key, if they are cached.
     last_counters: Counters = NO_COUNTERS
 
@@ -326,7 +326,7 @@ class AttestationDecision:
     new_baseline: Baseline | None
     expected: EffectiveAttestationPolicy
     #: The registers changed by an update that this decision accepts into the baseline.
-    updated: tuple[str, ...]
+    updated_registers: tuple[str, ...]
 
     @property
     def has_failed(self) -> bool:
@@ -368,14 +368,16 @@ def decide_attestation(
     )
     if verdict is None:
         return None
-    trigger_ms = submission.demand_ms
+    trigger_ms = submission.trigger_ms
     if recorded is not None and trigger_ms is not None:
         trigger_ms = trigger_ms if trigger_ms > recorded.trigger_time.ToMilliseconds() else None
     entry = build_next_record(recorded, verdict, expected, now_ms, verifier, trigger_ms)
     if entry is None and verdict.new_baseline is None:
         return None
     is_fresh = entry is not None and (not entry.renewal or trigger_ms is not None)
-    return AttestationDecision(entry, is_fresh, verdict.new_baseline, expected, verdict.updated)
+    return AttestationDecision(
+        entry, is_fresh, verdict.new_baseline, expected, verdict.updated_registers
+    )
 
 
 def _appraise(
@@ -403,7 +405,7 @@ def _appraise(
             quoted.counters,
             submission.last_counters,
             recorded.tpm,
-            stored_baseline.step_back_ms,
+            stored_baseline.counter_regression_ms,
             now_ms,
         )
         tpm = attestation_pb2.TpmAttestation(
@@ -417,7 +419,7 @@ def _appraise(
             if regression is not None:
                 findings = (build_regression_finding(regression), *findings)
     verdict = appraise(measurements, expected, updated_baseline, findings)
-    if verdict.evidence is AttestationEvidence.HOLDS and boot.is_open:
+    if verdict.evidence is AttestationEvidence.HOLDS and boot.is_pending:
         return None
     if verdict.evidence is not AttestationEvidence.HOLDS or updated_baseline == stored_baseline:
         return verdict
@@ -427,7 +429,7 @@ def _appraise(
     return replace(
         verdict,
         new_baseline=verdict.new_baseline or updated_baseline,
-        updated=tuple(sorted(updated)),
+        updated_registers=tuple(sorted(updated)),
     )
 
 
@@ -441,7 +443,7 @@ def installed_baseline(facts: Facts, domain: str, subject: str, now_ms: int) -> 
         now_ms: The acceptance time to record for newly installed updates.
     """
     baseline = read_baseline(facts, domain, subject)
-    if not baseline.open_updates:
+    if not baseline.pending_updates:
         return baseline
     reported = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
     return accept_installed_updates(baseline, reported, now_ms)

@@ -64,7 +64,7 @@ class Measurements:
     #: The node's clock in milliseconds since the epoch, or None if the timestamp is missing or invalid.
     node_ms: int | None
     #: Returns the measured parts of a register, as (name, digest). Needed only for registers with findings.
-    parts_of: Callable[[str], list[tuple[str, str]]] = field(compare=False)
+    get_parts: Callable[[str], list[tuple[str, str]]] = field(compare=False)
     #: The data proven by the TPM quote, or None if the node uses a software key.
     tpm: TpmAttestation | None = None
 

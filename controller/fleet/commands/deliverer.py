@@ -189,7 +189,7 @@ class Deliverer:
         admits: Callable[[CommandForNodes], bool] = lambda command: True,
     ) -> None:
         self._has_recovered = has_recovered
-        self._takes = accepts_action
+        self._accepts_action = accepts_action
         self._admits = admits
         self._is_returning = is_returning
         self._may_change = may_change
@@ -204,7 +204,7 @@ class Deliverer:
         self._ended: dict[DeliveryTarget, Delivery] = {}
         self._timers: list[tuple[int, DeliveryTarget]] = []
 
-    def committed(self) -> None:
+    def mark_committed(self) -> None:
         """Marks all emitted records as committed. Subsequent inputs must reflect those records."""
         self._ended.clear()
 
@@ -241,17 +241,17 @@ class Deliverer:
         """Handles an input and returns its immediate effects. The caller must call `tick` afterwards."""
         match event:
             case CommandSeen():
-                return list(self._command_seen(event, now_ms))
+                return list(self._on_command_seen(event, now_ms))
             case CancelSeen():
                 for tracked in self._by_command.get((event.domain, event.command_id), {}).values():
                     tracked.cancel_requested = True
                     self._window.enqueue(tracked.delivery.target)
             case LinkOpened():
-                self._link_opened(event)
+                self._on_link_opened(event)
             case LinkClosed():
                 self._links.pop(event.node, None)
             case Answered():
-                return list(self._answered(event, now_ms))
+                return list(self._on_answer(event, now_ms))
         return []
 
     def tick(self, now_ms: int) -> list[Effect]:
@@ -261,14 +261,14 @@ class Deliverer:
             if target in self._open:
                 self._window.enqueue(target)
         effects: list[Effect] = []
-        for turns, node in enumerate(self._window.turns(now_ms), 1):
-            effects += self._end_overdue(node, now_ms)
+        for turns, node in enumerate(self._window.dequeue_nodes(now_ms), 1):
+            effects += self._finish_expired_or_cancelled(node, now_ms)
             effects += self._send_due(node, now_ms)
             if max(turns, len(effects)) >= MAX_WORK_PER_TICK:
                 break
         return effects
 
-    def _command_seen(self, command_seen: CommandSeen, now_ms: int) -> Iterator[Effect]:
+    def _on_command_seen(self, command_seen: CommandSeen, now_ms: int) -> Iterator[Effect]:
         command = command_seen.command
         for node in command.nodes:
             target = DeliveryTarget(command.domain, command.command_id, node)
@@ -276,7 +276,7 @@ class Deliverer:
             has_ended = target in self._ended or (recorded and recorded.delivery.is_terminal)
             if has_ended or target in self._open:
                 continue
-            if not self._has_recovered and self._may_have_lost(command, recorded):
+            if not self._has_recovered and self._may_have_lost_records(command, recorded):
                 continue
             delivery = recorded.delivery if recorded else Delivery(target, update_ms=now_ms)
             tracked = _OpenDelivery(
@@ -295,15 +295,17 @@ class Deliverer:
             return False
         if recorded is not None and recorded.delivery.state is DeliveryState.DISPATCHED:
             return not recorded.by_this_leadership
-        return self._may_have_lost(command, recorded)
+        return self._may_have_lost_records(command, recorded)
 
-    def _may_have_lost(self, command: CommandForNodes, recorded: RecordedDelivery | None) -> bool:
+    def _may_have_lost_records(
+        self, command: CommandForNodes, recorded: RecordedDelivery | None
+    ) -> bool:
         """Returns whether a rollback of the event log may have lost records of this delivery."""
         if self._rewound_ms is None or command.stamp_ms >= self._rewound_ms:
             return False
         return recorded is None or not recorded.by_this_incarnation
 
-    def _link_opened(self, link: LinkOpened) -> None:
+    def _on_link_opened(self, link: LinkOpened) -> None:
         self._links[link.node] = link
         for command_id in link.held_commands:
             tracked = self._open.get(DeliveryTarget(link.domain, command_id, link.node))
@@ -316,7 +318,7 @@ class Deliverer:
         if targets := self._by_node.get(node):
             self._window.enqueue(min(targets, key=self._window.queue_length))
 
-    def _answered(self, answered: Answered, now_ms: int) -> Iterator[Effect]:
+    def _on_answer(self, answered: Answered, now_ms: int) -> Iterator[Effect]:
         trigger = ANSWER_TRIGGERS.get(answered.answer.state)
         if trigger is None:
             return
@@ -336,7 +338,7 @@ class Deliverer:
 
     # Per-node processing.
 
-    def _end_overdue(self, node: str, now_ms: int) -> Iterator[Effect]:
+    def _finish_expired_or_cancelled(self, node: str, now_ms: int) -> Iterator[Effect]:
         """Finishes the node's deliveries that have expired or were cancelled before dispatch."""
         for tracked in list(self._by_node.get(node, {}).values()):
             if now_ms >= tracked.command.expire_ms:
@@ -364,8 +366,8 @@ class Deliverer:
             elif link is not None and tracked.link_id == link.link_id:
                 continue  # Already sent over this link, which is reliable.
             elif link is None or free_slots <= 0:
-                yield from self._note_waiting(tracked, link, now_ms)
-            elif self._is_too_soon(tracked, now_ms):
+                yield from self._record_unsent(tracked, link, now_ms)
+            elif self._postpone_resend(tracked, now_ms):
                 # This command may have been lost, and later commands must not overtake it.
                 free_slots = 0
             else:
@@ -378,7 +380,7 @@ class Deliverer:
             tracked.cancel_link_id = link.link_id
             yield SendCancel(tracked.delivery.target)
 
-    def _note_waiting(
+    def _record_unsent(
         self, tracked: _OpenDelivery, link: LinkOpened | None, now_ms: int
     ) -> Iterator[Effect]:
         """Records why a new command cannot be sent yet, so that the issuer can see the reason."""
@@ -387,13 +389,13 @@ class Deliverer:
         if self._is_blocked(tracked):
             yield from self._transition(tracked, DeliveryTrigger.NODE_ISOLATED, now_ms)
         elif link is not None:
-            yield from self._wait(tracked, "WAITS_FOR_EARLIER_COMMANDS")
+            yield from self._set_wait_reason(tracked, "WAITS_FOR_EARLIER_COMMANDS")
         elif self._is_returning(tracked.delivery.target.node):
-            yield from self._wait(tracked, "NODE_RETURNING")
+            yield from self._set_wait_reason(tracked, "NODE_RETURNING")
         else:
-            yield from self._wait(tracked, "NODE_NOT_LINKED")
+            yield from self._set_wait_reason(tracked, "NODE_NOT_LINKED")
 
-    def _is_too_soon(self, tracked: _OpenDelivery, now_ms: int) -> bool:
+    def _postpone_resend(self, tracked: _OpenDelivery, now_ms: int) -> bool:
         """Postpones a resend if the command was sent very recently. Returns whether the resend was postponed."""
         sent_ms = tracked.delivery.update_ms
         is_too_soon = (
@@ -420,23 +422,23 @@ class Deliverer:
         elif is_first and command.needs_permission and not self._may_change(command, target.node):
             # Add jitter so that the command's targets are not all rechecked at the same time.
             self._set_due(tracked, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._chance())))
-            yield from self._wait(tracked, MUST_NOT_CHANGE)
+            yield from self._set_wait_reason(tracked, MUST_NOT_CHANGE)
         else:
             trigger = DeliveryTrigger.DISPATCH if is_first else DeliveryTrigger.RESEND
             yield from self._transition(tracked, trigger, now_ms)
             tracked.link_id = link.link_id
-            self._window.take(target, now_ms)
+            self._window.acquire(target, now_ms)
             yield SendCommand(target, link.link_id, command, tracked.delivery.attempts)
 
     def _is_blocked(self, tracked: _OpenDelivery) -> bool:
         """Returns whether the node's lifecycle state forbids new commands of this kind."""
         target = tracked.delivery.target
         action = tracked.command.action.WhichOneof("action") or ""
-        return not self._takes(target.domain, target.node, action)
+        return not self._accepts_action(target.domain, target.node, action)
 
     # Bookkeeping.
 
-    def _wait(self, tracked: _OpenDelivery, reason: str) -> Iterator[Effect]:
+    def _set_wait_reason(self, tracked: _OpenDelivery, reason: str) -> Iterator[Effect]:
         if tracked.delivery.reason != reason:
             tracked.delivery = replace(tracked.delivery, reason=reason)
             tracked.is_recorded = True

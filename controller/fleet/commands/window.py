@@ -35,8 +35,8 @@ class DeliveryWindow:
         #: The nodes that have not had a turn since they were queued. One turn serves all commands of a node.
         self._waiting: set[str] = set()
         #: The expiry time of each occupied slot, oldest first.
-        self._places: OrderedDict[DeliveryTarget, int] = OrderedDict()
-        self._held: Counter[CommandKey] = Counter()
+        self._slots: OrderedDict[DeliveryTarget, int] = OrderedDict()
+        self._slot_counts: Counter[CommandKey] = Counter()
 
     def enqueue(self, target: DeliveryTarget) -> None:
         """Adds the target node to its command's queue."""
@@ -51,14 +51,14 @@ class DeliveryWindow:
         """Returns the number of nodes queued for the target's command."""
         return len(self._queues.get(target[:2], ()))
 
-    def turns(self, now_ms: int) -> Iterator[str]:
+    def dequeue_nodes(self, now_ms: int) -> Iterator[str]:
         """Dequeues nodes round-robin from the commands that may acquire a slot. The caller may stop iterating early."""
-        while self._places and next(iter(self._places.values())) <= now_ms:
-            self.release(next(iter(self._places)))
+        while self._slots and next(iter(self._slots.values())) <= now_ms:
+            self.release(next(iter(self._slots)))
         commands = deque(self._queues)
         while commands:
             command = commands.popleft()
-            if not self._has_room(command):
+            if not self._can_acquire(command):
                 continue
             nodes = self._queues.pop(command)
             node, _ = nodes.popitem(last=False)
@@ -73,21 +73,21 @@ class DeliveryWindow:
         """Returns when to dequeue nodes next: 0 if a slot is available now, or None if the queues are empty."""
         if not self._queues:
             return None
-        return 0 if any(map(self._has_room, self._queues)) else next(iter(self._places.values()))
+        return 0 if any(map(self._can_acquire, self._queues)) else next(iter(self._slots.values()))
 
-    def take(self, target: DeliveryTarget, now_ms: int) -> None:
+    def acquire(self, target: DeliveryTarget, now_ms: int) -> None:
         """Assigns a slot to a delivery that is being sent."""
         self.release(target)
-        self._places[target] = now_ms + MAX_HOLD_MS
-        self._held[target[:2]] += 1
+        self._slots[target] = now_ms + MAX_HOLD_MS
+        self._slot_counts[target[:2]] += 1
 
     def release(self, target: DeliveryTarget) -> None:
         """Releases the delivery's slot, if it has one."""
-        if self._places.pop(target, None) is not None:
+        if self._slots.pop(target, None) is not None:
             command = target[:2]
-            self._held[command] -= 1
-            if not self._held[command]:
-                del self._held[command]
+            self._slot_counts[command] -= 1
+            if not self._slot_counts[command]:
+                del self._slot_counts[command]
 
-    def _has_room(self, command: CommandKey) -> bool:
-        return self._held[command] < MAX_SLOTS - len(self._places)
+    def _can_acquire(self, command: CommandKey) -> bool:
+        return self._slot_counts[command] < MAX_SLOTS - len(self._slots)

@@ -89,10 +89,10 @@ class NextSync(NamedTuple):
     @classmethod
     def after(cls, interval_s: float, now_s: float) -> NextSync:
         """Schedules the next sync one interval from now."""
-        return cls.restored(now_s + interval_s, interval_s, now_s)
+        return cls.restore(now_s + interval_s, interval_s, now_s)
 
     @classmethod
-    def restored(cls, due_s: float, interval_s: float, now_s: float) -> NextSync:
+    def restore(cls, due_s: float, interval_s: float, now_s: float) -> NextSync:
         """Restores a previously announced sync. If it is already due, its grace period starts now."""
         return cls(due_s, max(due_s, now_s) + grace_s(interval_s), interval_s)
 
@@ -258,14 +258,14 @@ class InSyncPeriod(NamedTuple):
     until_s: float
 
     @property
-    def lasted_s(self) -> float:
+    def duration_s(self) -> float:
         """Length of the period in seconds."""
         return self.until_s - self.since_s
 
 
 def append_period(spans: Iterable[InSyncPeriod], latest: InSyncPeriod) -> list[InSyncPeriod]:
     """Returns the periods with `latest` appended, dropping earlier periods that are not longer than `latest`."""
-    longer_spans = [span for span in spans if span.lasted_s > latest.lasted_s]
+    longer_spans = [span for span in spans if span.duration_s > latest.duration_s]
     return [*longer_spans[: MAX_SPANS - 1], latest]
 
 
@@ -275,5 +275,5 @@ def known_until_s(spans: Iterable[InSyncPeriod], report_delay_s: float) -> float
     The peer needs up to `report_delay_s` to detect and report an outage of its own peers, for example after a restart.
     Shorter in-sync periods are therefore ignored, and the delay is subtracted from the others.
     """
-    ends = [span.until_s - report_delay_s for span in spans if span.lasted_s >= report_delay_s]
+    ends = [span.until_s - report_delay_s for span in spans if span.duration_s >= report_delay_s]
     return max(ends, default=None)

@@ -44,7 +44,7 @@ class Schedule(NamedTuple):
     interval_ms: int
 
     @classmethod
-    def recorded(cls, last: Timestamp, next_: Timestamp, interval: Duration) -> Schedule:
+    def from_record(cls, last: Timestamp, next_: Timestamp, interval: Duration) -> Schedule:
         """Builds a schedule from a record. Values are clamped, because any downstream controller may have
         written them.
         """
@@ -68,7 +68,7 @@ def node_schedule(link: connectivity_pb2.LinkState) -> Schedule | None:
         "return_time"
     ):
         return None
-    return Schedule.recorded(link.last_seen_time, link.return_time, link.sync_interval)
+    return Schedule.from_record(link.last_seen_time, link.return_time, link.sync_interval)
 
 
 def is_scheduled_connection(link: connectivity_pb2.LinkState) -> bool:

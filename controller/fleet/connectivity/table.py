@@ -29,7 +29,7 @@ class ModeChange:
     """A change of a node's connectivity mode."""
 
     node: str
-    before: Mode
+    previous_mode: Mode
     mode: Mode
     reason: str
     evidence: str
@@ -125,14 +125,14 @@ class ConnectivityTable:
         self._configured = [self.default, *domains.values()]
         self._set_profiles(self._configured)
         self._rtt_weight = RTT_WEIGHT
-        self._profile_of = {domain: number for number, domain in enumerate(domains, 1)}
+        self._profile_by_domain = {domain: number for number, domain in enumerate(domains, 1)}
         self._rows: dict[str, int] = {}
         self._nodes: list[str] = []
         self._disconnects: list[Disconnect] = []
-        self._free: list[int] = []
+        self._free_rows: list[int] = []
         self._columns: dict[str, npt.NDArray[Any]] = {}
         #: Incremented whenever a row may be reused for another node, which invalidates cached row numbers.
-        self.layout = 0
+        self.layout_version = 0
         self.clear()
 
     def __len__(self) -> int:
@@ -143,17 +143,17 @@ class ConnectivityTable:
 
     def clear(self) -> None:
         """Removes all nodes."""
-        self.layout += 1
+        self.layout_version += 1
         self._rows.clear()
         self._nodes.clear()
         self._disconnects.clear()
-        self._free.clear()
+        self._free_rows.clear()
         self._domains: dict[str, int] = {"": 0}
         self._columns = {n: np.full(INITIAL_ROWS, v, k) for n, (k, v) in _COLUMNS.items()}
 
-    def follow(self, timing: LinkTiming) -> None:
+    def apply_timing(self, timing: LinkTiming) -> None:
         """Adapts the thresholds to the heartbeat timing, and keeps the RTT smoothing period constant."""
-        self._set_profiles([timing.adapted(profile) for profile in self._configured])
+        self._set_profiles([timing.adapt_thresholds(profile) for profile in self._configured])
         self._rtt_weight = 1 - (1 - RTT_WEIGHT) ** (timing.interval_s / timing.min_interval_s)
 
     def _set_profiles(self, profiles: list[Thresholds]) -> None:
@@ -163,7 +163,7 @@ class ConnectivityTable:
             for field in fields(Thresholds)
         }
 
-    def expected(self) -> int:
+    def count_expected_nodes(self) -> int:
         """Returns the number of nodes that are connected or may reconnect at any moment."""
         absent = np.isin(self._columns["mode"], ABSENT_MODES)
         return int(np.count_nonzero(~absent | ~np.isnan(self._columns["linked_at"])))
@@ -194,13 +194,15 @@ class ConnectivityTable:
             disconnect: The reason to record if the node misses the deadline.
             expected_s: When the next scheduled connection is due, if known.
         """
-        row = self._row(node, domain)
+        row = self._get_or_add_row(node, domain)
         columns = self._columns
         absent_from_s = return_by_s - self._profiles[columns["profile"][row]].autonomous_after_s
         if interval_s is not None:
             columns["interval"][row] = interval_s
             earliest_s = return_by_s + interval_s * (expected_s <= return_by_s)
-            self._expect(row, expected_s if math.isfinite(expected_s) else return_by_s, earliest_s)
+            self._set_next_connection(
+                row, expected_s if math.isfinite(expected_s) else return_by_s, earliest_s
+            )
         columns["mode"][row] = mode
         columns["last_seen"][row] = _NAN if last_seen_s is None else last_seen_s
         columns["disconnected_at"][row] = absent_from_s
@@ -210,14 +212,14 @@ class ConnectivityTable:
         """Removes a node."""
         row = self._rows.pop(node, None)
         if row is not None:
-            self.layout += 1
+            self.layout_version += 1
             self._reset(row)
             self._nodes[row] = ""
-            self._free.append(row)
+            self._free_rows.append(row)
 
     # Link events.
 
-    def linked(
+    def record_connect(
         self,
         node: str,
         domain: str,
@@ -236,7 +238,7 @@ class ConnectivityTable:
             rtt_s: The shortest round-trip time measured during the handshake.
             interval_s: The connection interval, or 0 if the node is permanently connected.
         """
-        row = self._row(node, domain)
+        row = self._get_or_add_row(node, domain)
         columns = self._columns
         limits = self._profiles[columns["profile"][row]]
         columns["interval"][row] = interval_s or _NAN
@@ -246,7 +248,7 @@ class ConnectivityTable:
         columns["disconnected_at"][row] = _NAN
         columns["last_seen"][row] = now_s
         columns["rtt_crossed_at"][row] = _NAN
-        self._note_backlog(row, backlog, now_s)
+        self._set_backlog(row, backlog, now_s)
         has_backlog = backlog >= limits.replay_backlog
         columns["replay_total"][row] = backlog if has_backlog else 0
         columns["replay_done"][row] = 0
@@ -274,7 +276,7 @@ class ConnectivityTable:
             change = self._transition(row, replay_evidence, "no backlog left to replay", now_s)
         return change
 
-    def heard(self, node: str, rtt_s: float | None, backlog: int, now_s: float) -> None:
+    def record_heartbeat(self, node: str, rtt_s: float | None, backlog: int, now_s: float) -> None:
         """Records a heartbeat. Unknown nodes are ignored.
 
         Args:
@@ -295,13 +297,13 @@ class ConnectivityTable:
                 if math.isnan(previous_rtt)
                 else previous_rtt + self._rtt_weight * (rtt_s - previous_rtt)
             )
-        self._note_backlog(row, backlog, now_s)
+        self._set_backlog(row, backlog, now_s)
 
-    def rows_of(self, nodes: Iterable[str]) -> npt.NDArray[np.int64]:
-        """Returns the row of each node, or -1 if the node is not known. The rows are valid until `layout` changes."""
+    def find_rows(self, nodes: Iterable[str]) -> npt.NDArray[np.int64]:
+        """Returns the row of each node, or -1 if the node is not known. The rows are valid until `layout_version` changes."""
         return np.array([self._rows.get(node, -1) for node in nodes], np.int64)
 
-    def heard_all(
+    def record_heartbeats(
         self,
         rows: npt.NDArray[np.int64],
         rtts_s: npt.NDArray[np.float64],
@@ -327,21 +329,21 @@ class ConnectivityTable:
         columns["backlog"][rows] = backlog
         columns["in_sync_at"][rows[backlog == 0]] = now_s
 
-    def durable(self, node: str, reports: int, now_s: float) -> None:
+    def record_committed_reports(self, node: str, reports: int, now_s: float) -> None:
         """Subtracts newly committed reports from the node's backlog."""
         row = self._rows.get(node)
         if row is None:
             return
         self._columns["last_seen"][row] = now_s
-        self._note_backlog(row, max(0, int(self._columns["backlog"][row]) - reports), now_s)
+        self._set_backlog(row, max(0, int(self._columns["backlog"][row]) - reports), now_s)
 
-    def replay_started(self, node: str, now_s: float) -> None:
+    def record_replay_start(self, node: str, now_s: float) -> None:
         """Records the start of the node's replay, from which the replay rate is measured."""
         row = self._rows.get(node)
         if row is not None and not self._columns["replay_done"][row]:
             self._columns["replay_at"][row] = now_s
 
-    def arrived(self, node: str, reports: int, now_s: float) -> ModeChange | None:
+    def record_replay_progress(self, node: str, reports: int, now_s: float) -> ModeChange | None:
         """Records replay progress. `reports` is the total number of reports received so far."""
         row = self._rows.get(node)
         if row is None:
@@ -356,7 +358,9 @@ class ConnectivityTable:
         evidence = f"received {done} of {total} buffered reports"
         return self._transition(row, LinkEvidence.BACKLOG_ARRIVES, evidence, now_s)
 
-    def reconciled(self, node: str, now_s: float, rtt_s: float = 0.0) -> ModeChange | None:
+    def record_replay_complete(
+        self, node: str, now_s: float, rtt_s: float = 0.0
+    ) -> ModeChange | None:
         """Records that the node's backlog has been applied. `rtt_s` is the round-trip time of the handshake."""
         row = self._rows.get(node)
         if row is None:
@@ -374,7 +378,7 @@ class ConnectivityTable:
         )
         return self._transition(row, evidence, detail, now_s)
 
-    def unlinked(
+    def record_disconnect(
         self,
         node: str,
         disconnect: Disconnect,
@@ -408,7 +412,7 @@ class ConnectivityTable:
         if columns["mode"][row] != Mode.EDGE_CACHED:
             return None
         earliest_s = now_s + self._profiles[columns["profile"][row]].autonomous_after_s
-        self._expect(row, now_s if return_s is None else return_s, earliest_s)
+        self._set_next_connection(row, now_s if return_s is None else return_s, earliest_s)
         return self._transition(row, LinkEvidence.CONNECTION_FINISHED, disconnect.evidence, now_s)
 
     # Sweeps and queries.
@@ -437,7 +441,7 @@ class ConnectivityTable:
                     changes.append(change)
         return changes
 
-    def measured(self, node: str, now_s: float) -> LinkMeasurements | None:
+    def get_measurements(self, node: str, now_s: float) -> LinkMeasurements | None:
         """Returns a node's link measurements, or None if the node is not in the table."""
         row = self._rows.get(node)
         if row is None:
@@ -460,7 +464,7 @@ class ConnectivityTable:
             done / elapsed_s if done and elapsed_s > 0 else None,
         )
 
-    def waiting(self) -> dict[str, int]:
+    def backlog_by_domain(self) -> dict[str, int]:
         """Returns the total number of buffered reports per domain, as last reported by the nodes."""
         backlog = self._columns["backlog"]
         rows = np.flatnonzero(backlog)
@@ -513,25 +517,25 @@ class ConnectivityTable:
             _nan_to_none(columns["expected_at"][row]),
         )
 
-    def _note_backlog(self, row: int, backlog: int, now_s: float) -> None:
+    def _set_backlog(self, row: int, backlog: int, now_s: float) -> None:
         self._columns["backlog"][row] = backlog
         if not backlog:
             self._columns["in_sync_at"][row] = now_s
 
-    def _expect(self, row: int, expected_s: float, earliest_s: float) -> None:
+    def _set_next_connection(self, row: int, expected_s: float, earliest_s: float) -> None:
         """Sets when the next scheduled connection is due. The grace period starts no earlier than `earliest_s`."""
         columns = self._columns
         late_s = grace_s(columns["interval"][row]) + estimate_connect_s(columns["rtt"][row])
         columns["expected_at"][row] = expected_s
         columns["overdue_at"][row] = max(expected_s, earliest_s) + late_s
 
-    def _row(self, node: str, domain: str) -> int:
+    def _get_or_add_row(self, node: str, domain: str) -> int:
         row = self._rows.get(node)
         if row is None:
-            row = self._free.pop() if self._free else self._new_row()
+            row = self._free_rows.pop() if self._free_rows else self._new_row()
             self._rows[node] = row
             self._nodes[row] = node
-        self._columns["profile"][row] = self._profile_of.get(domain, 0)
+        self._columns["profile"][row] = self._profile_by_domain.get(domain, 0)
         self._columns["domain"][row] = self._domains.setdefault(domain, len(self._domains))
         return row
 

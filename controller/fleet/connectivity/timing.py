@@ -78,7 +78,7 @@ class LinkTiming:
         """The time that all nodes need to detect a failed leader and connect to the new leader."""
         return self.leader_silence_s + self.nodes / RECONNECTS_PER_S
 
-    def adapted(self, limits: Thresholds) -> Thresholds:
+    def adapt_thresholds(self, limits: Thresholds) -> Thresholds:
         """Returns the effective thresholds for this timing.
 
         The thresholds are raised so that a node does not become AUTONOMOUS during a backoff that the controller

@@ -47,7 +47,7 @@ class ConstraintLevel(NamedTuple):
 class AllowedPeriod(NamedTuple):
     """A period during which changes are allowed, in milliseconds since the epoch."""
 
-    begin_ms: int
+    start_ms: int
     end_ms: int
 
 
@@ -101,8 +101,8 @@ def without_windows(levels: Iterable[ConstraintLevel]) -> list[ConstraintLevel]:
 def check_levels(levels: Iterable[ConstraintLevel], now_ms: int) -> ChangeVerdict:
     """Checks whether `levels` allow changes at `now_ms`, ignoring node conditions and update duration."""
     spans = [period for level in levels for period in _allowed_periods(level, now_ms)]
-    reasons = tuple(reason for span, reason in spans if span.begin_ms > now_ms)
-    boundaries_ms = (span.begin_ms if span.begin_ms > now_ms else span.end_ms for span, _ in spans)
+    reasons = tuple(reason for span, reason in spans if span.start_ms > now_ms)
+    boundaries_ms = (span.start_ms if span.start_ms > now_ms else span.end_ms for span, _ in spans)
     until_ms = min(boundaries_ms, default=_NEVER_MS)
     return ChangeVerdict(reasons, None if until_ms == _NEVER_MS else until_ms)
 
@@ -144,16 +144,16 @@ def check_change_allowed(
         reason
         for level in levels
         for span, reason in _allowed_periods(level, now_ms)
-        if span.begin_ms > now_ms
+        if span.start_ms > now_ms
     ]
     next_span = find_allowed_period(levels, now_ms, update_s * 1000)
-    if not reasons and (next_span is None or next_span.begin_ms > now_ms):
+    if not reasons and (next_span is None or next_span.start_ms > now_ms):
         reasons.append(
             f"an update takes about {update_s / 60:.0f} minutes and would not finish within the allowed period"
         )
     until_ms = None
     if reasons and next_span is not None:
-        until_ms = next_span.begin_ms
+        until_ms = next_span.start_ms
     elif next_span is not None and next_span.end_ms != _NEVER_MS:
         until_ms = next_span.end_ms - update_s * 1000
     link = LINK_STATE.read(facts, domain, subject) or connectivity_pb2.LinkState()
@@ -172,7 +172,7 @@ def find_allowed_period(
     last_ms = at_ms + MAX_AHEAD_MS
     for _ in range(MAX_SEARCH_STEPS):
         spans = [span for level in levels for span, _ in _allowed_periods(level, at_ms)]
-        start_ms = max([at_ms, *(span.begin_ms for span in spans)])
+        start_ms = max([at_ms, *(span.start_ms for span in spans)])
         end_ms = min([_NEVER_MS, *(span.end_ms for span in spans)])
         if end_ms - start_ms >= needed_ms:
             return AllowedPeriod(start_ms, end_ms)

@@ -66,7 +66,7 @@ class GovernedField(NamedTuple):
             return self.name
         return format_path((COMPONENTS_FIELD, self.component, self.name))
 
-    def holder_in(self, declaration: StateDeclaration) -> Any:
+    def containing_message(self, declaration: StateDeclaration) -> Any:
         """Returns the message in `declaration` that contains the field. Adds the component if it is missing."""
         return declaration.components[self.component] if self.component else declaration
 
@@ -108,11 +108,11 @@ class Contribution(NamedTuple):
     #: A version, an updater, a document or constraints.
     value: Any
     #: Whether `value` is a merge patch rather than a replacement for the lower-precedence document.
-    merges: bool = False
+    is_patch: bool = False
 
     def key_paths(self) -> list[Keys]:
         """Returns the key paths that this contribution sets. The empty path stands for the whole field."""
-        return list(leaf_paths(self.value)) if self.merges else [()]
+        return list(leaf_paths(self.value)) if self.is_patch else [()]
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +195,11 @@ def policies_at_revisions(
     """Returns the policies at the given revisions, ordered by `sort_by_precedence`. Deleted policies are omitted."""
     return sort_by_precedence(
         PolicyAtRevision(
-            history.owner, history.policy, history.spec_of(revision), revision.id, revision.time_ms
+            history.owner,
+            history.policy,
+            history.effective_spec(revision),
+            revision.id,
+            revision.time_ms,
         )
         for history, revision in revisions
         if revision is not None and not revision.is_deletion
@@ -228,7 +232,7 @@ def list_domain_policies(
         if (write := facts.winner(Key(domain, subject, POLICY))) and exists(facts, domain, subject)
     }
     ordered = sort_by_precedence(
-        PolicyAtRevision(domain, name, write.body()) for name, write in writes.items()
+        PolicyAtRevision(domain, name, write.iter_body()) for name, write in writes.items()
     )
     return [(policy.key.subject, writes[policy.policy], policy.spec) for policy in ordered]
 
@@ -346,7 +350,7 @@ def _merge(
         merges = declaration.configuration_mode != node_pb2.CONFIGURATION_MODE_REPLACE
         for governed_field in list_declared_fields(declaration):
             if (source, governed_field) not in held_back:
-                value = getattr(governed_field.holder_in(declaration), governed_field.name)
+                value = getattr(governed_field.containing_message(declaration), governed_field.name)
                 is_patch = merges and governed_field.name == CONFIGURATION_FIELD
                 contribution = Contribution(source, declaration, value, is_patch)
                 contributions.setdefault(governed_field, []).append(contribution)
@@ -359,9 +363,11 @@ def _merge(
         if governed_field == _CONSTRAINTS:
             desired.constraints.CopyFrom(values[-1].value)
         elif governed_field.name == CONFIGURATION_FIELD:
-            _merge_documents(governed_field.holder_in(desired).configuration, values)
+            _merge_documents(governed_field.containing_message(desired).configuration, values)
         else:
-            setattr(governed_field.holder_in(desired), governed_field.name, values[-1].value)
+            setattr(
+                governed_field.containing_message(desired), governed_field.name, values[-1].value
+            )
     decided_by = {
         str(governed_field): values[-1].source for governed_field, values in contributions.items()
     }
@@ -395,7 +401,7 @@ def _resolve_removal(
 def _merge_documents(document: Struct, contributions: Sequence[Contribution]) -> None:
     document.SetInParent()
     for contribution in contributions:
-        if contribution.merges:
+        if contribution.is_patch:
             merge(document, contribution.value)
         else:
             document.CopyFrom(contribution.value)

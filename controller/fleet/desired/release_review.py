@@ -28,7 +28,9 @@ class ReviewedRelease(NamedTuple):
     encoded_spec: bytes
 
     @classmethod
-    def of(cls, domain: str, artifact: str, spec: artifact_pb2.ArtifactSpec) -> ReviewedRelease:
+    def from_spec(
+        cls, domain: str, artifact: str, spec: artifact_pb2.ArtifactSpec
+    ) -> ReviewedRelease:
         """Creates a release from an artifact's name and spec."""
         return cls(domain, artifact, spec.SerializeToString(deterministic=True))
 
@@ -52,7 +54,7 @@ class ReleaseChange(NamedTuple):
 class ReleaseReview(Protocol):
     """Checks releases against this controller's advisory feeds."""
 
-    async def why_refused(self, release: ReviewedRelease) -> str:
+    async def rejection_reason(self, release: ReviewedRelease) -> str:
         """Returns a message if a release is known to exceed its domain's severity limit, otherwise an empty string."""
 
     async def compare(self, change: ReleaseChange) -> plan_pb2.VulnerabilityChange:
@@ -86,4 +88,4 @@ def resolve_releases(
     """Yields every release that one of `versions` can resolve to in a domain."""
     for component, version in sorted(versions):
         for artifact in supply_policy.index.artifacts(domain, version, component):
-            yield ReviewedRelease.of(domain, artifact.name, artifact.write.body())
+            yield ReviewedRelease.from_spec(domain, artifact.name, artifact.write.iter_body())

@@ -17,7 +17,7 @@ def contributions_by_key(contributions: Sequence[Contribution]) -> dict[Keys, Co
     """
     tree: dict[str, Any] = {}
     for contribution in contributions:
-        if not contribution.merges:
+        if not contribution.is_patch:
             tree.clear()
         if isinstance(contribution.value, Struct):
             _record_contribution(tree, contribution.value, contribution)
@@ -37,7 +37,7 @@ def winning_contributions(
         if is_within(path, keys) or is_within(keys, path)
     }
     replacements = [
-        contribution for contribution in contributions if not (contribution.merges and keys)
+        contribution for contribution in contributions if not (contribution.is_patch and keys)
     ]
     return matches or ({keys: replacements[-1]} if replacements else {})
 

@@ -353,25 +353,25 @@ class EnrollmentIndex:
         self._queues: dict[Key, ApprovalQueue] = {}
         #: The endorsement key entries that refer, or once referred, to each node. Built on first use.
         self._entries: dict[str, set[Key]] | None = None
-        for domain, subject in state.subjects_everywhere(tokens.COLLECTION):
+        for domain, subject in state.subjects_in_all_domains(tokens.COLLECTION):
             self._update_counts(Key(domain, subject, JOIN_TOKEN))
-        for domain, subject in state.subjects_everywhere(COLLECTION):
+        for domain, subject in state.subjects_in_all_domains(COLLECTION):
             self._update_counts(Key(domain, subject, ENROLLMENT))
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Updates the index after a commit."""
-        for key in applied.of(JOIN_TOKEN, ENROLLMENT):
+        for key in applied.keys_for(JOIN_TOKEN, ENROLLMENT):
             self._update_counts(key)
-        for key in applied.of(ENDORSEMENT_KEY):
-            self._note_entry(key)
+        for key in applied.keys_for(ENDORSEMENT_KEY):
+            self._index_entry(key)
 
     def is_listed(self, own_domain: str, node: str) -> bool:
         """Returns whether an endorsement key list in the subtree of `own_domain` reserves the node name."""
         state = self._state
         if self._entries is None:
             self._entries = {}
-            for domain, subject in state.subjects_everywhere(hardware.ENTRIES):
-                self._note_entry(Key(domain, subject, ENDORSEMENT_KEY))
+            for domain, subject in state.subjects_in_all_domains(hardware.ENTRIES):
+                self._index_entry(Key(domain, subject, ENDORSEMENT_KEY))
         keys = (
             k
             for k in self._entries.get(node, ())
@@ -380,15 +380,15 @@ class EnrollmentIndex:
         entries = (hardware.read_key_entry(state, key.domain, key.subject) for key in keys)
         return any(entry is not None and entry.node == node for entry in entries)
 
-    def _note_entry(self, key: Key) -> None:
+    def _index_entry(self, key: Key) -> None:
         if self._entries is not None and (entry := key.read(self._state)) is not None:
             self._entries.setdefault(entry.node, set()).add(key)
 
-    def open_tokens(self, domain: str, now_ms: int) -> int:
+    def count_usable_tokens(self, domain: str, now_ms: int) -> int:
         """Returns the number of usable tokens in a domain."""
         return _prune_and_count(self._tokens.get(domain, {}), now_ms)
 
-    def pending(self, domain: str, now_ms: int, queue: ApprovalQueue = _TOKEN_QUEUE) -> int:
+    def count_pending(self, domain: str, now_ms: int, queue: ApprovalQueue = _TOKEN_QUEUE) -> int:
         """Returns the number of machines awaiting approval in one of a domain's queues."""
         return _prune_and_count(self._pending.get((domain, queue), {}), now_ms)
 

@@ -113,7 +113,7 @@ def find_manufacturer(
     """
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
     for manufacturer_id, cas in _manufacturers(facts, domain):
-        if root := cas.root_of(certificate, key, now):
+        if root := cas.find_root(certificate, key, now):
             return Manufacturer(manufacturer_id, root)
     return None
 

@@ -94,7 +94,7 @@ class TpmApplicant(NamedTuple):
     #: The requested node name, or an empty string.
     node: str
     #: Whether the request was also signed with a key from that node's disk.
-    has_disk: bool
+    has_disk_key: bool
     token: tokens.PresentedToken | None
     source: str
     run: str
@@ -112,7 +112,7 @@ class TpmAdmissionContext:
     lists_node: Callable[[str], bool]
     #: Given a node, a time (ms since the epoch) and agent run IDs, returns whether any other agent run has been seen on
     #: the node since that time.
-    is_heard: Callable[[str, int, Sequence[str]], bool]
+    was_seen_since: Callable[[str, int, Sequence[str]], bool]
 
 
 class TpmAdmissionDecision(NamedTuple):
@@ -149,9 +149,9 @@ class TpmAdmission:
             is not None
             and record.tpm.endorsement_key == key
         }
-        self._token = self._new_token()
-        self._is_named = self._token is not None and bool(self._token.spec.node)
-        self._node = self._name()
+        self._token = self._validate_token()
+        self._has_node_token = self._token is not None and bool(self._token.spec.node)
+        self._node = self._resolve_node_name()
         self._subject = f"nodes/{self._node}"
         self._home = find_node_home(facts, self._subject, site.domain)
         if self._home is not None:
@@ -166,9 +166,9 @@ class TpmAdmission:
             self._domain = next(
                 (listing.domain for listing in self._listings.values()), site.domain
             )
-        self._recorded = TPM_BINDING.read(facts, self._domain, self._subject)
-        self._bound = binding_if_active(self._recorded)
-        self._key = max(applicant.manufacturers, key=self._standing)
+        self._binding_record = TPM_BINDING.read(facts, self._domain, self._subject)
+        self._active_binding = binding_if_active(self._binding_record)
+        self._key = max(applicant.manufacturers, key=self._rank_key)
         manufacturer = applicant.manufacturers[self._key]
         # The manufacturer was looked up in the list entry's domain, which can differ from the node's domain.
         self._manufacturer = (
@@ -176,11 +176,11 @@ class TpmAdmission:
             if manufacturer and trusts_root(facts, self._domain, manufacturer.root)
             else Manufacturer("", "")
         )
-        self._earlier = self._records.get(self._key)
+        self._existing_record = self._records.get(self._key)
         self._case = self._find_case()
-        self._open = self._open_request()
+        self._unfinished_request = self._find_open_request()
 
-    def verdict(self) -> TpmAdmissionDecision:
+    def decide(self) -> TpmAdmissionDecision:
         """Runs the admission checks and returns the records to write."""
         self._check_in_service()
         self._check_not_revoked()
@@ -188,25 +188,29 @@ class TpmAdmission:
         listing = self._listings.get(self._key)
         token = self._token and tokens.record_use(self._token, self._node, self._now_ms)
         binding = None
-        if self._earlier is not None and self._is_repeated(self._earlier):
-            record = deepcopy(self._earlier)
+        if self._existing_record is not None and self._is_repeated(self._existing_record):
+            record = deepcopy(self._existing_record)
         elif self._is_approved_clone():
-            record = self._record(_CLONE_REASON)
+            record = self._build_record(_CLONE_REASON)
             record.tpm.case = tpm_pb2.TPM_CASE_CLONE
-        elif self._open is not None and self._open.stage == int(EnrollmentStage.APPROVED):
-            record = deepcopy(self._open)
+        elif self._unfinished_request is not None and self._unfinished_request.stage == int(
+            EnrollmentStage.APPROVED
+        ):
+            record = deepcopy(self._unfinished_request)
             record.stage = enrollment_pb2.ENROLLMENT_STAGE_ISSUED
-            binding = self._binding(record.decide_principal)
+            binding = self._build_binding(record.decide_principal)
         else:
             self._check_not_rejected()
             wait_reason = self._wait_reason()
-            record = self._waiting(wait_reason) if wait_reason else self._record("")
-            binding = None if wait_reason else self._binding("")
+            record = (
+                self._build_pending_record(wait_reason) if wait_reason else self._build_record("")
+            )
+            binding = None if wait_reason else self._build_binding("")
         # The two specs are not merged: together, their tags could select a policy that neither author may read.
         node_spec = listing.node_spec if listing else record.node_spec
         return TpmAdmissionDecision(record, self._domain, node_spec, binding, token)
 
-    def _new_token(self) -> tokens.Record | None:
+    def _validate_token(self) -> tokens.Record | None:
         """Returns the presented token's record, or None if there is no token or this TPM has already used it."""
         presented = self._applicant.token
         if presented is None or any(
@@ -220,14 +224,14 @@ class TpmAdmission:
         tokens.check_active(token, presented, self._now_ms)
         return token
 
-    def _name(self) -> str:
+    def _resolve_node_name(self) -> str:
         """Returns the node ID for this TPM. All sources must agree, so that one TPM never becomes two nodes."""
         applicant, records = self._applicant, self._records.values()
         claims = {listing.node: "is listed for" for listing in self._listings.values()}
         for node in (*(record.tpm.node for record in records), applicant.node):
-            if node and self._holds(node):
+            if node and self._is_bound_to(node):
                 claims[node] = "is bound to"
-        if applicant.has_disk:
+        if applicant.has_disk_key:
             claims.setdefault(applicant.node, "is paired with the disk of")
         if self._token is not None and self._token.spec.node:
             claims.setdefault(self._token.spec.node, "presented a token for")
@@ -249,7 +253,7 @@ class TpmAdmission:
         check_not_reserved(node)
         return node
 
-    def _holds(self, node: str) -> bool:
+    def _is_bound_to(self, node: str) -> bool:
         """Returns whether the TPM is bound to `node` and that node is not retired."""
         facts, subject = self._facts, f"nodes/{node}"
         home = find_node_home(facts, subject, self._site.domain)
@@ -261,28 +265,37 @@ class TpmAdmission:
             lifecycle is not None and lifecycle.phase == lifecycle_pb2.LIFECYCLE_PHASE_RETIRED
         )
 
-    def _standing(self, key: str) -> tuple[bool, ...]:
+    def _rank_key(self, key: str) -> tuple[bool, ...]:
         """Returns the rank of an endorsement key. Only the top key is bound, because a real key could be sent with a
         forged one.
         """
-        is_bound = self._bound is not None and self._bound.endorsement_key == key
+        is_bound = self._active_binding is not None and self._active_binding.endorsement_key == key
         has_manufacturer = bool(self._applicant.manufacturers[key])
         return key in self._listings, is_bound, key in self._records, has_manufacturer
 
     def _find_case(self) -> tpm_pb2.TpmCase:
-        facts, has_disk = self._facts, self._applicant.has_disk
+        facts, has_disk = self._facts, self._applicant.has_disk_key
         pin = AGENT_KEY.read(facts, self._domain, self._subject)
-        if self._bound is not None and self._bound.endorsement_key in self._applicant.manufacturers:
+        if (
+            self._active_binding is not None
+            and self._active_binding.endorsement_key in self._applicant.manufacturers
+        ):
             if self._has_bound_keys():
                 return tpm_pb2.TPM_CASE_SAME
             if pin is None or not pin.public_key:
                 # Enrolling twice in a row must not clear the attention item raised by the first enrollment.
-                return self._bound.case if self._bound.case in SAME_TPM else tpm_pb2.TPM_CASE_SAME
+                return (
+                    self._active_binding.case
+                    if self._active_binding.case in SAME_TPM
+                    else tpm_pb2.TPM_CASE_SAME
+                )
             return tpm_pb2.TPM_CASE_CLEARED if has_disk else tpm_pb2.TPM_CASE_REINSTALLED
         if has_disk:
-            return tpm_pb2.TPM_CASE_MOVE if self._bound is None else tpm_pb2.TPM_CASE_REPLACED
+            return (
+                tpm_pb2.TPM_CASE_MOVE if self._active_binding is None else tpm_pb2.TPM_CASE_REPLACED
+            )
         had_keys = (
-            self._recorded is not None
+            self._binding_record is not None
             or pin is not None
             or read_issued_certificate(facts, self._site.domain, self._node)
         )
@@ -291,11 +304,11 @@ class TpmAdmission:
     def _is_open(self, record: Record) -> bool:
         return stage_at(record, self._now_ms) in (EnrollmentStage.PENDING, EnrollmentStage.APPROVED)
 
-    def _open_request(self) -> Record | None:
+    def _find_open_request(self) -> Record | None:
         """Returns this TPM's unfinished request if the node and case still match, since an approval covers
         only those.
         """
-        existing_record = self._earlier
+        existing_record = self._existing_record
         if existing_record is None or self._token is not None or not self._is_open(existing_record):
             return None
         equivalent_cases = (
@@ -309,7 +322,7 @@ class TpmAdmission:
         return existing_record if is_equivalent and existing_record.tpm.node == self._node else None
 
     def _has_bound_keys(self) -> bool:
-        binding, applicant = self._bound, self._applicant
+        binding, applicant = self._active_binding, self._applicant
         keys = (applicant.attestation_key, applicant.tls_key, applicant.secrets_key)
         return binding is not None and keys == (
             binding.attestation_key,
@@ -319,7 +332,7 @@ class TpmAdmission:
 
     def _is_repeated(self, existing_record: Record) -> bool:
         """Returns whether these keys are already bound and the request adds no new evidence."""
-        binding = self._bound
+        binding = self._active_binding
         return (
             binding is not None
             and self._token is None
@@ -358,11 +371,11 @@ class TpmAdmission:
         facts, site, node = self._facts, self._site, self._node
         chain = TRUST_CHAIN.read(facts, self._domain, self._subject)
         token_enrollment = ENROLLMENT.read(facts, site.domain, f"{COLLECTION}/{node}")
-        times = [self._open.request_time] if self._open else []
-        if self._bound is not None:
-            times.append(self._bound.admit_time)
+        times = [self._unfinished_request.request_time] if self._unfinished_request else []
+        if self._active_binding is not None:
+            times.append(self._active_binding.admit_time)
         else:
-            times += [self._recorded.time] if self._recorded else []
+            times += [self._binding_record.time] if self._binding_record else []
             times += [chain.lineage_start_time] if chain else []
             times += (
                 [token_enrollment.request_time]
@@ -370,7 +383,7 @@ class TpmAdmission:
                 else []
             )
         since_ms = max((time.ToMilliseconds() for time in times), default=0)
-        since_ms = self._now_ms if self._is_named else since_ms
+        since_ms = self._now_ms if self._has_node_token else since_ms
         # A node that moved to this domain may have certificates issued by its previous domain.
         issuers = {site.domain, (chain.issuer_domain if chain else "") or site.domain}
         is_presented = chain is not None and chain.validate_time.ToMilliseconds() >= since_ms
@@ -390,9 +403,15 @@ class TpmAdmission:
     def _check_name_still_free(self) -> None:
         """Rejects a waiting TPM that chose its own name, if an operator has since declared or listed that name."""
         facts, site, node = self._facts, self._site, self._node
-        if self._open is None or self._case != tpm_pb2.TPM_CASE_NEW or self._key in self._listings:
+        if (
+            self._unfinished_request is None
+            or self._case != tpm_pb2.TPM_CASE_NEW
+            or self._key in self._listings
+        ):
             return
-        token = JOIN_TOKEN.read(facts, site.domain, f"{tokens.COLLECTION}/{self._open.token}")
+        token = JOIN_TOKEN.read(
+            facts, site.domain, f"{tokens.COLLECTION}/{self._unfinished_request.token}"
+        )
         is_named = token is not None and token.spec.node == node
         if not is_named and (self._home is not None or site.lists_node(node)):
             raise name_taken_error(node)
@@ -412,16 +431,16 @@ class TpmAdmission:
 
     def _wait_reason(self) -> str:
         """Returns why the TPM needs operator approval, or an empty string if it can be admitted immediately."""
-        case, binding, is_listed = self._case, self._bound, self._key in self._listings
-        if self._open is not None and self._open.tpm.needs_approval:
-            return self._open.tpm.wait_reason
-        if not (self._is_named or is_listed or self._open):
-            self._check_may_ask()
+        case, binding, is_listed = self._case, self._active_binding, self._key in self._listings
+        if self._unfinished_request is not None and self._unfinished_request.tpm.needs_approval:
+            return self._unfinished_request.tpm.wait_reason
+        if not (self._has_node_token or is_listed or self._unfinished_request):
+            self._check_request_allowed()
         if self._token is not None and self._token.spec.needs_approval:
             return "the token requires approval"
         is_invited = self._token is not None and case == tpm_pb2.TPM_CASE_NEW and self._site.is_open
-        if self._is_named or is_invited:
-            return self._unmet_demand()
+        if self._has_node_token or is_invited:
+            return self._hardware_key_wait_reason()
         if binding is not None and case in SAME_TPM:
             # New keys reset counter tracking, so a clone could clear the finding and lock out the real node.
             quote = latest_bound_quote(
@@ -435,14 +454,14 @@ class TpmAdmission:
             return (
                 "the endorsement key is no longer listed"
                 if was_listed and not is_listed
-                else self._unmet_demand()
+                else self._hardware_key_wait_reason()
             )
-        return self._doubt_about_list() if is_listed else _UNLISTED_REASONS[case]
+        return self._listed_key_wait_reason() if is_listed else _UNLISTED_REASONS[case]
 
-    def _check_may_ask(self) -> None:
+    def _check_request_allowed(self) -> None:
         """Rejects a TPM if the domain does not accept TPM requests or the requested name belongs to another machine."""
         facts, site, node = self._facts, self._site, self._node
-        if self._applicant.has_disk or self._case in SAME_TPM or self._awaits_hardware():
+        if self._applicant.has_disk_key or self._case in SAME_TPM or self._awaits_hardware():
             return
         if self._token is None and not admits_tpms(facts, site.domain):
             raise EnrollmentRejected(
@@ -461,10 +480,10 @@ class TpmAdmission:
     def _awaits_hardware(self) -> bool:
         """Returns whether an operator has released the node's keys and no replacement machine has enrolled yet."""
         pin = AGENT_KEY.read(self._facts, self._domain, self._subject)
-        is_released = self._recorded is not None if pin is None else not pin.public_key
-        return self._bound is None and is_released
+        is_released = self._binding_record is not None if pin is None else not pin.public_key
+        return self._active_binding is None and is_released
 
-    def _unmet_demand(self) -> str:
+    def _hardware_key_wait_reason(self) -> str:
         if self._evidence("") or not domain_requiring_hardware_keys(self._facts, self._domain):
             return ""
         return (
@@ -472,16 +491,18 @@ class TpmAdmission:
             "trusted manufacturer"
         )
 
-    def _doubt_about_list(self) -> str:
+    def _listed_key_wait_reason(self) -> str:
         """Returns why a listed TPM still needs approval, or an empty string if it does not."""
-        released_keys = self._recorded.former_endorsement_keys if self._recorded is not None else ()
+        released_keys = (
+            self._binding_record.former_endorsement_keys if self._binding_record is not None else ()
+        )
         if any(key in released_keys for key in self._applicant.manufacturers):
             return (
                 "the endorsement key is listed, but this TPM was previously released from the node"
             )
-        if self._bound is not None:
+        if self._active_binding is not None:
             current_listing = find_listing(
-                self._facts, self._site.domain, self._bound.endorsement_key
+                self._facts, self._site.domain, self._active_binding.endorsement_key
             )
             if current_listing is not None and current_listing.node == self._node:
                 return (
@@ -494,11 +515,11 @@ class TpmAdmission:
             )
         return ""
 
-    def _waiting(self, reason: str) -> Record:
+    def _build_pending_record(self, reason: str) -> Record:
         """Returns the record for a TPM that awaits approval. A retry changes the record only if it reveals a clone."""
-        if self._open is None:
-            return self._record(reason)
-        record = deepcopy(self._open)
+        if self._unfinished_request is None:
+            return self._build_record(reason)
+        record = deepcopy(self._unfinished_request)
         if self._is_clone(record):
             record.tpm.case, record.tpm.wait_reason = tpm_pb2.TPM_CASE_CLONE, _CLONE_REASON
         return record
@@ -507,7 +528,7 @@ class TpmAdmission:
         # Exclude the requesting agent runs: if a TPM is replaced under a running agent, the agent's old connection
         # stays active.
         runs = (request.tpm.run, self._applicant.run)
-        return self._case == tpm_pb2.TPM_CASE_REPLACED and self._site.is_heard(
+        return self._case == tpm_pb2.TPM_CASE_REPLACED and self._site.was_seen_since(
             self._node, request.request_time.ToMilliseconds(), runs
         )
 
@@ -516,7 +537,7 @@ class TpmAdmission:
 
         A clone's first request looks like a TPM replacement. Approving it must not lock out the original node.
         """
-        request = self._open
+        request = self._unfinished_request
         return (
             request is not None
             and request.stage == int(EnrollmentStage.APPROVED)
@@ -524,9 +545,9 @@ class TpmAdmission:
             and self._is_clone(request)
         )
 
-    def _record(self, wait_reason: str) -> Record:
+    def _build_record(self, wait_reason: str) -> Record:
         applicant = self._applicant
-        earlier_token = self._earlier.token if self._earlier is not None else ""
+        earlier_token = self._existing_record.token if self._existing_record is not None else ""
         return Record(
             kind=enrollment_pb2.ENROLLMENT_KIND_NODE,
             token=applicant.token.id if applicant.token is not None else earlier_token,
@@ -546,11 +567,11 @@ class TpmAdmission:
             ),
         )
 
-    def _approver(self, approver: str) -> str:
+    def _effective_approver(self, approver: str) -> str:
         """Returns `approver`, or else the current binding's approver, since an approval also covers new keys in the
         same TPM.
         """
-        binding = self._bound
+        binding = self._active_binding
         is_same_tpm = binding is not None and binding.endorsement_key == self._key
         return approver or (binding.approve_principal if binding and is_same_tpm else "")
 
@@ -559,27 +580,33 @@ class TpmAdmission:
             return tpm_pb2.TPM_EVIDENCE_LISTED
         if self._manufacturer.id:
             return tpm_pb2.TPM_EVIDENCE_MANUFACTURER
-        if self._approver(approver):
+        if self._effective_approver(approver):
             return tpm_pb2.TPM_EVIDENCE_APPROVED
         return tpm_pb2.TPM_EVIDENCE_UNSPECIFIED
 
-    def _binding(self, approver: str) -> tpm_pb2.TpmBinding:
+    def _build_binding(self, approver: str) -> tpm_pb2.TpmBinding:
         applicant, now = self._applicant, timestamp(self._now_ms)
-        keeps_admit_time = self._case in SAME_TPM and not (self._is_named or self._open)
+        keeps_admit_time = self._case in SAME_TPM and not (
+            self._has_node_token or self._unfinished_request
+        )
         return tpm_pb2.TpmBinding(
             endorsement_key=self._key,
             other_endorsement_keys=[key for key in applicant.manufacturers if key != self._key],
             evidence=self._evidence(approver),
             manufacturer=self._manufacturer.id,
             manufacturer_root=self._manufacturer.root,
-            approve_principal=self._approver(approver),
+            approve_principal=self._effective_approver(approver),
             attestation_key=applicant.attestation_key,
             tls_key=applicant.tls_key,
             secrets_key=applicant.secrets_key,
             time=now,
-            admit_time=self._bound.admit_time if self._bound and keeps_admit_time else now,
+            admit_time=self._active_binding.admit_time
+            if self._active_binding and keeps_admit_time
+            else now,
             former_endorsement_keys=[
-                key for key in former_keys(self._recorded) if key not in applicant.manufacturers
+                key
+                for key in former_keys(self._binding_record)
+                if key not in applicant.manufacturers
             ],
             case=self._case,
         )

@@ -215,17 +215,21 @@ class PolicyHistory:
     @cached_property
     def current(self) -> Revision | None:
         """The newest revision that is approved or suspended."""
-        return next(self._eligible(), None)
+        return next(self._eligible_revisions(), None)
 
     @cached_property
     def stable(self) -> Revision | None:
         """The newest stable revision."""
-        return next((revision for revision in self._eligible() if revision.is_stable), None)
+        return next(
+            (revision for revision in self._eligible_revisions() if revision.is_stable), None
+        )
 
     @cached_property
     def baseline(self) -> Revision | None:
         """The newest approved unstaged revision."""
-        return next((revision for revision in self._eligible() if not revision.is_staged), None)
+        return next(
+            (revision for revision in self._eligible_revisions() if not revision.is_staged), None
+        )
 
     @cached_property
     def target(self) -> Revision | None:
@@ -256,7 +260,7 @@ class PolicyHistory:
         )
 
     @property
-    def with_releases(self) -> tuple[Revision, ...]:
+    def revisions_with_releases(self) -> tuple[Revision, ...]:
         """The revisions whose releases must be kept: all retained revisions, until the policy's deletion has rolled
         out.
         """
@@ -286,14 +290,14 @@ class PolicyHistory:
             return ids.index(revision.id) > ids.index(other.id)
         return (revision.generation, revision.id in ids) < (other.generation, other.id in ids)
 
-    def spec_of(self, revision: Revision) -> PolicySpec:
+    def effective_spec(self, revision: Revision) -> PolicySpec:
         """Returns the snapshot of a revision, combined with the fields that apply immediately."""
         if revision.id not in self._specs:
             base = PolicySpec() if revision.is_deletion else self.last_spec
             self._specs[revision.id] = with_snapshot(base, revision.spec)
         return self._specs[revision.id]
 
-    def _eligible(self) -> Iterator[Revision]:
+    def _eligible_revisions(self) -> Iterator[Revision]:
         """Yields the revisions that nodes may run, newest first.
 
         A revision that lost a conflict is treated as an earlier edit, because nodes may already be running it. The
@@ -316,11 +320,11 @@ def read_policy_history(facts: Facts, owner: str, policy: str, domain: str = "")
     domain = domain or owner
     cache = _CACHES.setdefault(committed_state(facts).table, {})
     cached = cache.get((owner, policy, domain))
-    if cached is not None and cached[1].are_same_in(facts):
+    if cached is not None and cached[1].are_unchanged_in(facts):
         return cached[0]
     recorder = _ReadRecorder(facts, domain)
     history = _build_history(recorder, owner, policy, domain)
-    if recorder.inputs.are_same_in(committed_state(facts)):
+    if recorder.inputs.are_unchanged_in(committed_state(facts)):
         cache[owner, policy, domain] = history, recorder.inputs
     return history
 
@@ -429,7 +433,7 @@ def _read_revisions(
     for revision_id in ids:
         rollout = RolloutId(owner, policy, revision_id)
         if write := facts.winner(Key(owner, rollout.subject, POLICY_REVISION)):
-            record, marks = write.body(), read_marks(facts, rollout, domain)
+            record, marks = write.iter_body(), read_marks(facts, rollout, domain)
             # A downstream domain must not be able to block an enforced policy.
             approval_domain = owner if record.spec.enforced else domain
             yield Revision(
@@ -444,7 +448,7 @@ def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> 
     The winner is identified by its spec digest, so the order is consistent with any conflict strategy.
     """
     indexes = [
-        write.body() for write in sorted(writes, key=lambda w: (w.stamp, w.dot), reverse=True)
+        write.iter_body() for write in sorted(writes, key=lambda w: (w.stamp, w.dot), reverse=True)
     ]
     if len(indexes) < 2:
         return indexes[0] if indexes else RevisionIndex()
@@ -475,7 +479,7 @@ class _HistoryInputs:
         self._domain, self._path = domain, tuple(path)
         self._verified_offset = -1
 
-    def are_same_in(self, facts: Facts) -> bool:
+    def are_unchanged_in(self, facts: Facts) -> bool:
         """Returns whether the inputs are unchanged in `facts`. The committed state is compared only once per commit."""
         state = committed_state(facts)
         if not isinstance(facts, FederationState | StateScan):

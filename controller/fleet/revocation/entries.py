@@ -49,7 +49,7 @@ class RevocationEntry(NamedTuple):
     expire_ms: int | None
     #: The time, author and reason of the revocation, taken from the winning value.
     revoke_ms: int
-    by: str
+    revoked_by: str
     reason: str
     #: The latest revocation time for each principal recorded as the certificate's owner. Empty if the owner is unknown
     #: or is part of the subject.
@@ -67,13 +67,15 @@ def read_revocation(facts: Facts, domain: str, subject: str) -> RevocationEntry 
     winner = facts.winner(key)
     if winner is None or not is_revocation_subject(subject):
         return None
-    specs: list[revocation_pb2.RevocationSpec] = [write.body() for write in facts.siblings(key)]
+    specs: list[revocation_pb2.RevocationSpec] = [
+        write.iter_body() for write in facts.siblings(key)
+    ]
     cutoffs_s = [_issued_before_s(facts, key, write) for write in facts.siblings(key)]
     is_identity = subject.startswith(f"{COLLECTION}/identity-")
     expiries_ms = [
         value.expire_time.ToMilliseconds() for value in specs if value.HasField("expire_time")
     ]
-    spec: revocation_pb2.RevocationSpec = winner.body()
+    spec: revocation_pb2.RevocationSpec = winner.iter_body()
     owners = sorted((value.revoke_time.ToMilliseconds(), value.principal) for value in specs)
     return RevocationEntry(
         domain,
@@ -122,14 +124,14 @@ class Revocations:
         #: applying a commit.
         self._is_loaded = False
 
-    def note(self, applied: AppliedCommit) -> None:
+    def on_commit(self, applied: AppliedCommit) -> None:
         """Updates the index after a commit."""
         if not self._is_loaded:
             return
-        if applied.of(ADMISSION):
+        if applied.keys_for(ADMISSION):
             self._is_loaded = False  # The effective times of revocations may have changed.
             return
-        for key in applied.of(REVOCATION):
+        for key in applied.keys_for(REVOCATION):
             self._index(key.domain, key.subject)
 
     def find(
@@ -179,7 +181,7 @@ class Revocations:
             return None
         return entry
 
-    def revoked_singly_ms(self, domain: str, principal: str) -> int:
+    def last_certificate_revocation_ms(self, domain: str, principal: str) -> int:
         """Returns the time of a principal's latest active single-certificate revocation (ms since the epoch), or 0."""
         self._refresh()
         subjects = self._subjects_by_owner.get((domain, principal), ())
@@ -197,7 +199,7 @@ class Revocations:
             or self.find((), domain, principal, since_ms // 1000, include_expired=True) is not None
         )
 
-    def in_force(self, domain: str, subject: str) -> RevocationEntry | None:
+    def get_active(self, domain: str, subject: str) -> RevocationEntry | None:
         """Returns the active revocation for a subject, or None."""
         self._refresh()
         return self._indexed_entry(domain, subject)
@@ -207,7 +209,7 @@ class Revocations:
         self._refresh()
         return self._counts[domain]
 
-    def has_room(self, domain: str, subject: str) -> bool:
+    def has_capacity(self, domain: str, subject: str) -> bool:
         """Returns whether `subject` can be revoked without exceeding the domain's revocation limit."""
         return self.count(domain) < MAX_ACTIVE_REVOCATIONS or (domain, subject) in self._entries
 
@@ -222,9 +224,9 @@ class Revocations:
         if not self._is_loaded or now_ms < self._last_expiry_ms:
             # If the clock went backwards, expired entries may be active again.
             self._is_loaded, self._last_expiry_ms = True, 0
-            for domain, subject in list(self._state.subjects_everywhere(COLLECTION)):
+            for domain, subject in list(self._state.subjects_in_all_domains(COLLECTION)):
                 self._index(domain, subject)
-        while (expired_key := self._expiries.take(now_ms)) is not None:
+        while (expired_key := self._expiries.pop_due(now_ms)) is not None:
             self._last_expiry_ms = max(
                 self._last_expiry_ms, self._entries[expired_key].expire_ms or 0
             )
@@ -293,7 +295,7 @@ class RevokedCallers:
         #: Ordered from least to most recently seen.
         self._callers: OrderedDict[tuple[str, str], RevokedCaller] = OrderedDict()
 
-    def take(self, domain: str, principal: str, message: str) -> None:
+    def record_rejection(self, domain: str, principal: str, message: str) -> None:
         """Records a rejected request."""
         caller, now_ms = (domain, principal), self._now_ms()
         record = self._callers.get(caller)

@@ -119,31 +119,31 @@ class _PolicyAction:
         """Approves the latest revision together with the current strategy."""
         self._require_latest()
         if reason := describe_changed_release(self.facts, self.latest):
-            raise self._rejected(reason)
+            raise self._wrong_state_error(reason)
         strategy = self.history.last_spec.strategy
         draft = marks.draft_approval(
             self.facts, self.latest.rollout, self.principal, strategy, self.now_ms
         )
-        return self._mark(self.latest, draft)
+        return self._write_marks(self.latest, draft)
 
     def override(self, domain: str) -> str:
         """Declares an emergency for the latest revision."""
         self._require_latest()
         if not self.latest.is_staged:
-            raise self._rejected(
+            raise self._wrong_state_error(
                 "an emergency override requires a rollout strategy; add a strategy to the policy, "
-                f"run {self._command('retry')}, and override the new revision"
+                f"run {self._format_command('retry')}, and override the new revision"
             )
         if self.latest.is_aborted:
-            raise self._rejected(
-                f"revision {self.latest.id} was aborted; run {self._command('undo')} or {self._command('retry')}, "
+            raise self._wrong_state_error(
+                f"revision {self.latest.id} was aborted; run {self._format_command('undo')} or {self._format_command('retry')}, "
                 "and override the new revision"
             )
         self._invalidate_reviews()
         emergency = EmergencyOverride(
             reason=self.request.reason, domain=domain, principal=self.principal
         )
-        return self._mark(
+        return self._write_marks(
             self.latest, marks.draft_emergency_override(self.facts, self.latest.rollout, emergency)
         )
 
@@ -154,12 +154,12 @@ class _PolicyAction:
         """
         if default is None or (default.is_stable and not self.latest.is_approved):
             default = self.latest
-        revision = self._named() or default
+        revision = self._requested_revision() or default
         self._require_staged(revision)
         draft = draft_user_stop(
             self.facts, revision.rollout, self.request, self.principal, self.now_ms
         )
-        return self._mark(revision, draft)
+        return self._write_marks(revision, draft)
 
     def resume(self) -> str:
         """Resumes the requested revision, or by default the paused revision that nodes are waiting for."""
@@ -167,15 +167,15 @@ class _PolicyAction:
         paused = _first(
             candidate for candidate in (*targets, self.latest) if candidate and candidate.is_paused
         )
-        revision = self._named() or paused or self.history.current or self.latest
+        revision = self._requested_revision() or paused or self.history.current or self.latest
         self._require_staged(revision)
         if revision.is_aborted:
-            raise self._rejected(
+            raise self._wrong_state_error(
                 f"revision {revision.id} was aborted and cannot be resumed; fix the policy, or run "
-                f"{self._command('retry')} or {self._command('undo')}"
+                f"{self._format_command('retry')} or {self._format_command('undo')}"
             )
         is_stable = revision.stable_ms is not None
-        return self._mark(
+        return self._write_marks(
             revision, marks.draft_resume(self.facts, revision.rollout, is_stable=is_stable)
         )
 
@@ -192,18 +192,20 @@ class _PolicyAction:
             self.history.spec,
             author=self.principal,
             now_ms=self.now_ms,
-            cause=self._cause(f"retry of {self.latest.id}"),
+            cause=self._format_cause(f"retry of {self.latest.id}"),
         )
 
     def undo(self) -> str:
         """Creates a new revision with the content of an earlier revision. The policy keeps its current strategy."""
-        earlier = self._named() or undo_target(self.history)
+        earlier = self._requested_revision() or undo_target(self.history)
         if earlier is None:
-            raise self._rejected(
+            raise self._wrong_state_error(
                 "there is no earlier revision to roll back to; edit or delete the policy"
             )
         if not (_has_different_content(earlier, self.latest) or self.request.skip_waves):
-            raise self._rejected(f"the policy already has the content of revision {earlier.id}")
+            raise self._wrong_state_error(
+                f"the policy already has the content of revision {earlier.id}"
+            )
         spec = None if earlier.is_deletion else with_snapshot(self.history.last_spec, earlier.spec)
         suffix = ", skipping waves" if self.request.skip_waves else ""
         revision = draft_revision(
@@ -213,7 +215,7 @@ class _PolicyAction:
             spec,
             author=self.principal,
             now_ms=self.now_ms,
-            cause=self._cause(f"undo to {earlier.id}{suffix}"),
+            cause=self._format_cause(f"undo to {earlier.id}{suffix}"),
             skip_waves=self.request.skip_waves,
         )
         draft_spec(self.facts, self.write, self.history, spec, self.now_ms)
@@ -225,43 +227,43 @@ class _PolicyAction:
         if any(view.latest and view.latest.is_under_review for view in views):
             draft_spec(self.facts, self.write, self.history, self.history.spec, self.now_ms)
 
-    def _named(self) -> Revision | None:
+    def _requested_revision(self) -> Revision | None:
         """Returns the revision specified in the request, or None if the field is empty. Raises `NotFound`."""
         revision_id, name = self.request.revision, self.history.name
         revision = self.history.find(revision_id)
         if revision_id and revision is None:
             raise NotFound(
-                f"{name} has no revision {revision_id[:80]!r}; {self._command('history')} lists its revisions",
+                f"{name} has no revision {revision_id[:80]!r}; {self._format_command('history')} lists its revisions",
                 subject=name,
             )
         return revision
 
     def _require_latest(self) -> None:
-        if self._named() not in (None, self.latest):
-            raise self._rejected(
+        if self._requested_revision() not in (None, self.latest):
+            raise self._wrong_state_error(
                 f"revision {self.request.revision} was superseded by {self.latest.id}"
             )
 
     def _require_staged(self, revision: Revision) -> None:
         is_rollback_target = revision is self.history.target and self.history.is_staged
         if not (revision.is_staged or is_rollback_target):
-            raise self._rejected(
+            raise self._wrong_state_error(
                 f"revision {revision.id} has no strategy, so it applies to all nodes at once; edit the policy, or run "
-                f"{self._command('undo')}"
+                f"{self._format_command('undo')}"
             )
 
-    def _mark(self, revision: Revision, draft: MarksDraft | None) -> str:
+    def _write_marks(self, revision: Revision, draft: MarksDraft | None) -> str:
         if draft is not None:
             self.write(*draft[0], draft[1])
         return revision.id
 
-    def _cause(self, action: str) -> str:
+    def _format_cause(self, action: str) -> str:
         return f"{action}: {self.request.reason}" if self.request.reason else action
 
-    def _command(self, verb: str) -> str:
+    def _format_command(self, verb: str) -> str:
         return f"`souverixctl rollout {verb} {self.history.owner}/{self.history.policy}`"
 
-    def _rejected(self, problem: str) -> WrongState:
+    def _wrong_state_error(self, problem: str) -> WrongState:
         return WrongState(f"{self.history.name}: {problem}", subject=self.history.name)
 
 

@@ -68,7 +68,10 @@ def read_job(facts: Facts, name: str, domain: str = "") -> Job | None:
     write = facts.winner(Key(owner, subject, JOB))
     if write is None or not exists(facts, owner, subject):
         return None
-    spec, create_ms = write.body(), EXISTENCE.require(facts, owner, subject).time.ToMilliseconds()
+    spec, create_ms = (
+        write.iter_body(),
+        EXISTENCE.require(facts, owner, subject).time.ToMilliseconds(),
+    )
     digest = hashlib.sha256(b"%d %b" % (create_ms, spec.SerializeToString(deterministic=True)))
     rollout = RolloutId(owner, subject.partition("/")[2], _UID_PREFIX + digest.hexdigest()[:32])
     return Job(name, spec, write.principal, create_ms, rollout, read_marks(facts, rollout, domain))

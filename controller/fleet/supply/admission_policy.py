@@ -169,7 +169,7 @@ class AdmissionPolicy:
 
     def coverage(self, domain: str, version: str, component: str) -> Coverage:
         """Returns the verification status of a version's best artifact, regardless of the enforcement mode."""
-        ranked = self._best_first(domain, version, component)
+        ranked = self._rank_artifacts(domain, version, component)
         return (
             ranked[0][0]
             if ranked
@@ -189,25 +189,29 @@ class AdmissionPolicy:
             measured: The digest that a node measured. Artifacts for the same image can list different platforms, and an
                 artifact that contains this digest is preferred.
         """
-        ranked = self._best_first(domain, version, component)
+        ranked = self._rank_artifacts(domain, version, component)
         if measured and len(ranked) > 1:
             ranked = [
                 (coverage, candidate)
                 for coverage, candidate in ranked
                 if candidate.claim.digest == ranked[0][1].claim.digest
-                and measured in map(installed_digest, release_contents(candidate.write.body()))
+                and measured in map(installed_digest, release_contents(candidate.write.iter_body()))
             ] or ranked
         for coverage, artifact in ranked[:1]:
             if component or version != artifact.claim.version:
                 verdict = ARTIFACT_VERDICT.read(self.facts, artifact.claim.domain, artifact.subject)
-                return coverage, artifact.write.body(), verdict or artifact_pb2.ArtifactVerdict()
+                return (
+                    coverage,
+                    artifact.write.iter_body(),
+                    verdict or artifact_pb2.ArtifactVerdict(),
+                )
         return None
 
     def release_artifacts(
         self, domain: str, version: str, component: str
     ) -> list[DeclaredArtifact]:
         """Returns all artifacts of the release that a version resolves to in a domain, from the root down."""
-        ranked = self._best_first(domain, version, component)
+        ranked = self._rank_artifacts(domain, version, component)
         artifacts = self.index.artifacts(domain, version, component)
         return [
             artifact for artifact in artifacts if artifact.claim.digest == ranked[0][1].claim.digest
@@ -215,7 +219,7 @@ class AdmissionPolicy:
 
     def verified_digests(self, domain: str, version: str, component: str) -> set[str]:
         """Returns the digests of a version's verified releases in a domain."""
-        ranked = self._best_first(domain, version, component)
+        ranked = self._rank_artifacts(domain, version, component)
         return {artifact.claim.digest for coverage, artifact in ranked if coverage.is_verified}
 
     def digests(self, domain: str, version: str, component: str) -> set[str]:
@@ -231,18 +235,18 @@ class AdmissionPolicy:
 
         The verdict is empty unless the artifact is verified in `domain`.
         """
-        for coverage, artifact in self._best_first(domain, version, model):
+        for coverage, artifact in self._rank_artifacts(domain, version, model):
             if artifact.kind == supply_chain_pb2.ARTIFACT_KIND_FIRMWARE:
                 verdict = ARTIFACT_VERDICT.read(self.facts, artifact.claim.domain, artifact.subject)
                 valid_verdict = verdict if verdict and coverage.is_verified else None
                 return (
                     artifact.name,
-                    artifact.write.body(),
+                    artifact.write.iter_body(),
                     valid_verdict or artifact_pb2.ArtifactVerdict(),
                 )
         return None
 
-    def _best_first(
+    def _rank_artifacts(
         self, domain: str, version: str, component: str
     ) -> list[tuple[Coverage, DeclaredArtifact]]:
         key = (domain, version, component)
@@ -268,7 +272,7 @@ class AdmissionPolicy:
         """Returns an artifact's verification status in `domain`. The artifact must belong to `domain` or an
         ancestor.
         """
-        name, owner, spec = artifact.name, artifact.claim.domain, artifact.write.body()
+        name, owner, spec = artifact.name, artifact.claim.domain, artifact.write.iter_body()
         verdict = recorded_verdict(self.facts, owner, artifact.subject, spec)
         if verdict is None:
             return Coverage(name, 0, f"{name} has not been verified yet")

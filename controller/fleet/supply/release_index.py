@@ -97,25 +97,29 @@ class ReleaseIndex:
         precedence.
         """
         for owner in self.path(domain):
-            for claim in self._claims_of(owner).get(version, ()):
+            for claim in self._load_claims(owner).get(version, ()):
                 if matches_version(claim, version, component):
                     return claim
-            if any(artifact.exists for artifact in self._declared_in(owner, version, component)):
+            if any(
+                artifact.exists for artifact in self._matching_artifacts(owner, version, component)
+            ):
                 return None
         return None
 
     def is_claimed(self, claim: VersionClaim) -> bool:
         """Returns whether a claim is recorded, even if another claim takes precedence."""
-        return claim in self._claims_of(claim.domain).get(claim.version, ())
+        return claim in self._load_claims(claim.domain).get(claim.version, ())
 
-    def declared(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
+    def declared_artifacts(
+        self, domain: str, version: str, component: str
+    ) -> Iterator[DeclaredArtifact]:
         """Yields a version's artifacts from the root down to `domain`, including deleted artifacts."""
         for owner in self.path(domain):
-            yield from self._declared_in(owner, version, component)
+            yield from self._matching_artifacts(owner, version, component)
 
     def artifacts(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
         """Yields a version's existing artifacts that agree with the winning claim, from the root down."""
-        for artifact in self.declared(domain, version, component):
+        for artifact in self.declared_artifacts(domain, version, component):
             if artifact.exists:
                 claim = self.claim(domain, version, component or artifact.claim.component)
                 if claim is None or claim.digest == artifact.claim.digest:
@@ -123,7 +127,7 @@ class ReleaseIndex:
 
     def all_artifacts(self, domain: str) -> Iterator[DeclaredArtifact]:
         """Yields the artifacts declared directly in a domain, including deleted artifacts."""
-        for version, artifacts in self._artifacts_of(domain).items():
+        for version, artifacts in self._load_artifacts(domain).items():
             yield from (artifact for artifact in artifacts if artifact.claim.version == version)
 
     def irreversible_versions(self, domain: str, component: str) -> Mapping[str, str]:
@@ -136,20 +140,20 @@ class ReleaseIndex:
                 for owner in self.path(domain)
                 for artifact in self.all_artifacts(owner)
                 if artifact.exists and artifact.claim.component == component
-                if (reason := artifact.write.body().irreversible_reason)
-                and not self.why_held_back(artifact.claim)
+                if (reason := artifact.write.iter_body().irreversible_reason)
+                and not self.claim_conflict_reason(artifact.claim)
                 for spelling in _version_aliases(artifact.claim)
             }
         return self._irreversible[domain, component]
 
-    def why_held_back(self, artifact: VersionClaim) -> str:
+    def claim_conflict_reason(self, artifact: VersionClaim) -> str:
         """Describes how an artifact conflicts with the winning claim on its version, or returns an empty string."""
         claim = self.claim(artifact.domain, artifact.version, artifact.component)
         if claim is None or claim.digest == artifact.digest:
             return ""
         return f"{claim}, not {artifact.digest}"
 
-    def why_disputed(self, domain: str, version: str, component: str) -> str:
+    def dispute_reason(self, domain: str, version: str, component: str) -> str:
         """Returns why a domain's declarations of a version are blocked, or an empty string if they are not.
 
         A declaration may have been meant for an artifact whose claim lost. Nodes must not silently receive different
@@ -158,7 +162,7 @@ class ReleaseIndex:
         claim = self.claim(domain, version, component)
         if claim is None:
             return ""
-        for artifact in self.declared(domain, version, component):
+        for artifact in self.declared_artifacts(domain, version, component):
             values = self._facts.siblings(Key(artifact.claim.domain, artifact.subject, ARTIFACT))
             for value in values if artifact.exists else ():
                 other = VersionClaim(
@@ -182,20 +186,22 @@ class ReleaseIndex:
         }
         for owner in self.path(domain):
             unclaimed = [a.claim for a in self.all_artifacts(owner) if not self.is_claimed(a.claim)]
-            for claim in (*unclaimed, *self._claims_of(owner)[""]):
+            for claim in (*unclaimed, *self._load_claims(owner)[""]):
                 digests = (claim.digest, *self._content_digests.get(claim, ()))
                 if claim.component == spec.component and not signable_digests.isdisjoint(digests):
                     return "" if claim.version == spec.version else claim.version
         return ""
 
-    def _declared_in(self, domain: str, version: str, component: str) -> Iterator[DeclaredArtifact]:
-        for artifact in self._artifacts_of(domain).get(version, ()):
+    def _matching_artifacts(
+        self, domain: str, version: str, component: str
+    ) -> Iterator[DeclaredArtifact]:
+        for artifact in self._load_artifacts(domain).get(version, ()):
             # Firmware only matches if the component is specified.
             is_eligible = component or artifact.kind != supply_chain_pb2.ARTIFACT_KIND_FIRMWARE
             if is_eligible and matches_version(artifact.claim, version, component):
                 yield artifact
 
-    def _artifacts_of(self, domain: str) -> dict[str, list[DeclaredArtifact]]:
+    def _load_artifacts(self, domain: str) -> dict[str, list[DeclaredArtifact]]:
         """Returns a domain's artifacts, indexed by both the short and the qualified version."""
         if domain not in self._artifacts:
             by_version = self._artifacts[domain] = {}
@@ -211,7 +217,7 @@ class ReleaseIndex:
                         by_version.setdefault(spelling, []).append(artifact)
         return self._artifacts[domain]
 
-    def _claims_of(self, domain: str) -> dict[str, list[VersionClaim]]:
+    def _load_claims(self, domain: str) -> dict[str, list[VersionClaim]]:
         """Returns a domain's claims in precedence order, indexed by short and qualified version. The empty key lists
         them all.
         """

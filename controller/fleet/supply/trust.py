@@ -57,7 +57,7 @@ class Signer:
     #: When the signer stops being trusted, or None if there is no expiry.
     expire_ms: int | None
 
-    def speaks_for(self, component: str, now_ms: int) -> bool:
+    def is_trusted_for(self, component: str, now_ms: int) -> bool:
         """Returns whether the signer is trusted for a component at `now_ms`."""
         if self.expire_ms is not None and now_ms >= self.expire_ms:
             return False

@@ -108,7 +108,7 @@ class ComplianceChecker:
         """
         rules: dict[str, bool] = {}
         for field in fields if effective.policies else ():
-            rules.update(self._rules_in(effective, field, differing, unknown))
+            rules.update(self._iter_rules(effective, field, differing, unknown))
         rules.update((f"{MEASURED_FIELD}.{name}", MEASURED_FIELD not in unknown) for name in limits)
         policies = tuple(sorted({policy.policy for policy in effective.policies}))
         checked_count = sum(rules.values())
@@ -123,7 +123,7 @@ class ComplianceChecker:
             return Compliance(drift_pb2.COMPLIANCE_STATE_NO_RULES, policies)
         return Compliance(drift_pb2.COMPLIANCE_STATE_COMPLIANT, policies, checked_count)
 
-    def _rules_in(
+    def _iter_rules(
         self,
         effective: EffectiveState,
         field: GovernedField,
@@ -143,7 +143,7 @@ class ComplianceChecker:
             # The node reported only a hash, so the differing key cannot be attributed to a policy or to the override.
             yield name, all(by_policy)
         else:
-            keys = self._keys_of(field.holder_in(effective.desired).configuration)
+            keys = self._document_paths(field.containing_message(effective.desired).configuration)
             if not all(by_policy):
                 by_key = contributions_by_key(effective.contributions[field]).items()
                 keys = {
@@ -153,7 +153,7 @@ class ComplianceChecker:
                 }
             yield from ((f"{name}.{key}", is_known) for key in keys.values())
 
-    def _keys_of(self, document: Struct) -> dict[Path, str]:
+    def _document_paths(self, document: Struct) -> dict[Path, str]:
         digest = configuration_hash(document)
         if digest not in self._names_by_hash:
             self._names_by_hash[digest] = {

@@ -81,7 +81,7 @@ def controller_mode(domain: str, freshness: Freshness) -> connectivity_pb2.Conne
     An unreachable controller keeps operating independently, so it is AUTONOMOUS, or EDGE_CACHED between scheduled
     syncs.
     """
-    reachable = freshness.reachable(domain)
+    reachable = freshness.is_reachable(domain)
     if reachable is None:
         return connectivity_pb2.CONNECTIVITY_MODE_UNSPECIFIED
     if reachable:
@@ -101,7 +101,7 @@ def fill_recorded_link(node: node_pb2.Node, winners: Winners) -> None:
         node.actual_state.ClearField("link_quality")
     write = winners.get(LINK_STATE)
     if write is not None:
-        node.connectivity.link.CopyFrom(write.body())
+        node.connectivity.link.CopyFrom(write.iter_body())
 
 
 def explain_unknown(view: connectivity_pb2.Connectivity, domain: str) -> None:
@@ -179,7 +179,7 @@ def fill_current_mode(node: node_pb2.Node, freshness: Freshness) -> LinkMeasurem
         if (next_sync_ms := freshness.next_sync_ms(node.domain)) is not None:
             set_time(view.next_sync_time, next_sync_ms)
         return None
-    measurements = freshness.measured(node.id)
+    measurements = freshness.link_measurements(node.id)
     if measurements is not None and measurements.last_seen_s is not None:
         set_time(view.last_seen_time, freshness.wall_ms(measurements.last_seen_s))
     if schedule is not None and not (measurements and measurements.linked):

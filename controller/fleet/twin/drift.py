@@ -114,7 +114,7 @@ class NodeDrift:
         """The highest severity of the assigned differences."""
         return _highest_severity(difference.severity for difference in self.assigned_objects)
 
-    def message(self, *, details: bool, until_ms: int | None = None) -> drift_pb2.Drift:
+    def to_message(self, *, details: bool, until_ms: int | None = None) -> drift_pb2.Drift:
         """Builds the `Drift` API message.
 
         Args:
@@ -193,10 +193,10 @@ class DriftAnalyzer:
             self._assignments[domain] = Assignments(self._facts, domain, self._supply_policy)
         return self._assignments[domain]
 
-    def drift_of(self, node_at: NodeAt) -> NodeDrift:
+    def compute_drift(self, node_at: NodeAt) -> NodeDrift:
         """Computes a node's drift."""
         facts, domain, subject = self._facts, node_at.home.domain, node_at.subject
-        node = self.assignments(domain).of(subject)
+        node = self.assignments(domain).read_node(subject)
         desired, rendered, actual = node.desired, node.rendered, node.report.actual
         spec = NODE_SPEC.read(facts, domain, subject) or node_pb2.NodeSpec()
         key = Key(domain, subject, ACTUAL_STATE)
@@ -213,7 +213,7 @@ class DriftAnalyzer:
         components = compare(_applicable_components(desired, actual))
         policy = self._policy_to_follow(desired, actual)
         differences = components.differences + _compare_policy(policy, actual)
-        if differences and (rendered.guarded or node.behind()):
+        if differences and (rendered.guarded or node.policies_behind()):
             assigned = compare(rendered.components).differences
             assigned += _compare_policy(self._policy_to_follow(node.effective, actual), actual)
             assigned_fields = {item.field for item in assigned}
@@ -229,13 +229,13 @@ class DriftAnalyzer:
         if limits and report is None:
             unknown.append(MEASURED_FIELD)
         elif limits:
-            limit_violations, next_ms = self._values(limits, actual, rules)
+            limit_violations, next_ms = self._check_value_limits(limits, actual, rules)
             differences.extend(limit_violations)
 
         waivers = Waivers(DRIFT_WAIVER.read(facts, domain, subject), self.now_ms)
         objects, waived = [], []
         for difference in differences:
-            waiver = waivers.accepting(difference.field, difference.actual)
+            waiver = waivers.find_matching(difference.field, difference.actual)
             if waiver is None:
                 objects.append(difference)
             else:
@@ -254,12 +254,12 @@ class DriftAnalyzer:
             policy,
             target_versions(desired.desired, spec.component_type, actual),
             bool(limits),
-            min(next_ms, waivers.next_end_ms()),
+            min(next_ms, waivers.next_expiry_ms()),
             node,
             rendered.guarded,
         )
 
-    def _values(
+    def _check_value_limits(
         self, limits: ValueLimits, actual: node_pb2.ActualState, rules: ComparisonRules
     ) -> tuple[list[DriftObject], int]:
         """Returns the measured values that violate their limits, and the time at which the next value will cross its
@@ -273,7 +273,7 @@ class DriftAnalyzer:
             if until_ms > self.now_ms:
                 next_ms = min(next_ms, until_ms)
                 continue
-            severity = rules.severity_of((MEASURED_FIELD, *name.split(".")), MISMATCH_SEVERITY)
+            severity = rules.get_severity((MEASURED_FIELD, *name.split(".")), MISMATCH_SEVERITY)
             drift = drift_pb2.ValueDrift(
                 value=name,
                 limit=format_limit(limit),
@@ -310,7 +310,9 @@ def _violations(
     ]
     if len(due_objects) == len(objects):
         return objects
-    pending_revisions = (node.assignments.staged[policy].current for policy in node.behind())
+    pending_revisions = (
+        node.assignments.staged[policy].current for policy in node.policies_behind()
+    )
     is_overdue = any(
         revision and (revision.is_stable or revision.is_aborted) for revision in pending_revisions
     )

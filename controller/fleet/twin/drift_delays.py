@@ -37,7 +37,7 @@ def _assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
         fields = [item.field for item in unassigned if item.governed.component == component]
         yield DriftDelay(reason=drift_pb2.DELAY_REASON_GUARDED, message=message, fields=fields)
     unassigned = [item for item in unassigned if item.governed.component not in drift.guarded]
-    lagging_policies = set(node.behind())
+    lagging_policies = set(node.policies_behind())
     causes = _find_delay_causes(node, unassigned, lagging_policies)
     for policy, history in node.assignments.staged.items():
         if policy in lagging_policies and (revision := history.current) is not None:
@@ -101,7 +101,7 @@ def _approval_delays(node: AssignedNode) -> Iterator[DriftDelay]:
             latest is not None
             and latest is not history.current
             and not latest.is_approved
-            and not node.holds(policy, latest.id)
+            and not node.is_at_revision(policy, latest.id)
         ):
             yield _build_delay(drift_pb2.DELAY_REASON_APPROVAL, policy, latest, "awaits approval")
 

@@ -121,7 +121,7 @@ class Freshness:
     def as_of_ms(self, domain: str) -> int | None:
         """Returns a domain's as-of time, or None if no events have been received from its controller."""
         if domain not in self._as_of_by_domain:
-            self._as_of_by_domain[domain] = self._compute(domain)
+            self._as_of_by_domain[domain] = self._compute_as_of_ms(domain)
         return self._as_of_by_domain[domain]
 
     def as_of(self, domain: str) -> Timestamp | None:
@@ -131,11 +131,11 @@ class Freshness:
 
     def confirmed_ms(self, domain: str, time_ms: int) -> int:
         """Caps `time_ms` at the latest time at which the links to a reachable domain were confirmed to be up."""
-        if self._live_view is None or not self.reachable(domain):
+        if self._live_view is None or not self.is_reachable(domain):
             return time_ms
         return min(time_ms, self.as_of_ms(domain) or time_ms)
 
-    def oldest(self, domains: Iterable[str]) -> Timestamp | None:
+    def oldest_as_of(self, domains: Iterable[str]) -> Timestamp | None:
         """Returns the oldest as-of time among `domains`, or None if any of them has no as-of time."""
         domain_ids, oldest_ms = list(domains), self.known_ms
         if not domain_ids:
@@ -152,10 +152,10 @@ class Freshness:
         unknown.
         """
         if domain not in self._unreachable_since:
-            self._unreachable_since[domain] = self._cut_off_since_ms(domain)
+            self._unreachable_since[domain] = self._compute_unreachable_since_ms(domain)
         return self._unreachable_since[domain]
 
-    def cut_off(self, domains: Sequence[str]) -> dict[str, int]:
+    def unreachable_domains(self, domains: Sequence[str]) -> dict[str, int]:
         """Maps each unreachable domain in `domains` to the time at which it became unreachable."""
         unreachable = {}
         for domain in domains if self._is_old else self._remote_domains(domains):
@@ -164,9 +164,11 @@ class Freshness:
                 unreachable[domain] = since_ms
         return unreachable
 
-    def lost(self, domains: Sequence[str]) -> list[str]:
+    def unexpectedly_unreachable(self, domains: Sequence[str]) -> list[str]:
         """Returns the unreachable domains, excluding domains that are only waiting for their next scheduled sync."""
-        return [domain for domain in self.cut_off(domains) if not self.schedules(domain)]
+        return [
+            domain for domain in self.unreachable_domains(domains) if not self.schedules(domain)
+        ]
 
     def is_disconnected(self, domain: str) -> bool:
         """Returns whether a link towards a domain's controller is down.
@@ -175,11 +177,11 @@ class Freshness:
         """
         return any(self.link_down_since_ms(hop) is not None for hop in self._hops_to(domain))
 
-    def why_unknown(self, domains: Sequence[str]) -> list[str]:
+    def explain_unreachable(self, domains: Sequence[str]) -> list[str]:
         """Returns a human-readable explanation for each unreachable domain."""
         return [
             f"{domain} {'is between scheduled syncs' if self.schedules(domain) else 'cannot be reached'}"
-            for domain in self.cut_off(domains)
+            for domain in self.unreachable_domains(domains)
         ]
 
     def is_between_syncs(self, domain: str) -> bool:
@@ -206,7 +208,9 @@ class Freshness:
         """
         if domain not in self._schedules:
             is_closed = not self._is_old and self.unreachable_since_ms(domain) is not None
-            self._schedules[domain] = self._schedules_of(self._hops_to(domain)) if is_closed else ()
+            self._schedules[domain] = (
+                self._route_schedules(self._hops_to(domain)) if is_closed else ()
+            )
         return self._schedules[domain]
 
     def next_sync_ms(self, domain: str) -> int | None:
@@ -227,7 +231,7 @@ class Freshness:
             ]
         return self._restricted_data[domain]
 
-    def reachable(self, domain: str) -> bool | None:
+    def is_reachable(self, domain: str) -> bool | None:
         """Returns whether a domain's controller is reachable, or None if the domain is local or its status is
         unknown.
         """
@@ -237,11 +241,11 @@ class Freshness:
         has_link_data = self._live_view is not None or self._past is not None
         return True if has_link_data and self._hops_to(domain) else None
 
-    def measured(self, node: str) -> LinkMeasurements | None:
+    def link_measurements(self, node: str) -> LinkMeasurements | None:
         """Returns live measurements of a node's connection, or None if this replica does not track the node."""
         if self._live_view is None:
             return None
-        return self._live_view.table.measured(node, self._live_view.now_s)
+        return self._live_view.table.get_measurements(node, self._live_view.now_s)
 
     def wall_ms(self, monotonic_s: float) -> int:
         """Converts a monotonic time in seconds to milliseconds since the epoch."""
@@ -271,38 +275,38 @@ class Freshness:
             return max(heard_ms, self._known_until_ms(self._live_view, hop.far, report_delay_s))
         up_before_ms = self.now_ms - int(report_delay_s * 1000)
         since_ms = recorded_down_since_ms(self._state, hop, up_before_ms)
-        return max(since_ms or 0, self._carried_until_ms(hop)) or since_ms
+        return max(since_ms or 0, self._manual_sync_as_of_ms(hop)) or since_ms
 
-    def _is_carried(self, hop: Hop) -> bool:
+    def _is_closed_manual_link(self, hop: Hop) -> bool:
         """Returns whether a hop is a manually synced link that is currently closed."""
         if self._past is not None or not is_manual(self._state.authority, hop):
             return False
         return recorded_link(self._state, hop).state != facts_pb2.PEER_LINK_STATE_UP
 
-    def _carried_until_ms(self, hop: Hop) -> int:
+    def _manual_sync_as_of_ms(self, hop: Hop) -> int:
         """Returns the write time of the newest event received over a closed manual link, or 0 if not applicable.
 
         Bundles leave no link record, and their arrival time is misleading because they may have been delayed on the
         way.
         """
-        if not self._is_carried(hop):
+        if not self._is_closed_manual_link(hop):
             return 0
-        return min(self._last_made_ms.get(hop.far, 0), self._last_heard().get(hop.far, 0))
+        return min(self._last_write_ms.get(hop.far, 0), self._last_heard().get(hop.far, 0))
 
     @cached_property
-    def _last_made_ms(self) -> dict[str, int]:
+    def _last_write_ms(self) -> dict[str, int]:
         write_times_ms: dict[str, int] = {}
         for stream, stream_state in self._state.streams.items():
             time_ms, writer = (
-                hlc_to_ms(stream_state.index.made_by(len(stream_state.index) - 1)),
+                hlc_to_ms(stream_state.index.run_timestamp(len(stream_state.index) - 1)),
                 stream.origin.controller,
             )
             write_times_ms[writer] = max(time_ms, write_times_ms.get(writer, 0))
         return write_times_ms
 
-    def _cut_off_since_ms(self, domain: str) -> int | None:
+    def _compute_unreachable_since_ms(self, domain: str) -> int | None:
         """Returns the earliest time at which any hop on the route to a domain failed, or None if all hops are up."""
-        if self._controller_of(domain) == self._state.controller:
+        if self._serving_controller(domain) == self._state.controller:
             return self.known_ms if self._is_old else None
         since_times_ms = [self.known_ms] if self._is_old else []
         hops = self._hops_to(domain)
@@ -313,7 +317,7 @@ class Freshness:
         ]
         return min(since_times_ms, default=None)
 
-    def _schedules_of(self, hops: Sequence[Hop]) -> Sequence[Schedule]:
+    def _route_schedules(self, hops: Sequence[Hop]) -> Sequence[Schedule]:
         """Returns the schedules of the closed links on a route, or an empty sequence if any link has failed."""
         schedules = []
         for hop in hops:
@@ -323,7 +327,7 @@ class Freshness:
             elif (
                 link.state == facts_pb2.PEER_LINK_STATE_DOWN
                 or self._is_seen_down(hop)
-                or self._is_carried(hop)
+                or self._is_closed_manual_link(hop)
             ):
                 return ()
         return schedules
@@ -349,14 +353,14 @@ class Freshness:
 
     def _hops_to(self, domain: str) -> list[Hop]:
         """Returns the hops to a domain's controller. If the route is unknown, a single direct hop is assumed."""
-        controller = self._controller_of(domain)
+        controller = self._serving_controller(domain)
         if controller in ("", self._state.controller):
             return []
         hops = hops_between(self._state.authority, self.own_domain, domain)
         return hops or [Hop(self._state.controller, controller, domain)]
 
-    def _compute(self, domain: str) -> int | None:
-        controller = self._controller_of(domain)
+    def _compute_as_of_ms(self, domain: str) -> int | None:
+        controller = self._serving_controller(domain)
         if domain == self.own_domain or controller == self._state.controller:
             return self.known_ms
         heard_ms = self._last_heard().get(controller)
@@ -384,9 +388,9 @@ class Freshness:
             if d not in local_domains and not is_retired(self._past or self._state, d)
         ]
 
-    def _controller_of(self, domain: str) -> str:
+    def _serving_controller(self, domain: str) -> str:
         """Returns the controller that serves a domain: the domain's own controller, or else its nearest ancestor's."""
-        controllers = self._state.authority.controllers_above(domain)
+        controllers = self._state.authority.controllers_on_path(domain)
         if controllers:
             return controllers[0]
         record = self._state.authority.records.get(domain)
@@ -396,12 +400,12 @@ class Freshness:
         if self._last_heard_ms is None:
             arrival_times_ms: dict[str, int] = {}
             for stream, stream_state in self._state.streams.items():
-                time_ms = stream_state.index.time_ms_of(stream_state.received)
+                time_ms = stream_state.index.commit_time_ms(stream_state.received)
                 if time_ms is not None and time_ms > self.now_ms and self._past is None:
                     # This controller's clock was ahead when the event arrived. Use the last event whose arrival time is
                     # not in the future.
                     sequence = stream_state.index.first_after(self.now_ms) - 1
-                    time_ms = stream_state.index.time_ms_of(sequence) if sequence else None
+                    time_ms = stream_state.index.commit_time_ms(sequence) if sequence else None
                 if time_ms is not None and time_ms > arrival_times_ms.get(
                     stream.origin.controller, 0
                 ):

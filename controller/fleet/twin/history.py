@@ -54,10 +54,11 @@ class Histories:
         for key, write in applied.transitions:
             if key.aspect == ATTESTATION and write.body_as(ATTESTATION).renewal:
                 continue
-            if key.aspect == LOCAL_EVENT and not is_installation(write.body()):
+            if key.aspect == LOCAL_EVENT and not is_installation(write.iter_body()):
                 continue
             if write.event().HasField("moved_from") and any(
-                transitions.aspect == key.aspect for _, transitions in self._all(key.subject)
+                transitions.aspect == key.aspect
+                for _, transitions in self._iter_transitions(key.subject)
             ):
                 continue
             transitions = self._unsaved.setdefault((key.domain, key.subject), [])
@@ -65,11 +66,11 @@ class Histories:
             if len(transitions) > TRIM_THRESHOLD:
                 transitions[:] = trim_transitions(transitions)
 
-    def of(self, subject: str, aspect: Aspect[B]) -> list[Write[B]]:
+    def get_transitions(self, subject: str, aspect: Aspect[B]) -> list[Write[B]]:
         """Returns a subject's transitions for one aspect, in chronological order."""
         stamped_writes = [
             (self._state.effective_stamp(Key(domain, subject, aspect), write), write)
-            for domain, write in self._all(subject)
+            for domain, write in self._iter_transitions(subject)
             if write.aspect == aspect
         ]
         return [write for _, write in sorted(stamped_writes[-MAX_TRANSITIONS:], key=itemgetter(0))]
@@ -87,7 +88,7 @@ class Histories:
         """Drops the transitions returned by `take_unsaved`, because the store has saved them."""
         self._saving = {}
 
-    def _all(self, subject: str) -> Iterable[tuple[str, Write]]:
+    def _iter_transitions(self, subject: str) -> Iterable[tuple[str, Write]]:
         """Yields (domain, write) for every known transition of a subject."""
         for domain in subject_domains(self._state, subject):
             history_key = (domain, subject)

@@ -84,14 +84,14 @@ def recorded_link(facts: Facts, hop: Hop) -> facts_pb2.PeerLink:
     write = facts.winner(link_key(hop))
     if write is None or write.origin.controller != hop.near:
         return facts_pb2.PeerLink()
-    return write.body()
+    return write.iter_body()
 
 
 def parse_link_schedule(link: facts_pb2.PeerLink) -> Schedule | None:
     """Returns the schedule of a link that is closed until its next periodic sync, or None for any other link."""
     if not link.HasField("next_sync_time"):
         return None
-    return Schedule.recorded(link.last_heard_time, link.next_sync_time, link.sync_interval)
+    return Schedule.from_record(link.last_heard_time, link.next_sync_time, link.sync_interval)
 
 
 def recorded_down_since_ms(facts: Facts, hop: Hop, up_before_ms: float = math.inf) -> int | None:
@@ -105,7 +105,7 @@ def recorded_down_since_ms(facts: Facts, hop: Hop, up_before_ms: float = math.in
     write = facts.winner(key)
     if write is None or write.origin.controller != hop.near:
         return None
-    link = write.body()
+    link = write.iter_body()
     received_ms = arrived_ms(facts, key, write)
     if link.state != facts_pb2.PEER_LINK_STATE_DOWN and (received_ms or 0) <= up_before_ms:
         return None

@@ -74,7 +74,7 @@ def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None
     write = winners.get(ATTESTATION)
     if write is None:
         return
-    recorded: attestation_pb2.NodeAttestation = write.body()
+    recorded: attestation_pb2.NodeAttestation = write.iter_body()
     state = integrity_at(recorded, now_ms)
     attestation = node.trust.runtime_attestation
     attestation.integrity_state = int(state)  # type: ignore[assignment]
@@ -101,7 +101,7 @@ def fill_authority(
         return
     view.level = record.level
     view.master_of_record = record.master_of_record
-    view.controller_ids.extend(table.controllers_above(domain))
+    view.controller_ids.extend(table.controllers_on_path(domain))
     view.domain = domain
     view.term.extend(table.term_of(domain))
     if declared is not None and not declared.unconfirmed:
@@ -121,7 +121,7 @@ def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
     write = winners.get(NODE_SBOM)
     if write is None:
         return
-    lineage: facts_pb2.NodeSbom = write.body()
+    lineage: facts_pb2.NodeSbom = write.iter_body()
     for version in (*lineage.versions, *lineage.releases):
         node.trust.sbom_lineage.add(
             component=version.component or node.id,
@@ -299,22 +299,22 @@ def has_unconfirmed_writes(facts: Facts, domain: str, winners: Winners) -> bool:
 def _fill_declared(node: node_pb2.Node, winners: Winners) -> None:
     spec, desired_write = winners.get(NODE_SPEC), winners.get(DESIRED_STATE)
     if spec is not None:
-        node.spec.CopyFrom(spec.body())
+        node.spec.CopyFrom(spec.iter_body())
     if desired_write is not None:
-        desired = desired_write.body()
+        desired = desired_write.iter_body()
         # Omit an empty desired state, which declares nothing. An empty spec is still meaningful.
         if desired.ByteSize():
             node.desired_state.CopyFrom(desired)
     waiver_write = winners.get(DRIFT_WAIVER)
     if waiver_write is not None:
-        node.drift_waivers.extend(waiver_write.body().waivers)
+        node.drift_waivers.extend(waiver_write.iter_body().waivers)
 
 
 def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
     for aspect in _COPIED_ASPECTS:
         winner = winners.get(aspect)
         if winner is not None:
-            getattr(node, aspect).CopyFrom(winner.body())
+            getattr(node, aspect).CopyFrom(winner.iter_body())
     if node.HasField("actual_state"):
         actual = node.actual_state
         actual.reported_version = reported_version(node.spec.component_type, actual)
@@ -325,7 +325,7 @@ def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
         node.lifecycle.recorded_phase = recorded_phase
     trust_chain = winners.get(TRUST_CHAIN)
     if trust_chain is not None:
-        node.trust.certificate_chain.extend(trust_chain.body().certificates)
+        node.trust.certificate_chain.extend(trust_chain.iter_body().certificates)
     inventory, report = winners.get(INVENTORY), winners.get(ACTUAL_STATE)
     if inventory is not None:
         node.observations.last_snapshot_ref = observation_id(inventory)
@@ -336,7 +336,7 @@ def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
 def _fill_times(node: node_pb2.Node, facts: Facts, node_at: NodeAt, winners: Winners) -> None:
     existence = winners.get(EXISTENCE)
     if existence is not None:
-        body = existence.body()
+        body = existence.iter_body()
         if body.HasField("time"):
             node.create_time.CopyFrom(body.time)
     if winners:
@@ -373,7 +373,7 @@ class NodeCache:
         """Populates `node` like `fill_node`, reusing the cached fields if the node is unchanged in the committed
         `state`.
         """
-        aspects = state.table.hot(node_at.home.domain, node_at.subject)
+        aspects = state.table.get_if_hot(node_at.home.domain, node_at.subject)
         cached = self._nodes.get(node_at.subject)
         if cached is None or cached.at != node_at or cached.aspects != aspects:
             if (

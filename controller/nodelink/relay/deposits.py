@@ -43,7 +43,7 @@ class DepositHandler:
     def __init__(self, link_manager: LinkManager) -> None:
         self._link_manager = link_manager
 
-    async def take(
+    async def handle(
         self, relay: str, peer: str, journal: Journal, deposit: relay_pb2.Deposit
     ) -> relay_pb2.DepositAck:
         """Verifies and commits a deposit, and returns its acknowledgement. `peer` is the relay's network address.
@@ -58,8 +58,8 @@ class DepositHandler:
             )
         ack = relay_pb2.DepositAck(node=deposit.node, source=deposit.source)
         try:
-            home = self._home(relay, deposit)
-            key = self._key(home, deposit)
+            home = self._require_home(relay, deposit)
+            key = self._require_agent_key(home, deposit)
         except _DepositDeferred as error:
             ack.problem = str(error)
             return ack
@@ -73,10 +73,10 @@ class DepositHandler:
             )
             return ack
         staging = StagedBacklog(deposit.node, deposit.source, batch.first_sequence)
-        progress = staging.staged
+        progress = staging.progress
         try:
-            staging.take(batch)
-            staging.check_custody(
+            staging.add_chunk(batch)
+            staging.verify_custody_signature(
                 batch.signature,
                 lambda message, signature: self._link_manager.verifier.verify(
                     key, message, signature
@@ -104,7 +104,7 @@ class DepositHandler:
         await self._commit(home, staging, journal, ack)
         return ack
 
-    def _home(self, relay: str, deposit: relay_pb2.Deposit) -> Home:
+    def _require_home(self, relay: str, deposit: relay_pb2.Deposit) -> Home:
         """Returns the node's home. Raises `_DepositDeferred` if this relay cannot deposit its reports now."""
         facts = self._link_manager.replica.state
         try:
@@ -125,7 +125,7 @@ class DepositHandler:
             )
         return home
 
-    def _key(self, home: Home, deposit: relay_pb2.Deposit) -> bytes:
+    def _require_agent_key(self, home: Home, deposit: relay_pb2.Deposit) -> bytes:
         """Returns the key that must have signed the deposit. Raises `_DepositDeferred` if no key is trusted."""
         facts = self._link_manager.replica.state
         key = pinned_key(facts, home.domain, deposit.node)

@@ -25,13 +25,13 @@ class RelayHeartbeats:
 
     def __init__(self, table: ConnectivityTable) -> None:
         self._table = table
-        self._layout = table.layout
+        self._layout = table.layout_version
         self._links: list[Link | None] = []
         self._used = np.zeros(0, np.bool_)
         self._linked = np.zeros(0, np.bool_)
         self._rows = np.zeros(0, np.int64)
 
-    def greeted(self, index: int) -> None:
+    def reserve_index(self, index: int) -> None:
         """Marks a node index as in use, growing the arrays if necessary."""
         if index >= len(self._links):
             extra = max(INITIAL_CAPACITY, index + 1, 2 * len(self._links)) - len(self._links)
@@ -41,32 +41,32 @@ class RelayHeartbeats:
             self._rows = np.concatenate([self._rows, np.full(extra, -1, np.int64)])
         self._used[index] = True
 
-    def opened(self, index: int, link: Link) -> None:
+    def attach_link(self, index: int, link: Link) -> None:
         """Associates an open link with its node index."""
         self._links[index] = link
         self._linked[index] = True
-        self._rows[index] = self._table.rows_of([link.node])[0]
+        self._rows[index] = self._table.find_rows([link.node])[0]
 
     def has_link(self, index: int) -> bool:
         """Returns whether the node at this index has completed its handshake and has an open link."""
         return self._links[index] is not None
 
-    def ended(self, index: int) -> None:
+    def detach_link(self, index: int) -> None:
         """Detaches the closed link from a node index. Later heartbeats for the index are ignored."""
         self._links[index] = None
         self._linked[index] = False
         self._rows[index] = -1
 
-    def excuse(self, now_s: float) -> None:
+    def extend_timeouts(self, now_s: float) -> None:
         """Extends the idle timeout of all links, because heartbeats are delayed on the relay stream."""
         for link in filter(None, self._links):
-            link.excused_until_s = max(link.excused_until_s, now_s + link.allowed_silence_s)
+            link.grace_until_s = max(link.grace_until_s, now_s + link.allowed_silence_s)
 
-    def freed(self, index: int) -> None:
+    def release_index(self, index: int) -> None:
         """Marks an index as free."""
         self._used[index] = False
 
-    def take(self, batch: relay_pb2.HeartbeatBatch, now_s: float) -> None:
+    def apply_batch(self, batch: relay_pb2.HeartbeatBatch, now_s: float) -> None:
         """Applies a heartbeat batch. If a node appears twice, the last entry wins.
 
         Raises:
@@ -81,7 +81,7 @@ class RelayHeartbeats:
         if not count:
             return
         nodes = np.fromiter(batch.nodes, np.int64, count)
-        self._check(nodes)
+        self._check_indices(nodes)
         rtts_s = np.full(count, np.nan)
         if batch.rtts_us:
             measured_us = np.fromiter(batch.rtts_us, np.float64, count)
@@ -94,20 +94,20 @@ class RelayHeartbeats:
         for index in batch.nodes:
             link = links[index]
             if link is not None:
-                link.heard(now_s)
+                link.record_activity(now_s)
         for index in nodes[self._linked[nodes] & (self._rows[nodes] < 0)].tolist():
             # A new node is only assigned a table row when its first frame after the welcome arrives.
             if (link := links[index]) is not None:
-                self.opened(index, link)
-        if self._layout != self._table.layout:
-            self._look_up()
+                self.attach_link(index, link)
+        if self._layout != self._table.layout_version:
+            self._refresh_rows()
         rows = self._rows[nodes]
         has_row = rows >= 0
         if not has_row.all():
             rows, rtts_s, backlogs = rows[has_row], rtts_s[has_row], backlogs[has_row]
-        self._table.heard_all(rows, rtts_s, backlogs, now_s)
+        self._table.record_heartbeats(rows, rtts_s, backlogs, now_s)
 
-    def _check(self, nodes: npt.NDArray[np.int64]) -> None:
+    def _check_indices(self, nodes: npt.NDArray[np.int64]) -> None:
         in_range = nodes < len(self._links)
         invalid = ~in_range
         invalid[in_range] = ~self._used[nodes[in_range]]
@@ -115,9 +115,9 @@ class RelayHeartbeats:
             index = int(nodes[np.argmax(invalid)])
             raise LinkProtocolError(f"received a heartbeat for unknown node index {index}")
 
-    def _look_up(self) -> None:
+    def _refresh_rows(self) -> None:
         """Looks up all rows again. The table may have reused rows after nodes were removed from it."""
-        self._layout = self._table.layout
+        self._layout = self._table.layout_version
         linked = np.flatnonzero(self._linked)
         names = [link.node for link in self._links if link is not None]
-        self._rows[linked] = self._table.rows_of(names)
+        self._rows[linked] = self._table.find_rows(names)

@@ -74,22 +74,22 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                     if now_s - stream.heard_s > stream.allowed_silence_s(
                         self._timing.node_silence_s
                     ):
-                        stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, "heartbeat timed out")
+                        stream.close(nodelink_pb2.LINK_END_UNSPECIFIED, "heartbeat timed out")
         finally:
             for stream in list(self.streams.values()):
-                stream.end(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
+                stream.close(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
 
     def stop(self) -> None:
         """Closes all relay streams for process shutdown."""
         for stream in list(self.streams.values()):
-            stream.end(nodelink_pb2.LINK_END_SHUTDOWN, "the controller is shutting down")
+            stream.close(nodelink_pb2.LINK_END_SHUTDOWN, "the controller is shutting down")
 
     async def Connect(  # noqa: N802 name defined by the gRPC service
         self, request_iterator: AsyncIterator[Request], context: Any
     ) -> AsyncGenerator[Response, None]:
         """Serves one relay's stream."""
         try:
-            journal = await self._link_manager.serving_journal()
+            journal = await self._link_manager.require_journal()
             stream = self._open(await next_frame(request_iterator, "hello"), context.peer())
         except ConnectionRejected as rejection:
             body = build_goodbye(
@@ -119,8 +119,8 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
 
     def _open(self, hello: relay_pb2.RelayHello, peer: str) -> RelayStream:
         now_s = time.monotonic()
-        self._check(hello)
-        self._make_room(hello, now_s)
+        self._check_hello(hello)
+        self._evict_previous_stream(hello, now_s)
         stream = self.streams[hello.relay] = RelayStream(self._link_manager, hello, peer, now_s)
         flow = stream.flow
         flow.reassembler = self._suspended_fragments.resume(hello.relay)
@@ -132,10 +132,10 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             max_nodes=MAX_NODES_PER_RELAY,
             resumption=build_resumption(flow.reassembler),
         )
-        stream.answer(Response(welcome=welcome))
+        stream.respond(Response(welcome=welcome))
         return stream
 
-    def _check(self, hello: relay_pb2.RelayHello) -> None:
+    def _check_hello(self, hello: relay_pb2.RelayHello) -> None:
         """Rejects a relay that does not belong to this controller, or a node that is not a relay."""
         check_names(hello.relay, hello.source, hello.relay_version)
         check_client(Kind.RELAY, hello.relay, self._replica.config.controller.domain)
@@ -151,7 +151,7 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 REJECTED_RETRY_S,
             )
 
-    def _make_room(self, hello: relay_pb2.RelayHello, now_s: float) -> None:
+    def _evict_previous_stream(self, hello: relay_pb2.RelayHello, now_s: float) -> None:
         """Closes the relay's previous stream, if any.
 
         Raises:
@@ -161,14 +161,14 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         if existing is not None:
             silent_s = now_s - existing.heard_s
             grace_s = existing.allowed_silence_s(self._timing.node_silence_s)
-            if existing.source != hello.source and not existing.is_over and silent_s <= grace_s:
+            if existing.source != hello.source and not existing.is_closed and silent_s <= grace_s:
                 raise ConnectionRejected(
                     nodelink_pb2.LINK_END_DUPLICATE,
                     f"another relay is already connected as {hello.relay} (last seen {silent_s:.1f} s "
                     "ago); give each relay a unique ID, or wait for the other connection to time out",
                     max(1.0, grace_s - silent_s),
                 )
-            existing.end(nodelink_pb2.LINK_END_DUPLICATE, "the relay has reconnected")
+            existing.close(nodelink_pb2.LINK_END_DUPLICATE, "the relay has reconnected")
             self._suspended_fragments.suspend(hello.relay, existing.flow.reassembler)
         elif len(self.streams) >= MAX_RELAYS:
             raise ConnectionRejected(
@@ -187,15 +187,15 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
             async with asyncio.TaskGroup() as deposits:
                 with contextlib.suppress(StopAsyncIteration):
                     await self._read_frames(stream, journal, requests, deposits)
-            stream.left()
+            stream.mark_disconnected()
         except* (LinkProtocolError, FragmentError) as protocol_errors:
             cause = str(protocol_errors.exceptions[0])
             _log.warning("relay protocol error", extra={"relay": stream.relay, "error": cause})
-            stream.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, cause, REJECTED_RETRY_S)
+            stream.close(nodelink_pb2.LINK_END_PROTOCOL_ERROR, cause, REJECTED_RETRY_S)
         except* Exception as errors:  # noqa: BLE001 one relay's failure must not affect others
             _log.exception("relay stream failed", extra={"relay": stream.relay}, exc_info=errors)
             message = "internal error on the relay stream; see the controller log for details"
-            stream.end(nodelink_pb2.LINK_END_UNSPECIFIED, message, BUSY_RETRY_S)
+            stream.close(nodelink_pb2.LINK_END_UNSPECIFIED, message, BUSY_RETRY_S)
 
     async def _read_frames(
         self,
@@ -205,23 +205,23 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         deposits: asyncio.TaskGroup,
     ) -> None:
         async for received in requests:
-            if stream.is_over:
+            if stream.is_closed:
                 return
             now_s = time.monotonic()
             if (request := stream.receive(received, now_s)) is None:
                 continue
             match request.WhichOneof("kind"):
                 case "heartbeats":
-                    stream.take_heartbeats(request.heartbeats, now_s)
+                    stream.handle_heartbeats(request.heartbeats, now_s)
                 case "requests":
-                    await stream.take_requests(request.requests)
+                    await stream.handle_requests(request.requests)
                 case "deposit":
                     if stream.deposits >= MAX_CONCURRENT_DEPOSITS:
                         raise LinkProtocolError(
                             f"too many concurrent deposits from the relay (limit {MAX_CONCURRENT_DEPOSITS})"
                         )
                     stream.deposits += 1
-                    deposits.create_task(self._deposit(stream, journal, request.deposit))
+                    deposits.create_task(self._handle_deposit(stream, journal, request.deposit))
                 case "goodbye":
                     return
                 case "hello":
@@ -231,11 +231,11 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 case _:
                     raise LinkProtocolError("received an empty or unsupported frame from the relay")
 
-    async def _deposit(
+    async def _handle_deposit(
         self, stream: RelayStream, journal: Journal, deposit: relay_pb2.Deposit
     ) -> None:
         try:
-            ack = await self._deposits.take(stream.relay, stream.peer, journal, deposit)
+            ack = await self._deposits.handle(stream.relay, stream.peer, journal, deposit)
         finally:
             stream.deposits -= 1
-        stream.answer(Response(deposit=ack))
+        stream.respond(Response(deposit=ack))

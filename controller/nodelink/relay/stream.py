@@ -81,36 +81,36 @@ class _NodeStream:
     def __init__(self) -> None:
         self.state = _IndexState.OPEN
         self.task: asyncio.Task[None] | None = None
-        self._waiting: deque[nodelink_pb2.ConnectRequest] = deque()
-        self._over = False
+        self._queue: deque[nodelink_pb2.ConnectRequest] = deque()
+        self._is_closed = False
         self._changed = asyncio.Event()
-        self._room = asyncio.Event()
+        self._has_capacity = asyncio.Event()
 
     def __aiter__(self) -> _NodeStream:
         return self
 
     async def __anext__(self) -> nodelink_pb2.ConnectRequest:
-        while not self._waiting:
-            if self._over:
+        while not self._queue:
+            if self._is_closed:
                 raise StopAsyncIteration
             self._changed.clear()
             await self._changed.wait()
-        self._room.set()
-        return self._waiting.popleft()
+        self._has_capacity.set()
+        return self._queue.popleft()
 
-    async def offer(self, request: nodelink_pb2.ConnectRequest) -> None:
+    async def put(self, request: nodelink_pb2.ConnectRequest) -> None:
         """Queues a frame from the node, waiting while the queue is full."""
-        while len(self._waiting) >= MAX_WAITING_FRAMES and not self._over:
-            self._room.clear()
-            await self._room.wait()
-        self._waiting.append(request)
+        while len(self._queue) >= MAX_WAITING_FRAMES and not self._is_closed:
+            self._has_capacity.clear()
+            await self._has_capacity.wait()
+        self._queue.append(request)
         self._changed.set()
 
     def close(self) -> None:
         """Closes the input. Frames that are already queued can still be read."""
-        self._over = True
+        self._is_closed = True
         self._changed.set()
-        self._room.set()
+        self._has_capacity.set()
 
 
 class RelayStream:
@@ -138,19 +138,19 @@ class RelayStream:
         self._challenges: dict[int, relay_pb2.RelayedResponse] = {}
         self._answers: deque[Response] = deque()
         self._goodbye: nodelink_pb2.LinkGoodbye | None = None
-        self._over = False
+        self._is_closed = False
         self._task: asyncio.Task[object] | None = None
         self._cancel_timer: asyncio.TimerHandle | None = None
-        self._to_send = asyncio.Event()
-        self._room = asyncio.Event()
+        self._wake_sender = asyncio.Event()
+        self._has_capacity = asyncio.Event()
 
     def __len__(self) -> int:
         return len(self._streams)
 
     @property
-    def is_over(self) -> bool:
+    def is_closed(self) -> bool:
         """Whether the stream is closed."""
-        return self._over
+        return self._is_closed
 
     @property
     def cause(self) -> str:
@@ -175,21 +175,21 @@ class RelayStream:
         if now_s > self._late_at_s:
             # Data is arriving but heartbeats are not, so they are probably queued behind it on a congested link.
             self._late_at_s = now_s + HEARTBEATS_LATE_S
-            self._heartbeats.excuse(now_s)
+            self._heartbeats.extend_timeouts(now_s)
         complete_request = self.flow.receive(request, now_s)
         if complete_request is None or request.position:
-            self._to_send.set()
+            self._wake_sender.set()
         return complete_request
 
-    def take_heartbeats(self, batch: relay_pb2.HeartbeatBatch, now_s: float) -> None:
+    def handle_heartbeats(self, batch: relay_pb2.HeartbeatBatch, now_s: float) -> None:
         """Applies and acknowledges a heartbeat batch. Raises `LinkProtocolError` if the batch is invalid."""
-        self._heartbeats.take(batch, now_s)
+        self._heartbeats.apply_batch(batch, now_s)
         self._late_at_s = now_s + self._heartbeat_s + HEARTBEATS_LATE_S
         if batch.relay_rtt_us:
-            self.flow.note_round_trip(batch.relay_rtt_us / 1e6, now_s)
-        self.answer(Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=batch.number)))
+            self.flow.record_round_trip(batch.relay_rtt_us / 1e6, now_s)
+        self.respond(Response(heartbeats=relay_pb2.HeartbeatBatchAck(number=batch.number)))
 
-    async def take_requests(self, batch: relay_pb2.RequestBatch) -> None:
+    async def handle_requests(self, batch: relay_pb2.RequestBatch) -> None:
         """Routes each frame to its node's substream, in order. Raises `LinkProtocolError` if the batch is invalid."""
         if len(batch.requests) > MAX_BATCH_FRAMES:
             raise LinkProtocolError(
@@ -198,59 +198,62 @@ class RelayStream:
         for frame in batch.requests:
             match frame.WhichOneof("kind"):
                 case "request":
-                    await self._take_request(frame.node, frame.request)
+                    await self._route_request(frame.node, frame.request)
                 case "closed":
-                    self._closed_by_relay(frame.node)
+                    self._on_remote_close(frame.node)
                 case _:
                     raise LinkProtocolError(f"received an empty frame for node index {frame.node}")
 
-    async def _take_request(self, index: int, request: nodelink_pb2.ConnectRequest) -> None:
+    async def _route_request(self, index: int, request: nodelink_pb2.ConnectRequest) -> None:
         stream = self._streams.get(index)
         if stream is None:
             if not request.HasField("hello"):
                 raise LinkProtocolError(f"received a frame for unknown node index {index}")
-            stream = self._begin(index)
+            stream = self._open_node_stream(index)
         elif stream.state is _IndexState.CLOSED_REMOTE:
             raise LinkProtocolError(f"received a frame for closed node index {index}")
         elif stream.state is _IndexState.CLOSED_LOCAL:
             return
-        await stream.offer(request)
+        await stream.put(request)
 
-    def _begin(self, index: int) -> _NodeStream:
+    def _open_node_stream(self, index: int) -> _NodeStream:
         if index >= MAX_NODES_PER_RELAY:
             raise LinkProtocolError(
                 f"node index {index} is out of range (limit {MAX_NODES_PER_RELAY} nodes per relay)"
             )
         stream = self._streams[index] = _NodeStream()
-        self._heartbeats.greeted(index)
+        self._heartbeats.reserve_index(index)
         stream.task = spawn(self._serve(index, stream), on_failure=None)
         return stream
 
-    def _closed_by_relay(self, index: int) -> None:
+    def _on_remote_close(self, index: int) -> None:
         stream = self._streams.get(index)
         if stream is None or stream.state is _IndexState.CLOSED_REMOTE:
             raise LinkProtocolError(f"cannot close node index {index}: the index is not open")
         if stream.state is _IndexState.CLOSED_LOCAL:
-            self._free(index)
+            self._release_index(index)
         else:
             stream.state = _IndexState.CLOSED_REMOTE
             stream.close()
             self._outbox.drop(index)
-            self._room.set()
+            self._has_capacity.set()
             if stream.task is not None and not self._heartbeats.has_link(index):
                 # A session that is waiting for admission does not read its input, so cancel it. Defer the cancellation
                 # until the task has started, or its cleanup would not free the index.
                 asyncio.get_running_loop().call_soon(stream.task.cancel)
 
-    def _free(self, index: int) -> None:
+    def _release_index(self, index: int) -> None:
         del self._streams[index]
-        self._heartbeats.freed(index)
+        self._heartbeats.release_index(index)
 
     # Per-node sessions.
 
     async def _serve(self, index: int, stream: _NodeStream) -> None:
         """Runs an agent session over a node's substream."""
-        peer, on_open = f"{self.peer} relay:{self.relay}", partial(self._heartbeats.opened, index)
+        peer, on_open = (
+            f"{self.peer} relay:{self.relay}",
+            partial(self._heartbeats.attach_link, index),
+        )
         session = AgentSession(self._link_manager, stream, peer, self.relay, on_open)
         try:
             async for response in session.frames():
@@ -258,94 +261,94 @@ class RelayStream:
         finally:
             session.close()
             stream.close()
-            self._heartbeats.ended(index)
+            self._heartbeats.detach_link(index)
             self._close_locally(index, stream)
 
     def _close_locally(self, index: int, stream: _NodeStream) -> None:
-        if self._over:
+        if self._is_closed:
             return
         closed = relay_pb2.RelayedResponse(node=index, closed=relay_pb2.StreamClosed())
         self._challenges.pop(index, None)
         self._outbox.put(closed)
-        self._to_send.set()
+        self._wake_sender.set()
         if stream.state is _IndexState.CLOSED_REMOTE:
-            self._free(index)
+            self._release_index(index)
         else:
             stream.state = _IndexState.CLOSED_LOCAL
 
     async def _enqueue(self, frame: relay_pb2.RelayedResponse) -> None:
-        while len(self._outbox) >= MAX_OUTBOX_FRAMES and not self._over:
-            self._room.clear()
-            await self._room.wait()
+        while len(self._outbox) >= MAX_OUTBOX_FRAMES and not self._is_closed:
+            self._has_capacity.clear()
+            await self._has_capacity.wait()
         if frame.response.sealed.certificates:
             self._challenges[frame.node] = frame
         else:
             self._challenges.pop(frame.node, None)
             self._outbox.put(frame)
-        self._to_send.set()
+        self._wake_sender.set()
 
     # Outgoing frames.
 
-    def answer(self, response: Response) -> None:
+    def respond(self, response: Response) -> None:
         """Queues a response to the relay itself. Closes the stream if the queue is full."""
-        if self._over:
+        if self._is_closed:
             return
         if len(self._answers) >= MAX_ANSWERS:
-            self.end(
+            self.close(
                 nodelink_pb2.LINK_END_UNSPECIFIED,
                 f"send queue is full ({MAX_ANSWERS} responses): the relay is reading too slowly",
                 SLOW_RETRY_S,
             )
             return
         self._answers.append(response)
-        self._to_send.set()
+        self._wake_sender.set()
 
-    def end(self, reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0) -> None:
+    def close(self, reason: nodelink_pb2.LinkEnd, message: str, retry_after_s: float = 0) -> None:
         """Drops queued frames and sends a goodbye. The stream is cancelled if the relay does not read it in time."""
-        if self._over:
+        if self._is_closed:
             return
         self._goodbye = build_goodbye(reason, message, retry_after_s).goodbye
-        self.left()
+        self.mark_disconnected()
         if self._task is not None:
             self._cancel_timer = asyncio.get_running_loop().call_later(
                 GOODBYE_GRACE_S, self._task.cancel
             )
 
-    def left(self) -> None:
+    def mark_disconnected(self) -> None:
         """Marks the stream as closed and wakes any waiting tasks."""
-        self._over = True
-        self._to_send.set()
-        self._room.set()
+        self._is_closed = True
+        self._wake_sender.set()
+        self._has_capacity.set()
 
     async def frames(self) -> AsyncGenerator[Response, None]:
         """Yields outgoing messages until the stream ends. Checks the lease immediately before each message."""
         self._task = asyncio.current_task()
         try:
-            while not self._over:
-                self._to_send.clear()
-                while (message := self._next()) is not None:
-                    if not self._link_manager.replica.lease_valid():
-                        self.end(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
+            while not self._is_closed:
+                self._wake_sender.clear()
+                while (message := self._next_message()) is not None:
+                    if not self._link_manager.replica.is_lease_valid():
+                        self.close(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
                         break
                     yield message
-                if not self._over:
-                    await self._to_send.wait()
+                if not self._is_closed:
+                    await self._wake_sender.wait()
             if self._goodbye is not None:
                 yield Response(goodbye=self._goodbye)
         finally:
             if self._cancel_timer is not None:
                 self._cancel_timer.cancel()
 
-    def _next(self) -> Response | None:
+    def _next_message(self) -> Response | None:
         """Returns the next message to send, if any. Responses to the relay itself are small and bypass flow control."""
-        if self._over:
+        if self._is_closed:
             return None
         if self._answers:
             return self._answers.popleft()
         flow, now_s = self.flow, time.monotonic()
         if (message := flow.next_frame(now_s)) is not None:
             return message
-        if not flow.has_room:
+        if not flow.has_capacity:
             return None
         max_bytes = flow.fragment_bytes
         # Send challenges in LIFO order. When a whole site reconnects over a slow link, the agents that have waited
@@ -355,12 +358,12 @@ class RelayStream:
         if not self._outbox:
             return None
         batch = relay_pb2.ResponseBatch(responses=self._outbox.take(MAX_BATCH_FRAMES, max_bytes))
-        self._room.set()
+        self._has_capacity.set()
         return flow.send(Response(responses=batch), now_s)
 
     async def stop(self) -> None:
         """Stops the sessions of all nodes behind the relay."""
-        self.left()
+        self.mark_disconnected()
         tasks = [stream.task for stream in self._streams.values() if stream.task is not None]
         for task in tasks:
             task.cancel()

@@ -113,7 +113,7 @@ class AgentSession:
         on_open: Callable[[Link], None] = lambda link: None,
     ) -> None:
         self._relay = relay
-        self._opened = on_open
+        self._on_open = on_open
         self._link_manager = link_manager
         self._requests = requests
         self._peer = peer
@@ -130,7 +130,7 @@ class AgentSession:
     async def frames(self) -> AsyncGenerator[Response, None]:
         """Yields the frames for the agent until the session ends."""
         try:
-            journal = await self._link_manager.serving_journal()
+            journal = await self._link_manager.require_journal()
             hello = await next_frame(self._requests, "hello")
             check_hello(hello)
             identification = Identification(
@@ -138,30 +138,32 @@ class AgentSession:
             )
             async with _while_leading(journal):
                 home = await identification.check_hello()
-            await identification.wait_for_turn(home)
+            await identification.wait_for_admission(home)
             identification.check_unchanged(home)
             nonce = secrets.token_bytes(NONCE_BYTES)
             challenged_s = idle_clock_s()
-            yield self._challenge(hello, home, nonce)
+            yield self._build_challenge(hello, home, nonce)
             proof = await next_frame(self._requests, "proof")
             self._rtt_s = max(0.0, idle_clock_s() - challenged_s)
             async with (
-                self._link_manager.admission.places.take(ReconnectStage.PROOF),
+                self._link_manager.admission.slots.acquire(ReconnectStage.PROOF),
                 _while_leading(journal),
             ):
                 identification.check_unchanged(home)
-                await identification.prove(home, nonce, proof)
-                reconnect = await self._open(identification, home)
+                await identification.verify_proof(home, nonce, proof)
+                reconnect = await self._open_link(identification, home)
         except ConnectionRejected as rejection:
             is_busy = rejection.reason == nodelink_pb2.LINK_END_BUSY
-            self._session.move(SessionTrigger.RATE_LIMITED if is_busy else SessionTrigger.REJECTED)
+            self._session.transition(
+                SessionTrigger.RATE_LIMITED if is_busy else SessionTrigger.REJECTED
+            )
             frame = build_goodbye(
                 rejection.reason, str(rejection), rejection.retry_after_s, rejection.leader_address
             )
             frame.fence.CopyFrom(self._link_manager.fence(0))
             yield frame
             return
-        self._opened(reconnect.link)
+        self._on_open(reconnect.link)
         self._reader = spawn(self._serve(reconnect), on_failure=None)
         try:
             async for frame in reconnect.link.frames():
@@ -173,14 +175,14 @@ class AgentSession:
         """Closes the session. Safe to call more than once, and before the link is open."""
         if self._reader is not None:
             self._reader.cancel()
-        self._session.move(SessionTrigger.LOST)
+        self._session.transition(SessionTrigger.LOST)
         if self._reconnect is None:
             return
         link, link_manager = self._reconnect.link, self._link_manager
-        self._reconnect.lost()
+        self._reconnect.suspend()
         if not link_manager.links.remove(link):
             return
-        link.left(LinkCloseReason("connection_lost", "the connection was lost"))
+        link.mark_disconnected(LinkCloseReason("connection_lost", "the connection was lost"))
         link_manager.suspended_fragments.suspend(link.node, link.flow.reassembler)
         link_manager.dispatcher.link_closed(link)
         link_manager.connectivity.link_closed(link)
@@ -188,7 +190,7 @@ class AgentSession:
         close_reason = link.end_reason
         cause = (
             VISIT_COMPLETE
-            if link.has_completed_visit()
+            if link.has_completed_scheduled_connection()
             else close_reason.reason
             if close_reason
             else ""
@@ -197,8 +199,10 @@ class AgentSession:
 
     # Handshake.
 
-    def _challenge(self, hello: nodelink_pb2.AgentHello, home: Home, nonce: bytes) -> Response:
-        if not self._link_manager.replica.lease_valid():
+    def _build_challenge(
+        self, hello: nodelink_pb2.AgentHello, home: Home, nonce: bytes
+    ) -> Response:
+        if not self._link_manager.replica.is_lease_valid():
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
         frame = Response(challenge=nodelink_pb2.Challenge(nonce=nonce))
         frame.fence.CopyFrom(self._link_manager.fence(home.epoch))
@@ -207,10 +211,10 @@ class AgentSession:
                 self._link_manager.authenticator.credentials.current, hello, frame
             )
             frame = self._sealer.challenge
-        self._session.move(SessionTrigger.CAPACITY_FREE)
+        self._session.transition(SessionTrigger.CAPACITY_FREE)
         return frame
 
-    async def _open(self, identification: Identification, home: Home) -> Reconnect:
+    async def _open_link(self, identification: Identification, home: Home) -> Reconnect:
         link_manager, hello, certificate_owner, journal = (
             self._link_manager,
             identification.hello,
@@ -240,7 +244,7 @@ class AgentSession:
                 ),
             )
             if key != hello.public_key:
-                await identification.refuse_key(home, key, certificate_owner)
+                await identification.reject_key(home, key, certificate_owner)
         installed_trust = truncate_installed_trust(hello.trust) if hello.HasField("trust") else None
         # Record the certificate that the agent authenticated with, if it is new.
         if (
@@ -250,7 +254,7 @@ class AgentSession:
                 facts, home.domain, hello.node, certificate_owner, installed_trust
             )
         ):
-            chain = link_manager.authenticator.chain_of(certificate_owner)
+            chain = link_manager.authenticator.build_chain(certificate_owner)
             await commit(
                 journal,
                 lambda p: draft_trust_chain(
@@ -260,15 +264,15 @@ class AgentSession:
         identification.check_unchanged(home)
         now_s = time.monotonic()
         fingerprint = certificate_owner.fingerprint if certificate_owner is not None else ""
-        link_manager.make_room(
+        link_manager.evict_previous_link(
             hello, ConnectionAttempt(self._peer, self._relay, fingerprint, now_s)
         )
         last_committed = last_report_sequence(facts, home.domain, hello.node, hello.source)
         backlog = count_backlog(hello, last_committed)
         if is_backlog_rejected(facts, home.domain, hello.node):
-            self._session.move(SessionTrigger.PROVED_ISOLATED)
+            self._session.transition(SessionTrigger.PROVED_ISOLATED)
         else:
-            self._session.move(
+            self._session.transition(
                 SessionTrigger.PROVED_WITH_BACKLOG if backlog else SessionTrigger.PROVED_IN_SYNC
             )
         link = Link(
@@ -279,7 +283,7 @@ class AgentSession:
             self._session,
             link_manager.fence(home.epoch),
             now_s,
-            link_manager.replica.lease_valid,
+            link_manager.replica.is_lease_valid,
             link_manager.links.timing,
         )
         link.supports_replicas = hello.supports_replicas
@@ -293,10 +297,10 @@ class AgentSession:
         if hello.exchange_key or link.relayed_certificate is None:
             link.encryption_key = encryption_key.public_key
         link.backlog_reports, link.handshake_rtt_s = backlog, self._rtt_s
-        link.flow.path.note_round_trip(self._rtt_s, now_s)
+        link.flow.path.record_round_trip(self._rtt_s, now_s)
         link.flow.reassembler = link_manager.suspended_fragments.resume(hello.node)
         link.flow.start(hello.resumption.held)
-        link.note_held(hello)
+        link.record_agent_state(hello)
         link.installed_trust = installed_trust if self._sealer is not None else None
         link.connect_interval_s = connect_interval_s(hello)
         link_manager.links.add(link)
@@ -308,11 +312,11 @@ class AgentSession:
             self._signed_frames = SignedFrameVerifier(
                 link_manager.verifier, hello.public_key, self._session.token
             )
-        self._welcome(link, last_committed)
+        self._send_welcome(link, last_committed)
         _log.info("link opened", extra={"node": link.node, "agent": hello.agent_version})
         return reconnect
 
-    def _welcome(self, link: Link, last_committed: int) -> None:
+    def _send_welcome(self, link: Link, last_committed: int) -> None:
         link_manager = self._link_manager
         timing = link_manager.links.timing
         welcome = nodelink_pb2.Welcome(
@@ -324,7 +328,7 @@ class AgentSession:
             locked=self._session.state is not SessionState.LIVE,
             signed=self._signed_frames is not None,
             return_spread=timedelta(seconds=timing.spread_s),
-            replicas=link_manager.links.advertised if link.supports_replicas else None,
+            replicas=link_manager.links.replica_addresses if link.supports_replicas else None,
             resumption=build_resumption(link.flow.reassembler),
         )
         link.send(Response(welcome=welcome))
@@ -356,17 +360,17 @@ class AgentSession:
             for task in done:
                 task.result()
         except (LinkProtocolError, FragmentError, InvalidWrite, BlobStoreError) as error:
-            link.end(nodelink_pb2.LINK_END_PROTOCOL_ERROR, "protocol_error", str(error))
+            link.close(nodelink_pb2.LINK_END_PROTOCOL_ERROR, "protocol_error", str(error))
         except NodeMoved as error:
-            link.end(nodelink_pb2.LINK_END_MOVED, "moved", str(error))
+            link.close(nodelink_pb2.LINK_END_MOVED, "moved", str(error))
         except OSError as error:
             message = f"the controller failed to read its blob store: {error}; check the controller's disk"
             reason = nodelink_pb2.LINK_END_UNSPECIFIED
-            link.end(reason, "blob_read_failed", message, retry_after_s=BUSY_RETRY_S)
+            link.close(reason, "blob_read_failed", message, retry_after_s=BUSY_RETRY_S)
         except Exception as error:  # noqa: BLE001 one link's failure must not affect others
             _log.exception("agent link failed", extra={"node": link.node}, exc_info=error)
             message = "internal error on the agent link; see the controller log for details"
-            link.end(nodelink_pb2.LINK_END_UNSPECIFIED, "controller_failed", message)
+            link.close(nodelink_pb2.LINK_END_UNSPECIFIED, "controller_failed", message)
         finally:
             for task in tasks:
                 task.cancel()
@@ -377,16 +381,16 @@ class AgentSession:
         async for received in self._requests:
             if not link.is_open:
                 return
-            link.heard(time.monotonic())
+            link.record_activity(time.monotonic())
             if link.challenger is not None:
                 await link_manager.record_duplicate_agent(link, reconnect.journal)
             request = (
-                received if self._signed_frames is None else self._signed_frames.opened(received)
+                received if self._signed_frames is None else self._signed_frames.unwrap(received)
             )
             if request is None or (request := link.receive(request)) is None:
                 continue
             kind = request.WhichOneof("kind") or ""
-            if kind and not self._session.takes(kind):
+            if kind and not self._session.allows_frame(kind):
                 raise LinkProtocolError(
                     f"unexpected {kind} frame in session state {self._session.state.name}"
                 )
@@ -394,31 +398,33 @@ class AgentSession:
                 case "heartbeat":
                     _handle_heartbeat(link, request.heartbeat)
                     measurements = (link.rtt_s, link.backlog_reports, link.heard_s)
-                    link_manager.replica.connectivity.heard(link.node, *measurements)
+                    link_manager.replica.connectivity.record_heartbeat(link.node, *measurements)
                 case "report":
-                    reconnect.intake.offer(request.report)
+                    reconnect.intake.enqueue(request.report)
                 case "chunk":
-                    await reconnect.intake.take_chunk(request.chunk)
+                    await reconnect.intake.store_chunk(request.chunk)
                 case "result":
                     reconnect.intake.flush()
-                    link_manager.dispatcher.answered(link, request.result)
+                    link_manager.dispatcher.on_result(link, request.result)
                 case "replay_chunk":
-                    reconnect.take(request.replay_chunk)
+                    reconnect.stage_chunk(request.replay_chunk)
                 case "attestation":
-                    link_manager.attestation.answered(link, request.attestation, self._peer)
+                    link_manager.attestation.on_statement(link, request.attestation, self._peer)
                 case "leave_request":
                     answer_leave_request(link_manager, link, request.leave_request)
                 case "goodbye":
                     await reconnect.intake.finish()
-                    link.left(LinkCloseReason("agent_stopped", request.goodbye.reason[:200]))
+                    link.mark_disconnected(
+                        LinkCloseReason("agent_stopped", request.goodbye.reason[:200])
+                    )
                     return
-        link.left(LinkCloseReason("connection_lost", "the agent closed the stream"))
+        link.mark_disconnected(LinkCloseReason("connection_lost", "the agent closed the stream"))
 
 
 def _handle_heartbeat(link: Link, heartbeat: nodelink_pb2.AgentHeartbeat) -> None:
     link.backlog_reports = min(heartbeat.backlog_reports, MAX_BACKLOG)
     if heartbeat.HasField("rtt"):
         link.rtt_s = min(max(0.0, heartbeat.rtt.seconds + heartbeat.rtt.nanos / 1e9), MAX_RTT_S)
-        link.flow.note_round_trip(link.rtt_s, link.heard_s)
+        link.flow.record_round_trip(link.rtt_s, link.heard_s)
     ack = nodelink_pb2.HeartbeatAck(ping_ms=heartbeat.ping_ms, nonce=heartbeat.nonce[:NONCE_BYTES])
     link.send(Response(heartbeat_ack=ack))

@@ -68,7 +68,7 @@ class Identification:
         self.is_known = True
         #: Whether the caller has presented the claimed node's certificate or pinned key. Always True without TLS, where
         #: there is no other identity to attribute an incident to.
-        self._is_own = current_client() is None
+        self._has_node_credential = current_client() is None
         #: The identity in the certificate that the agent key is bound to, or None without TLS.
         self.certificate_owner: ClientIdentity | None = None
         #: The node's secret encryption key, or an empty message.
@@ -95,13 +95,13 @@ class Identification:
         if link_manager.authenticator is None:
             # With TLS, the pinned key is checked later, once the key's certificate is known: a changed key with a valid
             # certificate can mean that the certificate was stolen.
-            await self._check_pinned(home, None)
+            await self._check_pinned_key(home, None)
         return home
 
-    async def wait_for_turn(self, home: Home) -> None:
+    async def wait_for_admission(self, home: Home) -> None:
         """Waits in the admission queue. Raises `ConnectionRejected` if the controller is full or too busy."""
         link_manager, hello, client = self._link_manager, self.hello, current_client()
-        link_manager.check_room(hello.node)
+        link_manager.check_capacity(hello.node)
         last_committed = last_report_sequence(
             link_manager.replica.state, home.domain, hello.node, hello.source
         )
@@ -125,10 +125,10 @@ class Identification:
             message = f"node {node} has moved to domain {current_home.domain}"
             raise ConnectionRejected(nodelink_pb2.LINK_END_MOVED, message)
         authenticator, owner = link_manager.authenticator, self.certificate_owner
-        if authenticator and owner and (cause := authenticator.refusal_reason(owner)):
+        if authenticator and owner and (cause := authenticator.rejection_reason(owner)):
             raise ConnectionRejected(nodelink_pb2.LINK_END_IDENTITY, cause, REJECTED_RETRY_S)
 
-    async def prove(self, home: Home, nonce: bytes, proof: nodelink_pb2.AgentProof) -> None:
+    async def verify_proof(self, home: Home, nonce: bytes, proof: nodelink_pb2.AgentProof) -> None:
         """Verifies the agent's response to the challenge. Raises `ConnectionRejected` if any check fails."""
         hello, self.encryption_key = self.hello, proof.encryption_key
         check_encryption_key(self.encryption_key)
@@ -139,7 +139,7 @@ class Identification:
             message += proof_attachments(proof)
         if not self._link_manager.verifier.verify(hello.public_key, message, proof.signature):
             evidence = f"the handshake proof is not signed with key {key_id}"
-            await self._refuse(home, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id)
+            await self._reject(home, reconnect_pb2.INCIDENT_KIND_PROOF_FAILED, evidence, key_id)
         if self._link_manager.authenticator is not None:
             await self._check_key_binding(
                 self._link_manager.authenticator, home, nonce, proof.voucher
@@ -155,7 +155,7 @@ class Identification:
     ) -> None:
         hello, key_id = self.hello, compute_key_id(self.hello.public_key)
         fields = (self._link_manager.controller, hello.node, hello.source, hello.run)
-        self._is_own |= hello.public_key == pinned_key(
+        self._has_node_credential |= hello.public_key == pinned_key(
             self._link_manager.replica.state, home.domain, hello.node
         )
         message = key_binding_message(*fields, hello.public_key, nonce)
@@ -163,21 +163,21 @@ class Identification:
             certificate_owner = check_key_binding(authenticator, binding, message)
         except KeyBindingRejected as rejection:
             kind = reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED
-            await self._refuse(home, kind, rejection.evidence, key_id, reason=rejection.reason)
+            await self._reject(home, kind, rejection.evidence, key_id, reason=rejection.reason)
         identity = certificate_owner.identity
-        if identity.name != hello.node or not self._is_of(
+        if identity.name != hello.node or not self._matches_kind_and_scope(
             identity, (Kind.NODE, Kind.RELAY), home.domain
         ):
             kind = reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE
-            await self._refuse(
+            await self._reject(
                 home,
                 kind,
                 _format_identity(identity),
                 identity.name,
                 certificate_owner=certificate_owner,
             )
-        self._is_own = True
-        await self._check_pinned(home, certificate_owner)
+        self._has_node_credential = True
+        await self._check_pinned_key(home, certificate_owner)
         await self._check_hardware(home, certificate_owner)
         self.certificate_owner = certificate_owner
 
@@ -186,7 +186,7 @@ class Identification:
         facts, node = self._link_manager.replica.state, self.hello.node
         binding = read_active_binding(facts, home.domain, node)
         if binding is not None and self.encryption_key.public_key not in (b"", binding.secrets_key):
-            await self._refuse(
+            await self._reject(
                 home,
                 reconnect_pb2.INCIDENT_KIND_VOUCHER_REJECTED,
                 "the secret encryption key does not match the key in the node's TPM",
@@ -237,7 +237,7 @@ class Identification:
             raise ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, max(1.0, wait_s))
         budgets.charge_upload(home.domain, node, self.encryption_key.ByteSize())
 
-    async def refuse_key(
+    async def reject_key(
         self, home: Home, expected_key: bytes, certificate_owner: ClientIdentity | None
     ) -> NoReturn:
         """Records an incident and raises `ConnectionRejected` because the agent key differs from the pinned key."""
@@ -259,7 +259,7 @@ class Identification:
             "if the agent lost its state directory, remove the old key with 'souverixctl delete "
             f"agent-key {hello.node} --reason TEXT'"
         )
-        await self._refuse(
+        await self._reject(
             home,
             kind,
             evidence,
@@ -278,12 +278,14 @@ class Identification:
         facts, identity, hello = self._link_manager.replica.state, client.identity, self.hello
         home = find_node_home(facts, f"nodes/{hello.node}")
         domain = home.domain if home else self._link_manager.replica.config.controller.domain
-        self._is_own = identity.name == hello.node and self._is_of(
+        self._has_node_credential = identity.name == hello.node and self._matches_kind_and_scope(
             identity, (Kind.NODE, Kind.RELAY), domain
         )
-        if self._is_own or self._is_of(identity, (Kind.RELAY,), domain):
+        if self._has_node_credential or self._matches_kind_and_scope(
+            identity, (Kind.RELAY,), domain
+        ):
             return
-        await self._refuse(
+        await self._reject(
             home or Home(domain, 0),
             reconnect_pb2.INCIDENT_KIND_WRONG_CERTIFICATE,
             _format_identity(identity),
@@ -299,7 +301,7 @@ class Identification:
         home = find_node_home(link_manager.replica.state, f"nodes/{node}")
         if client is None or home is None or client.identity.kind is not Kind.NODE:
             return
-        if current_freshness(link_manager.replica).reachable(home.domain) is not True:
+        if current_freshness(link_manager.replica).is_reachable(home.domain) is not True:
             return
         facts, run = link_manager.replica.state, self.hello.run
         if not link_manager.duplicate_agents.is_duplicate(facts, home.domain, node, run, now_s):
@@ -317,14 +319,16 @@ class Identification:
         )
         await link_manager.record_incident(home.domain, node, incident, self.journal)
 
-    def _is_of(self, identity: Identity, kinds: tuple[Kind, ...], domain: str) -> bool:
+    def _matches_kind_and_scope(
+        self, identity: Identity, kinds: tuple[Kind, ...], domain: str
+    ) -> bool:
         """Returns whether an identity is one of `kinds` and belongs to `domain` or one of its ancestors."""
-        return identity.kind in kinds and self._link_manager.reaches(identity, domain)
+        return identity.kind in kinds and self._link_manager.is_in_scope(identity, domain)
 
-    async def _check_pinned(self, home: Home, certificate_owner: ClientIdentity | None) -> None:
+    async def _check_pinned_key(self, home: Home, certificate_owner: ClientIdentity | None) -> None:
         expected_key = pinned_key(self._link_manager.replica.state, home.domain, self.hello.node)
         if expected_key and expected_key != self.hello.public_key:
-            await self.refuse_key(home, expected_key, certificate_owner)
+            await self.reject_key(home, expected_key, certificate_owner)
 
     def _live_link(self) -> Link | None:
         """Returns the node's existing link if it is still alive, otherwise None."""
@@ -332,7 +336,7 @@ class Identification:
         is_alive = link is not None and self._link_manager.links.is_alive(link, time.monotonic())
         return link if is_alive else None
 
-    async def _refuse(
+    async def _reject(
         self,
         home: Home,
         kind: reconnect_pb2.IncidentKind,
@@ -356,7 +360,7 @@ class Identification:
             certificate=certificate_owner.fingerprint if certificate_owner is not None else "",
         )
         caller = certificate_owner or current_client()
-        if not self._is_own and caller is not None:
+        if not self._has_node_credential and caller is not None:
             request = f"{caller.identity.principal} tried to connect as node {self.hello.node}"
             incident.evidence = f"{request}: {evidence}"
             await self._link_manager.record_caller_incident(caller.identity, incident, self.journal)
@@ -405,7 +409,7 @@ def check_key_binding(
         )
     try:
         certificate = parse_der(binding.certificate)
-        client = authenticator.of_certificate(to_pem([certificate]))
+        client = authenticator.authenticate_pem(to_pem([certificate]))
     except CertificateRejected as error:
         raise KeyBindingRejected(error.reason.value, str(error)) from error
     except ClientRejected as error:

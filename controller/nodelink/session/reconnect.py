@@ -63,7 +63,7 @@ class Reconnect:
             link_manager.blobs,
             link_manager.budgets,
             link_manager.report_pacer,
-            self._durable,
+            self._on_reports_committed,
             lambda: link_manager.replica.log_storage,
         )
         self._link_manager = link_manager
@@ -76,7 +76,7 @@ class Reconnect:
         #: Evidence from a rejected chunk.
         self._evidence: reconnect_pb2.BacklogEvidence | None = None
         self._replay = ReplayStatus(link.node, link.domain, link.backlog_reports, time.monotonic())
-        link.hand_over = self.lost
+        link.save_for_next_link = self.suspend
         if link.session.state is SessionState.ADMITTED:
             link_manager.replays.add(self._replay)
 
@@ -87,10 +87,10 @@ class Reconnect:
             async with contextlib.nullcontext() if is_small else self._link_manager.replay_slots:
                 await self._replay_backlog()
         if self.link.session.state is SessionState.LIVE:
-            await self._resolve()
+            await self._resolve_incident()
         await asyncio.Event().wait()
 
-    def take(self, chunk: nodelink_pb2.ReplayChunk) -> None:
+    def stage_chunk(self, chunk: nodelink_pb2.ReplayChunk) -> None:
         """Verifies and stages one chunk of the backlog."""
         staging, result = self._staging, self._result
         if staging is None or result is None or result.done():
@@ -101,13 +101,13 @@ class Reconnect:
             # None of the staged reports were applied.
             staging = self._staging = StagedBacklog(staging.node, staging.source, staging.first)
         self._is_resumed = False
-        progress = staging.staged
+        progress = staging.progress
         try:
-            if staging.take(chunk):
-                self._move(SessionTrigger.CHUNK_STAGED)
-                self._note_staged(staging)
+            if staging.add_chunk(chunk):
+                self._transition(SessionTrigger.CHUNK_STAGED)
+                self._record_progress(staging)
             if chunk.signature:
-                staging.check_end(chunk, self.link.session.token, self._is_signed)
+                staging.verify_final_signature(chunk, self.link.session.token, self._is_signed)
                 result.set_result(chunk.remaining_reports)
         except BacklogViolation as violation:
             self._evidence = build_backlog_evidence(
@@ -115,33 +115,35 @@ class Reconnect:
             )
             result.set_result(violation)
 
-    def _durable(self, reports: int) -> None:
-        self._link_manager.replica.connectivity.durable(self.link.node, reports, time.monotonic())
+    def _on_reports_committed(self, reports: int) -> None:
+        self._link_manager.replica.connectivity.record_committed_reports(
+            self.link.node, reports, time.monotonic()
+        )
         if self._replay.ended_s is None:
             self._replay.applied += reports
 
-    def lost(self) -> None:
+    def suspend(self) -> None:
         """Saves the staged reports so that the node's next link can resume. Safe to call more than once."""
         if self._staging is not None:
             self._link_manager.suspended_replays.suspend(self._staging, time.monotonic())
             self._staging = None
-        self._link_manager.replays.move(self._replay, SessionState.ENDED, time.monotonic())
+        self._link_manager.replays.set_state(self._replay, SessionState.ENDED, time.monotonic())
 
     async def _replay_backlog(self) -> None:
         link, link_manager = self.link, self._link_manager
         self._heard_s = time.monotonic()
         staging = link_manager.suspended_replays.resume(
-            link.node, link.source, self.intake.highest + 1, self._heard_s
+            link.node, link.source, self.intake.last_sequence + 1, self._heard_s
         )
         self._staging = staging
         self._is_resumed = staging.next_chunk > 1
         self._result = asyncio.get_running_loop().create_future()
-        link_manager.replica.connectivity.replay_started(link.node, self._heard_s)
-        if self._replay.turn_s is None:
-            self._replay.turn_s = self._heard_s
+        link_manager.replica.connectivity.record_replay_start(link.node, self._heard_s)
+        if self._replay.slot_granted_s is None:
+            self._replay.slot_granted_s = self._heard_s
             self._replay.resumed = len(staging.reports)
-        self._note_staged(staging)
-        self._move(SessionTrigger.SLOT_GRANTED)
+        self._record_progress(staging)
+        self._transition(SessionTrigger.SLOT_GRANTED)
         turn = nodelink_pb2.ReplayTurn(
             first_sequence=staging.first,
             staged_sequence=staging.last,
@@ -155,15 +157,15 @@ class Reconnect:
         if isinstance(result, BacklogViolation):
             await self._isolate(result)
         elif result is not None:
-            self._move(SessionTrigger.END_VERIFIED)
+            self._transition(SessionTrigger.END_VERIFIED)
             self._staging = None
             self._remaining = result
-            async with link_manager.admission.places.take(ReconnectStage.REPLAY):
+            async with link_manager.admission.slots.acquire(ReconnectStage.REPLAY):
                 await self.intake.replay(staging.reports)
             if result:
-                self._move(SessionTrigger.MORE_BACKLOG)
+                self._transition(SessionTrigger.MORE_BACKLOG)
             else:
-                self._release()
+                self._unlock()
 
     async def _wait_for_result(
         self, result: asyncio.Future[int | BacklogViolation]
@@ -180,17 +182,17 @@ class Reconnect:
             if remaining_s <= 0:
                 message = f"backlog replay stalled: no data received for {limit_s:.0f} s"
                 reason = nodelink_pb2.LINK_END_UNSPECIFIED
-                self.link.end(reason, "replay_stalled", message, retry_after_s=BUSY_RETRY_S)
+                self.link.close(reason, "replay_stalled", message, retry_after_s=BUSY_RETRY_S)
                 return None
             await asyncio.wait({result}, timeout=remaining_s)
         return result.result()
 
-    def _release(self) -> None:
+    def _unlock(self) -> None:
         """Unlocks the session."""
         link, link_manager = self.link, self._link_manager
-        self._replay.drift_objects = self._drift_objects()
-        self._move(SessionTrigger.BACKLOG_APPLIED)
-        link_manager.connectivity.reconciled(link)
+        self._replay.drift_objects = self._count_drifted_objects()
+        self._transition(SessionTrigger.BACKLOG_APPLIED)
+        link_manager.connectivity.record_replay_complete(link)
         link.send(Response(lock_released=nodelink_pb2.LockReleased()))
         link_manager.dispatcher.link_opened(link)
         link_manager.attestation.link_opened(link)
@@ -213,40 +215,42 @@ class Reconnect:
             backlog=self._evidence,
         )
         # Shield the write, because the rejection must be recorded even if the agent disconnects now.
-        reject = self._link_manager.incidents.refuse_backlog
+        reject = self._link_manager.incidents.reject_backlog
         await asyncio.shield(
             self._link_manager.spawn(reject(self.journal, link.domain, link.node, incident))
         )
         self._replay.reason = violation.reason
-        self._move(SessionTrigger.VIOLATION)
+        self._transition(SessionTrigger.VIOLATION)
         isolated = nodelink_pb2.Isolated(reason=violation.reason, message=violation.evidence)
         link.send(Response(isolated=isolated))
         self._link_manager.dispatcher.link_opened(link)
         self._link_manager.attestation.link_opened(link)
         _log.warning("node backlog rejected", extra={"node": link.node, "cause": str(violation)})
 
-    async def _resolve(self) -> None:
+    async def _resolve_incident(self) -> None:
         """Resolves the node's open incident, if any, after a successful reconnect."""
         link = self.link
         if find_open_incident(self._link_manager.replica.state, link.domain, link.node) is not None:
             await self._link_manager.incidents.resolve(self.journal, link.domain, link.node)
 
-    def _drift_objects(self) -> int | None:
+    def _count_drifted_objects(self) -> int | None:
         """Returns the number of drifted objects on the node, or None if its drift is unknown."""
         state = self._link_manager.replica.state
         location = find_node(state, f"nodes/{self.link.node}")
         if location is None:
             return None
-        drift = DriftAnalyzer(state, wall_clock_ms()).drift_of(location)
+        drift = DriftAnalyzer(state, wall_clock_ms()).compute_drift(location)
         return len(drift.objects) if not drift.unknown else None
 
     def _is_signed(self, message: bytes, signature: bytes) -> bool:
         return self._link_manager.verifier.verify(self._public_key, message, signature)
 
-    def _move(self, trigger: SessionTrigger) -> None:
-        if self.link.session.move(trigger):
-            self._link_manager.replays.move(self._replay, self.link.session.state, time.monotonic())
+    def _transition(self, trigger: SessionTrigger) -> None:
+        if self.link.session.transition(trigger):
+            self._link_manager.replays.set_state(
+                self._replay, self.link.session.state, time.monotonic()
+            )
 
-    def _note_staged(self, staging: StagedBacklog) -> None:
+    def _record_progress(self, staging: StagedBacklog) -> None:
         self._replay.staged = self._replay.applied + len(staging.reports)
-        self._link_manager.connectivity.staged(self.link, self._replay.staged)
+        self._link_manager.connectivity.record_replay_progress(self.link, self._replay.staged)

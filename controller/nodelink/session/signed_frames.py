@@ -26,7 +26,7 @@ class SignedFrameVerifier:
         self._token = token
         self._count = 0
 
-    def opened(self, request: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest | None:
+    def unwrap(self, request: nodelink_pb2.ConnectRequest) -> nodelink_pb2.ConnectRequest | None:
         """Verifies a frame and returns its content, or None if the frame is a duplicate.
 
         Raises:

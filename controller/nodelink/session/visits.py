@@ -26,7 +26,9 @@ def answer_leave_request(
             "unexpected leave request from an agent that has no connection interval"
         )
     link.backlog_reports = min(request.backlog_reports, MAX_BACKLOG)
-    link_manager.replica.connectivity.heard(link.node, None, link.backlog_reports, link.heard_s)
+    link_manager.replica.connectivity.record_heartbeat(
+        link.node, None, link.backlog_reports, link.heard_s
+    )
     # A repeated request means that the agent stayed connected to finish earlier work. Resume command delivery, which
     # was paused when the previous request was granted.
     has_stayed, link.granted_leave = link.granted_leave is not None, None

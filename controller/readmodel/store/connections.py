@@ -60,7 +60,7 @@ class StoreConnections:
         self._reader: sqlite3.Connection | None = None
         #: The previous read-only connection, after the file was reopened for writing. The event loop thread may still
         #: be using it, so only that thread closes it.
-        self._replaced: sqlite3.Connection | None = None
+        self._previous_reader: sqlite3.Connection | None = None
         self._is_read_only = False
 
     @property
@@ -72,9 +72,9 @@ class StoreConnections:
     @property
     def reader(self) -> sqlite3.Connection:
         """The connection for the event loop's thread."""
-        if self._replaced is not None:
-            self._replaced.close()
-            self._replaced = None
+        if self._previous_reader is not None:
+            self._previous_reader.close()
+            self._previous_reader = None
         assert self._reader is not None  # noqa: S101
         return self._reader
 
@@ -104,41 +104,41 @@ class StoreConnections:
     def open(self) -> None:
         """Opens the file, falling back to read-only if the disk is not writable. Raises `sqlite3.Error` on failure."""
         try:
-            self.open_to_write()
+            self.open_for_writing()
         except sqlite3.OperationalError as error:
             if not is_unwritable_error(error, self._path.parent):
                 raise
             self._writer = self._reader = open_read_only(self._path)
             self._is_read_only = True
 
-    def open_to_write(self) -> None:
+    def open_for_writing(self) -> None:
         """Opens the file for writing, creating it if necessary. Raises `sqlite3.Error` on failure."""
-        with close_on_error(self._connection(self._path)) as writer:
+        with close_on_error(self._connect(self._path)) as writer:
             writer.executescript("BEGIN IMMEDIATE; ROLLBACK")
-            reader = self._connection(self._path)
+            reader = self._connect(self._path)
         replaced = self._reader
         self._writer, self._reader = writer, reader
-        self._replaced = replaced
+        self._previous_reader = replaced
         self._is_read_only = False
 
     def open_in_memory(self) -> None:
         """Opens an empty database in memory."""
-        self._writer = self._reader = self._connection(":memory:")
+        self._writer = self._reader = self._connect(":memory:")
 
     def reopen_for_writing(self) -> None:
         """Tries to open a read-only file for writing. Raises `sqlite3.Error` if that is still not possible."""
         if self._is_read_only:
-            self.open_to_write()
+            self.open_for_writing()
 
     def close(self) -> None:
         """Closes the file."""
-        for connection in (self._replaced, self._reader, self._writer):
+        for connection in (self._previous_reader, self._reader, self._writer):
             if connection is not None:
                 connection.close()
-        self._replaced = self._reader = self._writer = None
+        self._previous_reader = self._reader = self._writer = None
         self._is_read_only = False
 
-    def _connection(self, database: Path | str) -> sqlite3.Connection:
+    def _connect(self, database: Path | str) -> sqlite3.Connection:
         connection = sqlite3.connect(
             database, timeout=BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
         )

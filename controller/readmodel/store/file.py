@@ -151,7 +151,7 @@ class Provenance(NamedTuple):
     controller: str
     root_key: str
     #: A digest of the event merge rules in this Souverix version.
-    meaning: str
+    merge_rules: str
 
 
 class LogPosition(NamedTuple):
@@ -196,13 +196,13 @@ class StoreFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._connections = StoreConnections(path)
-        self._writing = Compression()
-        self._reading = Compression()
+        self._writer_codec = Compression()
+        self._reader_codec = Compression()
         self._domains: dict[str, int] = {}
         self._decoder = EventDecoder()
 
     @property
-    def _damage_marker(self) -> Path:
+    def _corruption_marker(self) -> Path:
         """The path of the marker file that flags the store as corrupt."""
         return self.path.with_name(self.path.name + ".damaged")
 
@@ -229,23 +229,23 @@ class StoreFile:
         self._connections.close()
         for suffix in ("", "-wal", "-shm"):
             self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
-        self._damage_marker.unlink(missing_ok=True)
+        self._corruption_marker.unlink(missing_ok=True)
 
     def recreate(self, provenance: Provenance) -> None:
         """Replaces the file with an empty database. Raises `OSError` or `sqlite3.Error` on failure."""
         try:
             self.discard()
-            self._create(provenance, self._connections.open_to_write)
+            self._create(provenance, self._connections.open_for_writing)
         except (OSError, sqlite3.OperationalError) as error:
             if not is_unwritable_error(error, self.path.parent):
                 raise
             self._connections.close()
             self._create(provenance, self._connections.open_in_memory)
 
-    def distrust(self) -> None:
+    def mark_corrupt(self) -> None:
         """Marks the file as corrupt (best effort), so that it is rebuilt at the next startup."""
         with suppress(OSError):
-            self._damage_marker.touch()
+            self._corruption_marker.touch()
 
     def close(self) -> None:
         """Closes and unlocks the file."""
@@ -262,7 +262,7 @@ class StoreFile:
         row = self._select_one("aspects, mark", domain, subject)
         if row is None:
             raise KeyError(f"{subject} not found in domain {domain}")
-        return self._reading.unpack(row[0]), row[1]
+        return self._reader_codec.unpack(row[0]), row[1]
 
     def load_all(self, domain: str, subjects: Sequence[str]) -> dict[str, bytes]:
         """Returns the serialized aspects of the given subjects. Raises `sqlite3.Error` or `ValueError` on
@@ -273,12 +273,12 @@ class StoreFile:
             f"SELECT subject, aspects FROM subjects WHERE domain = ? AND subject IN ({placeholders})",  # noqa: S608 placeholders only
             (self._domains.get(domain, -1), *subjects),
         )
-        return {subject: self._reading.unpack(aspects) for subject, aspects in rows}
+        return {subject: self._reader_codec.unpack(aspects) for subject, aspects in rows}
 
     def history(self, domain: str, subject: str) -> bytes | None:
         """Returns a subject's serialized transitions, if any. Raises `sqlite3.Error` or `ValueError` on corruption."""
         row = self._select_one("history", domain, subject)
-        return self._reading.unpack(row[0]) if row is not None and row[0] is not None else None
+        return self._reader_codec.unpack(row[0]) if row is not None and row[0] is not None else None
 
     def _select_one(self, columns: str, domain: str, subject: str) -> Any:
         return self._connections.reader.execute(
@@ -289,7 +289,7 @@ class StoreFile:
     def parts(self) -> dict[str, bytes]:
         """Returns all parts of the checkpoint."""
         rows = self._connections.writer.execute("SELECT name, data FROM parts")
-        return {name: self._writing.unpack(data) for name, data in rows}
+        return {name: self._writer_codec.unpack(data) for name, data in rows}
 
     def index(self, after_id: int, limit: int) -> list[IndexRow]:
         """Returns a page of subjects, in the order in which they were added."""
@@ -305,14 +305,14 @@ class StoreFile:
                 names[domain],
                 subject,
                 mark,
-                self._writing.unpack(aspects) if aspects is not None else None,
+                self._writer_codec.unpack(aspects) if aspects is not None else None,
             )
             for number, domain, subject, mark, aspects in rows
         ]
 
     def links(self, after_id: int, limit: int) -> list[tuple[int, str, str, bytes | None]]:
         """Returns a page of (row ID, domain, subject, link event) for evictable subjects."""
-        return self._page(
+        return self._read_page(
             "SELECT id, domain, subject, link FROM subjects WHERE id > ? AND NOT pinned"
             " ORDER BY id LIMIT ?",
             after_id,
@@ -321,21 +321,21 @@ class StoreFile:
 
     def summaries(self, after_id: int, limit: int) -> list[tuple[int, str, str, bytes | None]]:
         """Returns a page of (row ID, domain, subject, summary) for all subjects. A missing summary is None."""
-        return self._page(
+        return self._read_page(
             "SELECT id, domain, subjects.subject, data FROM subjects"
             " LEFT JOIN summaries ON summaries.subject = id WHERE id > ? ORDER BY id LIMIT ?",
             after_id,
             limit,
         )
 
-    def _page(
+    def _read_page(
         self, query: str, after_id: int, limit: int
     ) -> list[tuple[int, str, str, bytes | None]]:
         names = {number: name for name, number in self._domains.items()}
         rows = self._connections.writer.execute(query, (after_id, limit))
         return [(number, names[domain], subject, data) for number, domain, subject, data in rows]
 
-    def expect_summaries(self, form: str) -> None:
+    def set_summary_format(self, form: str) -> None:
         """Deletes all summaries that were stored in another format."""
         connection = self._connections.writer
         stored = connection.execute("SELECT value FROM meta WHERE name = 'summaries'").fetchone()
@@ -354,22 +354,25 @@ class StoreFile:
         packed = [pack_aspects(aspects) for _, _, aspects in batch.rows]
         connection.execute("BEGIN IMMEDIATE")
         try:
-            if not self._writing.dictionary and len(packed) >= MIN_SAMPLES:
+            if not self._writer_codec.dictionary and len(packed) >= MIN_SAMPLES:
                 self._train_dictionary(packed[:MAX_SAMPLES])
-            rows = [self._row(*pair) for pair in zip(batch.rows, packed, strict=True)]
+            rows = [self._encode_row(*pair) for pair in zip(batch.rows, packed, strict=True)]
             self._write_rows(_PUT_SUBJECTS, rows)
             self._write_rows(_DROP_SUMMARIES, (row[:2] for row in rows))
-            summaries = ((self._domain(domain), *rest) for domain, *rest in batch.summaries())
+            summaries = (
+                (self._get_or_add_domain(domain), *rest) for domain, *rest in batch.summaries()
+            )
             self._write_rows(_PUT_SUMMARIES, summaries)
             histories = (
-                self._history(*history_key, new_writes)
+                self._merge_history(*history_key, new_writes)
                 for history_key, new_writes in batch.histories.items()
             )
             self._write_rows(_PUT_HISTORIES, histories)
             encoded = ((name, encode()) for name, encode in batch.parts.encode.items())
             for name, data in chain(batch.parts.put.items(), encoded):
                 connection.execute(
-                    "INSERT OR REPLACE INTO parts VALUES (?, ?)", (name, self._writing.pack(data))
+                    "INSERT OR REPLACE INTO parts VALUES (?, ?)",
+                    (name, self._writer_codec.pack(data)),
                 )
             for name in batch.parts.dropped:
                 connection.execute("DELETE FROM parts WHERE name = ?", (name,))
@@ -398,27 +401,29 @@ class StoreFile:
                 list(chain.from_iterable(chunk)),
             )
 
-    def _row(self, subject_row: SubjectRow, data: bytes) -> tuple[Any, ...]:
+    def _encode_row(self, subject_row: SubjectRow, data: bytes) -> tuple[Any, ...]:
         domain, subject, aspects = subject_row
         has_conflict = any(len(siblings) > 1 for siblings in aspects.values())
         pinned = has_conflict or subject.partition("/")[0] not in EVICTABLE_KINDS
         flags = 0 if pinned else compute_flags(domain, aspects)
         link = None if pinned else aspects.get(LINK_STATE)
         raw_link = link[0].raw if link else None
-        packed = self._writing.pack(data)
-        return (self._domain(domain), subject, pinned, flags, raw_link, packed)
+        packed = self._writer_codec.pack(data)
+        return (self._get_or_add_domain(domain), subject, pinned, flags, raw_link, packed)
 
-    def _history(self, domain: str, subject: str, new_writes: Sequence[Write]) -> tuple[Any, ...]:
-        history_key = (self._domain(domain), subject)
+    def _merge_history(
+        self, domain: str, subject: str, new_writes: Sequence[Write]
+    ) -> tuple[Any, ...]:
+        history_key = (self._get_or_add_domain(domain), subject)
         row = self._connections.writer.execute(
             "SELECT history FROM subjects WHERE domain = ? AND subject = ?", history_key
         ).fetchone()
         writes: list[Write] = []
         if row is not None and row[0] is not None:
-            writes = unpack_history(self._writing.unpack(row[0]), self._decoder)
+            writes = unpack_history(self._writer_codec.unpack(row[0]), self._decoder)
         return (
             *history_key,
-            self._writing.pack(pack_history(trim_transitions([*writes, *new_writes]))),
+            self._writer_codec.pack(pack_history(trim_transitions([*writes, *new_writes]))),
         )
 
     def _train_dictionary(self, samples: Sequence[bytes]) -> None:
@@ -426,10 +431,10 @@ class StoreFile:
         dictionary = train_dictionary(samples)
         if dictionary:
             self._put_meta(dictionary=dictionary)
-            self._writing = Compression(dictionary)
-            self._reading = Compression(dictionary)
+            self._writer_codec = Compression(dictionary)
+            self._reader_codec = Compression(dictionary)
 
-    def _domain(self, name: str) -> int:
+    def _get_or_add_domain(self, name: str) -> int:
         domain_id = self._domains.get(name)
         if domain_id is None:
             cursor = self._connections.writer.execute(
@@ -447,7 +452,7 @@ class StoreFile:
     # Opening and creating the file.
 
     def _connect(self, provenance: Provenance) -> LogPosition | None:
-        if not self.path.exists() or self._damage_marker.exists():
+        if not self.path.exists() or self._corruption_marker.exists():
             return None
         self._connections.open()
         if self._connections.writer.execute("PRAGMA user_version").fetchone() != (SCHEMA_VERSION,):
@@ -476,7 +481,7 @@ class StoreFile:
         meta = dict(connection.execute("SELECT name, value FROM meta"))
         self._domains = dict(connection.execute("SELECT name, id FROM domains"))
         dictionary = meta.get("dictionary", b"")
-        if dictionary != self._writing.dictionary:
-            self._writing = Compression(dictionary)
-            self._reading = Compression(dictionary)
+        if dictionary != self._writer_codec.dictionary:
+            self._writer_codec = Compression(dictionary)
+            self._reader_codec = Compression(dictionary)
         return meta

@@ -33,7 +33,7 @@ def read_stored_state(path: Path, state: FederationState) -> None:
     try:
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?{mode}", uri=True)) as connection:
             connection.execute("BEGIN")
-            state.take_over(_load_state(connection, state))
+            state.replace_with(_load_state(connection, state))
     except (sqlite3.Error, CorruptStore, DecodeError, ValueError, KeyError) as error:
         raise StoreError(f"failed to read state store {path}: {error}") from error
 
@@ -42,7 +42,7 @@ def _load_state(connection: sqlite3.Connection, empty_state: FederationState) ->
     meta, roots = dict(connection.execute("SELECT name, value FROM meta")), empty_state.keys.roots
     provenance = Provenance(*ast.literal_eval(meta["grounds"].decode()))
     version = connection.execute("PRAGMA user_version").fetchone()[0]
-    if (version, provenance.meaning) != (SCHEMA_VERSION, MERGE_RULES_DIGEST):
+    if (version, provenance.merge_rules) != (SCHEMA_VERSION, MERGE_RULES_DIGEST):
         raise StoreError("the state store was written by a different Souverix version")
     if (provenance.controller, provenance.root_key) != (empty_state.controller, roots.fingerprint):
         raise StoreError(
@@ -64,5 +64,5 @@ def _load_state(connection: sqlite3.Connection, empty_state: FederationState) ->
     )
     for domain, subject, packed in connection.execute(_PINNED_SUBJECTS):
         aspects = unpack_aspects(unpack(packed), state.decoder)
-        state.table.aspects_to_change(domain, subject).update(aspects)
+        state.table.mutable_aspects(domain, subject).update(aspects)
     return state

@@ -82,7 +82,7 @@ SubjectKey = tuple[str, str]
 class Fold(Protocol):
     """State that is derived from the event log commit by commit, and persisted with the checkpoint."""
 
-    def stored(self) -> bytes:
+    def serialize(self) -> bytes:
         """Serializes the fold. The result must be small."""
 
     def restore(self, data: bytes) -> None:
@@ -93,9 +93,9 @@ class Summaries(Protocol):
     """A read model whose per-subject summaries are persisted, so that they need not be recomputed at startup."""
 
     #: Name of the format. Stored summaries in another format are deleted.
-    form: str
+    format_id: str
 
-    def unsaved(self) -> int:
+    def count_unsaved(self) -> int:
         """Returns the number of summaries that have not been persisted."""
 
     def take_unsaved(self, limit: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
@@ -125,7 +125,7 @@ class Store:
         self._position = LogPosition(0, b"")
         self._written_offset = 0
         #: True if the last write failed, for example because the disk is full.
-        self._disk_refuses_writes = False
+        self._is_disk_failing = False
         self._changed: dict[SubjectKey, None] = {}
         self._writing: frozenset[SubjectKey] = frozenset()
         #: Cached subjects that match the file, with their flags, least recently used first.
@@ -141,11 +141,11 @@ class Store:
         self._task: asyncio.Task[None] | None = None
         self._summaries: Summaries | None = None
 
-    def keep(self, name: str, fold: Fold) -> None:
+    def register_fold(self, name: str, fold: Fold) -> None:
         """Registers a fold to persist at the same log position as the state. Call this before `open`."""
         self._folds[name] = fold
 
-    def summarise(self, summaries: Summaries) -> None:
+    def register_summaries(self, summaries: Summaries) -> None:
         """Registers the read model whose summaries are persisted. Call this before `open`."""
         self._summaries = summaries
 
@@ -177,7 +177,7 @@ class Store:
         provenance = Provenance(
             nonce, self._state.controller, roots.fingerprint, MERGE_RULES_DIGEST
         )
-        position = await self._blocking(lambda: self._file.open(provenance))
+        position = await self._run_in_thread(lambda: self._file.open(provenance))
         rebuild_reason = "" if position is not None else "no compatible store found"
         if position is not None and not await _is_in_log(position, hash_before):
             rebuild_reason = "store does not match the log"
@@ -189,11 +189,11 @@ class Store:
             except (CorruptStore, DecodeError, sqlite3.Error, ValueError) as error:
                 rebuild_reason = f"failed to read the store: {error}"
         if rebuild_reason:
-            await self._blocking(lambda: self._file.recreate(provenance))
+            await self._run_in_thread(lambda: self._file.recreate(provenance))
             position = None
         if self._summaries is not None:
-            form = self._summaries.form
-            await self._blocking(lambda: self._file.expect_summaries(form))
+            form = self._summaries.format_id
+            await self._run_in_thread(lambda: self._file.set_summary_format(form))
         self._state.table.attach(self)
         self._histories.attach(self.transitions)
         if position is not None:
@@ -218,7 +218,7 @@ class Store:
             if self._task is not None:
                 await self._task
         finally:
-            await self._blocking(self._file.close)
+            await self._run_in_thread(self._file.close)
             self._thread.shutdown(wait=False)
 
     async def wait_for_writer(self) -> None:
@@ -232,7 +232,7 @@ class Store:
         while (
             len(self._changed) > MAX_CHANGED_SUBJECTS
             and not self._closing
-            and not self._disk_refuses_writes
+            and not self._is_disk_failing
         ):
             self._write_finished.clear()
             self._wake.set()
@@ -273,7 +273,7 @@ class Store:
             packed = self._file.load_all(domain, subjects)
             return {name: unpack_aspects(packed[name], self._state.decoder) for name in subjects}
         except (sqlite3.Error, ValueError, KeyError, CorruptStore) as error:
-            raise self._damaged(error) from error
+            raise self._mark_corrupt(error) from error
 
     def transitions(self, domain: str, subject: str) -> list[Write]:
         """Returns a subject's stored transitions, in order. Raises `StoreFileCorrupt` if they cannot be read."""
@@ -281,14 +281,14 @@ class Store:
             packed = self._file.history(domain, subject)
             return unpack_history(packed, self._state.decoder) if packed is not None else []
         except (sqlite3.Error, ValueError, CorruptStore) as error:
-            raise self._damaged(error) from error
+            raise self._mark_corrupt(error) from error
 
     def _read(self, domain: str, subject: str) -> tuple[Aspects, int]:
         try:
             packed, mark = self._file.load(domain, subject)
             return unpack_aspects(packed, self._state.decoder), mark
         except (sqlite3.Error, ValueError, KeyError, CorruptStore) as error:
-            raise self._damaged(error) from error
+            raise self._mark_corrupt(error) from error
 
     # Full scans.
 
@@ -307,7 +307,7 @@ class Store:
     ) -> AsyncIterator[list[tuple[str, str, bytes | None]]]:
         after = 0
         while True:
-            rows = await self._blocking(
+            rows = await self._run_in_thread(
                 lambda after=after: read(after, PAGE_ROWS)  # type: ignore[misc]
             )
             if not rows:
@@ -328,35 +328,35 @@ class Store:
             if self._is_caught_up():
                 continue
             # Check before writing, so that summaries that change during the write wait for the next interval.
-            if self._unsaved() > BATCH_SUMMARIES:
+            if self._count_unsaved() > BATCH_SUMMARIES:
                 self._wake.set()
-            if not await self._write(self._take_batch()):
+            if not await self._write(self._collect_batch()):
                 return
             self._write_finished.set()
         deadline_s = time.monotonic() + MAX_CLOSE_S
-        while not self._is_caught_up() and await self._write(self._take_batch()):
+        while not self._is_caught_up() and await self._write(self._collect_batch()):
             if self._position.next_offset == self._written_offset and time.monotonic() > deadline_s:
                 return
 
     def _is_caught_up(self) -> bool:
         """Returns whether there is nothing to write."""
-        return self._position.next_offset == self._written_offset and not self._unsaved()
+        return self._position.next_offset == self._written_offset and not self._count_unsaved()
 
-    def _unsaved(self) -> int:
-        return self._summaries.unsaved() if self._summaries is not None else 0
+    def _count_unsaved(self) -> int:
+        return self._summaries.count_unsaved() if self._summaries is not None else 0
 
-    def _take_batch(self) -> StoreBatch:
+    def _collect_batch(self) -> StoreBatch:
         table = self._state.table
         rows = []
         for domain, subject in self._changed:
-            aspects = table.hot(domain, subject)
+            aspects = table.get_if_hot(domain, subject)
             if aspects is not None:
                 rows.append((domain, subject, dict(aspects)))
         self._writing = frozenset(self._changed)
         self._changed = {}
-        parts = self._recorder.changed()
+        parts = self._recorder.collect_changes()
         for name, fold in self._folds.items():
-            data = fold.stored()
+            data = fold.serialize()
             if data != self._fold_parts.get(name):
                 self._fold_parts[name] = parts.put[f"{FOLD}/{name}"] = data
         source = self._summaries
@@ -367,7 +367,7 @@ class Store:
         """Writes a batch, retrying after disk errors. Returns False on corruption, or on failure during shutdown."""
         while True:
             try:
-                marks = await self._blocking(lambda: self._file.write(batch))
+                marks = await self._run_in_thread(lambda: self._file.write(batch))
                 break
             except sqlite3.OperationalError as error:
                 _log.error(
@@ -376,13 +376,13 @@ class Store:
                 )
                 if self._closing:
                     return False
-                self._disk_refuses_writes = True
+                self._is_disk_failing = True
                 self._write_finished.set()
                 await asyncio.sleep(RETRY_S)
             except (sqlite3.Error, ValueError, CorruptStore) as error:
                 self._fail_writer(error)
                 return False
-        self._disk_refuses_writes = False
+        self._is_disk_failing = False
         self._written_offset = batch.position.next_offset
         self._writing = frozenset()
         self._histories.mark_saved()
@@ -400,7 +400,7 @@ class Store:
         while len(self._clean) > self._max_hot:
             subject_key, mark = self._clean.popitem(last=False)
             if subject_key not in self._changed and subject_key not in self._writing:
-                table.cool(*subject_key, mark)
+                table.evict(*subject_key, mark)
 
     # Startup.
 
@@ -410,10 +410,10 @@ class Store:
         restored = FederationState(
             state.controller, state.keys.verifier, roots.root_key, root_chain=roots.configured_chain
         )
-        parts = await self._blocking(self._file.parts)
+        parts = await self._run_in_thread(self._file.parts)
         numbers = restore(restored, parts)
         after = 0
-        while rows := await self._blocking(
+        while rows := await self._run_in_thread(
             lambda after=after: self._file.index(after, PAGE_ROWS)  # type: ignore[misc]
         ):
             for row in rows:
@@ -421,33 +421,33 @@ class Store:
                     restored.table.put_cold(row.domain, row.subject, row.mark)
                 else:
                     aspects = unpack_aspects(row.aspects, restored.decoder)
-                    restored.table.aspects_to_change(row.domain, row.subject).update(aspects)
+                    restored.table.mutable_aspects(row.domain, row.subject).update(aspects)
             after = rows[-1].id
         for name, fold in self._folds.items():
             if f"{FOLD}/{name}" in parts:
                 fold.restore(parts[f"{FOLD}/{name}"])
-        state.take_over(restored)
-        self._recorder.is_stored(numbers)
+        state.replace_with(restored)
+        self._recorder.mark_stored(numbers)
 
     # Failures.
 
-    def _damaged(self, error: Exception) -> StoreFileCorrupt:
+    def _mark_corrupt(self, error: Exception) -> StoreFileCorrupt:
         """Marks the file as corrupt, so that it is rebuilt at the next startup, and returns the error to raise."""
         if self._failure is None:
             self._failure = StoreFileCorrupt(self._file.path, error)
-            self._file.distrust()
+            self._file.mark_corrupt()
         return self._failure
 
     def _fail_writer(self, error: Exception) -> None:
         """Records a fatal writer error. The next commit or waiting replay raises it, which stops the replica."""
-        self._damaged(error)
+        self._mark_corrupt(error)
         self._write_finished.set()
 
     def _raise_failure(self) -> None:
         if self._failure is not None:
             raise self._failure
 
-    async def _blocking(self, work: Callable[[], T]) -> T:
+    async def _run_in_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
 

@@ -53,7 +53,7 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
 
     Raises `AccessDenied` if the node leaves a domain that requires approval and the caller is not its domain-admin.
     """
-    source, target = change.key.domain, change.written.domain
+    source, target = change.key.domain, change.new_value.domain
     if source == target:
         return
     target_path = path_to(change.after, target)
@@ -61,7 +61,7 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
         domain for domain in path_to(change.after, source) if domain not in target_path
     ]
     for ancestor in domains_requiring_approval(change.after, departed_domains):
-        change.require(
+        change.require_role(
             Role.DOMAIN_ADMIN, ancestor, "moving a node out of a domain that requires approval"
         )
     if approval_domain := _approval_domain(change, target):
@@ -70,7 +70,7 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
 
 def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
     """Rejects a command that specifies a version, payload or updater. Raises `WrongState`."""
-    if specifies_software(change.written.action) and (
+    if specifies_software(change.new_value.action) and (
         approval_domain := _approval_domain(change, change.key.domain)
     ):
         raise _approval_required_error(
@@ -102,7 +102,7 @@ def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
 
 
 def _approval_domain(change: RecordChange, domain: str) -> str:
-    return change.once(("approval", domain), lambda: find_approval_domain(change.after, domain))
+    return change.memoize(("approval", domain), lambda: find_approval_domain(change.after, domain))
 
 
 def _approval_required_error(approval_domain: str, problem: str) -> WrongState:
@@ -122,7 +122,7 @@ def _check_same_software(change: RecordChange, target: str, approval_domain: str
     if added := added_releases(change.before, change.after, subject, source, target):
         raise _approval_required_error(approval_domain, f"{subject} would receive {min(added)}")
     now_ms = change.after.wall_ms
-    for job in change.once(
+    for job in change.memoize(
         (_approved_jobs, target), lambda: list(_approved_jobs(change.after, target, now_ms))
     ):
         was_selected, was_eligible = _evaluate_job_filters(

@@ -53,7 +53,7 @@ def check_change(change: RecordChange, declared: Permissions) -> None:
     Raises `AuthorityError` or `InsufficientAutonomy`.
     """
     context, aspect = change.context, change.key.aspect
-    if not (context.unconfirmed or context.is_bound):
+    if not (context.unconfirmed or context.is_autonomy_restricted):
         return
     resolve_flags = _FLAG_RESOLVERS.get(aspect)
     check_autonomy(context, resolve_flags(change) if resolve_flags else declared, change.key.domain)
@@ -123,7 +123,7 @@ def _flags_for_baseline(change: RecordChange[attestation_pb2.AttestationBaseline
     """Returns the flags for a baseline change. Accepting measurements needs the policy flag; removing a key
     does not.
     """
-    return POLICIES if change.written.public_key or differs_except("public_key", change) else ()
+    return POLICIES if change.new_value.public_key or differs_except("public_key", change) else ()
 
 
 def _flags_for_software(change: RecordChange, target: str = "") -> Permissions:
@@ -150,7 +150,7 @@ def _flags_for_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> Perm
 
 def _flags_for_join_token(change: RecordChange[facts_pb2.JoinTokenRecord]) -> Permissions:
     """Returns the flags for a join token. Only creating a token that presets node attributes requires autonomy."""
-    return OPERATE if change.old is None and change.written.spec.HasField("node_spec") else ()
+    return OPERATE if change.old is None and change.new_value.spec.HasField("node_spec") else ()
 
 
 #: The aspects whose required flags are computed from the change instead of being declared.
@@ -161,12 +161,14 @@ _FLAG_RESOLVERS: Final[dict[Aspect, FlagResolver]] = {
         _flags_for_desired_state(change) + _flags_for_software(change)
     ),
     aspects.NODE_SPEC: lambda change: OPERATE + _flags_for_software(change),
-    aspects.PLACEMENT: lambda change: OPERATE + _flags_for_software(change, change.written.domain),
+    aspects.PLACEMENT: lambda change: (
+        OPERATE + _flags_for_software(change, change.new_value.domain)
+    ),
     aspects.LIFECYCLE: _flags_for_lifecycle,
     aspects.ROLE_BINDING: _flags_for_binding,
     aspects.ENDORSEMENT_KEY: lambda change: () if change.new is None else POLICIES,
     aspects.TPM_MANUFACTURER: lambda change: () if change.new is None else POLICIES,
     aspects.JOIN_TOKEN: _flags_for_join_token,
-    aspects.COMMAND: lambda change: permissions_to_run(change.written.action),
+    aspects.COMMAND: lambda change: permissions_to_run(change.new_value.action),
     aspects.JOB: lambda change: permissions_to_run(change.new.action) if change.new else (),
 }

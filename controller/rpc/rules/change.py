@@ -67,7 +67,7 @@ class RecordChange(NamedTuple, Generic[B]):
     reviews: Mapping[ReviewedRelease, str]
 
     @property
-    def written(self) -> B:
+    def new_value(self) -> B:
         """The new value. Raises `ValueError` if the change is a deletion."""
         if self.new is None:
             raise ValueError(
@@ -92,7 +92,7 @@ class RecordChange(NamedTuple, Generic[B]):
         """Returns whether the caller has `role` in `domain`. Always True if RBAC is disabled."""
         return self.authorizer.allows(role, self.caller, domain)
 
-    def require(self, role: Role, domain: str, action: str) -> None:
+    def require_role(self, role: Role, domain: str, action: str) -> None:
         """Raises `AccessDenied` unless the caller has `role` in `domain`.
 
         `action` describes the operation for the error message, for example "writing a policy".
@@ -102,7 +102,7 @@ class RecordChange(NamedTuple, Generic[B]):
                 role, f"{method_for_request(self.request)} ({action})", self.caller, domain
             )
 
-    def once(self, key: Hashable, compute: Callable[[], T]) -> T:
+    def memoize(self, key: Hashable, compute: Callable[[], T]) -> T:
         """Returns the result of `compute`, cached under `key` for this request and all of its batch items."""
         if key not in self.computed:
             self.computed[key] = compute()

@@ -69,7 +69,7 @@ def check_measurements(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
     """
     new = change.new
     if new is not None and new.HasField("measurements") and differs_except("envelopes", change):
-        change.require(
+        change.require_role(
             Role.DOMAIN_ADMIN, change.key.domain, "writing an artifact with measurements"
         )
 
@@ -95,7 +95,7 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
     Raises `AccessDenied`, `NotFound`.
     """
     home = change.former_home
-    for domain in (home.domain, change.written.domain) if home is not None else ():
+    for domain in (home.domain, change.new_value.domain) if home is not None else ():
         if domain != change.key.domain:
             change.authorizer.check_domain(
                 method_for_request(change.request), change.caller, domain
@@ -121,14 +121,16 @@ def check_lifecycle(change: RecordChange[lifecycle_pb2.LifecycleState]) -> None:
         *(TRANSITIONS[old_stage, transition].to for transition in allowed_transitions(old_stage)),
     }
     if old_stage in _OUT_OF_SERVICE and new_stage not in reachable:
-        change.require(Role.DOMAIN_ADMIN, domain, "reverting a decommissioning")
+        change.require_role(Role.DOMAIN_ADMIN, domain, "reverting a decommissioning")
     if old.requires_attestation and not (
-        change.written.requires_attestation or new_stage in _OUT_OF_SERVICE
+        change.new_value.requires_attestation or new_stage in _OUT_OF_SERVICE
     ):
         attestation = ATTESTATION.read(change.after, domain, subject)
         attested_ms = verified_ms(attestation, change.after.wall_ms)
         if attested_ms is None or attested_ms <= old.last_transition_time.ToMilliseconds():
-            change.require(Role.DOMAIN_ADMIN, domain, "lifting a quarantine without an attestation")
+            change.require_role(
+                Role.DOMAIN_ADMIN, domain, "lifting a quarantine without an attestation"
+            )
 
 
 def check_domain_existence(change: RecordChange[domain_pb2.DomainSpec]) -> None:
@@ -139,12 +141,12 @@ def check_domain_existence(change: RecordChange[domain_pb2.DomainSpec]) -> None:
     """
     domain, parent = (
         change.key.domain,
-        (change.old if change.old and not change.new else change.written).parent,
+        (change.old if change.old and not change.new else change.new_value).parent,
     )
     if is_known_domain(change.before, domain) == is_known_domain(change.after, domain):
         return
     check_domain(change.after, parent)
-    change.require(Role.DOMAIN_ADMIN, parent, "creating or deleting a domain")
+    change.require_role(Role.DOMAIN_ADMIN, parent, "creating or deleting a domain")
     if change.context.unconfirmed:
         raise AuthorityError(
             f"cannot create or delete domain {domain} while the master-of-record is unreachable; "
@@ -177,7 +179,7 @@ def check_edge(change: RecordChange[graph_pb2.RelationshipSpec]) -> None:
         return
     if old is not None and edge_endpoints(new) != edge_endpoints(old):
         if all(
-            edge_endpoints(sibling.body()) != edge_endpoints(new)
+            edge_endpoints(sibling.iter_body()) != edge_endpoints(new)
             for sibling in change.before.siblings(change.key)
         ):
             raise InvalidWrite(
@@ -187,7 +189,9 @@ def check_edge(change: RecordChange[graph_pb2.RelationshipSpec]) -> None:
         # The endpoints come from a concurrently created relationship with the same name.
         old = None
     if old is None:
-        _check_endpoints(facts, change.key.domain, new, change.authorizer.sees(change.caller))
+        _check_endpoints(
+            facts, change.key.domain, new, change.authorizer.visibility_for(change.caller)
+        )
     _check_membership(facts, new)
 
 

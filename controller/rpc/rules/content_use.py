@@ -50,7 +50,7 @@ def find_payload_use(state: FederationState, own_domain: str, digest: str) -> st
         if needle in artifact.write.raw
         and any(
             digest in required_payloads(content)
-            for content in release_contents(artifact.write.body())
+            for content in release_contents(artifact.write.iter_body())
         )
     ]
     for artifact in artifacts:
@@ -67,7 +67,7 @@ def _uses_in_policies(
     state: FederationState, domains: list[str], release: VersionClaim
 ) -> Iterator[str]:
     for history in chain.from_iterable(histories_in(state, domain) for domain in domains):
-        for revision in history.with_releases:
+        for revision in history.revisions_with_releases:
             if _references_release(revision.spec, release):
                 revision_prefix = (
                     "" if revision is history.latest else f"revision {revision.id} of "
@@ -101,10 +101,10 @@ def _uses_in_nodes(
             if not any(write is not None and needle in write.raw for write in (desired, actual)):
                 continue
             if actual and any(
-                matches_version(release, c.version, c.name) for c in actual.body().components
+                matches_version(release, c.version, c.name) for c in actual.iter_body().components
             ):
                 yield f"{node.subject} runs version {release.version}"
-            if desired and _references_release(desired.body(), release):
+            if desired and _references_release(desired.iter_body(), release):
                 yield f"{node.subject} has desired version {release.version}"
 
 
@@ -121,7 +121,7 @@ def _uses_in_assignments(
             writes = facts.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
             if any(needle in write.raw for write in writes for needle in needles) and any(
                 matches_version(release, version, name)
-                for name, version in assignments.of(node.subject).releases()
+                for name, version in assignments.read_node(node.subject).releases()
             ):
                 yield f"{node.subject} has version {release.version} in its current or previous assignment"
 

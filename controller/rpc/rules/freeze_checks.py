@@ -33,11 +33,11 @@ _OVERRIDE_ACTION = "overriding a freeze that does not allow local emergencies"
 
 def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
     """Rejects an emergency command if the caller may not override an active freeze. Raises `AccessDenied`."""
-    command = change.written
+    command = change.new_value
     if command.override_constraints and changes_node(command.action):
         freezes = inherited_freezes(change.after, change.key.domain, command.override_domain)
         for domain, reason in _active_freezes(freezes, change.after.wall_ms):
-            change.require(OVERRIDING_ROLE, domain, f"{_OVERRIDE_ACTION}; {reason}")
+            change.require_role(OVERRIDING_ROLE, domain, f"{_OVERRIDE_ACTION}; {reason}")
 
 
 def authorize_emergency(
@@ -53,7 +53,10 @@ def authorize_emergency(
     Raises `AccessDenied` if the caller may not override an active freeze. The freeze would block the change anyway, but
     in an emergency the caller needs to know that immediately.
     """
-    facts, override_domain = context.proposal, authorizer.topmost(OVERRIDING_ROLE, caller, domain)
+    facts, override_domain = (
+        context.proposal,
+        authorizer.highest_domain_with_role(OVERRIDING_ROLE, caller, domain),
+    )
     for frozen_domain, description in _active_freezes(
         inherited_freezes(facts, domain, override_domain), facts.wall_ms
     ):
@@ -81,24 +84,26 @@ def check_strategy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
         and latest.marks.emergency
         and is_same_revision(latest.spec, spec)
     ):
-        change.require(OVERRIDING_ROLE, latest.marks.emergency.domain, action)
+        change.require_role(OVERRIDING_ROLE, latest.marks.emergency.domain, action)
     # Even after a new revision, an abort would make the stable revision the target again.
     if stable and stable.marks.emergency:
         freezes = inherited_freezes(change.after, domain, domain)
         for _, reason in _active_freezes(freezes, change.after.wall_ms):
-            change.require(OVERRIDING_ROLE, stable.marks.emergency.domain, f"{action}; {reason}")
+            change.require_role(
+                OVERRIDING_ROLE, stable.marks.emergency.domain, f"{action}; {reason}"
+            )
 
 
 def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
     """Requires the operator role in a frozen domain to move a node out of it. Raises `AccessDenied`."""
-    if change.written.domain == change.key.domain:
+    if change.new_value.domain == change.key.domain:
         return
-    target_path = path_to(change.after, change.written.domain)
+    target_path = path_to(change.after, change.new_value.domain)
     for domain, reason in _active_freezes(
         inherited_freezes(change.after, change.key.domain), change.after.wall_ms
     ):
         if domain not in target_path:
-            change.require(
+            change.require_role(
                 OVERRIDING_ROLE, domain, f"moving a node out of a frozen domain; {reason}"
             )
 

@@ -91,8 +91,8 @@ def check_node_spec(change: RecordChange[node_pb2.NodeSpec]) -> None:
 
 def check_join_token(change: RecordChange[facts_pb2.JoinTokenRecord]) -> None:
     """Creating a token requires the same permissions as creating its nodes. Revoking a token does not."""
-    if change.old is None and change.written.spec.HasField("node_spec"):
-        _check_future_node(change, change.written.spec.node_spec)
+    if change.old is None and change.new_value.spec.HasField("node_spec"):
+        _check_future_node(change, change.new_value.spec.node_spec)
 
 
 def check_endorsement_key(change: RecordChange[endorsement_pb2.EndorsementKeySpec]) -> None:
@@ -126,15 +126,15 @@ def check_desired_state(change: RecordChange[node_pb2.DesiredState]) -> None:
 def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
     """Checks a node move, because different policies apply in the target domain."""
     home = change.former_home
-    if home is not None and home.domain != change.written.domain:
-        _check_node(change, home.domain, change.written.domain)
+    if home is not None and home.domain != change.new_value.domain:
+        _check_node(change, home.domain, change.new_value.domain)
 
 
 def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
     """Rejects a command whose version or configuration contradicts an enforced policy."""
-    if change.written.action.HasField("apply_config"):
-        nodes = [(change.key.domain, f"nodes/{node}") for node in change.written.nodes]
-        _check_apply(change, change.written.action.apply_config, nodes)
+    if change.new_value.action.HasField("apply_config"):
+        nodes = [(change.key.domain, f"nodes/{node}") for node in change.new_value.nodes]
+        _check_apply(change, change.new_value.action.apply_config, nodes)
 
 
 def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
@@ -240,7 +240,7 @@ def _policy_effects(
     for field, values in effective.contributions.items():
         winning_values = [
             *winning_contributions(values).items(),
-            *(((), e) for e in values[-1:] if not e.merges),
+            *(((), e) for e in values[-1:] if not e.is_patch),
         ]
         effects |= {(value.source, f"{field} {keys}") for keys, value in winning_values}
     return effects
@@ -274,7 +274,7 @@ def _check_policy_visible(
             for node in sample_policy_nodes(policy, {domain}, change.after.state, change.nodes)
         )
 
-    if not change.has_role(Role.VIEWER, policy.domain) and not change.once(
+    if not change.has_role(Role.VIEWER, policy.domain) and not change.memoize(
         (applies_already.__name__, policy.name, policy.revision, domain), applies_already
     ):
         _require_viewer(change, policy)
@@ -369,7 +369,7 @@ def _sample_subtree_nodes(change: RecordChange, policy: PolicyAtRevision) -> Ite
 
 def _has_foreign_policy(change: RecordChange, domain: str) -> bool:
     """Returns whether `domain` is subject to a policy from a domain in which the caller is not an operator."""
-    return change.authorizer.enforced and change.once(
+    return change.authorizer.enforced and change.memoize(
         (_has_foreign_policy, domain),
         lambda: (
             not all(
@@ -402,7 +402,7 @@ def _policies_on_path(
     domain: str,
     read: _RevisionSelector = _current_at_owners,
 ) -> list[PolicyAtRevision]:
-    return change.once((read, domain), lambda: read(change.before, domain))
+    return change.memoize((read, domain), lambda: read(change.before, domain))
 
 
 def _guarded_policies(change: RecordChange) -> list[PolicyAtRevision]:
@@ -418,7 +418,7 @@ def _is_guarded(change: RecordChange, policy: PolicyAtRevision) -> bool:
 
 
 def _require_operator(change: RecordChange, policy: PolicyAtRevision) -> None:
-    change.require(
+    change.require_role(
         Role.OPERATOR, policy.domain, f"exempting a node from the enforced policy {policy.name}"
     )
 
@@ -427,4 +427,4 @@ def _require_viewer(change: RecordChange, policy: PolicyAtRevision) -> None:
     action = (
         f"applying a policy from {policy.domain} that does not yet apply to any node in this domain"
     )
-    change.require(Role.VIEWER, policy.domain, action)
+    change.require_role(Role.VIEWER, policy.domain, action)

@@ -33,7 +33,7 @@ def check_node(change: RecordChange) -> None:
     override = DESIRED_STATE.read(change.before, domain, subject)
     target = change.new.domain if aspect == PLACEMENT else domain
     for read in (policies_on_path, stable_policies_on_path):
-        path_policies = change.once((read, domain), partial(read, change.before, domain))
+        path_policies = change.memoize((read, domain), partial(read, change.before, domain))
         if any(_has_purge(policy.spec) for policy in path_policies) or (
             override is not None and _has_purge(override)
         ):

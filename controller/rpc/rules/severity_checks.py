@@ -44,10 +44,10 @@ def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
     domain, subject, _ = change.key
     name = resource_name(domain, subject)
     if change.old is None:
-        _check_releases(change, [ReviewedRelease.of(domain, name, change.new)])
+        _check_releases(change, [ReviewedRelease.from_spec(domain, name, change.new)])
     elif _sbom_references(change.old) - _sbom_references(change.new):
         suffix = "; the artifact's SBOM therefore cannot be removed or replaced"
-        _check_releases(change, [ReviewedRelease.of(domain, name, change.old)], suffix)
+        _check_releases(change, [ReviewedRelease.from_spec(domain, name, change.old)], suffix)
 
 
 def check_versions(change: RecordChange[Any]) -> None:
@@ -60,7 +60,9 @@ def check_versions(change: RecordChange[Any]) -> None:
     supply_policy, domain = _supply_policy(change), change.key.domain
     # Any of the conflicting values may be in effect somewhere.
     existing_specs = [
-        sibling.body() for sibling in change.before.siblings(change.key) if change.old is not None
+        sibling.iter_body()
+        for sibling in change.before.siblings(change.key)
+        if change.old is not None
     ]
     if change.key.aspect == POLICY:
         history = history_before(change)
@@ -78,9 +80,9 @@ def check_versions(change: RecordChange[Any]) -> None:
 
 def check_command(change: RecordChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
     """Rejects a new command or job that specifies a version exceeding the severity limit."""
-    if change.old is None and specifies_software(change.written.action) and _has_limit(change):
+    if change.old is None and specifies_software(change.new_value.action) and _has_limit(change):
         supply_policy, domain = _supply_policy(change), change.key.domain
-        versions = requested_versions(supply_policy, domain, change.written.action)
+        versions = requested_versions(supply_policy, domain, change.new_value.action)
         _check_releases(change, resolve_releases(supply_policy, domain, versions))
 
 
@@ -111,10 +113,12 @@ def _sbom_references(spec: artifact_pb2.ArtifactSpec) -> set[bytes]:
 
 def _has_limit(change: RecordChange) -> bool:
     domain = change.key.domain
-    return change.once(
+    return change.memoize(
         (_has_limit, domain), lambda: bool(effective_policy(change.after, domain).severity_limit)
     )
 
 
 def _supply_policy(change: RecordChange) -> AdmissionPolicy:
-    return change.once(_supply_policy, lambda: AdmissionPolicy(change.after, change.after.wall_ms))
+    return change.memoize(
+        _supply_policy, lambda: AdmissionPolicy(change.after, change.after.wall_ms)
+    )

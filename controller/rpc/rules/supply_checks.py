@@ -45,4 +45,6 @@ def check_versions(change: RecordChange[StateDeclaration]) -> None:
 
 
 def _supply_policy(change: RecordChange) -> AdmissionPolicy:
-    return change.once(AdmissionPolicy, lambda: AdmissionPolicy(change.after, change.after.wall_ms))
+    return change.memoize(
+        AdmissionPolicy, lambda: AdmissionPolicy(change.after, change.after.wall_ms)
+    )

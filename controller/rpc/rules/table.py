@@ -182,7 +182,7 @@ class AdmissionChecker:
         self._nodes = replica.nodes
         self._caller = caller
         self._request = request
-        self._checked = proposal.mark()
+        self._checked_mark = proposal.mark()
         self._granted: set[tuple[Role, str]] = set()
         self._computed: dict[Hashable, Any] = {}
 
@@ -192,10 +192,10 @@ class AdmissionChecker:
         Raises `FederationError` on rejection, in which case the caller must revert those writes.
         """
         proposal = context.proposal
-        before = ProposalSnapshot(proposal, self._checked)
+        before = ProposalSnapshot(proposal, self._checked_mark)
         for key in dict.fromkeys(_changed_keys(proposal, before)):
             rule = RULES[key.aspect]
-            self._require(rule.role, key, proposal)
+            self._require_role(rule.role, key, proposal)
             old, new = _read_live_value(before, key, rule), _read_live_value(proposal, key, rule)
             if old is None and new is None:
                 check_autonomy(context, rule.permissions, key.domain)
@@ -216,9 +216,9 @@ class AdmissionChecker:
             autonomy_checks.check_change(change, rule.permissions)
             for check in rule.checks:
                 check(change)
-        self._checked = proposal.mark()
+        self._checked_mark = proposal.mark()
 
-    def _require(self, role: Role, key: Key, proposal: Proposal) -> None:
+    def _require_role(self, role: Role, key: Key, proposal: Proposal) -> None:
         domain = key.domain
         if key.aspect == DOMAIN_SPEC and domain not in proposal.state.authority.records:
             # A new domain is not in the tree until it is committed, so authorize against its parent.
@@ -262,4 +262,4 @@ def _read_live_value(facts: Facts, key: Key, rule: AdmissionRule) -> Any:
         and facts.siblings(Key(domain, subject, EXISTENCE))
     ):
         return None
-    return winner.body()
+    return winner.iter_body()

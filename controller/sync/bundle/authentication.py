@@ -51,7 +51,7 @@ def _check_trusted(state: FederationState, proof: KeyProof) -> None:
             f"the bundle relies on key {key_id} of {controller}, which is revoked",
         )
     # A replaced key can still be the signer itself, because bundles may arrive out of order.
-    if proof.endorsements and state.keys.has_ended(controller, key_id):
+    if proof.endorsements and state.keys.is_retired(controller, key_id):
         raise InvalidBundle(
             BundleErrorReason.KEY_REVOKED,
             f"the bundle's key is endorsed by key {key_id} of {controller}, which was replaced by a different key",

@@ -50,7 +50,7 @@ class ExportOptions:
     volume_bytes: int | None
     recipient_public_key: bytes | None
     #: The last sequence number that the recipient is known to have in each stream.
-    held: Mapping[StreamId, int]
+    peer_positions: Mapping[StreamId, int]
     payloads: PayloadSelection = field(default_factory=PayloadSelection)
     sboms: SbomSelection = field(default_factory=SbomSelection)
     #: None if the recipient is not the parent, or if this controller does not subscribe to advisory feeds.
@@ -87,7 +87,7 @@ class BundleExporter:
         self._listed_blobs: set[ContentClaim] = set()
         scope = options.peer.scope
         self.events_total = sum(
-            max(0, stream_state.received - options.held.get(stream, 0))
+            max(0, stream_state.received - options.peer_positions.get(stream, 0))
             for stream, stream_state in replica.state.streams.items()
             if scope.is_sent(stream)
         )
@@ -106,22 +106,22 @@ class BundleExporter:
             domain, parent = self.manifest.exporter_domain, self.manifest.audience
             search = read_grant(self._replica.state, domain, parent)
             self._writer.put_grant(await search_log(self._replica, search))
-            digests = await self._payloads.complete()
+            digests = await self._payloads.list_complete()
             self.manifest.stored_payloads.extend(digests[:MAX_LISTED_PAYLOADS])
         for payload in self._options.payloads.included:
             await self._put_payload(payload.digest)
         await self._put_sboms()
         selection = BundleSelection(
-            self._replica.state, self._options.peer.scope.is_sent, self._options.held
+            self._replica.state, self._options.peer.scope.is_sent, self._options.peer_positions
         )
         # Selected runs are compressed and written while the next part of the log is read.
         write_task = asyncio.create_task(self._write([]))
         try:
-            while (reading := selection.next_reading()) is not None:
+            while (reading := selection.next_read()) is not None:
                 commits = await self._replica.read_commits(
                     reading.first_offset, READ_BYTES, control_only=reading.control_only
                 )
-                selection.take(reading, commits)
+                selection.add_commits(reading, commits)
                 runs = list(selection.runs())
                 await write_task
                 write_task = asyncio.create_task(self._write(runs))
@@ -149,13 +149,13 @@ class BundleExporter:
                     chunk = sync_pb2.Chunk(
                         digest=digest, data=data, domain=sbom.domain, sbom=sbom.digest
                     )
-                    await asyncio.to_thread(self._writer.put_value, chunk)
+                    await asyncio.to_thread(self._writer.put_blob, chunk)
 
     async def _write(self, runs: Sequence[event_pb2.Run]) -> None:
-        await asyncio.to_thread(self._put, runs)
+        await asyncio.to_thread(self._put_runs, runs)
         await self._put_blobs(runs)
 
-    def _put(self, runs: Iterable[event_pb2.Run]) -> None:
+    def _put_runs(self, runs: Iterable[event_pb2.Run]) -> None:
         for run in runs:
             self._writer.put_run(run)
 
@@ -182,7 +182,7 @@ class BundleExporter:
                 except (BlobStoreError, OSError):
                     continue
                 chunk = sync_pb2.Chunk(**chunk_claim._asdict(), data=data)
-                await asyncio.to_thread(self._writer.put_value, chunk)
+                await asyncio.to_thread(self._writer.put_blob, chunk)
 
 
 @asynccontextmanager
@@ -216,7 +216,7 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
         audience_domain=options.peer.domain,
         counter=state.next_offset,
         incarnation=replica.incarnation,
-        held=stream_positions(state, scope.may_bring),
+        held=stream_positions(state, scope.is_accepted),
         key_endorsements=collect_endorsements(
             state.keys, KeyName(controller.id, controller.domain, key_id)
         ),

@@ -155,7 +155,7 @@ class BundleImporter:
         self.feed_packs: list[str] = []
         self._wanted_feeds: feeds_pb2.WantedFeeds | None = None
         #: The versions of forked streams that the exporter, a child, must discard.
-        self._rejected: dict[StreamId, bundle_pb2.RejectedVersion] = {}
+        self._rejected_versions: dict[StreamId, bundle_pb2.RejectedVersion] = {}
         self._replica = replica
         self._blobs = blobs
         self._payloads = payloads
@@ -180,12 +180,12 @@ class BundleImporter:
                 own_streams = OwnStreamChecker(self._replica, peer.controller)
                 await own_streams.check_positions(manifest.held)
                 # A replaced key may be stolen, and must not be able to remove its own succession.
-                if not self._replica.state.keys.has_ended(peer.controller, reader.key_id):
+                if not self._replica.state.keys.is_retired(peer.controller, reader.key_id):
                     await drop_rejected_versions(self._replica, manifest)
             elif not check_only:
                 versions = ChildVersions(scope, self._replica.incarnation)
                 previously_rejected = self._ledger.rejected_versions(peer.controller)
-                await search_log(self._replica, versions.begin(manifest.held, previously_rejected))
+                await search_log(self._replica, versions.start(manifest.held, previously_rejected))
             checker = BundleChecker(scope)
             result = self.imported = await self._verify(
                 reader, peer, checker, own_streams, versions
@@ -200,14 +200,14 @@ class BundleImporter:
             if result.outcome == controller_pb2.IMPORT_OUTCOME_VALID:
                 self.phase, self.done = controller_pb2.IMPORT_PHASE_APPLYING, 0
                 result.outcome = controller_pb2.IMPORT_OUTCOME_INTERRUPTED
-                await self._payloads.make_room(result.payloads)
+                await self._payloads.ensure_space(result.payloads)
                 contents = reader.contents(self._private_key)
                 for part in manifest.payloads:
                     await self._store_payload(reader, contents, part)
                 await self._apply(reader, contents, scope, checker.second_pass(), result)
                 result.outcome = controller_pb2.IMPORT_OUTCOME_APPLIED
                 del result.payloads[:]
-                result.payloads.extend(await self._payloads_of(manifest))
+                result.payloads.extend(await self._stat_payloads(manifest))
         if peer.is_parent:
             completed_digests = {
                 p.digest for p in manifest.payloads if p.offset + p.length == p.size_bytes
@@ -237,7 +237,7 @@ class BundleImporter:
                 f"exporter {peer.controller} serves {peer.domain!r}",
             )
         expire_ms = manifest.expire_time.ToMilliseconds()
-        now_ms = self._known_time_ms(manifest)
+        now_ms = self._time_lower_bound_ms(manifest)
         if expire_ms <= now_ms:
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
@@ -252,7 +252,7 @@ class BundleImporter:
 
         Missing key successions are not adopted from the manifest, because they arrive as regular events.
         """
-        difference = self._replica.state.keys.roots.difference(manifest.root_chain)
+        difference = self._replica.state.keys.roots.find_mismatch(manifest.root_chain)
         if difference is not None:
             reason, message = _ROOT_CHAIN_ERRORS[difference]
             raise ServiceError(
@@ -261,7 +261,7 @@ class BundleImporter:
                 f"the bundle from {manifest.exporter} {message}. Nothing was imported",
             )
 
-    def _known_time_ms(self, manifest: bundle_pb2.Manifest) -> int:
+    def _time_lower_bound_ms(self, manifest: bundle_pb2.Manifest) -> int:
         """Returns a lower bound of the current time, so that a clock reset to 1970 cannot revive an expired bundle."""
         own_domain = self._replica.config.controller.domain
         state = self._replica.state
@@ -270,7 +270,9 @@ class BundleImporter:
             for domain in state.authority.path_of(own_domain) or ()
         ]
         return max(
-            self._now_ms, self._ledger.known_ms(manifest), hlc_to_ms(max(timestamps, default=0))
+            self._now_ms,
+            self._ledger.latest_create_time_ms(manifest),
+            hlc_to_ms(max(timestamps, default=0)),
         )
 
     async def _verify(
@@ -304,13 +306,13 @@ class BundleImporter:
                 status = _classify(checker, run)
                 if (
                     own_streams is not None
-                    and own_streams.covers(run)
+                    and own_streams.is_own_run(run)
                     and status is not RunStatus.DECLINED
                 ):
-                    await own_streams.take(run)
+                    await own_streams.add_run(run)
                     status = RunStatus.APPLIED if status is RunStatus.ROLLBACK else status
                 if versions is not None:
-                    await search_log(self._replica, versions.take(run))
+                    await search_log(self._replica, versions.add_run(run))
                     if status is RunStatus.ROLLBACK and versions.covers(
                         stream_from_message(run.stream)
                     ):
@@ -331,22 +333,24 @@ class BundleImporter:
             await repair_from_child(self._replica, versions, peer.controller)
             if versions.needs_full_bundle and manifest.volume == manifest.volumes:
                 raise full_bundle_required_error(peer.controller)
-            self._rejected = versions.rejected
-        gaps = (gap for gap in checker.missing.values() if gap.stream not in self._rejected)
+            self._rejected_versions = versions.rejected
+        gaps = (
+            gap for gap in checker.missing.values() if gap.stream not in self._rejected_versions
+        )
         for gap in islice(gaps, MAX_REPORTED_GAPS):
             result.missing.add(
                 stream=stream_to_message(gap.stream),
                 first_sequence=gap.first_sequence,
                 last_sequence=gap.last_sequence,
             )
-        result.payloads.extend(await self._payloads_of(manifest))
+        result.payloads.extend(await self._stat_payloads(manifest))
         result.feed_packs.extend(manifest.feed_packs)
         parts = [*zip(manifest.payloads, result.payloads, strict=True)]
         if result.missing or any(payload.stored_bytes < part.offset for part, payload in parts):
             result.outcome = controller_pb2.IMPORT_OUTCOME_GAP
         elif (
             checker.new_events
-            or checker.shows_clash
+            or checker.has_new_collision
             or has_new_sbom
             or any(payload.stored_bytes < part.offset + part.length for part, payload in parts)
         ):
@@ -355,7 +359,7 @@ class BundleImporter:
         result.events_repeated = events - checker.new_events - checker.declined_events
         return result
 
-    async def _payloads_of(self, manifest: bundle_pb2.Manifest) -> list[payload_pb2.Payload]:
+    async def _stat_payloads(self, manifest: bundle_pb2.Manifest) -> list[payload_pb2.Payload]:
         """Returns the local state of each payload in a volume."""
         payloads = []
         for part in manifest.payloads:
@@ -372,8 +376,8 @@ class BundleImporter:
         Advisory packs are only cached. Other payloads are stored permanently.
         """
         is_pack = part.digest in reader.manifest.feed_packs
-        store = self._payloads.cache if is_pack else self._payloads.take
-        async with aclosing(self._pieces(reader, contents, part)) as chunks:
+        store = self._payloads.cache if is_pack else self._payloads.store_upload
+        async with aclosing(self._read_payload_chunks(reader, contents, part)) as chunks:
             try:
                 await store(part.digest, partial(_skip_bytes, chunks))
             except PayloadUnavailable:
@@ -384,7 +388,7 @@ class BundleImporter:
             async for _ in chunks:
                 pass  # Skip the data that was already stored.
 
-    async def _pieces(
+    async def _read_payload_chunks(
         self, reader: BundleReader, contents: _Contents, part: bundle_pb2.PayloadPart
     ) -> PayloadChunks:
         position = part.offset
@@ -410,30 +414,30 @@ class BundleImporter:
                 accepted_runs = (
                     run
                     for run in content.runs
-                    if stream_from_message(run.stream) not in self._rejected
+                    if stream_from_message(run.stream) not in self._rejected_versions
                 )
-                for runs in _batch_runs(accepted_runs, self._awaits_key):
-                    limit = 1 if self._awaits_key(runs[0]) else MAX_PROPOSALS_IN_FLIGHT
+                for runs in _batch_runs(accepted_runs, self._is_awaiting_key):
+                    limit = 1 if self._is_awaiting_key(runs[0]) else MAX_PROPOSALS_IN_FLIGHT
                     while len(in_flight) >= limit:
-                        await self._settle_first(in_flight, result)
+                        await self._wait_for_oldest(in_flight, result)
                     propose = self._propose(scope, second_pass, runs)
                     in_flight.append(asyncio.create_task(propose))
                     # Let the task start now, so that the proposals reach the journal in this order.
                     await asyncio.sleep(0)
                 self.done = reader.read_bytes
             while in_flight:
-                await self._settle_first(in_flight, result)
+                await self._wait_for_oldest(in_flight, result)
         finally:
             # The journal commits submitted proposals even after a cancellation, so count their results.
             await run_uninterrupted(_drain_proposals(in_flight, result))
 
-    def _awaits_key(self, run: event_pb2.Run) -> bool:
+    def _is_awaiting_key(self, run: event_pb2.Run) -> bool:
         """Returns whether this controller signed `run` with a key that is missing from its own log.
 
         Such a run is accepted only after the earlier runs that introduce the key have been committed.
         """
         state, writer = self._replica.state, run.stream.controller
-        return writer == state.controller and not state.keys.knows(writer, run.seal.key_id)
+        return writer == state.controller and not state.keys.has_key(writer, run.seal.key_id)
 
     async def _propose(
         self, scope: LinkScope, second_pass: SecondPassVerifier, runs: Sequence[event_pb2.Run]
@@ -445,7 +449,7 @@ class BundleImporter:
             last_received = max(
                 state.received(stream_from_message(run.stream)), run.first_sequence - 1
             )
-            if run.seal.sequence > last_received or not scope.may_hold(run.stream.domain):
+            if run.seal.sequence > last_received or not scope.is_unambiguous(run.stream.domain):
                 verified_runs.append(
                     (run, second_pass.verify_run(run), run.seal.sequence - last_received)
                 )
@@ -458,7 +462,7 @@ class BundleImporter:
 
         return await self._replica.journal().submit(receive)
 
-    async def _settle_first(
+    async def _wait_for_oldest(
         self, in_flight: deque[_ProposalTask], result: controller_pb2.ImportResult
     ) -> None:
         """Waits for the oldest in-flight proposal and adds its counts to `result`.
@@ -483,7 +487,7 @@ class BundleImporter:
         """Stores blobs ahead of the events that reference them. Skips domains that this controller does not accept."""
         for chunk in content.values:
             domain = chunk.domain
-            if not scope.may_hold(domain):
+            if not scope.is_unambiguous(domain):
                 continue
             try:
                 if chunk.sbom:
@@ -496,7 +500,7 @@ class BundleImporter:
                     "BUNDLE_BLOB_REJECTED",
                     f"failed to store a blob from the bundle: {error}",
                 ) from error
-        await self._blobs.additions.copied()
+        await self._blobs.additions.wait_until_replicated()
 
     async def _acknowledge(
         self, manifest: bundle_pb2.Manifest, result: controller_pb2.ImportResult
@@ -504,7 +508,9 @@ class BundleImporter:
         """Records which events the exporter and its ancestors have acknowledged."""
         state, durability = self._replica.state, self._replica.durability
         positions = clamp_peer_positions(manifest.held, state)
-        positions |= {stream: version.last_sequence for stream, version in self._rejected.items()}
+        positions |= {
+            stream: version.last_sequence for stream, version in self._rejected_versions.items()
+        }
         own_positions = {
             s: sequence
             for s, sequence in positions.items()
@@ -515,12 +521,12 @@ class BundleImporter:
         for level in manifest.acknowledged_upstream:
             await durability.advance(level.durable_at, clamp_peer_positions(level.positions, state))
         await asyncio.to_thread(
-            self._ledger.imported,
+            self._ledger.record_import,
             manifest,
             positions,
             self._now_ms,
             self._wanted_feeds,
-            self._rejected.values(),
+            self._rejected_versions.values(),
         )
 
 

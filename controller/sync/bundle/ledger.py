@@ -37,37 +37,39 @@ class BundleLedger:
 
     def peer(self, controller: str) -> bundle_pb2.LedgerPeer | None:
         """Returns a peer's ledger entry, or None if no bundles have been exchanged with it."""
-        return self._loaded().get(controller)
+        return self._load_peers().get(controller)
 
-    def held(self, controller: str, state: FederationState) -> dict[StreamId, int]:
+    def acknowledged_positions(
+        self, controller: str, state: FederationState
+    ) -> dict[StreamId, int]:
         """Returns the stream positions that a peer has acknowledged, capped at the local log's positions."""
-        peer = self._loaded().get(controller)
+        peer = self._load_peers().get(controller)
         return {} if peer is None else clamp_peer_positions(peer.held, state)
 
-    def incarnation_of(self, controller: str) -> int:
+    def peer_incarnation(self, controller: str) -> int:
         """Returns the highest incarnation among a peer's imported bundles, or 0 if there are none."""
-        peer = self._loaded().get(controller)
+        peer = self._load_peers().get(controller)
         return 0 if peer is None else peer.imported_incarnation
 
     def rejected_versions(self, controller: str) -> list[bundle_pb2.RejectedVersion]:
         """Returns the forked stream versions that a child must discard, as of its newest imported bundle."""
-        peer = self._loaded().get(controller)
+        peer = self._load_peers().get(controller)
         return [] if peer is None else list(peer.rejected_versions)
 
     def stored_payloads(self, controller: str) -> set[str]:
         """Returns the digests of the payloads that a peer had, as of its newest imported bundle."""
-        peer = self._loaded().get(controller)
+        peer = self._load_peers().get(controller)
         return set() if peer is None else set(peer.stored_payloads)
 
     def wanted_feeds(self) -> dict[str, feeds_pb2.WantedFeeds]:
         """Returns the feeds that each child requested in its newest bundle, keyed by controller ID."""
         return {
             controller: peer.wanted_feeds
-            for controller, peer in self._loaded().items()
+            for controller, peer in self._load_peers().items()
             if peer.HasField("wanted_feeds")
         }
 
-    def known_ms(self, manifest: bundle_pb2.Manifest) -> int:
+    def latest_create_time_ms(self, manifest: bundle_pb2.Manifest) -> int:
         """Returns the latest creation time of any imported bundle in Unix milliseconds, or 0 if there is none.
 
         An earlier bundle from the exporter of `manifest` is ignored, because that exporter's clock may have been ahead
@@ -75,17 +77,17 @@ class BundleLedger:
         """
         created_ms = [
             peer.imported_create_time.ToMilliseconds()
-            for peer in self._loaded().values()
+            for peer in self._load_peers().values()
             if peer.controller != manifest.exporter or peer.imported_counter >= manifest.counter
         ]
         return max(created_ms, default=0)
 
-    def exported(self, controller: str, now_ms: int) -> None:
+    def record_export(self, controller: str, now_ms: int) -> None:
         """Records that a bundle was exported for a peer."""
-        self._of(controller).export_time.FromMilliseconds(now_ms)
+        self._get_or_create_peer(controller).export_time.FromMilliseconds(now_ms)
         self._save()
 
-    def imported(
+    def record_import(
         self,
         manifest: bundle_pb2.Manifest,
         positions: Mapping[StreamId, int],
@@ -97,7 +99,7 @@ class BundleLedger:
 
         An older bundle never lowers the recorded positions, but `rejected_versions` do.
         """
-        peer = self._of(manifest.exporter)
+        peer = self._get_or_create_peer(manifest.exporter)
         peer_positions = {stream_from_message(p.stream): p.sequence for p in peer.held}
         if manifest.incarnation > peer.imported_incarnation:
             # The peer's log was rolled back, so its earlier acknowledgements are no longer valid.
@@ -129,13 +131,13 @@ class BundleLedger:
         )
         self._save()
 
-    def _of(self, controller: str) -> bundle_pb2.LedgerPeer:
-        peers = self._loaded()
+    def _get_or_create_peer(self, controller: str) -> bundle_pb2.LedgerPeer:
+        peers = self._load_peers()
         if controller not in peers:
             peers[controller] = bundle_pb2.LedgerPeer(controller=controller)
         return peers[controller]
 
-    def _loaded(self) -> dict[str, bundle_pb2.LedgerPeer]:
+    def _load_peers(self) -> dict[str, bundle_pb2.LedgerPeer]:
         if self._peers is None:
             self._peers = self._read()
         return self._peers
@@ -160,7 +162,7 @@ class BundleLedger:
         """Stores the ledger. A failure is only logged, because the export or import itself was successful."""
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            ledger = bundle_pb2.Ledger(peers=self._loaded().values())
+            ledger = bundle_pb2.Ledger(peers=self._load_peers().values())
             write_durably(self._path, ledger.SerializeToString())
         except OSError as error:
             _log.warning(

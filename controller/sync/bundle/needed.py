@@ -38,11 +38,11 @@ class ReleaseContent(NamedTuple):
     """The content of a release for one platform."""
 
     release: artifact_pb2.ArtifactSpec
-    of_platform: release_pb2.PlatformContent
+    platform_content: release_pb2.PlatformContent
 
-    def is_among(self, digests: Collection[str]) -> bool:
+    def matches_any(self, digests: Collection[str]) -> bool:
         """Returns whether `digests` contains the digest of this content or of its release."""
-        return self.release.digest in digests or self.of_platform.digest in digests
+        return self.release.digest in digests or self.platform_content.digest in digests
 
 
 class _NodePlatform(NamedTuple):
@@ -56,7 +56,7 @@ class _ReleaseRequirement(NamedTuple):
     domain: str
     component: str
     version: str
-    machine: _NodePlatform
+    platform: _NodePlatform
 
 
 async def find_required_content(state: FederationState, root_domain: str) -> list[ReleaseContent]:
@@ -66,7 +66,7 @@ async def find_required_content(state: FederationState, root_domain: str) -> lis
     out. A disconnected zone may have nodes that are not known locally, so a domain without known nodes gets all
     platforms.
     """
-    if next(iter(state.subjects_everywhere("artifacts")), None) is None:
+    if next(iter(state.subjects_in_all_domains("artifacts")), None) is None:
         return []
     supply_policy = AdmissionPolicy(state, 0)
     domains = list(state.authority.subtree_of(root_domain))
@@ -129,7 +129,7 @@ async def find_rollback_payloads(state: FederationState, root_domain: str) -> di
         requirements |= {
             _ReleaseRequirement(domain, field.component, version, platform): history.name
             for history in histories
-            for revision in history.with_releases[1:]
+            for revision in history.revisions_with_releases[1:]
             for field, version in get_declared_versions(revision.spec).items()
             for platform in platforms
         }
@@ -137,7 +137,7 @@ async def find_rollback_payloads(state: FederationState, root_domain: str) -> di
         digest: dependent
         for requirement, dependent in requirements.items()
         for content in _resolve_content(supply_policy, requirement)
-        for digest in required_payloads(content.of_platform)
+        for digest in required_payloads(content.platform_content)
     }
 
 
@@ -147,7 +147,7 @@ def find_content_by_digest(
     """Returns the content of all known releases that matches any of `digests`."""
     specs = (
         ARTIFACT.read(state, domain, subject)
-        for domain, subject in (state.subjects_everywhere("artifacts") if digests else ())
+        for domain, subject in (state.subjects_in_all_domains("artifacts") if digests else ())
         if exists(state, domain, subject)
     )
     contents = (
@@ -155,7 +155,7 @@ def find_content_by_digest(
         for spec in filter(None, specs)
         for platform in spec.platforms
     )
-    return _deduplicate(content for content in contents if content.is_among(digests))
+    return _deduplicate(content for content in contents if content.matches_any(digests))
 
 
 async def _iter_nodes(
@@ -168,7 +168,10 @@ async def _iter_nodes(
             facts = StateScan(state)
             assignments = Assignments(facts, domain, supply_policy)
         platform = read_node_platform(facts, domain, subject)
-        yield assignments.of(subject), _NodePlatform(platform.architecture, platform.hardware_model)
+        yield (
+            assignments.read_node(subject),
+            _NodePlatform(platform.architecture, platform.hardware_model),
+        )
 
 
 def _iter_target_revisions(state: FederationState, domain: str) -> Iterator[StateDeclaration]:
@@ -188,7 +191,7 @@ def _resolve_content(
     domain, component, version, platform = requirement
     # A release's platforms can be split across several artifacts.
     for artifact in supply_policy.release_artifacts(domain, version, component):
-        spec = artifact.write.body()
+        spec = artifact.write.iter_body()
         if not platform.architecture:
             yield from (
                 ReleaseContent(spec, platform_content)
@@ -201,8 +204,11 @@ def _resolve_content(
 
 def _deduplicate(contents: Iterator[ReleaseContent]) -> list[ReleaseContent]:
     by_bytes = {
-        (content.release.digest, content.of_platform.SerializeToString(deterministic=True)): content
+        (
+            content.release.digest,
+            content.platform_content.SerializeToString(deterministic=True),
+        ): content
         for content in contents
-        if content.of_platform.digest
+        if content.platform_content.digest
     }
     return [by_bytes[key] for key in sorted(by_bytes)]

@@ -50,7 +50,7 @@ class OwnStreamChecker:
         self._heads: dict[StreamId, tuple[int, bytes]] = {}
         #: For each stream, the bundle's chain hashes at the positions where a local run ends.
         self._points: dict[StreamId, list[PeerPosition]] = {}
-        self._unknown: set[StreamId] = set()
+        self._unverifiable_streams: set[StreamId] = set()
 
     async def check_positions(self, positions: Iterable[sync_pb2.StreamPosition]) -> None:
         """Starts a new incarnation and raises `ServiceError` if the exporter has events that this controller
@@ -69,14 +69,14 @@ class OwnStreamChecker:
         if lost_incarnation:
             await _start_incarnation(self._replica, lost_incarnation, self._peer)
 
-    def covers(self, run: event_pb2.Run) -> bool:
+    def is_own_run(self, run: event_pb2.Run) -> bool:
         """Returns whether this controller wrote `run`."""
         return run.stream.controller == self._replica.state.controller
 
-    async def take(self, run: event_pb2.Run) -> None:
+    async def add_run(self, run: event_pb2.Run) -> None:
         """Records the chain hashes of the next run in one of this controller's streams."""
         stream = stream_from_message(run.stream)
-        if stream in self._unknown:
+        if stream in self._unverifiable_streams:
             return
         _, chain_hash = self._heads.get(stream, (0, b""))
         if not chain_hash:
@@ -86,12 +86,12 @@ class OwnStreamChecker:
             )
             chain_hash = local_hash or b""
             if not matches_seal(chain_hash, run):
-                self._unknown.add(stream)
+                self._unverifiable_streams.add(stream)
                 return
             self._points[stream] = [PeerPosition(stream, previous_sequence, chain_hash)]
         stream_state = self._replica.state.streams.get(stream)
         for sequence, known_hash in _known_hashes(chain_hash, run):
-            if stream_state is not None and stream_state.index.end_at(sequence) == sequence:
+            if stream_state is not None and stream_state.index.floor_run_end(sequence) == sequence:
                 self._points[stream].append(PeerPosition(stream, sequence, known_hash))
         self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
 
@@ -107,7 +107,7 @@ class OwnStreamChecker:
                 truncation_points[stream] = last_common
         if truncation_points:
             await _truncate(self._replica, truncation_points, self._peer)
-        if self._unknown:
+        if self._unverifiable_streams:
             raise full_bundle_required_error(self._peer)
 
 
@@ -133,8 +133,8 @@ async def repair_from_child(replica: Replica, versions: ChildVersions, child: st
         raise _chain_conflict_error(f"failed to import the bundle from {child}: {error}") from error
     if result.forgotten_incarnation:
         await _start_incarnation(replica, result.forgotten_incarnation, child)
-    if result.here:
-        await _truncate(replica, result.here, child, result.adopted_offset)
+    if result.local_truncations:
+        await _truncate(replica, result.local_truncations, child, result.adopted_offset)
 
 
 async def drop_rejected_versions(replica: Replica, manifest: bundle_pb2.Manifest) -> None:

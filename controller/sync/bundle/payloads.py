@@ -22,7 +22,7 @@ class PayloadSelection:
     """The payloads included in an export, and the required payloads that are unavailable."""
 
     included: list[payload_pb2.Payload] = field(default_factory=list)
-    lacking: list[payload_pb2.Payload] = field(default_factory=list)
+    missing: list[payload_pb2.Payload] = field(default_factory=list)
     #: Ownership records for the recipient's subtree, including those for payloads that the recipient already has.
     owners: list[ContentClaim] = field(default_factory=list)
     #: The images to which the payloads belong.
@@ -38,14 +38,16 @@ class PayloadSelection:
 
 def collect_payload_digests(contents: Iterable[ReleaseContent]) -> set[str]:
     """Returns the digests of all payloads in `contents`."""
-    return {digest for content in contents for digest in required_payloads(content.of_platform)}
+    return {
+        digest for content in contents for digest in required_payloads(content.platform_content)
+    }
 
 
 def select_images(
     contents: Iterable[ReleaseContent], choice: PayloadSelection
 ) -> list[release_pb2.ImagePayloads]:
     """Returns the container images in `contents` that have an included or missing payload in `choice`."""
-    selected_digests = {payload.digest for payload in (*choice.included, *choice.lacking)}
+    selected_digests = {payload.digest for payload in (*choice.included, *choice.missing)}
     images = {
         (release.digest, content.digest): release_pb2.ImagePayloads(
             digest=release.digest,
@@ -90,7 +92,7 @@ async def select_payloads(
                 f"payload {digest} is not stored at this controller; upload it first", digest=digest
             )
         else:
-            choice.lacking.append(payload)
+            choice.missing.append(payload)
     return choice
 
 

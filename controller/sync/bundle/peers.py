@@ -22,7 +22,7 @@ class BundleScope(Protocol):
     def is_sent(self, stream: StreamId) -> bool:
         """Returns whether a stream is sent to the peer."""
 
-    def may_bring(self, stream: StreamId) -> bool:
+    def is_accepted(self, stream: StreamId) -> bool:
         """Returns whether the peer may deliver a stream."""
 
 
@@ -33,7 +33,7 @@ class AuditScope:
         """Returns whether the stream is in the audit or the control lane."""
         return stream.lane in (Lane.AUDIT, Lane.CONTROL)
 
-    def may_bring(self, stream: StreamId) -> bool:
+    def is_accepted(self, stream: StreamId) -> bool:
         """Returns False, because auditors never send events."""
         return False
 

@@ -45,7 +45,9 @@ async def select_sboms(
         find_declared_sbom(scope.state, request.domain, request.digest) for request in requests
     )
     sboms = {*filter(None, requested_sboms), *_iter_default_sboms(scope, peer_positions, payloads)}
-    included = await exchange.stored_soon(sorted(s for s in sboms if may_send(scope, s.domain)))
+    included = await exchange.wait_for_available(
+        sorted(s for s in sboms if may_send(scope, s.domain))
+    )
     return SbomSelection(included, await exchange.wanted_from(scope))
 
 
@@ -53,13 +55,13 @@ def _iter_default_sboms(
     scope: LinkScope, peer_positions: Mapping[StreamId, int], payloads: Collection[str]
 ) -> Iterator[DeclaredSbom]:
     is_for_parent = scope.peer_role is PeerRole.PARENT
-    for domain in {*scope.above, *scope.table.subtree_of(scope.link)}:
+    for domain in {*scope.ancestors, *scope.table.subtree_of(scope.child_domain)}:
         for write in iter_artifacts(scope.state, domain):
             is_new = write.sequence > peer_positions.get(
                 StreamId(domain, write.origin, Lane.STATE), 0
             )
-            spec = write.body()
+            spec = write.iter_body()
             for content in release_contents(spec):
                 reference = select_sbom(spec, content)
                 if reference.digest and (content.digest in payloads or (is_for_parent and is_new)):
-                    yield DeclaredSbom.of(domain, reference)
+                    yield DeclaredSbom.from_reference(domain, reference)

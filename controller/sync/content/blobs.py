@@ -67,9 +67,9 @@ class _ChunkRequests:
     #: All chunks that this peer may still deliver, whether they are being looked up, queued or in flight.
     expected: set[ContentClaim] = field(default_factory=set)
     #: True once the events from earlier sessions have been scanned for missing chunks.
-    compared: bool = False
+    is_scanned: bool = False
     #: True while requests are paused because the peer has reached its rate limit.
-    waits: bool = False
+    is_throttled: bool = False
 
 
 class BlobExchange:
@@ -85,44 +85,46 @@ class BlobExchange:
         self._replica = replica
         self._blobs = blobs
         self._budgets = budgets
-        self._note_refusal = audit_denial
+        self._audit_denial = audit_denial
         self._requests: dict[SessionDriver, _ChunkRequests] = {}
         self._waiters: dict[ContentClaim, set[SessionDriver]] = {}
 
-    def live(self, driver: SessionDriver) -> None:
+    def on_session_started(self, driver: SessionDriver) -> None:
         """Registers a new session, and requests any chunks that are missing for previously received events."""
         self._requests[driver] = _ChunkRequests()
         # Retry on failure, because a blob store error must not close the session that also carries events.
-        driver.start_task(restart_on_failure(lambda: self._compare(driver)))
+        driver.start_task(restart_on_failure(lambda: self._scan_inventories(driver)))
 
-    def ended(self, driver: SessionDriver) -> None:
+    def on_session_closed(self, driver: SessionDriver) -> None:
         """Unregisters a session. Chunks that are still missing are requested in the next session."""
         self._requests.pop(driver, None)
         for claim in list(self._waiters):
             self._remove_waiter(driver, claim)
 
-    def arriving(self, driver: SessionDriver, runs: Iterable[event_pb2.Run]) -> None:
+    def on_runs_received(self, driver: SessionDriver, runs: Iterable[event_pb2.Run]) -> None:
         """Defers the acknowledgement of incoming events until the chunks that they reference are stored."""
         chunks_by_event: dict[tuple[StreamId, int], list[ContentClaim]] = {}
         for run in runs:
             domain = run.stream.domain
             if run.stream.lane == int(Lane.TELEMETRY) and not (
-                self._is_restricted(domain) or self._is_foreign(driver, domain)
+                self._is_restricted(domain) or self._is_out_of_scope(driver, domain)
             ):
                 chunks_by_event.update(referenced_chunks(run))
         requests = self._requests.get(driver)
         if not chunks_by_event or requests is None:
             return
         for (stream, sequence), chunks in chunks_by_event.items():
-            driver.session.hold(stream, sequence, chunks)
+            driver.session.delay_ack(stream, sequence, chunks)
             requests.expected.update(chunks)
         all_chunks = [chunk for event_chunks in chunks_by_event.values() for chunk in event_chunks]
-        driver.start_task(restart_on_failure(lambda: self._look_up(driver, requests, all_chunks)))
+        driver.start_task(
+            restart_on_failure(lambda: self._request_missing(driver, requests, all_chunks))
+        )
 
-    def on_want(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
+    def on_chunk_request(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
         """Handles a chunk request from a peer."""
         claims = [ContentClaim(want.domain, digest) for digest in want.digests[:MAX_IN_FLIGHT]]
-        spawn(self._answer(driver, want.domain, claims), on_failure=driver.abort)
+        spawn(self._serve_chunks(driver, want.domain, claims), on_failure=driver.abort)
 
     def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
         """Handles a chunk response, which contains either the data or a notice that the chunk is missing."""
@@ -130,7 +132,7 @@ class BlobExchange:
         if requests is not None and ContentClaim(chunk.domain, chunk.digest) in requests.in_flight:
             spawn(self._receive_chunk(driver, requests, chunk), on_failure=driver.abort)
 
-    async def _compare(self, driver: SessionDriver) -> None:
+    async def _scan_inventories(self, driver: SessionDriver) -> None:
         state, requests = self._replica.state, self._requests[driver]
         peer_domain = driver.session.peer_domain
         domains = state.authority.subtree_of(peer_domain) if driver.is_child else ()
@@ -147,22 +149,22 @@ class BlobExchange:
                     for write in scan.siblings(Key(domain, subject, INVENTORY)):
                         stream = StreamId(domain, write.origin, Lane.TELEMETRY)
                         chunks_by_event[stream, write.sequence] = _inventory_chunks(
-                            domain, write.body()
+                            domain, write.iter_body()
                         )
                 missing = await self._blobs.missing_for_owners(
                     chunk for event_chunks in chunks_by_event.values() for chunk in event_chunks
                 )
                 missing_set = set(missing)
                 for (stream, sequence), chunks in chunks_by_event.items():
-                    driver.session.hold(
+                    driver.session.delay_ack(
                         stream, sequence, [chunk for chunk in chunks if chunk in missing_set]
                     )
                 requests.expected.update(missing)
                 self._request(driver, requests, missing)
                 await asyncio.sleep(0)
-        await self._blobs.additions.copied()
-        requests.compared = True
-        driver.values_compared()
+        await self._blobs.additions.wait_until_replicated()
+        requests.is_scanned = True
+        driver.on_chunk_scan_complete()
         for claim in [
             awaited_chunk
             for awaited_chunk in self._waiters
@@ -170,14 +172,14 @@ class BlobExchange:
         ]:
             self._notify_waiters(sync_pb2.Chunk(**claim._asdict(), missing=True))
 
-    async def _look_up(
+    async def _request_missing(
         self, driver: SessionDriver, requests: _ChunkRequests, chunks: Sequence[ContentClaim]
     ) -> None:
         missing = await self._blobs.missing_for_owners(chunks)
-        await self._blobs.additions.copied()
+        await self._blobs.additions.wait_until_replicated()
         for claim in set(chunks).difference(missing):
             requests.expected.discard(claim)
-            driver.value_settled(claim)
+            driver.on_chunk_resolved(claim)
         self._request(driver, requests, missing)
 
     def _request(
@@ -187,10 +189,10 @@ class BlobExchange:
         for claim in chunks:
             if claim not in requests.in_flight and len(requests.queued) < MAX_QUEUED:
                 requests.queued[claim] = None
-        if requests.waits or not requests.queued:
+        if requests.is_throttled or not requests.queued:
             return
-        if driver in self._requests and driver.is_child and self._has_used_limit(driver):
-            requests.waits = True
+        if driver in self._requests and driver.is_child and self._is_rate_limited(driver):
+            requests.is_throttled = True
             spawn(self._request_later(driver, requests), on_failure=driver.abort)
             return
         batch = list(islice(requests.queued, MAX_IN_FLIGHT - len(requests.in_flight)))
@@ -204,13 +206,13 @@ class BlobExchange:
                 )
                 driver.send(sync_pb2.Frame(want_chunks=want))
 
-    def _has_used_limit(self, driver: SessionDriver) -> bool:
-        waits = self._budgets.of(driver.session.peer).waits(monotonic_ms())
+    def _is_rate_limited(self, driver: SessionDriver) -> bool:
+        waits = self._budgets.for_child(driver.session.peer).throttles(monotonic_ms())
         return any(wait.data is DataCategory.BLOBS for wait in waits)
 
     async def _request_later(self, driver: SessionDriver, requests: _ChunkRequests) -> None:
         await asyncio.sleep(RETRY_S)
-        requests.waits = False
+        requests.is_throttled = False
         self._request(driver, requests)
 
     async def _receive_chunk(
@@ -226,7 +228,7 @@ class BlobExchange:
             return
         requests.expected.discard(claim)
         for session_driver in list(self._requests):
-            session_driver.value_settled(claim)
+            session_driver.on_chunk_resolved(claim)
         if is_stored or not self._may_still_arrive(claim):
             self._notify_waiters(chunk)
 
@@ -242,22 +244,24 @@ class BlobExchange:
             _log.warning("blob missing at the peer", extra=fields)
             return False
         if driver.is_child:
-            self._budgets.of(driver.session.peer).take(DataCategory.BLOBS, 0, len(chunk.data))
+            self._budgets.for_child(driver.session.peer).charge(
+                DataCategory.BLOBS, 0, len(chunk.data)
+            )
         try:
             await self._blobs.put(chunk.digest, chunk.data, chunk.domain)
         except BlobStoreError as error:
             _log.warning("failed to store a blob chunk", extra={**fields, "error": str(error)})
             return False
-        await self._blobs.additions.copied()
+        await self._blobs.additions.wait_until_replicated()
         return True
 
-    async def _answer(
+    async def _serve_chunks(
         self, driver: SessionDriver, domain: str, chunks: Sequence[ContentClaim]
     ) -> None:
         if chunks and (restricted_by := self._restricting_domain(driver, domain)):
-            await self._refuse(driver, chunks, restricted_by)
+            await self._deny_request(driver, chunks, restricted_by)
             return
-        is_out_of_scope = self._is_foreign(driver, domain)
+        is_out_of_scope = self._is_out_of_scope(driver, domain)
         for claim in chunks:
             # Register the waiter before reading the store, so that a chunk that arrives in between is not missed.
             is_deferred = not driver.is_child and self._add_waiter(driver, claim)
@@ -268,10 +272,10 @@ class BlobExchange:
             if not is_deferred or (not chunk.missing and self._remove_waiter(driver, claim)):
                 driver.send(sync_pb2.Frame(chunk=chunk))
 
-    def _is_foreign(self, driver: SessionDriver, domain: str) -> bool:
+    def _is_out_of_scope(self, driver: SessionDriver, domain: str) -> bool:
         """Returns whether the peer is a child and `domain` is known to be outside its subtree and ancestors."""
         is_known = self._replica.state.authority.path_of(domain) is not None
-        return driver.is_child and is_known and not driver.session.shares(domain)
+        return driver.is_child and is_known and not driver.session.is_shared(domain)
 
     def _restricting_domain(self, driver: SessionDriver, domain: str) -> str:
         """Returns the domain whose data policy withholds a domain's blobs from the parent, or an empty string."""
@@ -288,7 +292,7 @@ class BlobExchange:
         own_domain = self._replica.config.controller.domain
         return bool(restricting_domain(self._replica.state, BLOBS, domain, own_domain))
 
-    async def _refuse(
+    async def _deny_request(
         self, driver: SessionDriver, chunks: Sequence[ContentClaim], restricted_by: str
     ) -> None:
         """Rejects and audits a request for chunks that a data policy withholds from the parent."""
@@ -299,7 +303,7 @@ class BlobExchange:
             f"denied a request for {len(chunks)} chunks: blobs are restricted to {restricted_by} by "
             "its data policy"
         )
-        await self._note_refusal(driver, "WantChunks", DataRestricted(detail, domain=restricted_by))
+        await self._audit_denial(driver, "WantChunks", DataRestricted(detail, domain=restricted_by))
 
     def _add_waiter(self, driver: SessionDriver, claim: ContentClaim) -> bool:
         """Defers the parent's request for a chunk. Returns False if the chunk cannot arrive or the limit is reached."""
@@ -323,7 +327,7 @@ class BlobExchange:
         claim = ContentClaim(chunk.domain, chunk.digest)
         for waiter in self._waiters.pop(claim, ()):
             if restricted_by := self._restricting_domain(waiter, chunk.domain):
-                spawn(self._refuse(waiter, [claim], restricted_by), on_failure=waiter.abort)
+                spawn(self._deny_request(waiter, [claim], restricted_by), on_failure=waiter.abort)
             else:
                 waiter.send(sync_pb2.Frame(chunk=chunk))
 
@@ -332,7 +336,9 @@ class BlobExchange:
         if any(claim in requests.expected for requests in self._requests.values()):
             return True
         scanned_peers = {
-            driver.session.peer for driver, requests in self._requests.items() if requests.compared
+            driver.session.peer
+            for driver, requests in self._requests.items()
+            if requests.is_scanned
         }
         return not scanned_peers.issuperset(
             child_controllers(self._replica.config, self._replica.state)

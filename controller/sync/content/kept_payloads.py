@@ -46,33 +46,36 @@ class ReplicatedPayloads(DeltaPayloads):
         self.additions = ContentFeed()
         self._records = records
         #: Serializes copies, because several replicas may offer the same payload.
-        self._copying = asyncio.Lock()
+        self._copy_lock = asyncio.Lock()
 
-    async def take(self, digest: str, source: Source) -> None:
+    async def store_upload(self, digest: str, source: Source) -> None:
         """Stores an uploaded payload and waits for it to be replicated."""
         # Record the upload first, so that it wins over an older deletion that arrives during the transfer.
         item = await run_disk_io(self._record_now, CONTENT_KIND_PAYLOAD, digest)
         try:
-            await super().take(digest, source)
+            await super().store_upload(digest, source)
         finally:
             # Publish even after a cancellation, because the payload may already be complete.
             self.additions.add([item])
-        await self.additions.copied()
+        await self.additions.wait_until_replicated()
 
     async def delete(self, digest: str) -> None:
         """Deletes a payload and waits for the deletion to be replicated."""
         await super().delete(digest)
         self.additions.add([await run_disk_io(self._record_now, CONTENT_KIND_DELETED, digest)])
-        await self.additions.copied()
+        await self.additions.wait_until_replicated()
 
     async def is_deleted(self, digest: str) -> bool:
         """Returns whether a user has deleted a payload since its last upload."""
-        return (await run_disk_io(self._last, digest)).kind == CONTENT_KIND_DELETED
+        return (await run_disk_io(self._read_last_change, digest)).kind == CONTENT_KIND_DELETED
 
     async def copy(self, item: Item, source: Source) -> None:
         """Applies an upload or deletion from another replica, unless a newer change supersedes it."""
-        async with self._copying:
-            digest, last_change = item.digest, await run_disk_io(self._last, item.digest)
+        async with self._copy_lock:
+            digest, last_change = (
+                item.digest,
+                await run_disk_io(self._read_last_change, item.digest),
+            )
             is_later = item.change_ms > last_change.change_ms
             if not is_later and CONTENT_KIND_DELETED in (item.kind, last_change.kind):
                 return
@@ -80,7 +83,7 @@ class ReplicatedPayloads(DeltaPayloads):
                 await super().delete(digest)
             elif not (await self.stat(digest)).uploaded:
                 try:
-                    await super().take(digest, source)
+                    await super().store_upload(digest, source)
                 except PayloadNotFound:
                     return  # The upload failed, or the payload has been deleted.
             elif not is_later:
@@ -92,18 +95,18 @@ class ReplicatedPayloads(DeltaPayloads):
 
     def index(self) -> list[Item]:
         """Lists all tombstones, followed by all uploaded payloads. Blocks."""
-        uploaded_digests = self.store.kept()
+        uploaded_digests = self.store.list_retained()
         recorded_digests = filter(
             is_digest, (f"sha256:{path.name}" for path in self._records.glob("*"))
         )
-        items = map(self._last, sorted({*uploaded_digests, *recorded_digests}))
+        items = map(self._read_last_change, sorted({*uploaded_digests, *recorded_digests}))
         return sort_deletions_first(
             item
             for item in items
             if item.kind == CONTENT_KIND_DELETED or item.digest in uploaded_digests
         )
 
-    def _last(self, digest: str) -> Item:
+    def _read_last_change(self, digest: str) -> Item:
         with suppress(FileNotFoundError, DecodeError):
             item = Item.FromString((self._records / payload_file_name(digest)).read_bytes())
             if item.digest == digest:
@@ -111,12 +114,12 @@ class ReplicatedPayloads(DeltaPayloads):
         return Item(kind=CONTENT_KIND_PAYLOAD, digest=digest)
 
     def _record_now(self, kind: ContentKind, digest: str) -> Item:
-        change_ms = max(wall_clock_ms(), self._last(digest).change_ms + 1)
+        change_ms = max(wall_clock_ms(), self._read_last_change(digest).change_ms + 1)
         return self._record(Item(kind=kind, digest=digest, change_ms=change_ms))
 
     def _record(self, item: Item) -> Item:
         """Persists `item` if it is the newest change to its payload, and returns the newest change."""
-        if (last_change := self._last(item.digest)).change_ms >= item.change_ms:
+        if (last_change := self._read_last_change(item.digest)).change_ms >= item.change_ms:
             return last_change
         if not self._records.exists():
             self._records.mkdir(mode=0o700, exist_ok=True)

@@ -34,22 +34,22 @@ class PayloadAuthorizer:
         self._ask_parent = ask_parent
         self._queries: dict[str, asyncio.Task[str]] = {}
 
-    async def allows(self, readers: Collection[str], digest: str) -> bool:
+    async def is_allowed(self, readers: Collection[str], digest: str) -> bool:
         """Returns whether any domain in `readers` may read a payload, based on local records. Raises `OSError`."""
         if digest in self.public:
             return True
-        owners = await self.owners.of(digest)
+        owners = await self.owners.owning_domains(digest)
         return can_access_content(self._state, self._own_domain, readers, digest, owners)
 
-    async def check(self, readers: Collection[str], digest: str) -> None:
+    async def require_access(self, readers: Collection[str], digest: str) -> None:
         """Raises `PayloadError` unless a domain in `readers` may read the payload. Also raises `OSError`.
 
         The error does not reveal whether the payload exists for other domains.
         """
-        if await self.allows(readers, digest):
+        if await self.is_allowed(readers, digest):
             return
-        query_error = await self.learn(digest)
-        if await self.allows(readers, digest):
+        query_error = await self.fetch_upstream_owners(digest)
+        if await self.is_allowed(readers, digest):
             return
         if query_error:
             raise PayloadUnavailable(query_error)
@@ -63,9 +63,11 @@ class PayloadAuthorizer:
     async def owners_within(self, domain: str, digest: str) -> list[str]:
         """Returns the locally known owners of a payload in the subtree of `domain`. Raises `OSError`."""
         within = self._state.authority.is_within
-        return sorted(owner for owner in await self.owners.of(digest) if within(owner, domain))
+        return sorted(
+            owner for owner in await self.owners.owning_domains(digest) if within(owner, domain)
+        )
 
-    async def learn(self, digest: str) -> str:
+    async def fetch_upstream_owners(self, digest: str) -> str:
         """Fetches and stores a payload's upstream owners. Returns an error message if they may be incomplete, or ""."""
         if self._ask_parent is None:
             return ""
@@ -76,7 +78,7 @@ class PayloadAuthorizer:
                     f"too many concurrent payload ownership queries to the parent (limit {MAX_QUERIES}); "
                     "retry later"
                 )
-            query = spawn(self._ask(self._ask_parent, digest), on_failure=None)
+            query = spawn(self._query_parent(self._ask_parent, digest), on_failure=None)
             self._queries[digest] = query
         return await asyncio.shield(query)
 
@@ -84,7 +86,7 @@ class PayloadAuthorizer:
         """Cancels the queries to the parent."""
         await cancel_and_wait(*self._queries.values())
 
-    async def _ask(self, ask_parent: OwnerQuery, digest: str) -> str:
+    async def _query_parent(self, ask_parent: OwnerQuery, digest: str) -> str:
         try:
             reply = await ask_parent(digest)
             await self.owners.add(ContentClaim(domain, digest) for domain in reply.domains)

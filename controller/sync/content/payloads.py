@@ -53,7 +53,7 @@ class ParentPayloadClient:
         self._check_may_connect()
         return await find_delta(await self.addresses(), self._tls, digest, bases)
 
-    async def owners(self, digest: str) -> payload_pb2.GetPayloadOwnersResponse:
+    async def query_owners(self, digest: str) -> payload_pb2.GetPayloadOwnersResponse:
         """Asks the parent which domains in this subtree own a payload. Raises `PayloadUnavailable`.
 
         All of the parent's replicas are queried, because an upload may be known only to the replica that received it.
@@ -76,7 +76,10 @@ class ParentPayloadClient:
                         if len(responses) == 1 and not timeout.expired():
                             wait_s = RESPONSE_GRACE_S + 4 * (time.monotonic() - started_s)
                             timeout.reschedule(asyncio.get_running_loop().time() + wait_s)
-                        has_response, has_more_routes = True, dialer.refused(connection.route)
+                        has_response, has_more_routes = (
+                            True,
+                            dialer.record_rejection(connection.route),
+                        )
                 except grpc.aio.AioRpcError as error:
                     if not has_response:
                         errors.append(f"{address}: {error.details()}")
@@ -116,4 +119,4 @@ def tls_to_parent(replica: Replica) -> ClientTls | None:
     if replica.credentials is None:
         return None
     credentials = replica.credentials.current
-    return ClientTls.of(credentials, credentials.controller_name(levels_up=1))
+    return ClientTls.from_credentials(credentials, credentials.controller_name(levels_up=1))

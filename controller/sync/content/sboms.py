@@ -76,9 +76,9 @@ def may_request(scope: LinkScope, domain: str) -> bool:
 
 
 def _may_flow_upstream(scope: LinkScope, domain: str, parent_domain: str) -> bool:
-    is_in_subtree = scope.is_shared(domain) and scope.table.is_within(domain, scope.link)
+    is_in_subtree = scope.is_shared(domain) and scope.table.is_within(domain, scope.child_domain)
     return is_in_subtree and not sbom_restricting_domain(
-        scope.state, scope.link, domain, parent_domain
+        scope.state, scope.child_domain, domain, parent_domain
     )
 
 
@@ -93,8 +93,8 @@ class _PeerTransfers:
     )
     #: Digests of the requested chunks that have not arrived yet.
     expected: set[str] = field(default_factory=set)
-    fetching: asyncio.Task[None] | None = None
-    answering: asyncio.Task[None] | None = None
+    fetch_task: asyncio.Task[None] | None = None
+    serve_task: asyncio.Task[None] | None = None
 
 
 class SbomExchange:
@@ -110,7 +110,7 @@ class SbomExchange:
         self._replica = replica
         self._blobs = blobs
         self._budgets = budgets
-        self._note_refusal = audit_denial
+        self._audit_denial = audit_denial
         self._wanted: OrderedDict[DeclaredSbom, None] = OrderedDict()
         self._peers: dict[SessionDriver, _PeerTransfers] = {}
 
@@ -128,10 +128,12 @@ class SbomExchange:
             self._fetch_if_due(driver, [sbom])
         return None
 
-    async def stored_soon(self, sboms: Iterable[DeclaredSbom]) -> list[DeclaredSbom]:
+    async def wait_for_available(self, sboms: Iterable[DeclaredSbom]) -> list[DeclaredSbom]:
         """Returns the SBOMs that are stored locally or arrive within `FETCH_WAIT_S`. Raises `OSError`."""
         stored = {sbom: bool(await self.read(sbom)) for sbom in sboms}
-        fetch_tasks = [peer.fetching for peer in self._peers.values() if peer.fetching is not None]
+        fetch_tasks = [
+            peer.fetch_task for peer in self._peers.values() if peer.fetch_task is not None
+        ]
         if fetch_tasks and not all(stored.values()):
             await asyncio.wait(fetch_tasks, timeout=FETCH_WAIT_S)
         return [sbom for sbom, is_stored in stored.items() if is_stored or await self.read(sbom)]
@@ -139,24 +141,24 @@ class SbomExchange:
     async def wanted_from(self, scope: LinkScope) -> list[DeclaredSbom]:
         """Returns the missing SBOMs that can be requested from a peer. Raises `OSError`."""
         candidates = [sbom for sbom in self._wanted if may_request(scope, sbom.domain)]
-        return [sbom for sbom in candidates if await self._lacking(sbom)]
+        return [sbom for sbom in candidates if await self._missing_chunks(sbom)]
 
-    def live(self, driver: SessionDriver) -> None:
+    def on_session_started(self, driver: SessionDriver) -> None:
         """Registers a new session and requests any missing SBOMs over it."""
         self._peers[driver] = _PeerTransfers()
         self._fetch_if_due(driver, self._wanted)
 
-    def ended(self, driver: SessionDriver) -> None:
+    def on_session_closed(self, driver: SessionDriver) -> None:
         """Unregisters a session and cancels its transfers. Stored chunks are not requested again."""
         if (peer := self._peers.pop(driver, None)) is not None:
-            for task in filter(None, (peer.fetching, peer.answering)):
+            for task in filter(None, (peer.fetch_task, peer.serve_task)):
                 task.cancel()
 
-    def on_want(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
+    def on_chunk_request(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
         """Handles an SBOM request from a peer. It is ignored if the previous request is still being served."""
         peer = self._peers.get(driver)
-        if peer is not None and (peer.answering is None or peer.answering.done()):
-            peer.answering = spawn(self._answer(driver, want), on_failure=driver.abort)
+        if peer is not None and (peer.serve_task is None or peer.serve_task.done()):
+            peer.serve_task = spawn(self._serve_request(driver, want), on_failure=driver.abort)
 
     def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
         """Handles a chunk response, which contains either the data or a notice that the SBOM is missing."""
@@ -171,7 +173,7 @@ class SbomExchange:
             for peer in self._peers.values():
                 peer.retries.pop(sbom, None)
 
-    async def _lacking(self, sbom: DeclaredSbom) -> list[str]:
+    async def _missing_chunks(self, sbom: DeclaredSbom) -> list[str]:
         """Returns the missing chunks of an SBOM. Stops tracking it if it is complete or no longer referenced."""
         is_declared = find_declared_sbom(self._replica.state, sbom.domain, sbom.digest) is not None
         if not is_declared or await read_stored_sbom(self._replica, self._blobs, sbom) is not None:
@@ -188,20 +190,22 @@ class SbomExchange:
         for sbom in sboms:
             is_due = sbom not in retries or retries[sbom][0] <= now_s
             if is_due and may_request(driver.session.scope, sbom.domain):
-                return None if self._has_used_limit(driver) else sbom
+                return None if self._is_rate_limited(driver) else sbom
         return None
 
-    def _has_used_limit(self, driver: SessionDriver) -> bool:
+    def _is_rate_limited(self, driver: SessionDriver) -> bool:
         waits = (
-            self._budgets.of(driver.session.peer).waits(monotonic_ms()) if driver.is_child else ()
+            self._budgets.for_child(driver.session.peer).throttles(monotonic_ms())
+            if driver.is_child
+            else ()
         )
         return any(wait.data is DataCategory.BLOBS for wait in waits)
 
     def _fetch_if_due(self, driver: SessionDriver, sboms: Iterable[DeclaredSbom]) -> None:
         peer = self._peers[driver]
-        if peer.fetching is None and self._next_due(driver, sboms) is not None:
+        if peer.fetch_task is None and self._next_due(driver, sboms) is not None:
             driver.set_fetching(True)
-            peer.fetching = spawn(self._fetch_all(driver, peer), on_failure=driver.abort)
+            peer.fetch_task = spawn(self._fetch_all(driver, peer), on_failure=driver.abort)
 
     async def _fetch_all(self, driver: SessionDriver, peer: _PeerTransfers) -> None:
         try:
@@ -218,11 +222,11 @@ class SbomExchange:
                     }
                     _log.warning("failed to store a blob chunk", extra=fields)
         finally:
-            peer.fetching = None
+            peer.fetch_task = None
             driver.set_fetching(False)
 
     async def _fetch(self, driver: SessionDriver, peer: _PeerTransfers, sbom: DeclaredSbom) -> None:
-        digests = (await self._lacking(sbom))[:MAX_IN_FLIGHT]
+        digests = (await self._missing_chunks(sbom))[:MAX_IN_FLIGHT]
         if not digests:
             return
         peer.expected = set(digests)
@@ -232,7 +236,7 @@ class SbomExchange:
             while peer.expected or not peer.chunks.empty():
                 chunk = await peer.chunks.get()
                 if driver.is_child:
-                    self._budgets.of(driver.session.peer).take(
+                    self._budgets.for_child(driver.session.peer).charge(
                         DataCategory.BLOBS, 0, len(chunk.data)
                     )
                 if not chunk.missing:
@@ -245,7 +249,7 @@ class SbomExchange:
                 await peer.chunks.get()
             raise
 
-    async def _answer(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
+    async def _serve_request(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
         state, scope = self._replica.state, driver.session.scope
         digests = list(dict.fromkeys(want.digests[:MAX_IN_FLIGHT]))
         sbom = (
@@ -263,11 +267,11 @@ class SbomExchange:
             pass  # Report the SBOM as missing. The peer will retry.
         if not driver.is_child and (
             restricted_by := sbom_restricting_domain(
-                state, scope.link, want.domain, scope.peer_domain
+                state, scope.child_domain, want.domain, scope.peer_domain
             )
         ):
             detail = f"artifact SBOMs are restricted to {restricted_by} by its data policy"
-            await self._note_refusal(
+            await self._audit_denial(
                 driver, "WantChunks", DataRestricted(detail, domain=restricted_by)
             )
         for chunk in responses:

@@ -30,7 +30,7 @@ class DeclaredSbom(NamedTuple):
     chunks: tuple[str, ...]
 
     @classmethod
-    def of(cls, domain: str, reference: observation_pb2.BlobRef) -> DeclaredSbom:
+    def from_reference(cls, domain: str, reference: observation_pb2.BlobRef) -> DeclaredSbom:
         """Creates an instance from the blob reference in one of `domain`'s artifacts."""
         return cls(domain, reference.digest, tuple(chunk_digests(reference)))
 
@@ -50,10 +50,10 @@ def find_declared_sbom(state: FederationState, domain: str, digest: str) -> Decl
     for write in iter_artifacts(state, domain) if digest else ():
         # The digest appears literally in the event, so only events that contain it need decoding.
         if digest.encode() in write.raw:
-            spec = write.body()
+            spec = write.iter_body()
             for reference in (spec.sbom, *(content.sbom for content in spec.platforms)):
                 if reference.digest == digest:
-                    return DeclaredSbom.of(domain, reference)
+                    return DeclaredSbom.from_reference(domain, reference)
     return None
 
 
@@ -78,7 +78,7 @@ async def read_stored_sbom(replica: Replica, blobs: BlobStore, sbom: DeclaredSbo
     """
     state, upload_owners = replica.state, blobs.owners.uploaded
     own_domain, readers = replica.config.controller.domain, state.authority.subtree_of(sbom.domain)
-    owners = await upload_owners.of(sbom.digest)
+    owners = await upload_owners.owning_domains(sbom.digest)
     # Content without an owner was not uploaded, so it can only be a blob that a node reported.
     is_uploaded = bool(owners) and can_access_content(
         state, own_domain, readers, sbom.digest, owners

@@ -26,16 +26,16 @@ class PeerClock:
 
     def __init__(self, max_delay_ms: int) -> None:
         """`max_delay_ms` is the assumed maximum delay of a frame whose round-trip time is unknown."""
-        self._longest_ms = max_delay_ms
+        self._max_delay_ms = max_delay_ms
         #: Each sample's minimum and maximum offset of the peer's clock from the local monotonic clock.
         self._ranges_ms: deque[tuple[int, float]] = deque(maxlen=CLOCK_SAMPLES)
 
-    def note(self, peer_clock: int, now_ms: int, round_trip_ms: int | None) -> None:
+    def add_sample(self, peer_clock: int, now_ms: int, round_trip_ms: int | None) -> None:
         """Adds a sample from the HLC timestamp of a frame that just arrived. `round_trip_ms` is None if unknown."""
         min_offset_ms = hlc_to_ms(peer_clock) - now_ms
         max_offset_ms = math.inf if round_trip_ms is None else min_offset_ms + max(0, round_trip_ms)
         assumed_max_ms = (
-            min_offset_ms + self._longest_ms if round_trip_ms is None else max_offset_ms
+            min_offset_ms + self._max_delay_ms if round_trip_ms is None else max_offset_ms
         )
         if any(low > assumed_max_ms or high < min_offset_ms for low, high in self._ranges_ms):
             self._ranges_ms.clear()  # The peer's clock has jumped.
@@ -66,57 +66,59 @@ class Heartbeats:
         self._silence_ms = MAX_MISSED_HEARTBEATS * peer_interval_ms
         self._transport = transport
         self._clock = PeerClock(self._silence_ms)
-        self._sent_ms = self._heard_ms = 0
+        self._sent_ms = self._last_activity_ms = 0
         #: When the local hello was sent (cleared by the next incoming frame), and the resulting round-trip time.
-        self._greeted_ms: int | None = None
+        self._hello_sent_ms: int | None = None
         self._handshake_ms: int | None = None
         #: The peer's last ping, and when it arrived.
-        self._ping_ms = self._pinged_ms = 0
+        self._ping_ms = self._ping_received_ms = 0
 
-    def opened(self, now_ms: int) -> None:
+    def start(self, now_ms: int) -> None:
         """Starts the timers."""
-        self._sent_ms = self._heard_ms = now_ms
+        self._sent_ms = self._last_activity_ms = now_ms
 
-    def greet(self, hello: sync_pb2.Hello, now_ms: int) -> None:
+    def mark_hello(self, hello: sync_pb2.Hello, now_ms: int) -> None:
         """Marks the outgoing hello as the first ping."""
-        hello.ping_ms = self._greeted_ms = self._sent_ms = now_ms
+        hello.ping_ms = self._hello_sent_ms = self._sent_ms = now_ms
 
-    def heard(self, now_ms: int) -> None:
+    def record_activity(self, now_ms: int) -> None:
         """Records activity from the peer. Even a fragment of a frame counts."""
-        self._heard_ms = now_ms
-        if self._greeted_ms is not None:
-            self._handshake_ms, self._greeted_ms = now_ms - self._greeted_ms, None
-            self._transport.path.note_round_trip(self._handshake_ms / 1000, now_ms / 1000)
+        self._last_activity_ms = now_ms
+        if self._hello_sent_ms is not None:
+            self._handshake_ms, self._hello_sent_ms = now_ms - self._hello_sent_ms, None
+            self._transport.path.record_round_trip(self._handshake_ms / 1000, now_ms / 1000)
 
-    def take_hello(self, hello: sync_pb2.Hello, now_ms: int) -> None:
+    def handle_hello(self, hello: sync_pb2.Hello, now_ms: int) -> None:
         """Handles the peer's hello. A parent's hello is also the response to the first ping."""
         self.peer_has_backlog = True
-        self._ping_ms, self._pinged_ms = hello.ping_ms, now_ms
-        self._clock.note(hello.clock, now_ms, self._handshake_ms)
+        self._ping_ms, self._ping_received_ms = hello.ping_ms, now_ms
+        self._clock.add_sample(hello.clock, now_ms, self._handshake_ms)
 
-    def take(self, heartbeat: sync_pb2.Heartbeat, now_ms: int) -> None:
+    def handle_heartbeat(self, heartbeat: sync_pb2.Heartbeat, now_ms: int) -> None:
         """Handles the peer's heartbeat."""
-        self._ping_ms, self._pinged_ms = heartbeat.ping_ms, now_ms
+        self._ping_ms, self._ping_received_ms = heartbeat.ping_ms, now_ms
         self.peer_has_backlog = heartbeat.has_backlog
         round_trip_ms = now_ms - heartbeat.pong_ms - heartbeat.pong_delay_ms
-        self._clock.note(heartbeat.clock, now_ms, round_trip_ms)
+        self._clock.add_sample(heartbeat.clock, now_ms, round_trip_ms)
 
-    def timed_out(self, now_ms: int) -> int | None:
+    def check_timeout(self, now_ms: int) -> int | None:
         """Returns how long the peer has been silent, in milliseconds, if it has timed out, or None otherwise.
 
         A timeout also increases the timeout of the next session.
         """
-        path, silent_ms = self._transport.path, now_ms - self._heard_ms
+        path, silent_ms = self._transport.path, now_ms - self._last_activity_ms
         if silent_ms / 1000 < path.silence_limit_s(self._silence_ms / 1000):
             return None
-        path.note_timeout()
+        path.record_timeout()
         return silent_ms
 
     def is_due(self, now_ms: int) -> bool:
         """Returns whether a heartbeat is due. Other frames are no substitute, because they carry no timestamp."""
         return now_ms - self._sent_ms >= self._interval_ms
 
-    def frame(self, now_ms: int, clock: int, *, in_sync: bool, has_backlog: bool) -> sync_pb2.Frame:
+    def build_frame(
+        self, now_ms: int, clock: int, *, in_sync: bool, has_backlog: bool
+    ) -> sync_pb2.Frame:
         """Builds a heartbeat frame and restarts the heartbeat interval.
 
         Args:
@@ -130,7 +132,7 @@ class Heartbeats:
             clock=clock,
             ping_ms=now_ms,
             pong_ms=self._ping_ms,
-            pong_delay_ms=now_ms - self._pinged_ms,
+            pong_delay_ms=now_ms - self._ping_received_ms,
             level=in_sync,
             has_backlog=has_backlog,
         )

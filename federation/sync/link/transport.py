@@ -100,10 +100,10 @@ class Transport:
         self._waiting_bytes = 0
         self._is_closed = False
         #: Bytes that the peer already has of frames interrupted in an earlier session, by frame digest.
-        self._peer_holds: dict[bytes, int] = {}
+        self._resume_offsets: dict[bytes, int] = {}
         self._received_bytes = self._confirmed_bytes = self._received_ms = 0
         #: The minimum observed one-way delay. It includes the clock offset, and is adjusted for possible drift.
-        self._least_transit_ms = math.inf
+        self._min_transit_ms = math.inf
 
     def offer(self, peer: str, hello: sync_pb2.Hello) -> None:
         """Restores the saved link state for `peer`, and lists partially received frames in the outgoing hello."""
@@ -111,19 +111,19 @@ class Transport:
         # Use a copy, because an earlier session may still be open and could complete or drop the listed frames.
         self._incomplete = peer_path.incomplete = copy.deepcopy(peer_path.incomplete)
         self.path, self._window = peer_path.estimate, SendWindow(peer_path.estimate)
-        for digest, size in list(self._incomplete.held.items())[-len(FramePriority) :]:
+        for digest, size in list(self._incomplete.received_sizes.items())[-len(FramePriority) :]:
             hello.incomplete_frames.add(digest=digest, stored_bytes=size)
 
     def accept(self, hello: sync_pb2.Hello) -> None:
         """Handles the peer's hello."""
         self.is_open = True
         partial_frames = hello.incomplete_frames[: len(FramePriority)]
-        self._peer_holds = {frame.digest: frame.stored_bytes for frame in partial_frames}
+        self._resume_offsets = {frame.digest: frame.stored_bytes for frame in partial_frames}
 
     # Sending.
 
     @property
-    def holds_events(self) -> bool:
+    def has_queued_events(self) -> bool:
         """Whether any frames of events are queued."""
         return bool(self._queues[FramePriority.EVENTS] or self._queues[FramePriority.BACKLOG])
 
@@ -157,7 +157,7 @@ class Transport:
         frame = sync_pb2.Frame()
         size = self._fill(frame.packet) if self.is_open else 0
         if size:
-            self._window.sent(size, now_ms / 1000)
+            self._window.record_sent(size, now_ms / 1000)
         elif self._received_bytes - self._confirmed_bytes < MIN_FRAGMENT_BYTES:
             return None
         if self._confirmed_bytes < self._received_bytes:
@@ -189,9 +189,9 @@ class Transport:
         queued = queue[0]
         if queued.fragmenter is None:
             queued.fragmenter = Fragmenter(_compress(queued.frame.SerializeToString()))
-            queued.fragmenter.resume(self._peer_holds)
-            self._peer_holds.pop(queued.fragmenter.digest, None)
-        fragment = queued.fragmenter.take(self.path.fragment_bytes)
+            queued.fragmenter.resume(self._resume_offsets)
+            self._resume_offsets.pop(queued.fragmenter.digest, None)
+        fragment = queued.fragmenter.next_fragment(self.path.fragment_bytes)
         packet.fragment.CopyFrom(sync_pb2.FrameFragment(**fragment._asdict()))
         if not queued.fragmenter.remaining_bytes:
             self._pop(queue)
@@ -207,7 +207,7 @@ class Transport:
     def unpack(self, packet: sync_pb2.Packet, now_ms: int) -> list[sync_pb2.Frame]:
         """Processes a packet and returns the frames that it completes. Raises `PeerError` if it is malformed."""
         if packet.received_bytes:
-            self._acknowledged(packet, now_ms)
+            self._handle_ack(packet, now_ms)
         frames, part = packet.frames[:], packet.fragment
         fragment = Fragment(part.digest, part.total_bytes, part.offset, part.data)
         if size := sum(map(len, frames)) + len(fragment.data):
@@ -222,12 +222,12 @@ class Transport:
         except (FragmentError, zstandard.ZstdError, DecodeError) as error:
             raise PeerError(f"malformed packet: {error}") from error
 
-    def _acknowledged(self, packet: sync_pb2.Packet, now_ms: int) -> None:
+    def _handle_ack(self, packet: sync_pb2.Packet, now_ms: int) -> None:
         """Passes a packet's acknowledgement and queuing delay to the send window (one-way delay as in RFC 6817)."""
         transit_ms = now_ms - packet.sent_ms - MAX_DRIFT * now_ms
-        self._least_transit_ms = min(self._least_transit_ms, transit_ms)
-        queued_s = (transit_ms - self._least_transit_ms) / 1000
-        self._window.acknowledged(
+        self._min_transit_ms = min(self._min_transit_ms, transit_ms)
+        queued_s = (transit_ms - self._min_transit_ms) / 1000
+        self._window.record_ack(
             packet.received_bytes, now_ms / 1000, packet.delay_ms / 1000, queued_s
         )
 

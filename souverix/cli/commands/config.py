@@ -77,11 +77,11 @@ def current_context(session: Session) -> None:
     file = ContextsFile.read()
     name = active_context_name(session.context_name)
     if not name:
-        cause = "SOUVERIX_SERVER is set" if file.default else file.describe_lack("default")
+        cause = "SOUVERIX_SERVER is set" if file.default else file.describe_missing("default")
         raise BadInput(
             f"no current context: {cause}", "see `souverixctl config use-context --help`"
         )
-    file.fields_of(name)
+    file.get_fields(name)
     _print_result(session, name, name)
 
 
@@ -94,7 +94,7 @@ def use_context(session: Session, name: str) -> None:
     souverixctl config use-context region-a
     """
     file = ContextsFile.read()
-    file.fields_of(name)
+    file.get_fields(name)
     with _edit_contexts_file(file) as document:
         document["default"] = name
     _print_result(session, name, f"default context set to {name}")
@@ -155,7 +155,7 @@ def delete_context(session: Session, name: str) -> None:
     souverixctl config delete-context region-a
     """
     file = ContextsFile.read()
-    file.fields_of(name)
+    file.get_fields(name)
     with _edit_contexts_file(file) as document:
         del document["contexts"][name]
         if file.default == name:

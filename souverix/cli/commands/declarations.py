@@ -55,16 +55,16 @@ class Declaration:
     #: The resource, populated with only the fields that the file specifies.
     resource: Any
     #: The writable fields that the file replaces.
-    mentioned: FieldMask
+    field_mask: FieldMask
     #: The source file and document, for error messages.
-    where: str
+    location: str
 
-    def applied_to(self, current: Any) -> Any:
+    def apply_to(self, current: Any) -> Any:
         """Returns a copy of `current` with the declared fields applied, or a new resource if `current` is None."""
         changed = self.kind.message(name=self.resource.name)
         if current is not None:
             changed.CopyFrom(current)
-        self.mentioned.MergeMessage(
+        self.field_mask.MergeMessage(
             self.resource, changed, replace_message_field=True, replace_repeated_field=True
         )
         if self.kind is SUPPLY_POLICIES and current is not None:
@@ -97,7 +97,7 @@ def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
                 existing = declarations.setdefault(declaration.resource.name, declaration)
                 if existing is not declaration:
                     raise BadInput(
-                        f"{declaration.resource.name} is already declared in {existing.where}",
+                        f"{declaration.resource.name} is already declared in {existing.location}",
                         "remove the duplicate declaration",
                     )
     if len(owners) > 1:
@@ -226,7 +226,7 @@ def _sort_by_dependency(declarations: Mapping[str, Declaration]) -> list[Declara
             name for name in TopologicalSorter(parents).static_order() if name in declarations
         ]
     except CycleError as error:
-        locations = {declarations[name].where: name for name in error.args[1]}
+        locations = {declarations[name].location: name for name in error.args[1]}
         cycle = ", ".join(f"{name} ({location})" for location, name in locations.items())
         raise BadInput(f"the domain hierarchy contains a cycle: {cycle}") from error
     kinds = list(KINDS.values())

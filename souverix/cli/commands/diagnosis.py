@@ -68,7 +68,7 @@ def support_bundle(session: Session, out: Path | None) -> None:
     findings = _run_checks(context)
     redaction.add_environment(os.environ)
     redaction.add_files(map(Path, filter(None, (context.token_file, context.tls_files()[1]))))
-    settings = redaction.settings(Context, asdict(context))
+    settings = redaction.redact_settings(Context, asdict(context))
     status: dict[str, object] = {}
     try:
         if first_failure(findings) is None:

@@ -87,7 +87,7 @@ class ResourceChange:
         if self.after is None:
             return self.kind.request("Delete", name=self.before.name, etag=self.before.etag)
         if self.before is None and self.kind not in SINGLETONS:
-            return self.kind.creation(self.after)
+            return self.kind.build_create_request(self.after)
         if self.kind in POLICY_KINDS:
             policy = self.kind.message(name=self.name, etag=self.after.etag, spec=self.after.spec)
             return self.kind.request("Update", policy=policy, update_mask={"paths": ["spec"]})
@@ -144,10 +144,10 @@ def plan_changes(
     with session.output.progress() as progress:
         for declaration in progress.track(declarations, description="comparing"):
             before = _fetch_current(session, declaration)
-            after = declaration.applied_to(before)
+            after = declaration.apply_to(before)
             if declaration.kind not in SINGLETONS and (new_owner := owner or get_owner(before)):
                 after.spec.labels[OWNER_LABEL] = new_owner
-            blocker = _find_blocker(declaration.where, before, after, owner, take_over)
+            blocker = _find_blocker(declaration.location, before, after, owner, take_over)
             change = ResourceChange(declaration.kind, before, after, blocker)
             if before is None or change.values:
                 changes.append(change)
@@ -183,7 +183,7 @@ def count_affected_nodes(session: Session, changes: Sequence[ResourceChange]) ->
     }
     filters = defaultdict(list)
     for change in unblocked_changes:
-        if changed := change.kind.changed_nodes(change.before, change.after):
+        if changed := change.kind.affected_nodes(change.before, change.after):
             filters[changed.domain].append(changed.filter)
     created_names = {change.after.name for change in unblocked_changes if change.before is None}
     subtrees = [

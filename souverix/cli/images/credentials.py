@@ -34,7 +34,7 @@ class RegistryCredentials(NamedTuple):
         return f"Login({self.user!r})"
 
     @property
-    def basic(self) -> str:
+    def basic_auth_header(self) -> str:
         """The Authorization header value for Basic authentication (RFC 7617)."""
         return f"Basic {base64.b64encode(f'{self.user}:{self.secret}'.encode()).decode()}"
 

@@ -86,9 +86,9 @@ class RegistryClient:
                     response = responses.enter_context(closing(self._get(path, headers)))
                 yield response
         except (httpx.HTTPError, httpx.InvalidURL, UnicodeError, OverflowError) as error:
-            raise self._explained(error) from error
+            raise self._translate_error(error) from error
 
-    def body(self, response: httpx.Response) -> Chunks:
+    def iter_body(self, response: httpx.Response) -> Chunks:
         """Yields the raw response body, without decompressing it. Raises RegistryUnavailable."""
         deadline_s = time.monotonic() + TIMEOUT_S
         for chunk in response.iter_raw():
@@ -99,10 +99,10 @@ class RegistryClient:
                 )
             yield chunk
 
-    def refusal(self, response: httpx.Response, description: str) -> ClientError:
+    def error_from_response(self, response: httpx.Response, description: str) -> ClientError:
         """Converts an unsuccessful response to an error. `description` identifies the requested object."""
         status = response.status_code
-        match self._json(response):
+        match self._read_json(response):
             case {"errors": [{"message": str(message)}, *_]}:
                 reason = f"{status}, {message[:200]}"
             case _:
@@ -167,14 +167,14 @@ class RegistryClient:
                 },
                 extensions={"timeout": httpx.Timeout(TIMEOUT_S).as_dict()},
             )
-            response = self._client(url).send(request, stream=True)
+            response = self._get_client(url).send(request, stream=True)
             if not response.has_redirect_location:
                 return response
             response.close()
             url, form = url.join(response.headers["Location"]), None
         raise BadInput(f"too many redirects from {self._host} (limit {MAX_REDIRECTS})")
 
-    def _client(self, url: httpx.URL) -> httpx.Client:
+    def _get_client(self, url: httpx.URL) -> httpx.Client:
         """Returns the HTTP client for a URL's origin. Origins have separate clients because proxies may differ."""
         if _origin(url) not in self._clients:
             proxy = (
@@ -191,12 +191,12 @@ class RegistryClient:
         if "bearer" in schemes:
             matches = _PARAMETER.findall(schemes["bearer"])
             parameters = {name.lower(): quoted or bare for name, quoted, bare in matches}
-            self._authorization = f"Bearer {self._token(parameters)}"
+            self._authorization = f"Bearer {self._fetch_token(parameters)}"
         elif "basic" in schemes and self._login:
-            self._authorization = self._login.basic
+            self._authorization = self._login.basic_auth_header
         return self._authorization != previous_authorization
 
-    def _token(self, challenge: Mapping[str, str]) -> str:
+    def _fetch_token(self, challenge: Mapping[str, str]) -> str:
         realm, login = httpx.URL(challenge.get("realm", "")), self._login
         if not realm.host:
             raise BadInput(
@@ -215,25 +215,30 @@ class RegistryClient:
             response = self._send(realm, {}, realm, "", parameters | grant)
         else:
             response = self._send(
-                realm.copy_merge_params(parameters), {}, realm, login.basic if login else ""
+                realm.copy_merge_params(parameters),
+                {},
+                realm,
+                login.basic_auth_header if login else "",
             )
         with closing(response):
             if not response.is_success:
-                raise self.refusal(response, "a pull token")
-            reply = self._json(response)
+                raise self.error_from_response(response, "a pull token")
+            reply = self._read_json(response)
         token = reply.get("token") or reply.get("access_token") if isinstance(reply, dict) else None
         if not (isinstance(token, str) and _TOKEN.fullmatch(token)):
             raise BadInput(f"token server {realm.host} returned no valid token for {self._host}")
         return token
 
-    def _json(self, response: httpx.Response) -> Any:
+    def _read_json(self, response: httpx.Response) -> Any:
         """Parses a JSON response body. Returns None if the body is too large or invalid."""
         try:
-            return json.loads(join_chunks(self.body(response), MAX_REPLY_BYTES, "the response"))
+            return json.loads(
+                join_chunks(self.iter_body(response), MAX_REPLY_BYTES, "the response")
+            )
         except (ValueError, RecursionError):
             return None
 
-    def _explained(self, error: Exception) -> ClientError:
+    def _translate_error(self, error: Exception) -> ClientError:
         if "CERTIFICATE_VERIFY_FAILED" in str(error):
             return BadInput(
                 f"failed to verify the TLS certificate of {self._host}: {error}",

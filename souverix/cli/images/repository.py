@@ -59,15 +59,15 @@ class Repository(Source):
         """See `Source.manifest`. Also accepts a tag. Raises the result of `error_from_response` on failure."""
         with self.client.get(f"manifests/{digest}", _ACCEPT) as response:
             if not response.is_success:
-                raise self.client.refusal(response, digest)
-            return join_chunks(self.client.body(response), oci.MAX_DOCUMENT_BYTES, digest)
+                raise self.client.error_from_response(response, digest)
+            return join_chunks(self.client.iter_body(response), oci.MAX_DOCUMENT_BYTES, digest)
 
     def blob(self, digest: str) -> Chunks:
         """See `Source.blob`. Resumes interrupted downloads."""
         position = 0
         for resume_count in range(MAX_RESUMES + 1):
             try:
-                for chunk in self._blob_from(digest, position):
+                for chunk in self._download_blob(digest, position):
                     position += len(chunk)
                     yield chunk
             except RegistryUnavailable:
@@ -79,37 +79,40 @@ class Repository(Source):
     def attached(self, digest: str) -> Iterator[bytes]:
         """See `Source.attached`. Reads all referrers, because `artifactType` is unreliable. Raises InvalidImage."""
         for suffix in COSIGN_SUFFIXES:
-            yield from self._tagged(fallback_tag(digest) + suffix)
+            yield from self._fetch_optional_manifest(fallback_tag(digest) + suffix)
         # Read both the fallback tag and the referrers API, because the tag survives a migration to a newer registry.
         referrers: dict[str, None] = {}
-        for data in (*self._tagged(fallback_tag(digest)), *self._referrer_pages(digest)):
+        for data in (
+            *self._fetch_optional_manifest(fallback_tag(digest)),
+            *self._fetch_referrer_pages(digest),
+        ):
             if isinstance(index := oci.parse(data), oci.Index):
                 referrers.update((entry.digest, None) for entry in index.manifests)
         if len(referrers) > MAX_REFERRERS:
             raise oci.InvalidImage(f"{digest} has more than {MAX_REFERRERS} referrers")
         for referrer in referrers:
-            yield from self._tagged(referrer)
+            yield from self._fetch_optional_manifest(referrer)
 
-    def _blob_from(self, digest: str, position: int) -> Chunks:
+    def _download_blob(self, digest: str, position: int) -> Chunks:
         headers = {"Range": f"bytes={position}-"} if position else {}
         with self.client.get(f"blobs/{digest}", headers) as response:
             if not response.is_success:
-                raise self.client.refusal(response, digest)
+                raise self.client.error_from_response(response, digest)
             skip_bytes = 0 if response.status_code == HTTPStatus.PARTIAL_CONTENT else position
-            for chunk in self.client.body(response):
+            for chunk in self.client.iter_body(response):
                 if rest := chunk[skip_bytes:]:
                     yield rest
                 skip_bytes = max(skip_bytes - len(chunk), 0)
 
-    def _tagged(self, name: str) -> Iterator[bytes]:
+    def _fetch_optional_manifest(self, name: str) -> Iterator[bytes]:
         """Yields a manifest, if it exists."""
         with self.client.get(f"manifests/{name}", _ACCEPT) as response:
             if response.is_success:
-                yield join_chunks(self.client.body(response), oci.MAX_DOCUMENT_BYTES, name)
+                yield join_chunks(self.client.iter_body(response), oci.MAX_DOCUMENT_BYTES, name)
             elif response.status_code != HTTPStatus.NOT_FOUND:
-                raise self.client.refusal(response, name)
+                raise self.client.error_from_response(response, name)
 
-    def _referrer_pages(self, digest: str) -> Iterator[bytes]:
+    def _fetch_referrer_pages(self, digest: str) -> Iterator[bytes]:
         """Yields the pages returned by the referrers API.
 
         Yields nothing if the registry does not support the API, which may show as any client error or as an HTML page.
@@ -118,11 +121,11 @@ class Repository(Source):
         for _ in range(MAX_PAGES):
             with self.client.get(path, {"Accept": oci.INDEX}) as response:
                 if response.is_server_error or response.status_code == HTTPStatus.TOO_MANY_REQUESTS:
-                    raise self.client.refusal(response, f"the referrers of {digest}")
+                    raise self.client.error_from_response(response, f"the referrers of {digest}")
                 if not (response.is_success and "json" in response.headers.get("Content-Type", "")):
                     return
                 yield join_chunks(
-                    self.client.body(response), oci.MAX_DOCUMENT_BYTES, "the referrer list"
+                    self.client.iter_body(response), oci.MAX_DOCUMENT_BYTES, "the referrer list"
                 )
                 if "next" not in response.links:
                     return

@@ -78,7 +78,7 @@ class ImageReader:
         self.digest, root = source.resolve()
         _check_digest(self.digest, oci.compute_digest(root))
         self._documents = {self.digest: root}
-        self._left_bytes = MAX_DOCUMENTS_BYTES
+        self._remaining_bytes = MAX_DOCUMENTS_BYTES
         document = oci.parse(root)
         #: The entries of the image's index, by digest.
         self.entries = {
@@ -112,12 +112,12 @@ class ImageReader:
             else:
                 data = join_chunks(self._source.blob(digest), max_bytes, digest)
             _check_digest(digest, oci.compute_digest(data))
-            self._documents[digest] = self._counted(data)
+            self._documents[digest] = self._charge_size_limit(data)
         return self._documents[digest]
 
     def attached(self, digest: str) -> Iterator[bytes]:
         """Returns the manifests attached to a digest."""
-        return map(self._counted, self._source.attached(digest))
+        return map(self._charge_size_limit, self._source.attached(digest))
 
     def save(self, blob: oci.Descriptor, path: Path, advance: Callable[[int], object]) -> None:
         """Writes a blob to `path`, calling `advance` with the size of each chunk in bytes.
@@ -147,9 +147,9 @@ class ImageReader:
                 f"size mismatch for blob {blob.digest}: expected {blob.size_bytes} bytes, got {size_bytes}"
             )
 
-    def _counted(self, data: bytes) -> bytes:
-        self._left_bytes -= len(data)
-        if self._left_bytes < 0:
+    def _charge_size_limit(self, data: bytes) -> bytes:
+        self._remaining_bytes -= len(data)
+        if self._remaining_bytes < 0:
             raise oci.InvalidImage(f"the image's metadata exceeds {MAX_DOCUMENTS_BYTES} bytes")
         return data
 

@@ -77,7 +77,7 @@ class Output:
         self.rows_only = format in LIST_FORMATS
         self._text = self.stderr if self.rows_only else self.stdout
         # Cached because most table rows repeat the same few coloured values.
-        self._coloured = lru_cache(maxsize=10_000)(self._with_colours)
+        self._colorize_cached = lru_cache(maxsize=10_000)(self._colorize)
 
     @property
     def is_table(self) -> bool:
@@ -89,7 +89,7 @@ class Output:
         """True if only the name of each row is printed."""
         return self.format is Format.NAME
 
-    def shows(self, heading: str) -> bool:
+    def shows_column(self, heading: str) -> bool:
         """Returns whether the current output format includes a column."""
         return self.format in (Format.WIDE, Format.CSV) or not isinstance(heading, Wide)
 
@@ -129,7 +129,7 @@ class Output:
 
         On a terminal, the table is fitted to the width unless `-o wide` is set. `-o name` prints the key columns.
         """
-        visible_columns = [index for index, name in enumerate(headings) if self.shows(name)]
+        visible_columns = [index for index, name in enumerate(headings) if self.shows_column(name)]
         headings = [headings[index] for index in visible_columns]
         is_fitted = self.format is Format.TABLE and self.stdout.is_terminal
         header = [self._render(styled(heading, "bold")) for heading in headings]
@@ -190,10 +190,10 @@ class Output:
             return RenderedCell(text, text, cell_len(text))
         text = cell.plain
         if self.stdout.color_system is not None and (cell.style or cell.spans):
-            text = self._coloured(text, cell.style, *cell.spans)
+            text = self._colorize_cached(text, cell.style, *cell.spans)
         return RenderedCell(cell.plain, text, cell.cell_len)
 
-    def _with_colours(self, text: str, style: str | Style, *spans: Span) -> str:
+    def _colorize(self, text: str, style: str | Style, *spans: Span) -> str:
         with self.stdout.capture() as captured:
             self.stdout.print(Text(text, style, spans=list(spans)), end="", soft_wrap=True)
         return captured.get()

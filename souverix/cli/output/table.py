@@ -50,7 +50,7 @@ class TableLayout(NamedTuple):
 
     #: The width of each column that fits on the row's own line.
     inline: dict[int, int]
-    below: list[int]
+    overflow: list[int]
     #: Non-empty columns that are not shown.
     hidden: list[int]
 
@@ -70,7 +70,7 @@ class Table:
         self._header = header
         self._max_width = max_width
         self._widths = [cell.width for cell in header]
-        self._filled: set[int] = set()
+        self._non_empty_columns: set[int] = set()
         self._layout: TableLayout | None = None
 
     @property
@@ -83,15 +83,15 @@ class Table:
         for index, column in enumerate(zip(*rows, strict=True)):
             self._widths[index] = max(self._widths[index], *(cell.width for cell in column))
             if any(cell.plain != NOTHING for cell in column):
-                self._filled.add(index)
+                self._non_empty_columns.add(index)
         previous, layout = self._layout, self._fit()
         self._layout = layout
         if previous is None or (self._max_width and previous.inline != layout.inline):
             yield _format_row(self._header, layout)
         for row in rows:
             yield _format_row(row, layout)
-            for index in layout.below:
-                yield from self._below(self._headings[index], row[index])
+            for index in layout.overflow:
+                yield from self._format_overflow(self._headings[index], row[index])
 
     def _fit(self) -> TableLayout:
         """Allocates width to key columns first, then to ordinary, minor and empty columns, from left to right."""
@@ -101,7 +101,7 @@ class Table:
 
         def rank(index: int) -> tuple[bool, ...]:
             is_minor = isinstance(self._headings[index], Minor)
-            return index not in keys, index not in self._filled, is_minor
+            return index not in keys, index not in self._non_empty_columns, is_minor
 
         layout = TableLayout({}, [], [])
         remaining_width = self._max_width + len(_GAP)
@@ -110,12 +110,12 @@ class Table:
             if index in keys or needed_width <= remaining_width:
                 layout.inline[index] = self._widths[index]
                 remaining_width -= needed_width
-            elif index in self._filled:
+            elif index in self._non_empty_columns:
                 is_minor = isinstance(self._headings[index], Minor)
-                (layout.hidden if is_minor else layout.below).append(index)
+                (layout.hidden if is_minor else layout.overflow).append(index)
         return layout._replace(inline=dict(sorted(layout.inline.items())))
 
-    def _below(self, heading: str, cell: RenderedCell) -> list[str]:
+    def _format_overflow(self, heading: str, cell: RenderedCell) -> list[str]:
         """Formats a cell that overflows under its row. Lines wrap only at spaces, so that IDs can be copied."""
         label = f"{_INDENT}{heading.lower()}: " if heading else _INDENT
         if cell.plain == NOTHING:

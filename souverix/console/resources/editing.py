@@ -66,7 +66,9 @@ class ResourceEditor:
         Raises:
             ClientError: If the resource cannot be read or `original` is invalid.
         """
-        resource = self._kind.resource_in(await client.call(self._kind.get_request(form["name"])))
+        resource = self._kind.extract_resource(
+            await client.call(self._kind.get_request(form["name"]))
+        )
         current = {name: self._field_lines(resource.spec, name) or [] for name in self._labels}
         original, merged = current, current
         if form.get("before"):

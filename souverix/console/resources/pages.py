@@ -165,7 +165,7 @@ async def _fetch_listing(
             )
 
         if not reply.next_page_token:
-            rows = sorted(kind.resource_in(reply), key=relevance, reverse=True)
+            rows = sorted(kind.extract_resource(reply), key=relevance, reverse=True)
             return paginate(rows, query, columns), reply
     listing = await fetch_page(client, request, query, columns)
     return listing, listing.reply

@@ -30,7 +30,7 @@ class AgeStream:
     """Runs a pyrage call in a thread and acts as both its input and output file. Call `close` to stop the thread."""
 
     def __init__(self, call: Callable[[AgeStream], None]) -> None:
-        self._pieces: SimpleQueue[bytes] = SimpleQueue()
+        self._chunks: SimpleQueue[bytes] = SimpleQueue()
         #: Released when the thread has consumed its input or has exited.
         self._idle = threading.Semaphore(0)
         self._input = memoryview(b"")
@@ -44,7 +44,7 @@ class AgeStream:
     def update(self, chunk: bytes) -> bytes:
         """Processes a chunk and returns the available output. An empty chunk signals EOF. pyrage errors propagate."""
         if not self._has_ended:
-            self._pieces.put(chunk)
+            self._chunks.put(chunk)
             self._idle.acquire()
         if self._error is not None:
             raise self._error
@@ -54,14 +54,14 @@ class AgeStream:
     def close(self) -> None:
         """Stops the thread and discards any remaining output."""
         if not sys.is_finalizing():  # Daemon threads do not run during interpreter shutdown.
-            self._pieces.put(b"")
+            self._chunks.put(b"")
             self._thread.join()
 
     def read(self, size: int) -> bytes:
         """Returns the next input bytes. Called by pyrage."""
         if not self._input and not self._input_has_ended:
             self._idle.release()
-            self._input = memoryview(self._pieces.get())
+            self._input = memoryview(self._chunks.get())
             self._input_has_ended = not self._input
         data, self._input = self._input[:size], self._input[size:]
         return bytes(data)

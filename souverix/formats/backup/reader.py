@@ -34,7 +34,7 @@ class BackupMember(NamedTuple):
 
     name: str
     size: int
-    pieces: Iterator[bytes]
+    chunks: Iterator[bytes]
 
     def content(self, max_bytes: int) -> bytes:
         """Returns the entire content. Raises `InvalidBackup` if it exceeds `max_bytes`."""
@@ -42,7 +42,7 @@ class BackupMember(NamedTuple):
             raise InvalidBackup(
                 f"the backup is corrupt: {self.name} is too large ({self.size} bytes)"
             )
-        return b"".join(self.pieces)
+        return b"".join(self.chunks)
 
 
 class BackupReader:
@@ -92,11 +92,13 @@ class BackupReader:
         or truncated.
         """
         with closing(self.archive()) as archive:
-            yield from self._verified(_read_members(archive))
+            yield from self._verify_members(_read_members(archive))
             for _ in archive:  # Read to EOF to authenticate the final encrypted chunk.
                 pass
 
-    def _verified(self, members: Iterator[tuple[BackupMember, Any]]) -> Iterator[BackupMember]:
+    def _verify_members(
+        self, members: Iterator[tuple[BackupMember, Any]]
+    ) -> Iterator[BackupMember]:
         digests: dict[str, str] = {}
         for member, hasher in members:
             if member.name == SUMS:
@@ -104,7 +106,7 @@ class BackupReader:
                 return
             if member.name != MANIFEST:
                 yield member
-                for _ in member.pieces:
+                for _ in member.chunks:
                     pass
             elif member.content(MAX_MANIFEST_BYTES) != self.raw_manifest:
                 raise InvalidBackup("the backup is corrupt: it contains two different manifests")
@@ -127,12 +129,12 @@ class _ChunkReader:
     """Adapts an iterator of chunks to the file interface that tarfile reads."""
 
     def __init__(self, chunks: Iterator[bytes]) -> None:
-        self._pieces = filter(None, chunks)
-        self._rest = memoryview(b"")
+        self._chunks = filter(None, chunks)
+        self._buffer = memoryview(b"")
 
     def read(self, size: int) -> bytes:
-        self._rest = self._rest or memoryview(next(self._pieces, b""))
-        data, self._rest = self._rest[:size], self._rest[size:]
+        self._buffer = self._buffer or memoryview(next(self._chunks, b""))
+        data, self._buffer = self._buffer[:size], self._buffer[size:]
         return bytes(data)
 
 

@@ -22,15 +22,15 @@ class BackupWriter:
         self._size = self._written = 0
         self._hasher = hashlib.sha256()
 
-    def begin(self) -> bytes:
+    def start(self) -> bytes:
         """Returns the start of the archive, which contains the manifest."""
-        return self.member(MANIFEST, self._manifest)
+        return self.encode_member(MANIFEST, self._manifest)
 
-    def member(self, name: str, data: bytes) -> bytes:
+    def encode_member(self, name: str, data: bytes) -> bytes:
         """Encodes a complete member."""
-        return self.begin_member(name, len(data)) + self.put(data)
+        return self.start_member(name, len(data)) + self.put(data)
 
-    def begin_member(self, name: str, size: int) -> bytes:
+    def start_member(self, name: str, size: int) -> bytes:
         """Returns a member's header. Add the content with `put`."""
         self._name, self._size, self._written = name, size, 0
         self._hasher = hashlib.sha256()
@@ -53,4 +53,4 @@ class BackupWriter:
     def finish(self) -> bytes:
         """Returns the checksum list and the end-of-archive marker."""
         sums = "".join(self._sums).encode()
-        return self.member(SUMS, sums) + bytes(2 * tarfile.BLOCKSIZE)
+        return self.encode_member(SUMS, sums) + bytes(2 * tarfile.BLOCKSIZE)

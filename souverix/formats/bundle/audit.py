@@ -68,7 +68,7 @@ class StreamReport:
     stream: StreamId
     status: ProofStatus = ProofStatus.VERIFIED
     #: Number of verified events, counted from the start of the stream.
-    proved: int = 0
+    verified_events: int = 0
     #: Number of events in the file.
     events: int = 0
     seals: int = 0
@@ -76,7 +76,7 @@ class StreamReport:
     reason: str = ""
     where: str = ""
 
-    def stop(self, status: ProofStatus, reason: str, where: str) -> None:
+    def record_problem(self, status: ProofStatus, reason: str, where: str) -> None:
         """Records the first problem. Later events are only counted."""
         if self.status is ProofStatus.VERIFIED:
             self.status, self.reason, self.where = status, reason, where
@@ -94,7 +94,7 @@ class AuditReport:
     gaps: list[AuditGap] = field(default_factory=list)
 
     @property
-    def first_fault(self) -> StreamReport | None:
+    def first_failure(self) -> StreamReport | None:
         """The first broken or unverified stream, or None. Control streams precede audit streams."""
         failure_statuses = (ProofStatus.BROKEN, ProofStatus.UNVERIFIED)
         return next((report for report in self.streams if report.status in failure_statuses), None)
@@ -157,13 +157,13 @@ class _ChainChecker:
         last, chain_hash = self._heads.get(stream) or (0, chain_start(stream))
         where = f"events {run.first_sequence} to {run.seal.sequence}"
         if run.first_sequence != last + 1:
-            report.stop(
+            report.record_problem(
                 ProofStatus.BROKEN,
                 "GAP",
                 f"events {last + 1} to {run.first_sequence - 1} are missing",
             )
         elif extend_chain(chain_hash, run.events) != run.seal.chain_hash:
-            report.stop(ProofStatus.BROKEN, "CHAIN_MISMATCH", where)
+            report.record_problem(ProofStatus.BROKEN, "CHAIN_MISMATCH", where)
         self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
         return chain_hash if report.status is ProofStatus.VERIFIED else None
 
@@ -218,7 +218,7 @@ def verify_audit(
     gaps = gap_finder.gaps()
     for stream, gap in gaps.items():
         report = checker.reports.setdefault(stream, StreamReport(stream))
-        report.stop(ProofStatus.INCOMPLETE, "ENTRIES_LOST", f"gap {gap.id}")
+        report.record_problem(ProofStatus.INCOMPLETE, "ENTRIES_LOST", f"gap {gap.id}")
     reports = [*control_reports, *(checker.reports[stream] for stream in sorted(checker.reports))]
     return AuditReport(manifest, reports, uncovered, list(gaps.values()))
 
@@ -251,7 +251,7 @@ def _replay_control(
             for stream in checker.reports:
                 _report_control(state, checker.reports[stream])
             return state, [checker.reports[stream] for stream in sorted(checker.reports)]
-        known_invalidations = state.validity.to_preload()
+        known_invalidations = state.validity.invalidations_to_preload()
     raise InvalidBundle(
         BundleErrorReason.MALFORMED,
         "failed to determine the valid signing keys: key records in the file invalidate each other",
@@ -262,16 +262,16 @@ def _report_control(state: FederationState, report: StreamReport) -> None:
     stream_state = state.streams.get(report.stream)
     if stream_state is None:
         return
-    report.proved = stream_state.applied
+    report.verified_events = stream_state.applied
     if stream_state.applied == stream_state.received:
         return
     where = f"from event {stream_state.applied + 1} on"
     if not stream_state.waiting:
-        report.stop(ProofStatus.VOID_AT_END, stream_state.quarantine_reason, where)
+        report.record_problem(ProofStatus.VOID_AT_END, stream_state.quarantine_reason, where)
     elif stream_state.quarantine_reason:
-        report.stop(ProofStatus.BROKEN, stream_state.quarantine_reason, where)
+        report.record_problem(ProofStatus.BROKEN, stream_state.quarantine_reason, where)
     else:
-        report.stop(ProofStatus.UNVERIFIED, stream_state.waiting_reason, where)
+        report.record_problem(ProofStatus.UNVERIFIED, stream_state.waiting_reason, where)
 
 
 def _check_run(
@@ -288,31 +288,33 @@ def _check_run(
             and valid_events
             and extend_chain(previous_hash, valid_events) != limit.chain_hash
         ):
-            report.stop(ProofStatus.BROKEN, CHAIN_CONFLICT, where)
+            report.record_problem(ProofStatus.BROKEN, CHAIN_CONFLICT, where)
             return
         if last > limit.last:
             # The controller that closed the stream endorses the events up to the limit.
-            report.proved = max(report.proved, limit.last if valid_events else 0)
-            report.stop(ProofStatus.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on")
+            report.verified_events = max(report.verified_events, limit.last if valid_events else 0)
+            report.record_problem(
+                ProofStatus.VOID_AT_END, limit.reason, f"from event {limit.last + 1} on"
+            )
             return
     reason = check_run(
         stream, run.seal, None, run.first_sequence, state.keys, state.authority, verified=False
     )
     if not reason:
-        report.proved = last
+        report.verified_events = last
         return
-    for decision in state.validity.bounds.decisions(stream):
+    for decision in state.validity.restrictions.decisions(stream):
         if (
             decision.first <= run.first_sequence
             and last <= decision.last
             and (last < decision.last or decision.chain_hash == run.seal.chain_hash)
         ):
             if decision.discards:
-                report.stop(ProofStatus.VOID_AT_END, "DISCARDED", where)
+                report.record_problem(ProofStatus.VOID_AT_END, "DISCARDED", where)
             else:
-                report.proved = last
+                report.verified_events = last
             return
-    report.stop(
+    report.record_problem(
         ProofStatus.UNVERIFIED if reason in PENDING_REASONS else ProofStatus.BROKEN, reason, where
     )
 

@@ -69,7 +69,7 @@ class BundleReader:
         self._file = file
         self.manifest, self.key_id = _verify_manifest(_read_signed_manifest(file), keys)
         _check_manifest(self.manifest)
-        self._segments_at = file.tell()
+        self._segments_offset = file.tell()
         self._is_checked = False
 
     @property
@@ -84,7 +84,7 @@ class BundleReader:
         `private` is the recipient's decryption key, required for an encrypted bundle.
         """
         if self._is_checked:
-            yield from self._segments(private)
+            yield from self._read_segments(private)
             return
         progress = {
             stream_from_message(r.stream): _RangeProgress(r, r.first_sequence)
@@ -92,7 +92,7 @@ class BundleReader:
         }
         # The lengths of the payload parts that have not been read yet.
         lengths = deque(part.length for part in self.manifest.payloads)
-        for content in self._segments(private):
+        for content in self._read_segments(private):
             _check_payloads(content, lengths)
             _check_runs(content, progress)
             yield content
@@ -108,14 +108,14 @@ class BundleReader:
                 )
         self._is_checked = True
 
-    def _segments(self, private_key: X25519PrivateKey | None) -> Iterator[bundle_pb2.Content]:
+    def _read_segments(self, private_key: X25519PrivateKey | None) -> Iterator[bundle_pb2.Content]:
         """Yields the verified segments. Raises `InvalidBundle` if one is missing or modified, or if extra data
         follows.
         """
         manifest = self.manifest
         key = _select_decryption_key(manifest, private_key)
         decompressor = zstandard.ZstdDecompressor()
-        self._file.seek(self._segments_at)
+        self._file.seek(self._segments_offset)
         for number, segment in enumerate(manifest.segments):
             data = self._file.read(segment.size)
             if len(data) != segment.size:

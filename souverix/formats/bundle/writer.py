@@ -47,7 +47,7 @@ class _Volume:
     """An unfinished volume: its segments on disk, and the entries for its manifest."""
 
     number: int
-    body: Path
+    iter_body: Path
     ranges: dict[StreamId, bundle_pb2.StreamRange] = field(default_factory=dict)
     payloads: list[bundle_pb2.PayloadPart] = field(default_factory=list)
     segments: list[bundle_pb2.Segment] = field(default_factory=list)
@@ -99,7 +99,7 @@ class BundleWriter:
 
     def put_payload(self, digest: str, size_bytes: int, offset: int, data: bytes) -> None:
         """Adds the chunk at `offset` of a payload whose total size is `size_bytes`. `data` must fit in one segment."""
-        volume = self._store(bundle_pb2.Content(payload=data))
+        volume = self._write_segment(bundle_pb2.Content(payload=data))
         if not volume.payloads or volume.payloads[-1].digest != digest:
             volume.payloads.append(
                 bundle_pb2.PayloadPart(digest=digest, size_bytes=size_bytes, offset=offset)
@@ -115,7 +115,7 @@ class BundleWriter:
         self._content_events += len(run.events)
         self.events += len(run.events)
 
-    def put_value(self, chunk: sync_pb2.Chunk) -> None:
+    def put_blob(self, chunk: sync_pb2.Chunk) -> None:
         """Adds a blob."""
         self._flush_if_full(len(chunk.data))
         self._content.values.append(chunk)
@@ -134,18 +134,18 @@ class BundleWriter:
         """
         self._flush()
         if not self._volumes:
-            self._begin_volume()
+            self._start_volume()
         if len(self._volumes) > MAX_VOLUMES:
             raise InvalidBundle(
                 BundleErrorReason.TOO_LARGE,
                 f"too many volumes ({len(self._volumes)}, limit {MAX_VOLUMES}); increase the volume size",
             )
-        return [self._finished(volume) for volume in self._volumes]
+        return [self._finish_volume(volume) for volume in self._volumes]
 
     def discard(self) -> None:
         """Removes the temporary files."""
         for volume in self._volumes:
-            volume.body.unlink(missing_ok=True)
+            volume.iter_body.unlink(missing_ok=True)
 
     def _flush_if_full(self, size: int) -> None:
         if self._content_bytes and self._content_bytes + size > SEGMENT_BYTES:
@@ -154,13 +154,13 @@ class BundleWriter:
     def _flush(self) -> None:
         if not self._content.ListFields():
             return
-        volume = self._store(self._content, self._content_events)
+        volume = self._write_segment(self._content, self._content_events)
         for run in self._content.runs:
             _extend_ranges(volume.ranges, run)
         self._content = bundle_pb2.Content()
         self._content_bytes = self._content_events = 0
 
-    def _store(self, content: bundle_pb2.Content, events: int = 0) -> _Volume:
+    def _write_segment(self, content: bundle_pb2.Content, events: int = 0) -> _Volume:
         """Writes a segment. Returns its volume."""
         serialized = content.SerializeToString()
         if len(serialized) > MAX_CONTENT_BYTES:
@@ -169,11 +169,11 @@ class BundleWriter:
                 f"an event run or blob is too large for a bundle segment ({len(serialized)} bytes)",
             )
         data = self._compressor.compress(serialized)
-        volume = self._volume_for(len(data))
+        volume = self._select_volume(len(data))
         if self._recipient is not None:
             position = (self._head.set_id, volume.number, len(volume.segments))
             data = encrypt(data, self._recipient, *position)
-        with volume.body.open("ab") as body:
+        with volume.iter_body.open("ab") as body:
             body.write(data)
         volume.size += len(data)
         volume.segments.append(
@@ -186,22 +186,22 @@ class BundleWriter:
         )
         return volume
 
-    def _volume_for(self, size: int) -> _Volume:
+    def _select_volume(self, size: int) -> _Volume:
         """Returns the current volume if a segment of `size` bytes fits, and otherwise starts a new volume."""
         last = self._volumes[-1] if self._volumes else None
         max_bytes = self._volume_bytes
         if last is None or len(last.segments) == MAX_SEGMENTS:
-            return self._begin_volume()
+            return self._start_volume()
         if (
             max_bytes is not None
             and last.segments
             and last.size + size + ENCRYPTION_BYTES + _estimate_manifest_bytes(last)
             > max_bytes - self._head.ByteSize()
         ):
-            return self._begin_volume()
+            return self._start_volume()
         return last
 
-    def _begin_volume(self) -> _Volume:
+    def _start_volume(self) -> _Volume:
         number = len(self._volumes) + 1
         body = self._directory / f"{self._head.set_id}-{number:05}.segments"
         body.touch(exist_ok=False)
@@ -209,7 +209,7 @@ class BundleWriter:
         self._volumes.append(volume)
         return volume
 
-    def _finished(self, volume: _Volume) -> Path:
+    def _finish_volume(self, volume: _Volume) -> Path:
         """Writes and fsyncs a volume with its manifest, then removes its temporary file."""
         manifest = bundle_pb2.Manifest()
         manifest.CopyFrom(self._head)
@@ -233,13 +233,13 @@ class BundleWriter:
                 f"the manifest is too large ({len(volume.ranges)} streams)",
             )
         path = self._directory / f"{self._head.set_id}-{volume.number:05}.svxb"
-        with path.open("xb") as file, volume.body.open("rb") as body:
+        with path.open("xb") as file, volume.iter_body.open("rb") as body:
             file.write(header(len(signed)))
             file.write(signed)
             shutil.copyfileobj(body, file, COPY_BYTES)
             file.flush()
             os.fsync(file.fileno())
-        volume.body.unlink()
+        volume.iter_body.unlink()
         return path
 
 

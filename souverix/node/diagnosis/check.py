@@ -60,7 +60,7 @@ class Installation:
         service = Service.find(f"{unit}.service", file or state_dir, state_dir)
         return cls(file, {**options, "state_dir": str(state_dir)}, is_relay, state_dir, service)
 
-    def settings(self) -> Settings:
+    def read_settings(self) -> Settings:
         """Loads and validates the configuration. Raises SettingsInvalid."""
         if self.is_relay:
             return load_settings(self.file, self.options, *RELAY_REQUIRES)
@@ -79,7 +79,7 @@ class LoadedInstallation:
 
 def load_installation(installation: Installation) -> LoadedInstallation:
     """Runs the startup checks. Raises OperatorActionRequired or StateUnavailable if startup would fail."""
-    settings, path = installation.settings(), installation.state_dir
+    settings, path = installation.read_settings(), installation.state_dir
     if problem := explain_unwritable(path):
         raise StateDirUnusable(f"cannot use state directory {path}: {problem}")
     keys = _read_agent_keys(path)

@@ -115,7 +115,7 @@ def bundle_command(
     redaction.add_files([installation.state_dir / KEY_FILE])
     units = [service.unit] if service.unit else []
     with contextlib.suppress(SettingsInvalid):
-        settings = installation.settings()
+        settings = installation.read_settings()
         redaction.add_files([settings.tls.key] if settings.tls else [])
         units += [UPDATES_UNIT] if units and settings.use_updater_service else []
     try:

@@ -64,7 +64,7 @@ def diagnose(installation: Installation, timeout_s: float) -> list[Finding]:
             probe, _list_destinations(installation, loaded)
         )
     failure = first_failure(controller_findings)
-    if settings.connect_interval_s and failure is not None and failure.is_of_network:
+    if settings.connect_interval_s and failure is not None and failure.is_network_check:
         remedy = (
             "if the uplink is powered off between scheduled connections, turn it on and retry; otherwise "
             f"{failure.fix}"
@@ -81,7 +81,7 @@ def _list_destinations(
     """Yields the destinations to test: first the controller, then its enrollment listener."""
     book, certificate, tls = AddressBook(loaded.settings), loaded.certificate, None
     if certificate is not None:
-        tls = certificate.to_controller() if installation.is_relay else certificate.agent_tls()
+        tls = certificate.controller_tls() if installation.is_relay else certificate.agent_tls()
     yield Destination(
         name="controller",
         setting="controllers",
@@ -91,7 +91,7 @@ def _list_destinations(
         check_role=partial(_check_role, loaded),
     )
     if certificate is not None and book.enrollment:
-        controller_tls = certificate.to_controller()
+        controller_tls = certificate.controller_tls()
         yield Destination(
             name="enrollment listener",
             setting="enrollment",

@@ -53,20 +53,20 @@ class LinuxHost:
 
     def inventory(self) -> observation_pb2.Inventory:
         """Returns the current inventory."""
-        boot_s = self._value("proc/stat", "btime ")
-        kernel = f"{self._text('proc/sys/kernel/ostype')} {self._text('proc/sys/kernel/osrelease')}"
+        boot_s = self._read_number("proc/stat", "btime ")
+        kernel = f"{self._read_text('proc/sys/kernel/ostype')} {self._read_text('proc/sys/kernel/osrelease')}"
         return observation_pb2.Inventory(
             cpu=self._cpu(),
-            memory_bytes=self._value("proc/meminfo", "MemTotal:") * 1024,
+            memory_bytes=self._read_number("proc/meminfo", "MemTotal:") * 1024,
             disks=self._disks(),
             filesystems=self._filesystems(),
             gpus=[*self._nvidia_gpus(), *self._drm_gpus()],
             os=self._operating_system(),
             kernel=kernel.strip(),
-            architecture=self._text("proc/sys/kernel/arch") or os.uname().machine,
-            hostname=self._text("proc/sys/kernel/hostname"),
+            architecture=self._read_text("proc/sys/kernel/arch") or os.uname().machine,
+            hostname=self._read_text("proc/sys/kernel/hostname"),
             boot_time=Timestamp(seconds=boot_s) if boot_s else None,
-            firmware_version=self._text("sys/class/dmi/id/bios_version"),
+            firmware_version=self._read_text("sys/class/dmi/id/bios_version"),
         )
 
     def packages(self) -> Packages:
@@ -85,10 +85,11 @@ class LinuxHost:
         """Reads the hardware identity from DMI on PCs and servers, or from the device tree on embedded boards."""
         dmi = "sys/class/dmi/id"
         hardware = supply_chain_pb2.HardwareIdentity(
-            manufacturer=self._text(f"{dmi}/sys_vendor"),
-            model=self._text(f"{dmi}/product_name") or self._text("proc/device-tree/model"),
-            serial=self._text(f"{dmi}/product_serial")
-            or self._text("proc/device-tree/serial-number"),
+            manufacturer=self._read_text(f"{dmi}/sys_vendor"),
+            model=self._read_text(f"{dmi}/product_name")
+            or self._read_text("proc/device-tree/model"),
+            serial=self._read_text(f"{dmi}/product_serial")
+            or self._read_text("proc/device-tree/serial-number"),
         )
         return hardware if hardware.ByteSize() else None
 
@@ -99,26 +100,26 @@ class LinuxHost:
     def registers(self) -> list[Register]:
         """Measures the software stack from the firmware to the agent, as far as it is visible from user space."""
         return [
-            self._texts(
+            self._measure_text_files(
                 "firmware", "sys/class/dmi/id", ("bios_vendor", "bios_version", "bios_date")
             ),
-            self._texts("kernel", "proc/sys/kernel", ("osrelease", "version")),
-            self._texts("kernel.cmdline", "proc", ("cmdline",)),
-            self._texts("boot.id", "proc/sys/kernel/random", ("boot_id",)),
-            self._texts("os.release", "etc", ("os-release",)),
+            self._measure_text_files("kernel", "proc/sys/kernel", ("osrelease", "version")),
+            self._measure_text_files("kernel.cmdline", "proc", ("cmdline",)),
+            self._measure_text_files("boot.id", "proc/sys/kernel/random", ("boot_id",)),
+            self._measure_text_files("os.release", "etc", ("os-release",)),
             measure_agent_code(PROGRAM_ROOT),
             Register("agent.runtime", (measure_file(Path(sys.executable).resolve(), "python"),)),
         ]
 
-    def _texts(self, register: str, directory: str, files: Sequence[str]) -> Register:
+    def _measure_text_files(self, register: str, directory: str, files: Sequence[str]) -> Register:
         """Builds a register from short text files, ignoring surrounding whitespace."""
-        parts = [measure_text(file, self._text(f"{directory}/{file}")) for file in files]
+        parts = [measure_text(file, self._read_text(f"{directory}/{file}")) for file in files]
         return Register(register, tuple(parts))
 
     def _uptime(self) -> Duration | None:
         """Returns the time since boot, including time spent suspended (proc_uptime(5))."""
         try:
-            return duration(float(self._text("proc/uptime").split()[0]))
+            return duration(float(self._read_text("proc/uptime").split()[0]))
         except (IndexError, ValueError):
             return None
 
@@ -129,10 +130,10 @@ class LinuxHost:
         """
         batteries = [
             (charge_pct, self._battery_size_uwh(supply))
-            for supply in self._below("sys/class/power_supply", "*")
-            if self._text(f"{supply}/type") == "Battery"
-            and self._text(f"{supply}/scope") != "Device"
-            and self._text(f"{supply}/present") != "0"
+            for supply in self._glob("sys/class/power_supply", "*")
+            if self._read_text(f"{supply}/type") == "Battery"
+            and self._read_text(f"{supply}/scope") != "Device"
+            and self._read_text(f"{supply}/present") != "0"
             and (charge_pct := self._charge_pct(supply)) is not None
         ]
         if not batteries:
@@ -147,13 +148,13 @@ class LinuxHost:
 
         Drivers report a percentage, energy or charge. The result is capped because worn batteries can report over 100%.
         """
-        capacity = self._text(f"{supply}/capacity")
+        capacity = self._read_text(f"{supply}/capacity")
         if capacity.isdecimal():
             return min(int(capacity), 100)
         for unit in ("energy", "charge"):
             now, full = (
-                self._text(f"{supply}/{unit}_now"),
-                _parse_int(self._text(f"{supply}/{unit}_full")),
+                self._read_text(f"{supply}/{unit}_now"),
+                _parse_int(self._read_text(f"{supply}/{unit}_full")),
             )
             if now.isdecimal() and full:
                 return min(100 * int(now) // full, 100)
@@ -162,7 +163,7 @@ class LinuxHost:
     def _battery_size_uwh(self, supply: str) -> int:
         """Returns a battery's capacity in microwatt-hours, or 0 if unknown."""
         energy_uwh, charge_uah, voltage_uv = (
-            _parse_int(self._text(f"{supply}/{name}"))
+            _parse_int(self._read_text(f"{supply}/{name}"))
             for name in ("energy_full", "charge_full", "voltage_min_design")
         )
         return energy_uwh or charge_uah * voltage_uv // 1_000_000
@@ -171,7 +172,7 @@ class LinuxHost:
         processor_count = 0
         cores: set[tuple[str, str]] = set()
         model = vendor = socket = ""
-        for line in self._lines("proc/cpuinfo"):
+        for line in self._read_lines("proc/cpuinfo"):
             name, _, value = (part.strip() for part in line.partition(":"))
             match name:
                 case "processor":
@@ -194,22 +195,25 @@ class LinuxHost:
     def _core_topology(self) -> set[tuple[str, str]]:
         """Returns the (socket, core) pairs from sysfs, for architectures that omit them from cpuinfo."""
         return {
-            (self._text(f"{topology}/physical_package_id"), self._text(f"{topology}/core_id"))
-            for topology in self._below("sys/devices/system/cpu", "cpu[0-9]*/topology")
+            (
+                self._read_text(f"{topology}/physical_package_id"),
+                self._read_text(f"{topology}/core_id"),
+            )
+            for topology in self._glob("sys/devices/system/cpu", "cpu[0-9]*/topology")
         }
 
     def _disks(self) -> list[observation_pb2.Disk]:
         """Lists physical disks, excluding loop, RAM, device-mapper and RAID devices and empty drives."""
         disks = []
-        for block in self._below("sys/block", "*"):
-            capacity_bytes = _parse_int(self._text(f"{block}/size")) * SECTOR_BYTES
+        for block in self._glob("sys/block", "*"):
+            capacity_bytes = _parse_int(self._read_text(f"{block}/size")) * SECTOR_BYTES
             if capacity_bytes and (self._root / block / "device").exists():
                 disks.append(
                     observation_pb2.Disk(
                         device=Path(block).name,
-                        model=self._text(f"{block}/device/model"),
-                        serial=self._text(f"{block}/device/serial")
-                        or self._text(f"{block}/serial"),
+                        model=self._read_text(f"{block}/device/model"),
+                        serial=self._read_text(f"{block}/device/serial")
+                        or self._read_text(f"{block}/serial"),
                         capacity_bytes=capacity_bytes,
                     )
                 )
@@ -218,7 +222,7 @@ class LinuxHost:
     def _filesystems(self) -> list[observation_pb2.Filesystem]:
         """Lists each local file system once, at its shortest mount point. Includes a container's overlay root."""
         by_source: dict[str, observation_pb2.Filesystem] = {}
-        for line in self._lines("proc/mounts"):
+        for line in self._read_lines("proc/mounts"):
             fields = [_unescape(word) for word in line.split()]
             if len(fields) < 3:
                 continue
@@ -229,12 +233,12 @@ class LinuxHost:
             existing = by_source.get(source)
             if existing is not None and len(existing.mount_point) <= len(mount_point):
                 continue
-            filesystem = self._measured(source, mount_point, fs_type)
+            filesystem = self._stat_filesystem(source, mount_point, fs_type)
             if filesystem is not None:
                 by_source[source] = filesystem
         return sorted(by_source.values(), key=lambda filesystem: filesystem.mount_point)
 
-    def _measured(
+    def _stat_filesystem(
         self, source: str, mount_point: str, fs_type: str
     ) -> observation_pb2.Filesystem | None:
         try:
@@ -253,33 +257,33 @@ class LinuxHost:
         """Lists the GPUs reported by the proprietary NVIDIA driver, with their model names."""
         return [
             observation_pb2.Gpu(model=line.partition(":")[2].strip(), vendor="NVIDIA")
-            for information in self._below("proc/driver/nvidia/gpus", "*/information")
-            for line in self._lines(information)
+            for information in self._glob("proc/driver/nvidia/gpus", "*/information")
+            for line in self._read_lines(information)
             if line.partition(":")[0].strip() == "Model"
         ]
 
     def _drm_gpus(self) -> list[observation_pb2.Gpu]:
         """Lists PCI graphics devices, excluding those already reported by the NVIDIA driver."""
-        has_driver = bool(self._below("proc/driver/nvidia/gpus", "*/information"))
+        has_driver = bool(self._glob("proc/driver/nvidia/gpus", "*/information"))
         gpus = []
-        for card in self._below("sys/class/drm", "card*"):
-            vendor = self._text(f"{card}/device/vendor")
+        for card in self._glob("sys/class/drm", "card*"):
+            vendor = self._read_text(f"{card}/device/vendor")
             is_listed_by_driver = has_driver and vendor == "0x10de"
             if not _CARD.fullmatch(Path(card).name) or not vendor or is_listed_by_driver:
                 continue
-            device = self._text(f"{card}/device/device")
+            device = self._read_text(f"{card}/device/device")
             gpus.append(
                 observation_pb2.Gpu(
                     model=f"PCI {vendor.removeprefix('0x')}:{device.removeprefix('0x')}",
                     vendor=PCI_VENDORS.get(vendor, ""),
-                    memory_bytes=_parse_int(self._text(f"{card}/device/mem_info_vram_total")),
+                    memory_bytes=_parse_int(self._read_text(f"{card}/device/mem_info_vram_total")),
                 )
             )
         return gpus
 
     def _operating_system(self) -> observation_pb2.OperatingSystem:
         fields = {}
-        for line in self._lines("etc/os-release") or self._lines("usr/lib/os-release"):
+        for line in self._read_lines("etc/os-release") or self._read_lines("usr/lib/os-release"):
             name, equals, value = line.strip().partition("=")
             if equals:
                 fields[name] = value.strip("\"'")
@@ -289,12 +293,14 @@ class LinuxHost:
             version=fields.get("VERSION", "") or fields.get("VERSION_ID", ""),
         )
 
-    def _value(self, path: str, name: str) -> int:
+    def _read_number(self, path: str, name: str) -> int:
         """Returns the number on the first line that starts with `name`, or 0 if there is none."""
-        values = (line.removeprefix(name) for line in self._lines(path) if line.startswith(name))
+        values = (
+            line.removeprefix(name) for line in self._read_lines(path) if line.startswith(name)
+        )
         return _parse_int(next(values, "").strip().split(" ")[0])
 
-    def _text(self, path: str) -> str:
+    def _read_text(self, path: str) -> str:
         """Reads a small file and strips surrounding whitespace and NULs. Returns "" if the file is unreadable."""
         try:
             content = (self._root / path).read_text("utf-8", errors="replace")
@@ -302,11 +308,11 @@ class LinuxHost:
             return ""
         return content.strip(" \t\r\n\0")
 
-    def _lines(self, path: str) -> list[str]:
-        text = self._text(path)
+    def _read_lines(self, path: str) -> list[str]:
+        text = self._read_text(path)
         return text.split("\n") if text else []
 
-    def _below(self, directory: str, pattern: str) -> list[str]:
+    def _glob(self, directory: str, pattern: str) -> list[str]:
         """Returns the sorted paths in `directory` that match `pattern`, relative to the root."""
         matches = (self._root / directory).glob(pattern)
         return sorted(str(path.relative_to(self._root)) for path in matches)

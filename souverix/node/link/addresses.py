@@ -45,7 +45,7 @@ class AddressBook:
         self._path = Path(settings.state_dir, ADDRESSES_FILE)
         self._log = EventLog(settings.node)
         self._on_disk = self._read()
-        self._use(self._on_disk)
+        self._activate(self._on_disk)
 
     def learn(self, advertised: ReplicaAddresses, route: Route | None) -> None:
         """Stores the replica addresses that the controller at `route` advertised in an authenticated frame."""
@@ -60,7 +60,7 @@ class AddressBook:
                 (settings.enrollment, known.enrollment, advertised.enrollment),
             )
         )
-        self._use(replace(self._stored, learned=_Addresses(controllers, enrollment)))
+        self._activate(replace(self._stored, learned=_Addresses(controllers, enrollment)))
         if controllers != known.controllers:
             self._log.info("addresses_learned", controllers=",".join(self.controllers))
         try:
@@ -74,9 +74,9 @@ class AddressBook:
             self._settings.controllers, _Addresses(tuple(controllers), tuple(enrollment))
         )
         self._write(stored)
-        self._use(stored)
+        self._activate(stored)
 
-    def _use(self, stored: _StoredAddresses) -> None:
+    def _activate(self, stored: _StoredAddresses) -> None:
         self._stored, settings = stored, self._settings
         assigned, learned = stored.assigned, stored.learned
         self.controllers[:] = dict.fromkeys(

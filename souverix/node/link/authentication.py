@@ -35,7 +35,7 @@ class Authenticator:
         self._hello: bytes | None = None
         self._tags: FrameTags | None = None
 
-    def complete(self, hello: nodelink_pb2.AgentHello) -> None:
+    def add_exchange_key(self, hello: nodelink_pb2.AgentHello) -> None:
         """Adds this stream's key exchange public key to the hello. The controller must sign exactly this hello."""
         hello.exchange_key = self._own_key.public_key().public_bytes_raw()
         self._hello = hello.SerializeToString(deterministic=True)
@@ -46,7 +46,7 @@ class Authenticator:
         """
         match frame.WhichOneof("kind"):
             case "sealed":
-                return self._content_of(frame.sealed)
+                return self._unseal(frame.sealed)
             # A relay may originate these frames. Copy only the fields that it is allowed to set.
             case "heartbeat_ack":
                 return Response(heartbeat_ack={"ping_ms": frame.heartbeat_ack.ping_ms})
@@ -57,17 +57,17 @@ class Authenticator:
             case kind:
                 raise NotAuthentic(f"received an unauthenticated frame of kind {kind or 'unknown'}")
 
-    def _content_of(self, sealed: nodelink_pb2.SealedFrame) -> Response:
+    def _unseal(self, sealed: nodelink_pb2.SealedFrame) -> Response:
         if self._tags is None:
-            return self._challenge_in(sealed)
+            return self._verify_challenge(sealed)
         if not hmac.compare_digest(sealed.seal, self._tags.next_tag(sealed.frame)):
             raise NotAuthentic(
                 "invalid authentication tag: a frame was forged, modified, dropped or reordered"
             )
         return _parse_frame(sealed.frame)
 
-    def _challenge_in(self, sealed: nodelink_pb2.SealedFrame) -> Response:
-        chain = self._controller_in(sealed)
+    def _verify_challenge(self, sealed: nodelink_pb2.SealedFrame) -> Response:
+        chain = self._verify_controller_chain(sealed)
         message = challenge_message(sealed.frame)
         if not is_signed_by_tls_key(chain.leaf.public_key(), message, sealed.seal):
             raise NotAuthentic(f"the challenge is not signed by {chain.identity.principal}")
@@ -84,7 +84,7 @@ class Authenticator:
             raise NotAuthentic("the challenge has no valid X25519 key") from error
         return frame
 
-    def _controller_in(self, sealed: nodelink_pb2.SealedFrame) -> Chain:
+    def _verify_controller_chain(self, sealed: nodelink_pb2.SealedFrame) -> Chain:
         """Verifies that the frame's certificate chain belongs to the node's domain controller, and returns
         the chain.
         """
@@ -98,7 +98,7 @@ class Authenticator:
         except CertificateRejected as error:
             raise NotAuthentic(f"invalid certificate in the challenge: {error}") from error
         # Compare the full path, because any CA can create a child domain with the same name as ours.
-        path = ca_domain_path(credentials.authorities)
+        path = ca_domain_path(credentials.ca_chain)
         if chain.identity.kind is not Kind.CONTROLLER or chain.path != path:
             raise NotAuthentic(
                 f"the challenge came from {chain.identity.principal} of {' > '.join(chain.path)}, not "

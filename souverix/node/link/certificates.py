@@ -74,7 +74,7 @@ class AgentCertificate:
         #: Set while the controller's current issuing CA differs from this certificate's issuer.
         self.is_outdated = asyncio.Event()
         #: Set while connection attempts fail, which may mean that this machine missed a CA rotation.
-        self.is_in_doubt = asyncio.Event()
+        self.is_connect_failing = asyncio.Event()
         try:
             self._credentials = ReloadedCredentials(files)
             self.identity: Identity = self._credentials.current.identity
@@ -99,25 +99,27 @@ class AgentCertificate:
     def agent_tls(self) -> ClientTls:
         """Returns the TLS configuration that an agent uses to connect to its controller or a relay."""
         credentials = self.current()
-        return ClientTls.of(credentials, node_server_name(credentials.controller_name()))
+        return ClientTls.from_credentials(
+            credentials, node_server_name(credentials.controller_name())
+        )
 
-    def to_controller(self) -> ClientTls:
+    def controller_tls(self) -> ClientTls:
         """Returns the TLS configuration that a relay uses to connect to its controller."""
         credentials = self.current()
-        return ClientTls.of(credentials, credentials.controller_name())
+        return ClientTls.from_credentials(credentials, credentials.controller_name())
 
-    def listener(self) -> grpc.ServerCredentials:
+    def server_credentials(self) -> grpc.ServerCredentials:
         """Returns the server credentials for a relay's agent listener."""
         return ListenerTls(self._credentials).credentials()
 
-    async def renewed(self, used: ClientTls, route: Route) -> None:
+    async def wait_for_renewal(self, used: ClientTls, route: Route) -> None:
         """Waits until the certificate or root CAs differ from `used` and the server at `route` accepts the change."""
         while True:
             await asyncio.sleep(POLL_S)
             credentials = self.current()
             if (credentials.chain_pem, credentials.roots_pem) == (used.chain_pem, used.roots_pem):
                 continue
-            renewed_tls = ClientTls.of(credentials, used.server_name)
+            renewed_tls = ClientTls.from_credentials(credentials, used.server_name)
             if await _is_accepted(renewed_tls, route):
                 return
             self._log.warning("certificate_rejected", controller=route.address)
@@ -126,12 +128,12 @@ class AgentCertificate:
         """Installs new credentials, replacing the key and chain atomically. Raises FilesUnusable,
         CertificateRejected.
         """
-        check_not_withdrawn(credentials.authorities, self.current(), self.withdrawn_keys)
+        check_not_withdrawn(credentials.ca_chain, self.current(), self.withdrawn_keys)
         write_credentials(self.files, self.current(), credentials)
         self.is_outdated.clear()
         self.current()
 
-    def follow(self, bundle: TrustBundle) -> None:
+    def apply_trust_bundle(self, bundle: TrustBundle) -> None:
         """Installs the root and intermediate CAs that the controller sent. Failures are logged."""
         try:
             offered = map(parse_der, bundle.authorities)
@@ -142,7 +144,7 @@ class AgentCertificate:
         except TrustError as error:
             self._log.error("trust_update_failed", cause=error)
 
-    def refuse(self, withdrawn_keys: Sequence[bytes]) -> None:
+    def store_withdrawn_keys(self, withdrawn_keys: Sequence[bytes]) -> None:
         """Stores the withdrawn CA key hashes received in an authenticated frame. Failures are logged."""
         if (keys := tuple(withdrawn_keys[:MAX_WITHDRAWN_KEYS])) != self.withdrawn_keys:
             self.withdrawn_keys, path = keys, self.files.roots.with_name(WITHDRAWN_FILE)
@@ -151,7 +153,7 @@ class AgentCertificate:
             except TrustError as error:
                 self._log.error("trust_update_failed", cause=error)
 
-    def held(self) -> InstalledTrust:
+    def installed_trust(self) -> InstalledTrust:
         """Returns a summary of the installed CAs, which the agent reports to its controller."""
         return summarize_installed_trust(self.current(), self.withdrawn_keys)
 

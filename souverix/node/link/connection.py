@@ -103,10 +103,10 @@ def new_dialler(certificate: AgentCertificate | None) -> Dialler:
         async def cancel_on_renewal() -> None:
             if certificate and tls:
                 try:
-                    connection = await call.opened()
+                    connection = await call.wait_connected()
                 except Exception:  # noqa: BLE001 the stream's reader gets the same error
                     return
-                await certificate.renewed(tls, connection.route)
+                await certificate.wait_for_renewal(tls, connection.route)
                 call.cancel()
 
         renewal_watch = spawn(restart_on_failure(cancel_on_renewal), on_failure=None)
@@ -128,7 +128,7 @@ async def _check_server_and_tpm(keys: NodeKeys, addresses: Sequence[str]) -> Non
     outage would create thousands.
     """
     async with Dialer() as dialer:
-        await dialer.certificate(addresses)
+        await dialer.fetch_certificate(addresses)
     try:
         await keys.tpm.run(keys.check)
     except TpmError as error:
@@ -159,12 +159,12 @@ class LinkConnection:
 
     link: Link
     apply: Callable[[Effect], None]
-    fetch: Callable[[Send], Awaitable[nodelink_pb2.ConnectRequest | None]]
-    signed: Callable[[nodelink_pb2.ConnectRequest], nodelink_pb2.ConnectRequest]
-    opened: Callable[[nodelink_pb2.ConnectResponse], nodelink_pb2.ConnectResponse]
+    build_frame: Callable[[Send], Awaitable[nodelink_pb2.ConnectRequest | None]]
+    sign_frame: Callable[[nodelink_pb2.ConnectRequest], nodelink_pb2.ConnectRequest]
+    open_frame: Callable[[nodelink_pb2.ConnectResponse], nodelink_pb2.ConnectResponse]
     clock: Clock
     dial: Callable[[], AbstractAsyncContextManager[LinkCall]]
-    refused: Callable[[], None] = lambda: None
+    on_rejected: Callable[[], None] = lambda: None
 
     def __post_init__(self) -> None:
         self._now_s = self.clock.monotonic_s
@@ -175,9 +175,9 @@ class LinkConnection:
         """Wakes the writer task because a report or result is ready."""
         self._to_send.set()
 
-    def end_visit(self, pause_s: float) -> None:
+    def close_scheduled(self, pause_s: float) -> None:
         """Closes a scheduled connection and reconnects after `pause_s` seconds."""
-        self._apply_all(self.link.end_visit(pause_s, self._now_s()))
+        self._apply_all(self.link.close_scheduled(pause_s, self._now_s()))
         self._state_changed.set()
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -188,7 +188,7 @@ class LinkConnection:
                 for effect in self.link.tick(self._now_s()):
                     self.apply(effect)
                     if isinstance(effect, Dial):
-                        await self._stream()
+                        await self._run_stream()
                 await self._wait_for_change()
         finally:
             stopper.cancel()
@@ -199,7 +199,7 @@ class LinkConnection:
         self._to_send.set()
         self._state_changed.set()
 
-    async def _stream(self) -> None:
+    async def _run_stream(self) -> None:
         async with self.dial() as call:
             reader = asyncio.create_task(self._read(call))
             writer = spawn(self._write(call), on_failure=lambda _: watcher.cancel())
@@ -226,19 +226,19 @@ class LinkConnection:
         try:
             while (frame := await call.read()) is not grpc.aio.EOF:
                 if frame.goodbye.reason == nodelink_pb2.LINK_END_IDENTITY:
-                    self.refused()
-                self._apply_all(self.link.receive(self.opened(frame), self._now_s()))
+                    self.on_rejected()
+                self._apply_all(self.link.receive(self.open_frame(frame), self._now_s()))
                 self._to_send.set()
                 self._state_changed.set()
                 if self.link.state is LinkState.DISCONNECTED:
                     return
         except NotAuthentic as error:
-            self._leave(LinkTrigger.NOT_AUTHENTIC, str(error))
+            self._close_stream(LinkTrigger.NOT_AUTHENTIC, str(error))
         except grpc.aio.AioRpcError as error:
             detail = f"{error.code().name} {error.details()}"
             if error.code() is grpc.StatusCode.UNAUTHENTICATED:
-                self.refused()
-        self._leave(LinkTrigger.STREAM_ENDED, detail)
+                self.on_rejected()
+        self._close_stream(LinkTrigger.STREAM_ENDED, detail)
 
     async def _write(self, call: LinkCall) -> None:
         """Sends the frames that the link permits until the stream closes. Stream errors are reported by `_read`."""
@@ -247,11 +247,11 @@ class LinkConnection:
                 self._to_send.clear()
                 frame = await self._next_frame()
                 if frame is None:
-                    await self._until(self._to_send, self.link.heartbeat_due_s())
+                    await self._wait_until(self._to_send, self.link.heartbeat_due_s())
                     continue
-                await call.write(self.signed(frame))
+                await call.write(self.sign_frame(frame))
                 if frame.HasField("goodbye"):
-                    self.link.sent(SendGoodbye(), self._now_s())
+                    self.link.record_sent(SendGoodbye(), self._now_s())
                     await call.done_writing()
                     self._state_changed.set()
         except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
@@ -273,7 +273,7 @@ class LinkConnection:
             return frame
         try:
             for send in self.link.sendable(now_s):
-                frame = await self.fetch(send)  # Suspends only while a TPM signs a proof.
+                frame = await self.build_frame(send)  # Suspends only while a TPM signs a proof.
                 now_s = self._now_s()
                 if frame is None:
                     self.link.drop(send)
@@ -287,11 +287,11 @@ class LinkConnection:
                         frame.report.sequence or chunk.first_sequence + len(chunk.reports) - 1
                     )
                     is_end = bool(chunk.signature)
-                    self.link.sent(send, now_s, last_sequence, is_end=is_end)
+                    self.link.record_sent(send, now_s, last_sequence, is_end=is_end)
                 is_urgent = skips_queue or isinstance(send, SendHeartbeat | SendGoodbye)
                 return frame if is_urgent else flow.send(frame, now_s)
         except StateUnavailable as error:
-            self._leave(LinkTrigger.LOCAL_ERROR, str(error))
+            self._close_stream(LinkTrigger.LOCAL_ERROR, str(error))
         return None
 
     def _apply_all(self, effects: list[Effect]) -> None:
@@ -299,12 +299,12 @@ class LinkConnection:
             for effect in effects:
                 self.apply(effect)
         except StateUnavailable as error:
-            self._leave(LinkTrigger.LOCAL_ERROR, str(error))
+            self._close_stream(LinkTrigger.LOCAL_ERROR, str(error))
         except (SequenceReset, ReplayRejected) as error:
-            self._leave(LinkTrigger.PROTOCOL_ERROR, str(error))
+            self._close_stream(LinkTrigger.PROTOCOL_ERROR, str(error))
 
-    def _leave(self, trigger: LinkTrigger, detail: str) -> None:
-        for effect in self.link.leave(trigger, detail, self._now_s()):
+    def _close_stream(self, trigger: LinkTrigger, detail: str) -> None:
+        for effect in self.link.close_stream(trigger, detail, self._now_s()):
             self.apply(effect)
         self._state_changed.set()
 
@@ -312,8 +312,8 @@ class LinkConnection:
         """Waits until the link's next deadline or a possible state change."""
         self._state_changed.clear()
         if self.link.state is not LinkState.STOPPED:
-            await self._until(self._state_changed, self.link.deadline_s())
+            await self._wait_until(self._state_changed, self.link.deadline_s())
 
-    async def _until(self, event: asyncio.Event, deadline_s: float) -> None:
+    async def _wait_until(self, event: asyncio.Event, deadline_s: float) -> None:
         remaining_s = max(deadline_s - self._now_s(), 0.0)
         await wait_for_any(event, timeout_s=None if remaining_s == float("inf") else remaining_s)

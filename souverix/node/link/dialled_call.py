@@ -36,28 +36,28 @@ class DialledCall:
         self.connection: Connection | None = None
         self.is_welcomed = False
         self._call: Any = None
-        self._is_refused = False
+        self._is_rejected = False
         self._opening = asyncio.create_task(self._open(connecting, start))
 
-    async def opened(self) -> Connection:
+    async def wait_connected(self) -> Connection:
         """Waits for the connection. Raises `souverix.dial.dialer.Unreachable`."""
         return await asyncio.shield(self._opening)
 
     async def read(self) -> Any:
         """Returns the next frame or grpc.aio.EOF. Raises grpc.aio.AioRpcError."""
         if self._call is None:
-            await self.opened()
-        if self.is_welcomed or self._is_refused:
+            await self.wait_connected()
+        if self.is_welcomed or self._is_rejected:
             return await self._call.read()
         try:
             frame = await self._call.read()
         except grpc.aio.AioRpcError:
-            self._refused()
+            self._record_rejection()
             raise
         if frame is grpc.aio.EOF:
-            self._refused()
+            self._record_rejection()
         elif frame.HasField("goodbye"):
-            self._refused(frame.goodbye.leader_address)
+            self._record_rejection(frame.goodbye.leader_address)
         elif _is_welcome(frame):
             self.is_welcomed = True
             await self._dialer.close()
@@ -66,7 +66,7 @@ class DialledCall:
     async def write(self, request: Any) -> None:
         """Sends a frame. Raises grpc.aio.AioRpcError or asyncio.InvalidStateError if the stream has ended."""
         if self._call is None:
-            await self.opened()
+            await self.wait_connected()
         await self._call.write(request)
 
     async def done_writing(self) -> None:
@@ -84,8 +84,8 @@ class DialledCall:
         self.cancel()
         await asyncio.gather(self._opening, return_exceptions=True)
         keeps_route, self._plan.keeps_route = self._plan.keeps_route, False
-        if self.connection is not None and not (self._is_refused or keeps_route):
-            self._dialer.ended(self.connection.route)
+        if self.connection is not None and not (self._is_rejected or keeps_route):
+            self._dialer.record_disconnect(self.connection.route)
 
     async def _open(
         self, connecting: Awaitable[Connection], start: Callable[[Any], Any]
@@ -95,12 +95,14 @@ class DialledCall:
         self._call = start(connection.channel)
         return connection
 
-    def _refused(self, hint: str = "") -> None:
-        self._is_refused = True
+    def _record_rejection(self, hint: str = "") -> None:
+        self._is_rejected = True
         if self.connection is not None:
             # Respect the leader's retry-after delay, even if a standby redirects to it.
-            usable_hint = "" if self._plan.is_pausing(hint) else hint
-            self._plan.has_other_route = self._dialer.refused(self.connection.route, usable_hint)
+            usable_hint = "" if self._plan.is_backing_off(hint) else hint
+            self._plan.has_other_route = self._dialer.record_rejection(
+                self.connection.route, usable_hint
+            )
 
 
 def _is_welcome(frame: Any) -> bool:

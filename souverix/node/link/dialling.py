@@ -64,14 +64,14 @@ class DialPlan:
         self._failed_rounds = 0
         self._pause_until_s = 0.0
         self._spread_s = 0.0
-        self._closed_until_s: dict[str, float] = {}
+        self._blocked_until_s: dict[str, float] = {}
 
     def next(self) -> NextDial:
         """Returns the next dial, excluding addresses whose retry-after delay will not have expired by then."""
-        at_s = min(map(self._opens_at, self.addresses))
-        return NextDial(tuple(a for a in self.addresses if self._opens_at(a) <= at_s), at_s)
+        at_s = min(map(self._earliest_dial_s, self.addresses))
+        return NextDial(tuple(a for a in self.addresses if self._earliest_dial_s(a) <= at_s), at_s)
 
-    def is_pausing(self, address: str) -> bool:
+    def is_backing_off(self, address: str) -> bool:
         """Returns whether `address` is excluded from the next dial by a retry-after delay."""
         return address in self.addresses and address not in self.next().addresses
 
@@ -79,7 +79,7 @@ class DialPlan:
         """Sets the window in seconds over which the controller's nodes spread their reconnection attempts."""
         self._spread_s = min(max(spread_s, 0.0), MAX_SPREAD_S)
 
-    def ended(
+    def record_close(
         self, address: str, now_s: float, *, steady: bool, retry_after_s: float | None
     ) -> None:
         """Records a closed link or failed attempt, and schedules the next dial.
@@ -104,8 +104,8 @@ class DialPlan:
                 self._pause_until_s += self._spread_s * self._chance()
         else:
             requested_s = min(max(retry_after_s, 0.0), MAX_RETRY_AFTER_S)
-            self._closed_until_s = {a: s for a, s in self._closed_until_s.items() if s > now_s}
-            self._closed_until_s[address] = now_s + requested_s * (
+            self._blocked_until_s = {a: s for a, s in self._blocked_until_s.items() if s > now_s}
+            self._blocked_until_s[address] = now_s + requested_s * (
                 1 + RETRY_AFTER_JITTER * self._chance()
             )
 
@@ -114,5 +114,5 @@ class DialPlan:
         self.keeps_route, self._failed_rounds = True, 0
         self._pause_until_s = time_s
 
-    def _opens_at(self, address: str) -> float:
-        return max(self._pause_until_s, self._closed_until_s.get(address, 0.0))
+    def _earliest_dial_s(self, address: str) -> float:
+        return max(self._pause_until_s, self._blocked_until_s.get(address, 0.0))

@@ -43,7 +43,7 @@ class LinkClosed:
     was_established: bool
 
     @property
-    def may_be_refusal(self) -> bool:
+    def may_be_certificate_error(self) -> bool:
         """Whether either side may have rejected a certificate. TLS failures do not report a reason."""
         is_rejected = self.detail.startswith("LINK_END_IDENTITY")
         return is_rejected or self.trigger in (LinkTrigger.STREAM_ENDED, LinkTrigger.NOT_AUTHENTIC)

@@ -62,7 +62,7 @@ class PendingApproval:
     message: str = ""
 
     @classmethod
-    def of(cls, pending: join_pb2.EnrollmentPending) -> PendingApproval:
+    def from_proto(cls, pending: join_pb2.EnrollmentPending) -> PendingApproval:
         """Converts the controller's response."""
         return cls(max(1.0, pending.retry_after.ToTimedelta().total_seconds()), pending.message)
 
@@ -111,7 +111,7 @@ async def enroll(
         )
         response = await call_join_method(verified.route, stub.Enroll, request)
         if response.HasField("pending"):
-            return PendingApproval.of(response.pending)
+            return PendingApproval.from_proto(response.pending)
         return check_issued(
             response.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node
         )
@@ -187,7 +187,7 @@ def _has_ca_changed(old: files.Credentials, verified: VerifiedController) -> boo
     if verified.path == old.path:
         return must_renew(old, verified.bundle)
     return certificate_key_hash(parse_der(verified.bundle.authorities[0])) != certificate_key_hash(
-        old.authorities[0]
+        old.ca_chain[0]
     )
 
 

@@ -130,7 +130,7 @@ class Link:
         self._fence = fence
         self._default_heartbeat_s = heartbeat_s
         self._dialled_at_s = self._linked_at_s = 0.0
-        self._silent_at_s = 0.0
+        self._idle_deadline_s = 0.0
         self._silence_limit_s = DEFAULT_SILENCE_LIMIT_S
         self._heartbeat_s = heartbeat_s
         self._heartbeat_at_s = 0.0
@@ -145,7 +145,7 @@ class Link:
         self._has_turn = False
         self._custody_bytes = 0
         #: The nonce of the pending attestation challenge, and whether its statement is ready.
-        self._attestation = b""
+        self._attestation_nonce = b""
         self._has_attested = False
         self._reports_sent = 0
         self._reports_acknowledged = 0
@@ -174,7 +174,7 @@ class Link:
         """Returns the time at which `tick` must next be called."""
         if self.state is LinkState.DISCONNECTED:
             return self._plan.next().not_before_s
-        return self._silent_at_s
+        return self._idle_deadline_s
 
     def heartbeat_due_s(self) -> float:
         """Returns the time of the next heartbeat, or infinity if the link is not established."""
@@ -188,17 +188,17 @@ class Link:
                 return []
             self._transition(LinkTrigger.DIAL_DUE)
             self._plan.address = next_dial.addresses[0]
-            self._silent_at_s = now_s + HANDSHAKE_TIMEOUT_S
+            self._idle_deadline_s = now_s + HANDSHAKE_TIMEOUT_S
             self._dialled_at_s, self._opened_s, self._hello_sent = now_s, now_s, False
             self._challenge = None
             return [Dial(self.address)]
-        if now_s <= self._silent_at_s:
+        if now_s <= self._idle_deadline_s:
             return []
         if self.state is LinkState.CUSTODY:
-            return self.leave(
+            return self.close_stream(
                 LinkTrigger.SILENCE, "the relay is not connected to its controller", now_s
             )
-        return self.leave(LinkTrigger.SILENCE, "timed out waiting for the controller", now_s)
+        return self.close_stream(LinkTrigger.SILENCE, "timed out waiting for the controller", now_s)
 
     def receive(self, frame: nodelink_pb2.ConnectResponse, now_s: float) -> list[Effect]:
         """Processes a frame verified by `souverix.node.link.authentication`, and returns its effects in order.
@@ -209,29 +209,29 @@ class Link:
         """
         if self.state not in ALLOWED_FRAMES:
             return []
-        if now_s > self._silent_at_s:
+        if now_s > self._idle_deadline_s:
             return self.tick(now_s)
         kind = frame.WhichOneof("kind")
         if kind == "goodbye":
             detail, retry_after_s = parse_goodbye(frame.goodbye)
-            return self.leave(LinkTrigger.GOODBYE_RECEIVED, detail, now_s, retry_after_s)
+            return self.close_stream(LinkTrigger.GOODBYE_RECEIVED, detail, now_s, retry_after_s)
         if kind not in ALLOWED_FRAMES[self.state]:
             detail = f"unexpected frame of kind {kind or 'unknown'} in state {self.state.value}"
-            return self.leave(LinkTrigger.PROTOCOL_ERROR, detail, now_s)
+            return self.close_stream(LinkTrigger.PROTOCOL_ERROR, detail, now_s)
         if self.state in ESTABLISHED and self._is_unconfirmed(now_s):
             detail = "the controller did not confirm the link in time, although the peer is answering heartbeats"
-            return self.leave(LinkTrigger.NOT_AUTHENTIC, detail, now_s)
+            return self.close_stream(LinkTrigger.NOT_AUTHENTIC, detail, now_s)
         effects: list[Effect] = []
         if kind not in UNFENCED:
             if not frame.HasField("fence"):
-                return self.leave(
+                return self.close_stream(
                     LinkTrigger.PROTOCOL_ERROR, "received a frame without a fence", now_s
                 )
             if self._fence is not None and is_stale_fence(frame.fence, self._fence):
                 detail = (
                     f"fence {format_fence(frame.fence)} is lower than {format_fence(self._fence)}"
                 )
-                return self.leave(LinkTrigger.STALE_FENCE, detail, now_s)
+                return self.close_stream(LinkTrigger.STALE_FENCE, detail, now_s)
             if frame.fence != self._fence:
                 effects.append(StoreFence(frame.fence))
         try:
@@ -240,9 +240,9 @@ class Link:
         except FragmentError as error:
             problem = str(error)
         if self.state in ESTABLISHED:
-            self._silent_at_s = now_s + self.flow.silence_limit_s(self._silence_limit_s)
+            self._idle_deadline_s = now_s + self.flow.silence_limit_s(self._silence_limit_s)
         if problem:
-            return effects + self.leave(LinkTrigger.PROTOCOL_ERROR, problem, now_s)
+            return effects + self.close_stream(LinkTrigger.PROTOCOL_ERROR, problem, now_s)
         if not is_complete:
             return effects
         if kind == "command" and frame.HasField("link_age"):
@@ -254,7 +254,7 @@ class Link:
         """Processes a frame allowed in the current state. Returns a protocol error message, or "" on success."""
         match frame.WhichOneof("kind"):
             case "challenge":
-                self._silent_at_s = now_s + HANDSHAKE_TIMEOUT_S
+                self._idle_deadline_s = now_s + HANDSHAKE_TIMEOUT_S
                 self._challenge = SendProof(frame.fence.controller, frame.challenge.nonce)
             case "welcome":
                 self._on_welcome(frame.welcome, now_s)
@@ -294,20 +294,20 @@ class Link:
                 nonce = frame.attestation_challenge.nonce
                 if len(nonce) != NONCE_BYTES:
                     return f"the attestation challenge nonce has {len(nonce)} bytes, expected {NONCE_BYTES}"
-                self._attestation, self._has_attested = nonce, False
+                self._attestation_nonce, self._has_attested = nonce, False
         return ""
 
     def _on_welcome(self, welcome: nodelink_pb2.Welcome, now_s: float) -> None:
         self._transition(LinkTrigger.WELCOMED_LOCKED if welcome.locked else LinkTrigger.WELCOMED)
         self._plan.spread_over(to_seconds(welcome.return_spread))
-        self._path.note_round_trip(now_s - self._opened_s, now_s)
+        self._path.record_round_trip(now_s - self._opened_s, now_s)
         self.flow.start(welcome.resumption.held)
         self._set_timing(welcome, now_s)
         self._linked_at_s = now_s
         self._on_confirmed(now_s)
         self._reports_acknowledged = self._reports_sent = welcome.reports_acknowledged
         self._has_turn = False
-        self._attestation, self._has_attested = b"", False
+        self._attestation_nonce, self._has_attested = b"", False
         self._results.clear()
         self._requested_chunks.clear()
         self._leave_request = None
@@ -315,7 +315,7 @@ class Link:
     def _on_round_trip(self, sent_s: float, now_s: float) -> None:
         """Records a round-trip sample. A heartbeat that queued behind large frames does not raise the reported RTT."""
         elapsed_s = max(0.0, now_s - sent_s)
-        self.flow.note_round_trip(elapsed_s, now_s)
+        self.flow.record_round_trip(elapsed_s, now_s)
         if self.flow.last_progress_s <= sent_s or elapsed_s < (self.rtt_s or 0.0):
             self.rtt_s = elapsed_s
 
@@ -328,7 +328,7 @@ class Link:
         elapsed_s = max(now_s - self._dialled_at_s, 0.001)
         limit_s = self._silence_limit_s + min(elapsed_s, MAX_SILENCE_S)
         self._custody_bytes = int(HANDSHAKE_BYTES * limit_s / elapsed_s / 2)
-        self._silent_at_s, self._has_turn = now_s + limit_s, True
+        self._idle_deadline_s, self._has_turn = now_s + limit_s, True
 
     def _new_flow(self) -> Flow[nodelink_pb2.ConnectRequest, nodelink_pb2.ConnectResponse]:
         return Flow(nodelink_pb2.ConnectRequest, self._path, self._reassembler)
@@ -353,11 +353,11 @@ class Link:
     def _is_unconfirmed(self, now_s: float) -> bool:
         return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._silence_limit_s)
 
-    def fence_stored(self, fence: nodelink_pb2.Fence) -> None:
+    def on_fence_stored(self, fence: nodelink_pb2.Fence) -> None:
         """Records that the fence has been persisted. Until then, every frame that carries it emits StoreFence again."""
         self._fence = fence
 
-    def leave(
+    def close_stream(
         self, trigger: LinkTrigger, detail: str, now_s: float, retry_after_s: float | None = None
     ) -> list[Effect]:
         """Closes the stream because of `trigger`, and schedules the next dial."""
@@ -367,9 +367,9 @@ class Link:
         self.rtt_s = None
         self.flow = self._new_flow()
         if was_established and trigger is LinkTrigger.SILENCE:
-            self._path.note_timeout()
+            self._path.record_timeout()
         steady = was_established and now_s - self._linked_at_s >= STEADY_LINK_S
-        self._plan.ended(self.address, now_s, steady=steady, retry_after_s=retry_after_s)
+        self._plan.record_close(self.address, now_s, steady=steady, retry_after_s=retry_after_s)
         return [LinkClosed(self.address, trigger, detail, was_established)]
 
     @property
@@ -378,13 +378,13 @@ class Link:
         is_waiting = self._has_attested or self._results or self._requested_chunks
         return bool(is_waiting) or self.flow.is_sending
 
-    def ask_to_leave(self, pause_s: float) -> None:
+    def request_leave(self, pause_s: float) -> None:
         """Queues a request to close the scheduled connection."""
         self._leave_request = SendLeaveRequest(pause_s)
 
-    def end_visit(self, pause_s: float, now_s: float) -> list[Effect]:
+    def close_scheduled(self, pause_s: float, now_s: float) -> list[Effect]:
         """Closes a scheduled connection. The same address is dialled again after `pause_s` seconds."""
-        effects = self.leave(
+        effects = self.close_stream(
             LinkTrigger.SCHEDULED_DISCONNECT, f"next connection in {pause_s:.0f} s", now_s
         )
         self._plan.pause_until(now_s + pause_s)
@@ -392,23 +392,23 @@ class Link:
 
     def redial(self, detail: str, now_s: float) -> list[Effect]:
         """Closes the stream for a local reason and immediately reconnects to the same address."""
-        if effects := self.leave(LinkTrigger.STREAM_ENDED, detail, now_s):
+        if effects := self.close_stream(LinkTrigger.STREAM_ENDED, detail, now_s):
             self._plan.pause_until(now_s)
         return effects
 
     def stop(self, now_s: float) -> None:
         """Stops the link. An established link sends a goodbye first."""
         if self._transition(LinkTrigger.STOP_REQUESTED):
-            self._silent_at_s = now_s + self.closing_timeout_s
+            self._idle_deadline_s = now_s + self.closing_timeout_s
 
-    def result_ready(self, command_id: str) -> None:
+    def queue_result(self, command_id: str) -> None:
         """Queues a stored command result, if the state allows it. Otherwise the agent queues it again later."""
         if self.state in (LinkState.LINKED, LinkState.ISOLATED) and command_id not in self._results:
             self._results.append(command_id)
 
-    def attested(self, nonce: bytes) -> None:
+    def on_attested(self, nonce: bytes) -> None:
         """Marks the attestation statement for `nonce` as ready. Ignored unless that challenge is pending."""
-        self._has_attested |= nonce == self._attestation and nonce != b""
+        self._has_attested |= nonce == self._attestation_nonce and nonce != b""
 
     def sendable(self, now_s: float) -> Iterator[Send]:
         """Yields the current send permissions in priority order. The driver sends the first frame that it can build.
@@ -434,12 +434,12 @@ class Link:
             yield SendHeartbeat(round(now_s * 1000), self.rtt_s, nonce)
         while self._results and self._sends_chunk and self.flow.is_sending:
             yield SendResult(self._results[0])
-        if not self.flow.has_room:
+        if not self.flow.has_capacity:
             return
         if self._has_turn and self.state is LinkState.RETURNING:
             yield SendReplayChunk(self.flow.fragment_bytes)
         if self._has_attested:
-            yield SendAttestation(self._attestation)
+            yield SendAttestation(self._attestation_nonce)
         while self._results:
             yield SendResult(self._results[0])
         in_flight = self._reports_sent - self._reports_acknowledged
@@ -456,13 +456,15 @@ class Link:
             case SendResult():
                 self._results.popleft()
             case SendAttestation():
-                self._attestation, self._has_attested = b"", False
+                self._attestation_nonce, self._has_attested = b"", False
             case SendChunk():
                 self._requested_chunks.popleft()
             case SendLeaveRequest():
                 self._leave_request = None
 
-    def sent(self, send: Send, now_s: float, report: int = 0, *, is_end: bool = False) -> None:
+    def record_sent(
+        self, send: Send, now_s: float, report: int = 0, *, is_end: bool = False
+    ) -> None:
         """Records that a frame was sent.
 
         Args:

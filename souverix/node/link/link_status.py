@@ -27,11 +27,11 @@ class LinkWatch:
         self._link = link
         #: The time from which the link is expected to be up. Between scheduled connections it is in the future.
         self._due_s = now_s
-        self._last: LinkClosed | None = None
+        self._last_close: LinkClosed | None = None
 
-    def closed(self, effect: LinkClosed, now_s: float) -> None:
+    def record_close(self, effect: LinkClosed, now_s: float) -> None:
         """Records a closed link or a failed connection attempt."""
-        self._last = effect
+        self._last_close = effect
         if effect.trigger is LinkTrigger.SCHEDULED_DISCONNECT:
             self._due_s = self._link.deadline_s()
         elif effect.was_established:
@@ -39,7 +39,7 @@ class LinkWatch:
 
     def status(self, now_s: float) -> LinkStatus:
         """Returns the current link status."""
-        link, last_close = self._link, self._last
+        link, last_close = self._link, self._last_close
         if link.state is LinkState.ISOLATED:
             return LinkStatus(
                 False, f"connected to {link.address}, but the controller has isolated this node"

@@ -90,16 +90,16 @@ class Renewer:
     async def run(self, stop: asyncio.Event) -> None:
         """Renews the certificate whenever it is due, until `stop` is set."""
         async with asyncio.TaskGroup() as tasks:
-            catching_up = tasks.create_task(self._catch_up())
+            catching_up = tasks.create_task(self._poll_trust_changes())
             await self._renew_when_due(stop)
             await stop.wait()
             catching_up.cancel()
 
-    async def _catch_up(self) -> None:
+    async def _poll_trust_changes(self) -> None:
         """Polls the enrollment listener for CA changes and domain moves while connections fail. Runs until
         cancelled.
         """
-        connect_failing, pause_s = self.certificate.is_in_doubt, INITIAL_TRUST_CHECK_DELAY_S
+        connect_failing, pause_s = self.certificate.is_connect_failing, INITIAL_TRUST_CHECK_DELAY_S
         while True:
             if not connect_failing.is_set():
                 pause_s = INITIAL_TRUST_CHECK_DELAY_S
@@ -117,7 +117,7 @@ class Renewer:
                     self._log.error("trust_update_failed", cause=error)
                 else:
                     if verified.path == self.certificate.current().path:
-                        self.certificate.follow(verified.bundle)
+                        self.certificate.apply_trust_bundle(verified.bundle)
                     else:
                         self._log.info("domain_moved", domain=verified.path[-1])
                         self.certificate.is_outdated.set()
@@ -169,7 +169,7 @@ class Renewer:
         key = next_key(old)
         addresses, call = self.addresses, self._request_renewal
         is_rejected = (
-            self.certificate.is_outdated.is_set() and self.certificate.is_in_doubt.is_set()
+            self.certificate.is_outdated.is_set() and self.certificate.is_connect_failing.is_set()
         )
         if _is_outside_validity(old.leaf) or (is_rejected and self.enrollment):
             addresses, call = self.enrollment, self._recover
@@ -218,7 +218,9 @@ class Renewer:
 
         try:
             async with Dialer(OPTIONS) as dialer:
-                response = await dialer.ask(addresses, self.to_server(), send_request)
+                response = await dialer.call_with_failover(
+                    addresses, self.to_server(), send_request
+                )
         except grpc.aio.AioRpcError as error:
             raise JoinUnavailable(format_rpc_error(error)) from error
         identity = old.identity

@@ -75,9 +75,9 @@ class TpmEnrollment:
         """The file that stores the keys until their certificate is issued."""
         return self.paths.key.with_name(TPM_KEYS_FILE)
 
-    async def ask(self) -> files.Credentials | PendingApproval:
+    async def request_certificate(self) -> files.Credentials | PendingApproval:
         """Makes one enrollment attempt. Raises JoinRejected, JoinUnavailable (including for TPM errors), TrustError."""
-        keys = await self._in_tpm(self._pending_keys)
+        keys = await self._run_on_tpm(self._load_or_create_keys)
 
         async def prove(verified: VerifiedController, stub: Any) -> IssuedChain | PendingApproval:
             return await self._prove(keys, verified, stub)
@@ -91,13 +91,13 @@ class TpmEnrollment:
             return outcome
         return files.Credentials(keys.tls, outcome.certificates, outcome.roots, keys)
 
-    async def _in_tpm(self, work: Callable[[], T]) -> T:
+    async def _run_on_tpm(self, work: Callable[[], T]) -> T:
         try:
             return await self.tpm.run(work)
         except TpmError as error:
             raise JoinUnavailable(str(error)) from error
 
-    def _pending_keys(self) -> NodeKeys:
+    def _load_or_create_keys(self) -> NodeKeys:
         """Returns keys that work with this TPM, preferring pending keys, then the current keys, then new keys."""
         current_keys = None if isinstance(self.trust, PinnedRoots) else self.trust.tpm_keys
         for keys in (read_pending_keys(self.pending_file), current_keys):
@@ -113,7 +113,7 @@ class TpmEnrollment:
         old = None if isinstance(self.trust, PinnedRoots) else self.trust
         file_credentials = old if old and not old.tpm_keys else None
         node = old.identity.name if old else self.settings.node
-        endorsement_keys = await self._in_tpm(self.tpm.endorsement_keys)
+        endorsement_keys = await self._run_on_tpm(self.tpm.endorsement_keys)
         claim = join_pb2.TpmClaim(
             endorsement_keys=[
                 {"public": endorsement_key.public.data, "certificate": endorsement_key.certificate}
@@ -153,7 +153,7 @@ class TpmEnrollment:
                 )
             return request
 
-        request = await self._in_tpm(answer_challenge)
+        request = await self._run_on_tpm(answer_challenge)
         message = tpm_claim_message(challenge.nonce, claim)
         if file_credentials:
             request.certificate_signature = sign_with_tls_key(file_credentials.key, message)
@@ -161,7 +161,7 @@ class TpmEnrollment:
             request.agent_signature = self.sign_as_agent(message)
         response = await call_join_method(verified.route, stub.EnrollByTpm, request)
         if response.HasField("pending"):
-            return PendingApproval.of(response.pending)
+            return PendingApproval.from_proto(response.pending)
         issued = check_issued(
             response.issued, verified.roots, keys.tls, (Kind.NODE,), verified.path, None
         )
@@ -261,7 +261,8 @@ async def enroll_by_tpm(
 async def _wait_for_approval(enrollment: TpmEnrollment, deadline_s: float) -> files.Credentials:
     last_message = ""
     while isinstance(
-        outcome := await retry_until_available(deadline_s, enrollment.ask), PendingApproval
+        outcome := await retry_until_available(deadline_s, enrollment.request_certificate),
+        PendingApproval,
     ):
         if outcome.message != last_message:
             click.echo(last_message := outcome.message)

@@ -103,7 +103,7 @@ class TpmWatch:
                 trust=old_credentials,
                 sign_as_agent=self.sign_as_agent,
                 run=self.run_id,
-            ).ask()
+            ).request_certificate()
             if isinstance(outcome, PendingApproval):
                 self._log.warning("tpm_approval_pending", detail=outcome.message)
                 return False

@@ -53,50 +53,50 @@ class ConnectionSchedule:
     def __post_init__(self) -> None:
         self._link = self.connection.link
         #: Set from the welcome until the scheduled connection completes, including while a failed link reconnects.
-        self._visiting = asyncio.Event()
-        self._has_asked = False
+        self._active = asyncio.Event()
+        self._has_requested_leave = False
         self._pause_s = self.interval_s
 
-    def welcomed(self) -> None:
+    def on_welcome(self) -> None:
         """Starts a scheduled connection, or resumes it on a new link."""
-        self._has_asked = False
-        self._visiting.set()
+        self._has_requested_leave = False
+        self._active.set()
 
-    def answered(self, answer: nodelink_pb2.LeaveAnswer) -> None:
+    def on_leave_answer(self, answer: nodelink_pb2.LeaveAnswer) -> None:
         """Disconnects if the controller granted the leave request and no new work has arrived since."""
-        has_asked, self._has_asked = self._has_asked, False
+        has_asked, self._has_requested_leave = self._has_requested_leave, False
         if has_asked and answer.granted and self._is_idle():
-            self._visiting.clear()
-            self.connection.end_visit(self._pause_s)
+            self._active.clear()
+            self.connection.close_scheduled(self._pause_s)
 
-    async def wait_for_visit(self) -> None:
+    async def wait_until_active(self) -> None:
         """Waits until the network may be used. Blocks only between scheduled connections."""
         if self.interval_s:
-            await self._visiting.wait()
+            await self._active.wait()
 
     async def run(self, stop: asyncio.Event, renew: Renew) -> None:
         """Closes each scheduled connection when its work is done, until `stop` is set."""
         while self.interval_s:
-            await wait_for_any(stop, self._visiting, timeout_s=None)
+            await wait_for_any(stop, self._active, timeout_s=None)
             if stop.is_set():
                 return
             await first_done(self._plan_pause(renew), stop.wait())  # Renewal can block on a TPM.
-            await self._complete(stop)
+            await self._leave_when_idle(stop)
 
     async def _plan_pause(self, renew: Renew) -> None:
         self._pause_s = await renew(self.interval_s * (1 - JITTER * self.chance()))
 
-    async def _complete(self, stop: asyncio.Event) -> None:
+    async def _leave_when_idle(self, stop: asyncio.Event) -> None:
         has_reported = False
-        while self._visiting.is_set() and not stop.is_set():
+        while self._active.is_set() and not stop.is_set():
             if self.is_working():
                 has_reported = False
             elif not has_reported:
                 has_reported = True
                 self.report()
-            if self._is_idle() and not self._has_asked:
-                self._has_asked = True
-                self._link.ask_to_leave(self._pause_s)
+            if self._is_idle() and not self._has_requested_leave:
+                self._has_requested_leave = True
+                self._link.request_leave(self._pause_s)
                 self.connection.wake_writer()
             await wait_for_any(stop, timeout_s=POLL_S)
 

@@ -61,7 +61,7 @@ class ProxySlots:
     """
 
     def __init__(self) -> None:
-        self._held: Counter[str] = Counter()
+        self._slots_by_host: Counter[str] = Counter()
         self._waiting: dict[asyncio.Event, str] = {}
 
     @contextlib.asynccontextmanager
@@ -74,15 +74,15 @@ class ProxySlots:
             yield granted
         finally:
             if self._waiting.pop(granted, None) is None:
-                self._held -= Counter([host])
+                self._slots_by_host -= Counter([host])
                 self._grant()
 
     def _grant(self) -> None:
         for granted, host in reversed(list(self._waiting.items())):
-            if self._held.total() == MAX_PROXIED:
+            if self._slots_by_host.total() == MAX_PROXIED:
                 return
-            if self._held[host] < MAX_PROXIED_PER_HOST:
-                self._held[host] += 1
+            if self._slots_by_host[host] < MAX_PROXIED_PER_HOST:
+                self._slots_by_host[host] += 1
                 del self._waiting[granted]
                 granted.set()
 
@@ -94,15 +94,15 @@ class EnrollmentTunnel:
         self._listeners = listeners
         self._tls = tls
         self._log = EventLog(relay)
-        self._places = ProxySlots()
+        self._slots = ProxySlots()
         #: Maps each open connection, oldest first, to whether it is being proxied.
         self._open: dict[asyncio.Task[None], bool] = {}
         self._leader: Route | None = None
         self._leader_until_s = -math.inf
-        self._search = asyncio.Lock()
+        self._lookup_lock = asyncio.Lock()
 
     @contextlib.asynccontextmanager
-    async def listening(self, address: str) -> AsyncIterator[None]:
+    async def listen(self, address: str) -> AsyncIterator[None]:
         """Accepts connections for the duration of the block. Raises AddressUnavailable."""
         try:
             server = await asyncio.start_server(self._accept, *split_host_port(address))
@@ -135,11 +135,11 @@ class EnrollmentTunnel:
                 hello = bytearray(await reader.read(MAX_HELLO_BYTES))
                 if not hello:
                     return
-                async with self._places.request(host) as granted:
+                async with self._slots.request(host) as granted:
                     if await first_done(_read_until_closed(reader, hello), granted.wait()):
-                        await self._carry(hello, reader, writer)
+                        await self._proxy(hello, reader, writer)
 
-    async def _carry(
+    async def _proxy(
         self, hello: bytearray, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         """Copies bytes between the client and the leader until either side closes. Raises `OSError`."""
@@ -171,13 +171,15 @@ class EnrollmentTunnel:
             await stub.BeginRecovery(join_pb2.BeginRecoveryRequest(), timeout=CALL_TIMEOUT_S)
             return connection.route
 
-        async with self._search:
+        async with self._lookup_lock:
             if time.monotonic() > self._leader_until_s:
                 tls = self._tls()
                 try:
                     async with Dialer(OPTIONS) as dialer:
                         anonymous_tls = ClientTls(tls.roots_pem, tls.server_name)
-                        self._leader = await dialer.ask(self._listeners, anonymous_tls, probe)
+                        self._leader = await dialer.call_with_failover(
+                            self._listeners, anonymous_tls, probe
+                        )
                 except grpc.aio.AioRpcError as error:
                     self._leader = None
                     self._log.warning("enrollment_not_carried", cause=format_rpc_error(error))

@@ -47,7 +47,7 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
         self, request: payload_pb2.DownloadPayloadRequest, context: Any
     ) -> AsyncGenerator[payload_pb2.DownloadPayloadResponse, None]:
         """Streams a payload, even while it is still being downloaded from the controller."""
-        await self._check(context)
+        await self._authorize(context)
         source = self._payloads.read(request.digest, request.offset, request.chunk_bytes)
         async with _abort_on_error(context), aclosing(source) as chunks:
             async for chunk in chunks:
@@ -57,7 +57,7 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
         self, grants: AsyncIterator[payload_pb2.DownloadPayloadPacedRequest], context: Any
     ) -> AsyncGenerator[payload_pb2.DownloadPayloadPacedResponse, None]:
         """Streams a payload at the pace that the agent's flow control grants allow."""
-        await self._check(context)
+        await self._authorize(context)
         async with _abort_on_error(context):
             first = await next_grant(grants)
             source = self._payloads.read(first.digest, first.offset)
@@ -69,12 +69,12 @@ class RelayPayloads(payload_pb2_grpc.PayloadServiceServicer):
         self, request: payload_pb2.FindDeltaRequest, context: Any
     ) -> payload_pb2.FindDeltaResponse:
         """Finds a delta in the cache or at the controller. Relays do not generate deltas."""
-        await self._check(context)
+        await self._authorize(context)
         async with _abort_on_error(context):
             delta = await self._payloads.find(request.digest, request.base_digests)
         return payload_pb2.FindDeltaResponse(delta=delta)
 
-    async def _check(self, context: Any) -> None:
+    async def _authorize(self, context: Any) -> None:
         problem = self._certificate and self._certificate.check_agent(context)
         if problem:
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, problem)

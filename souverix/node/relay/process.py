@@ -65,7 +65,7 @@ async def run_relay(settings: Settings) -> None:
     """Runs a relay until SIGTERM or SIGINT. Raises OperatorActionRequired, StateUnavailable."""
 
     async def run(state: StateDir, stop: StopEvent) -> None:
-        state.claim(settings.node)
+        state.require_owner(settings.node)
         file, content, telemetry = state.path / "relay.db", "the buffered reports", OFF
         database = await open_when_writable(lambda: open_database(file, SCHEMA, content), stop)
         if database is None:
@@ -99,7 +99,7 @@ async def _run_services(
     uplink = Uplink(
         settings,
         state.path,
-        certificate.to_controller if certificate else lambda: None,
+        certificate.controller_tls if certificate else lambda: None,
         controllers,
     )
     payloads = RelayPayloads(state.path / "payloads", uplink.fetch, uplink.find_delta, certificate)
@@ -149,7 +149,7 @@ async def _run_services(
             tasks.create_task(relay.upstream.run(stop))
             tasks.create_task(agent.run(stop))
             if certificate is not None:
-                to_server, enrollment = certificate.to_controller, address_book.enrollment
+                to_server, enrollment = certificate.controller_tls, address_book.enrollment
                 sign = AgentIdentity(state.database, node).sign
                 renewer = Renewer(
                     certificate, to_server, controllers, enrollment, CHANCE, sign_as_agent=sign
@@ -158,7 +158,7 @@ async def _run_services(
     finally:
         await payloads.stop()
         await server.stop(STOP_GRACE_S)
-        relay.write()
+        relay.flush()
         log.info("relay_stopped", buffered=store.buffered_reports)
 
 
@@ -168,8 +168,8 @@ def _enrollment_proxy(
     """Returns a context manager that runs the enrollment proxy, if it is configured."""
     if certificate is None or not settings.enrollment_listen:
         return nullcontext()
-    tunnel = EnrollmentTunnel(settings.node, book.enrollment, certificate.to_controller)
-    return tunnel.listening(settings.enrollment_listen)
+    tunnel = EnrollmentTunnel(settings.node, book.enrollment, certificate.controller_tls)
+    return tunnel.listen(settings.enrollment_listen)
 
 
 def _create_server(
@@ -199,7 +199,7 @@ def _create_server(
         else:
             renewal = RelayRenewal(relay.upstream)
             renewal_pb2_grpc.add_RenewalServiceServicer_to_server(renewal, server)
-            port = server.add_secure_port(address, certificate.listener())
+            port = server.add_secure_port(address, certificate.server_credentials())
     except RuntimeError:
         port = 0
     if not port:

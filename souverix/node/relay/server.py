@@ -91,7 +91,9 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         clock: Clock,
         certificate: AgentCertificate | None,
     ) -> None:
-        self.upstream = Upstream(relay, store.source, plan, clock, self._changed, certificate)
+        self.upstream = Upstream(
+            relay, store.source, plan, clock, self._on_session_change, certificate
+        )
         self._certificate = certificate
         self._store = store
         self._clock = clock
@@ -100,7 +102,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self._unwritten: list[StoredBatch] = []
         self._written = asyncio.Event()
         #: Set when the controller reconnects, so that agents in store-and-forward mode redial.
-        self._controller_back = asyncio.Event()
+        self._reconnected = asyncio.Event()
         #: Nodes that must wait until their stored reports have been offered to the controller.
         self._blocked: dict[str, asyncio.Event] = {}
         #: The (node, source) keys of stored batches that are queued for delivery, and of batches whose node stopped
@@ -115,7 +117,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         """Periodically flushes received batches until cancelled."""
         while True:
             await asyncio.sleep(FLUSH_INTERVAL_S)
-            self.write()
+            self.flush()
 
     async def Connect(  # noqa: N802 gRPC method name
         self, request_iterator: AsyncIterator[Request], context: Any
@@ -157,7 +159,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             yield _goodbye(str(error))
             return
         reader = spawn(
-            self._forward(session, index, stream, requests), on_failure=lambda _: stream.ended()
+            self._forward(session, index, stream, requests), on_failure=lambda _: stream.close()
         )
         is_welcomed, key = False, (hello.hello.node, hello.hello.source)
         try:
@@ -170,7 +172,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 yield frame
         finally:
             reader.cancel()
-            if session.carries(index, stream):
+            if session.has_stream(index, stream):
                 session.close(index)
 
     async def _forward(
@@ -182,11 +184,11 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
     ) -> None:
         async for request in requests:
             if not request.HasField("heartbeat") or request.heartbeat.nonce:
-                await self.upstream.wait_for_room()
-            if not session.carries(index, stream):
+                await self.upstream.wait_for_capacity()
+            if not session.has_stream(index, stream):
                 return
             session.send(index, request)
-        if session.carries(index, stream):
+        if session.has_stream(index, stream):
             session.close(index)
 
     # Store and forward, while the controller is unreachable.
@@ -195,8 +197,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request], context: Any
     ) -> AsyncGenerator[Response, None]:
         """Stores an agent's reports. No acknowledgement is sent, so the agent disconnects at its idle timeout."""
-        reconnected = self._controller_back
-        if not self._stores_for(hello):
+        reconnected = self._reconnected
+        if not self._can_store_for(hello):
             yield _goodbye(
                 "the relay is not connected to its controller and cannot store reports for this node",
                 self._next_pause_s(),
@@ -222,10 +224,10 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         outage_delay_s = min(OUTAGE_DELAY_FRACTION * (now_s - self._changed_s), MAX_PAUSE_S)
         return max(UNAVAILABLE_RETRY_S, outage_delay_s, self._last_turn_s - now_s)
 
-    def _stores_for(self, hello: nodelink_pb2.AgentHello) -> bool:
+    def _can_store_for(self, hello: nodelink_pb2.AgentHello) -> bool:
         """Returns whether the agent has reports to store and has seen no new leader since its last relayed welcome."""
         try:
-            welcome = self._welcomes.get(hello.node) or self._store.welcome_of(hello.node)
+            welcome = self._welcomes.get(hello.node) or self._store.get_welcome(hello.node)
         except StateUnavailable:
             return False
         if welcome is None or self._store.is_full or not 0 < hello.oldest_report < MAX_SEQUENCE:
@@ -250,7 +252,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 StoredBatch(hello.node, hello.source, self._clock.wall_us(), batch)
             )
 
-    def write(self) -> None:
+    def flush(self) -> None:
         """Writes received batches and welcomes to disk. On failure they are dropped; the agents still have the
         reports.
         """
@@ -267,7 +269,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
 
     # Delivery of stored batches after reconnecting.
 
-    def _changed(self) -> None:
+    def _on_session_change(self) -> None:
         """Handles the opening or closing of the upstream session."""
         self._changed_s = self._clock.monotonic_s()
         if self._forwarding is not None:
@@ -277,7 +279,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             self._blocked.pop(node).set()
         if self.upstream.session is None:
             return
-        self.write()
+        self.flush()
         try:
             self._store.expire(self._clock.wall_us())
             batch_keys = self._store.stored_batches()
@@ -287,8 +289,8 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         self._blocked = {node: asyncio.Event() for node, _ in batch_keys}
         self._queued, self._overtaken = set(batch_keys), set()
         self._forwarding = spawn(self._forward_stored_batches(batch_keys), on_failure=None)
-        self._controller_back.set()
-        self._controller_back = asyncio.Event()
+        self._reconnected.set()
+        self._reconnected = asyncio.Event()
 
     async def _wait_for_deposit(self, node: str, source: str) -> None:
         """Waits until a node's stored batch has been offered to the controller, or skipped."""
@@ -307,7 +309,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         if sequence:
             with suppress(StateUnavailable):  # The batch is retried in the next session.
                 self._store.acknowledge(*key, sequence)
-                if self._store.batch_of(*key) is None:
+                if self._store.get_batch(*key) is None:
                     self._overtaken.discard(key)
 
     async def _forward_stored_batches(self, batch_keys: list[tuple[str, str]]) -> None:
@@ -329,7 +331,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
 
     async def _forward_stored_batch(self, node: str, source: str) -> None:
         """Offers a node's stored batch to the controller. A batch that is not accepted is kept for the next session."""
-        batch = self._store.batch_of(node, source)
+        batch = self._store.get_batch(node, source)
         if batch is None:
             return
         ack = await self.upstream.deposit(relay_pb2.Deposit(node=node, source=source, batch=batch))

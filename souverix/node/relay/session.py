@@ -85,7 +85,7 @@ class AgentStream:
     def __init__(self) -> None:
         self._waiting: deque[nodelink_pb2.ConnectResponse] = deque()
         #: Whether the controller's side of the stream is closed.
-        self.is_over = False
+        self.is_closed = False
         #: Whether the controller has answered the agent's hello.
         self.is_answered = False
         self._has_goodbye = False
@@ -93,7 +93,7 @@ class AgentStream:
 
     def deliver(self, response: nodelink_pb2.ConnectResponse) -> None:
         """Queues a frame from the controller for the agent."""
-        if self.is_over:
+        if self.is_closed:
             return
         self._has_goodbye |= response.HasField("goodbye")
         self._put(response)
@@ -103,11 +103,11 @@ class AgentStream:
         ack = nodelink_pb2.HeartbeatAck(ping_ms=ping_ms)
         self._put(nodelink_pb2.ConnectResponse(heartbeat_ack=ack))
 
-    def ended(self) -> None:
+    def close(self) -> None:
         """Closes the stream. Unless the controller sent a goodbye, tells the agent that the upstream link was lost."""
-        if not self.is_over and not self._has_goodbye:
+        if not self.is_closed and not self._has_goodbye:
             self._put(nodelink_pb2.ConnectResponse(goodbye=UPSTREAM_LOST))
-        self.is_over = True
+        self.is_closed = True
         self._changed.set()
 
     async def frames(self) -> AsyncGenerator[nodelink_pb2.ConnectResponse, None]:
@@ -115,16 +115,16 @@ class AgentStream:
         while True:
             while self._waiting:
                 yield self._waiting.popleft()
-            if self.is_over:
+            if self.is_closed:
                 return
             self._changed.clear()
             await self._changed.wait()
 
     def _put(self, response: nodelink_pb2.ConnectResponse) -> None:
         if len(self._waiting) >= MAX_WAITING_FRAMES:
-            self.is_over = True
+            self.is_closed = True
             self._waiting.clear()
-        elif not self.is_over:
+        elif not self.is_closed:
             self._waiting.append(response)
         self._changed.set()
 
@@ -161,7 +161,7 @@ class RelaySession:
         self.heartbeat_s = min(
             to_seconds(welcome.heartbeat_interval), self.silence_limit_s * MAX_HEARTBEAT_FRACTION
         )
-        self.heard_s = now_s
+        self.last_receive_s = now_s
         self._streams: dict[int, AgentStream | None] = {}
         self._free: list[int] = []
         self._next_index = 0
@@ -172,20 +172,20 @@ class RelaySession:
         self._heartbeats: dict[int, nodelink_pb2.AgentHeartbeat] = {}
         self._batch = 0
         self._batch_at_s = self._keepalive_at_s = now_s
-        self._gathers_until_s = now_s
+        self._batching_until_s = now_s
         self._unanswered: dict[int, _PendingHeartbeats] = {}
 
     def __len__(self) -> int:
         return sum(stream is not None for stream in self._streams.values())
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether another frame may be queued."""
         return len(self._frames) < MAX_SESSION_FRAMES
 
     def is_silent(self, now_s: float) -> bool:
         """Returns whether the idle timeout has expired, in which case the leader may have changed."""
-        return now_s - self.heard_s > self._flow.silence_limit_s(self.silence_limit_s)
+        return now_s - self.last_receive_s > self._flow.silence_limit_s(self.silence_limit_s)
 
     @property
     def last_progress_s(self) -> float:
@@ -209,7 +209,7 @@ class RelaySession:
         self.send(index, hello)
         return index
 
-    def carries(self, index: int, stream: AgentStream) -> bool:
+    def has_stream(self, index: int, stream: AgentStream) -> bool:
         """Returns whether `index` still belongs to `stream`. An index is reused after both sides have closed it."""
         return self._streams.get(index) is stream
 
@@ -248,7 +248,7 @@ class RelaySession:
         while (message := self._flow.next_frame(now_s) or self._next_message(now_s)) is not None:
             yield message
         is_due = now_s >= self._batch_at_s + self.heartbeat_s
-        if not is_due and now_s < self._gathers_until_s:
+        if not is_due and now_s < self._batching_until_s:
             return
         ready = [index for index in self._heartbeats if self._may_overtake(index)]
         if ready or is_due:
@@ -256,14 +256,14 @@ class RelaySession:
 
     def heartbeat_due_s(self, now_s: float) -> float:
         """Returns when the next heartbeat batch is due. A batch is sent even if it is empty."""
-        is_gathering = self._heartbeats and now_s < self._gathers_until_s
-        gathered_s = self._gathers_until_s if is_gathering else math.inf
+        is_gathering = self._heartbeats and now_s < self._batching_until_s
+        gathered_s = self._batching_until_s if is_gathering else math.inf
         return min(gathered_s, self._batch_at_s + self.heartbeat_s)
 
     def _next_message(self, now_s: float) -> Request | None:
         """Starts sending the next batch of frames or stored batch, alternating between the two."""
         flow = self._flow
-        if not flow.has_room:
+        if not flow.has_capacity:
             return None
         if self._deposits and (self._last_indices or not self._frames):
             self._last_indices = set()
@@ -289,8 +289,8 @@ class RelaySession:
         rtt_s = self._flow.path.round_trip_s or 0.0
         self._batch_at_s = now_s
         pause_s = min(rtt_s / 4, MAX_HEARTBEAT_DELAY_S)
-        unused_since_s = max(self._gathers_until_s, now_s - HEARTBEAT_BURST * pause_s)
-        self._gathers_until_s = unused_since_s + pause_s
+        unused_since_s = max(self._batching_until_s, now_s - HEARTBEAT_BURST * pause_s)
+        self._batching_until_s = unused_since_s + pause_s
         heartbeats = [self._heartbeats.pop(index) for index in indices]
         batch = relay_pb2.HeartbeatBatch(
             number=self._batch, nodes=indices, relay_rtt_us=_microseconds(rtt_s)
@@ -318,7 +318,7 @@ class RelaySession:
 
         Raises `RelaySessionBroken`.
         """
-        self.heard_s = now_s
+        self.last_receive_s = now_s
         try:
             self._flow.receive(response, now_s)
         except FragmentError as error:
@@ -330,7 +330,7 @@ class RelaySession:
                 return response.deposit
             case "heartbeats":
                 if batch := self._unanswered.pop(response.heartbeats.number, None):
-                    self._flow.note_round_trip(now_s - batch.sent_s, now_s)
+                    self._flow.record_round_trip(now_s - batch.sent_s, now_s)
                     for stream, ping_ms in batch.pings:
                         stream.deliver_heartbeat_ack(ping_ms)
             case "responses":
@@ -339,10 +339,10 @@ class RelaySession:
             case kind:
                 raise RelaySessionBroken(f"unexpected frame of kind {kind or 'unknown'}")
         if now_s >= self._keepalive_at_s:
-            self._keep_agents(now_s)
+            self._send_keepalives(now_s)
         return None
 
-    def _keep_agents(self, now_s: float) -> None:
+    def _send_keepalives(self, now_s: float) -> None:
         """Sends keepalives to agents whose heartbeat acks are delayed while controller data is still arriving."""
         late_s = now_s - LATE_S - (self._flow.path.min_round_trip_s or 0.0)
         late_batches = takewhile(lambda batch: batch.sent_s < late_s, self._unanswered.values())
@@ -357,7 +357,7 @@ class RelaySession:
         stream = self._streams[index]
         if frame.HasField("closed"):
             if stream is not None:
-                stream.ended()
+                stream.close()
                 self._send_closed(index)
             del self._streams[index]
             heapq.heappush(self._free, index)
@@ -369,7 +369,7 @@ class RelaySession:
         """Closes the session and all of its node streams."""
         for stream in list(self._streams.values()):
             if stream is not None:
-                stream.ended()
+                stream.close()
         self._streams.clear()
         self._unanswered.clear()
 

@@ -52,7 +52,7 @@ class StoredBatch:
     batch: nodelink_pb2.ReplayChunk
 
     @property
-    def last(self) -> int:
+    def last_sequence(self) -> int:
         """The sequence number of the batch's last report."""
         return int(self.batch.first_sequence) + len(self.batch.reports) - 1
 
@@ -85,7 +85,7 @@ class RelayStore:
         else:
             self.source = row["source"]
         self.buffered_reports = self.buffered_bytes = 0
-        self._count()
+        self._refresh_totals()
 
     @property
     def is_full(self) -> bool:
@@ -108,13 +108,13 @@ class RelayStore:
                     welcome.source,
                     welcome.frame.SerializeToString(),
                 )
-            excess = self._database.number("SELECT COUNT(*) FROM welcome") - MAX_WELCOMES
+            excess = self._database.query_int("SELECT COUNT(*) FROM welcome") - MAX_WELCOMES
             if excess > 0:
                 self._database.write(
                     "DELETE FROM welcome WHERE node IN (SELECT node FROM welcome LIMIT ?)", excess
                 )
 
-    def welcome_of(self, node: str) -> StoredWelcome | None:
+    def get_welcome(self, node: str) -> StoredWelcome | None:
         """Returns a node's last welcome, or None."""
         row = self._database.row("SELECT source, welcome FROM welcome WHERE node = ?", node)
         if row is None:
@@ -139,20 +139,20 @@ class RelayStore:
                         "WHERE excluded.last > last",
                         stored.node,
                         stored.source,
-                        stored.last,
+                        stored.last_sequence,
                         len(stored.batch.reports),
                         stored.time_us,
                         raw,
                     )
         finally:
-            self._count()
+            self._refresh_totals()
 
     def stored_batches(self) -> list[tuple[str, str]]:
         """Returns the (node, source) keys of all stored batches, oldest first."""
         rows = self._database.rows("SELECT node, source FROM kept ORDER BY time_us")
         return [(row["node"], row["source"]) for row in rows]
 
-    def batch_of(self, node: str, source: str) -> nodelink_pb2.ReplayChunk | None:
+    def get_batch(self, node: str, source: str) -> nodelink_pb2.ReplayChunk | None:
         """Returns an agent's stored batch, or None."""
         row = self._database.row(
             "SELECT batch FROM kept WHERE node = ? AND source = ?", node, source
@@ -164,7 +164,7 @@ class RelayStore:
         self._database.write(
             "DELETE FROM kept WHERE node = ? AND source = ? AND last <= ?", node, source, sequence
         )
-        self._count()
+        self._refresh_totals()
 
     def expire(self, now_us: int) -> int:
         """Deletes batches older than `MAX_STORED_AGE_S` and returns their count."""
@@ -172,9 +172,9 @@ class RelayStore:
             "DELETE FROM kept WHERE time_us < ?", now_us - MAX_STORED_AGE_S * 1_000_000
         )
         if deleted:
-            self._count()
+            self._refresh_totals()
         return deleted
 
-    def _count(self) -> None:
-        self.buffered_reports = self._database.number("SELECT SUM(reports) FROM kept")
-        self.buffered_bytes = self._database.number("SELECT SUM(LENGTH(batch)) FROM kept")
+    def _refresh_totals(self) -> None:
+        self.buffered_reports = self._database.query_int("SELECT SUM(reports) FROM kept")
+        self.buffered_bytes = self._database.query_int("SELECT SUM(LENGTH(batch)) FROM kept")

@@ -31,7 +31,7 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
         """Serves one tunnel. The controller validates the tunnel ID."""
         try:
             first = await read_first_request(requests)
-            self._check(first.node, context)
+            self._check_allowed(first.node, context)
         except TunnelError as error:
             await context.abort(error.code, str(error))
         node = first.node
@@ -41,17 +41,17 @@ class RelayTunnels(tunnel_pb2_grpc.TunnelServiceServicer):
             on_failure=None,
         )
         self._open[node] += 1
-        task.add_done_callback(lambda _: self._ended(node, downstream))
+        task.add_done_callback(lambda _: self._on_closed(node, downstream))
         # The task outlives this RPC, so that it can notify the controller if the agent disconnects.
         async for response in downstream.responses(tunnel_pb2.AttachTunnelResponse):
             yield response
 
-    def _check(self, node: str, context: Any) -> None:
+    def _check_allowed(self, node: str, context: Any) -> None:
         if problem := self._certificate and self._certificate.check_agent(context, node):
             raise TunnelError(problem, StatusCode.PERMISSION_DENIED)
         if self._open.total() >= MAX_TUNNELS or self._open[node] >= MAX_ATTACHED:
             raise TunnelError("the relay has too many open tunnels", StatusCode.RESOURCE_EXHAUSTED)
 
-    def _ended(self, node: str, downstream: ServedStream) -> None:
+    def _on_closed(self, node: str, downstream: ServedStream) -> None:
         downstream.close()
         self._open -= Counter([node])

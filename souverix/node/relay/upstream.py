@@ -59,7 +59,7 @@ class Upstream:
     source: str
     plan: DialPlan
     clock: Clock
-    changed: Callable[[], None]
+    on_session_change: Callable[[], None]
     certificate: AgentCertificate | None = None
 
     def __post_init__(self) -> None:
@@ -70,16 +70,16 @@ class Upstream:
         self._now_s = self.clock.monotonic_s
         self._log = EventLog(self.relay)
         self._wake = asyncio.Event()
-        self._room = asyncio.Event()
+        self._capacity_available = asyncio.Event()
         self._flow = new_flow()
         self._was_linked = False
         self._pending_acks: dict[tuple[str, str], asyncio.Future[relay_pb2.DepositAck | None]] = {}
 
-    async def wait_for_room(self) -> None:
+    async def wait_for_capacity(self) -> None:
         """Waits until the session can queue more frames or has closed."""
-        while (session := self.session) is not None and not session.has_room:
-            self._room.clear()
-            await self._room.wait()
+        while (session := self.session) is not None and not session.has_capacity:
+            self._capacity_available.clear()
+            await self._capacity_available.wait()
 
     async def deposit(self, deposit: relay_pb2.Deposit) -> relay_pb2.DepositAck | None:
         """Sends a stored batch and returns the controller's acknowledgement, or None if none arrives.
@@ -108,23 +108,25 @@ class Upstream:
             if stop.is_set():
                 return
             start_s, self._was_linked = self._now_s(), False
-            cause, retry_after_s = await self._stream(next_dial.addresses, stop)
+            cause, retry_after_s = await self._run_stream(next_dial.addresses, stop)
             if self._was_linked:
                 self._log.info("upstream_lost", controller=self.plan.address, cause=cause)
             elif not stop.is_set():
                 self._log.info("upstream_dial_failed", controller=self.plan.address, cause=cause)
                 if self.certificate is not None and retry_after_s is None:
-                    self.certificate.is_in_doubt.set()
+                    self.certificate.is_connect_failing.set()
             now_s = self._now_s()
             steady = now_s - start_s >= STEADY_LINK_S
-            self.plan.ended(self.plan.address, now_s, steady=steady, retry_after_s=retry_after_s)
+            self.plan.record_close(
+                self.plan.address, now_s, steady=steady, retry_after_s=retry_after_s
+            )
 
-    async def _stream(self, addresses: Sequence[str], stop: asyncio.Event) -> StreamEnd:
-        tls = self.certificate.to_controller() if self.certificate else None
+    async def _run_stream(self, addresses: Sequence[str], stop: asyncio.Event) -> StreamEnd:
+        tls = self.certificate.controller_tls() if self.certificate else None
         self.plan.address = addresses[0]
         call = DialledCall(self.plan, self._dialer, self._dialer.open(addresses, tls), _open_stream)
         try:
-            await first_done(call.opened(), stop.wait())
+            await first_done(call.wait_connected(), stop.wait())
             if call.connection is None:
                 return "the relay is shutting down", None
             self.channel = call.connection.channel
@@ -165,23 +167,23 @@ class Upstream:
         if not first.HasField("welcome"):
             raise RelaySessionBroken("the first frame was not a welcome")
         now_s = self._now_s()
-        flow.path.note_round_trip(now_s - sent_s, now_s)
+        flow.path.record_round_trip(now_s - sent_s, now_s)
         session = RelaySession(first.welcome, now_s, self._wake.set, flow)
         self.session, self._was_linked = session, True
         self._log.info("upstream_linked", controller=route.address)
-        self.changed()
+        self.on_session_change()
         return await first_done(
             self._read(call, session),
             self._write(call, session, stop),
-            self._until_renewed(tls, route),
+            self._wait_for_renewal(tls, route),
         )
 
-    async def _until_renewed(self, tls: ClientTls | None, route: Route) -> StreamEnd:
+    async def _wait_for_renewal(self, tls: ClientTls | None, route: Route) -> StreamEnd:
         """Waits until a renewed certificate has been accepted on a separate connection, which closes this stream."""
         if self.certificate is None or tls is None:
             await asyncio.Event().wait()
         else:
-            await self.certificate.renewed(tls, route)
+            await self.certificate.wait_for_renewal(tls, route)
         return "the certificate was renewed", 0.0
 
     async def _read(self, call: Any, session: RelaySession) -> StreamEnd:
@@ -211,7 +213,7 @@ class Upstream:
                 return "the relay is shutting down", None
             for message in session.messages(now_s):
                 await call.write(message)
-            self._room.set()
+            self._capacity_available.set()
             if not self._wake.is_set():
                 wait_s = session.heartbeat_due_s(now_s) - self._now_s()
                 await wait_for_any(self._wake, stop, timeout_s=max(0.0, wait_s))
@@ -222,10 +224,10 @@ class Upstream:
         if session is None:
             return
         session.end()
-        self._room.set()
+        self._capacity_available.set()
         if session.is_silent(self._now_s()):
-            self._flow.path.note_timeout()
+            self._flow.path.record_timeout()
         for ack in self._pending_acks.values():
             if not ack.done():
                 ack.set_result(None)
-        self.changed()
+        self.on_session_change()

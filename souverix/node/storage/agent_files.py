@@ -33,19 +33,19 @@ class AgentFiles:
         self._names = tuple(map(_validate_name, names))
         self.path = state_dir.joinpath(*names)
 
-    def below(self, name: str) -> AgentFiles:
+    def subdirectory(self, name: str) -> AgentFiles:
         """Returns a subdirectory."""
         return AgentFiles(self.state_dir, *self._names, name)
 
     def create(self) -> None:
         """Creates the directory and any missing parents, with owner-only permissions."""
         self.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with self._entered(create=True):
+        with self._open_directory(create=True):
             pass
 
     def exists(self) -> bool:
         """Returns whether the directory exists."""
-        with contextlib.suppress(FileNotFoundError), self._entered():
+        with contextlib.suppress(FileNotFoundError), self._open_directory():
             return True
         return False
 
@@ -56,7 +56,7 @@ class AgentFiles:
         """
         # Without O_NONBLOCK, opening a named pipe would block forever.
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | (os.O_CREAT if create else 0)
-        with self._entered() as directory:
+        with self._open_directory() as directory:
             descriptor = os.open(_validate_name(name), flags, 0o600, dir_fd=directory)
         file_stat = os.fstat(descriptor)
         if not stat.S_ISREG(file_stat.st_mode) or file_stat.st_nlink > 1:
@@ -74,14 +74,14 @@ class AgentFiles:
 
     def write(self, name: str, data: bytes) -> None:
         """Durably replaces a file, with owner-only permissions. A symlink is replaced, not followed."""
-        with self._entered() as directory:
+        with self._open_directory() as directory:
             write_durably(
                 Path(f"/proc/self/fd/{directory}", _validate_name(name)), data, private=True
             )
 
     def rename(self, name: str, new_name: str) -> None:
         """Renames a file within this directory."""
-        with self._entered() as directory:
+        with self._open_directory() as directory:
             os.rename(
                 _validate_name(name),
                 _validate_name(new_name),
@@ -91,12 +91,12 @@ class AgentFiles:
 
     def remove(self, name: str) -> None:
         """Deletes a file if it exists. A symlink is deleted, not followed."""
-        with contextlib.suppress(FileNotFoundError), self._entered() as directory:
+        with contextlib.suppress(FileNotFoundError), self._open_directory() as directory:
             os.unlink(_validate_name(name), dir_fd=directory)
 
-    def version_of(self, name: str) -> tuple[int, int] | None:
+    def file_version(self, name: str) -> tuple[int, int] | None:
         """Returns a value that changes when the file is replaced, or None if there is no such file."""
-        with contextlib.suppress(FileNotFoundError), self._entered() as directory:
+        with contextlib.suppress(FileNotFoundError), self._open_directory() as directory:
             file_stat = os.stat(_validate_name(name), dir_fd=directory, follow_symlinks=False)
             return file_stat.st_ino, file_stat.st_mtime_ns
         return None
@@ -107,14 +107,14 @@ class AgentFiles:
         Skips hard links, special files, and symlinks that could point outside the tree.
         """
         destination.mkdir(mode=0o700, parents=True)
-        with self._entered() as directory:
+        with self._open_directory() as directory:
             for name in os.listdir(directory):
                 file_stat, target = (
                     os.stat(name, dir_fd=directory, follow_symlinks=False),
                     destination / name,
                 )
                 if stat.S_ISDIR(file_stat.st_mode):
-                    self.below(name).copy_to(target)
+                    self.subdirectory(name).copy_to(target)
                 elif stat.S_ISREG(file_stat.st_mode) and file_stat.st_nlink == 1:
                     with self.open(name) as file, target.open("xb") as output:
                         shutil.copyfileobj(file, output)
@@ -129,7 +129,7 @@ class AgentFiles:
                 target.chmod(file_stat.st_mode & 0o777)
 
     @contextlib.contextmanager
-    def _entered(self, *, create: bool = False) -> Iterator[int]:
+    def _open_directory(self, *, create: bool = False) -> Iterator[int]:
         """Yields a descriptor for the directory. Unlike a path, a descriptor cannot be redirected by a symlink."""
         flags = os.O_RDONLY | os.O_DIRECTORY
         directory = os.open(self.state_dir, flags)

@@ -78,14 +78,14 @@ class Backlog:
                 kind,
                 report.SerializeToString(),
             )
-            entry = self._database.number("SELECT last_insert_rowid()")
+            entry = self._database.query_int("SELECT last_insert_rowid()")
             for chunk in chunks.items():
                 self._database.write(
                     "INSERT INTO chunk VALUES (?, ?) ON CONFLICT DO NOTHING", *chunk
                 )
                 self._database.write("INSERT INTO report_chunk VALUES (?, ?)", entry, chunk[0])
             dropped = self._evict()
-            self._database.change_node(self._node, superseded=self.superseded + dropped)
+            self._database.update_node(self._node, superseded=self.superseded + dropped)
         self.waiting = self._count()
         self.superseded += dropped
         return dropped
@@ -95,7 +95,7 @@ class Backlog:
 
         Raises StateUnavailable if the stored report is corrupt, because skipping it would leave a gap.
         """
-        while (row := self._first_above(sequence)) is None:
+        while (row := self._first_row_after(sequence)) is None:
             if not self._number_batch():
                 return None
         try:
@@ -119,14 +119,14 @@ class Backlog:
             )
             for row in acknowledged_rows:
                 self._delete(row["entry"])
-            self._database.change_node(self._node, acknowledged=sequence)
+            self._database.update_node(self._node, acknowledged=sequence)
         self.acknowledged = sequence
         self.waiting -= len(acknowledged_rows)
         if not self.waiting:
             self._database.shrink()
         return len(acknowledged_rows)
 
-    def chunk(self, digest: str) -> bytes | None:
+    def get_chunk(self, digest: str) -> bytes | None:
         """Returns the chunk with this digest, or None if no stored report references it."""
         row = self._database.row(
             "SELECT data FROM chunk JOIN report_chunk USING (digest) JOIN report USING (entry) "
@@ -144,11 +144,11 @@ class Backlog:
         """
         with self._database.transaction():
             self._identity.renew_source()
-            self._database.change_node(self._node, acknowledged=0, numbered=0)
+            self._database.update_node(self._node, acknowledged=0, numbered=0)
             self._database.write("UPDATE report SET sequence = NULL WHERE node = ?", self._node)
         self.acknowledged = self.numbered = 0
 
-    def events_waiting(self) -> Counter[str]:
+    def count_pending_events(self) -> Counter[str]:
         """Returns the number of unacknowledged events per program."""
         rows = self._database.rows(
             "SELECT kind, COUNT(*) AS n FROM report WHERE node = ? AND kind LIKE 'event %' GROUP BY kind",
@@ -157,9 +157,9 @@ class Backlog:
         return Counter({row["kind"].removeprefix("event "): row["n"] for row in rows})
 
     def _count(self) -> int:
-        return self._database.number("SELECT COUNT(*) FROM report WHERE node = ?", self._node)
+        return self._database.query_int("SELECT COUNT(*) FROM report WHERE node = ?", self._node)
 
-    def _first_above(self, sequence: int) -> Row | None:
+    def _first_row_after(self, sequence: int) -> Row | None:
         return self._database.row(
             "SELECT sequence, body FROM report WHERE node = ? AND sequence > ? "
             "ORDER BY sequence LIMIT 1",
@@ -180,7 +180,7 @@ class Backlog:
                 self._database.write(
                     "UPDATE report SET sequence = ? WHERE entry = ?", number, row["entry"]
                 )
-            self._database.change_node(self._node, numbered=number)
+            self._database.update_node(self._node, numbered=number)
         self.numbered = number
         return True
 
@@ -192,10 +192,10 @@ class Backlog:
         return dropped
 
     def _is_over_limit(self) -> bool:
-        reports = self._database.number(
+        reports = self._database.query_int(
             "SELECT COUNT(*) FROM report WHERE node = ? AND kind NOT LIKE 'event %'", self._node
         )
-        chunk_bytes = self._database.number(
+        chunk_bytes = self._database.query_int(
             "SELECT SUM(LENGTH(data)) FROM chunk WHERE digest IN "
             "(SELECT digest FROM report_chunk JOIN report USING (entry) WHERE node = ?)",
             self._node,
@@ -206,7 +206,7 @@ class Backlog:
         """Returns the row ID of the oldest superseded unnumbered report, or 0. Actual state reports are
         dropped last.
         """
-        return self._database.number(
+        return self._database.query_int(
             "SELECT MIN(entry) FROM report WHERE node = ? AND sequence IS NULL AND kind NOT LIKE 'event %' "
             "GROUP BY kind HAVING COUNT(*) > 1 ORDER BY kind = 'actual_state' LIMIT 1",
             self._node,

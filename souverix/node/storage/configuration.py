@@ -85,7 +85,7 @@ class ConfigurationStore:
         config = canonical.decode()
         target = self._directory / f"{name}.json"
         try:
-            plaintext = self.secrets.decrypted(config)
+            plaintext = self.secrets.decrypt_config(config)
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._remember_declared(name, config)
             self._write(target, plaintext, has_secrets=PREFIX in config)
@@ -93,7 +93,7 @@ class ConfigurationStore:
             raise StateUnavailable(str(error)) from error
         except OSError as error:
             raise StateUnavailable(f"cannot write {target}: {error.strerror}") from error
-        self._database.change_node(self._node, documents=json.dumps(names), config_time_us=now_us)
+        self._database.update_node(self._node, documents=json.dumps(names), config_time_us=now_us)
         return Configuration(document, sha256_digest(canonical))
 
     def remove(self, name: str) -> None:
@@ -108,7 +108,7 @@ class ConfigurationStore:
             raise StateUnavailable(f"cannot delete {file}: {error.strerror}") from error
         self._last_encrypted.pop(name, None)
         remaining = [other for other in self.names if other != name]
-        self._database.change_node(self._node, documents=json.dumps(remaining))
+        self._database.update_node(self._node, documents=json.dumps(remaining))
 
     def restore(self) -> bool:
         """Moves documents that contain secrets to tmpfs, and recreates those lost in a reboot.
@@ -121,14 +121,14 @@ class ConfigurationStore:
                 if not file.exists():
                     config, *_ = json.loads(self._declared_file(file.stem).read_bytes())
                 elif not file.is_symlink() and PREFIX in (
-                    config := self._without_secrets(file.stem)
+                    config := self._read_encrypted(file.stem)
                 ):
                     self._remember_declared(file.stem, config)
                     for temp_file in list_temporary_files(self._directory):
                         erase(temp_file)
                 else:
                     continue
-                self._write(file, self.secrets.decrypted(config), has_secrets=True)
+                self._write(file, self.secrets.decrypt_config(config), has_secrets=True)
                 has_written = True
         return has_written
 
@@ -142,9 +142,9 @@ class ConfigurationStore:
         if tmpfs_directory is not None:
             (tmpfs_directory / file.name).unlink(missing_ok=True)
 
-    def follow(self, policy: ActivePolicy | None, now_us: int) -> None:
+    def set_active_policy(self, policy: ActivePolicy | None, now_us: int) -> None:
         """Durably records the node's active policy. Raises StateUnavailable."""
-        self._database.change_node(
+        self._database.update_node(
             self._node,
             config_time_us=now_us,
             policy=policy and policy.bundle,
@@ -169,8 +169,8 @@ class ConfigurationStore:
             # The tmpfs file was not restored after a reboot. Try to decrypt it, which raises the underlying cause.
             if file.is_symlink() and not file.exists():
                 declared, *_ = json.loads(self._declared_file(file.stem).read_bytes())
-                self.secrets.decrypted(declared)
-            config = self._last_encrypted[name] = self._without_secrets(name)
+                self.secrets.decrypt_config(declared)
+            config = self._last_encrypted[name] = self._read_encrypted(name)
         except SecretNotDelivered as error:  # Reapplying would not help.
             raise StateUnavailable(f"cannot read {file}: {error}") from error
         except (OSError, ValueError, SecretUnreadable) as error:
@@ -186,7 +186,7 @@ class ConfigurationStore:
         except StateUnavailable:
             return ""
 
-    def declared(self) -> list[str]:
+    def read_declared(self) -> list[str]:
         """Returns the stored documents as declared, in canonical JSON. Unreadable files are skipped."""
         documents: list[str] = []
         for file in self._directory.glob(".*.json"):
@@ -194,14 +194,16 @@ class ConfigurationStore:
                 documents += json.loads(file.read_bytes())
         return documents
 
-    def _without_secrets(self, name: str) -> str:
+    def _read_encrypted(self, name: str) -> str:
         """Returns a stored document in canonical JSON, with its secrets encrypted.
 
         Raises OSError, ValueError, SecretUnreadable.
         """
         canonical = canonical_object((self._directory / f"{name}.json").read_bytes())
         declared = json.loads(self._declared_file(name).read_bytes())
-        return self.secrets.hidden(canonical, [*declared, self._last_encrypted.get(name, "")])
+        return self.secrets.encrypt_config(
+            canonical, [*declared, self._last_encrypted.get(name, "")]
+        )
 
     def _remember_declared(self, name: str, config: str) -> None:
         """Stores a document's encrypted form before its plaintext file is replaced. Raises OSError.
@@ -210,7 +212,7 @@ class ConfigurationStore:
         """
         declared = [config]
         with contextlib.suppress(OSError, ValueError, SecretUnreadable):
-            declared.append(self._without_secrets(name))
+            declared.append(self._read_encrypted(name))
         write_durably(self._declared_file(name), json.dumps(declared).encode(), private=True)
 
     def _declared_file(self, name: str) -> Path:

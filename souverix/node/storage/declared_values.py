@@ -63,7 +63,7 @@ class DeclaredValues:
                 components[name] = _Declared(has_version or target.has_version, hashes)
         if components == self._components:
             return False
-        self._database.change_node(self._node, declared_values=json.dumps(components))
+        self._database.update_node(self._node, declared_values=json.dumps(components))
         self._components = components
         return True
 

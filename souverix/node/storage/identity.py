@@ -40,7 +40,7 @@ class AgentIdentity:
     def __init__(self, database: Database, node: str) -> None:
         self.node = node
         self._database = database
-        if not database.number("SELECT count(*) FROM node WHERE node = ?", node):
+        if not database.query_int("SELECT count(*) FROM node WHERE node = ?", node):
             database.write(
                 "INSERT INTO node (node, source, private_key) VALUES (?, ?, ?)",
                 node,
@@ -60,24 +60,24 @@ class AgentIdentity:
 
     def store_fence(self, fence: Fence) -> None:
         """Stores the highest fence seen."""
-        self._database.change_node(self.node, fence=fence.SerializeToString())
+        self._database.update_node(self.node, fence=fence.SerializeToString())
         self.fence = fence
 
     def store_domain(self, domain: str) -> None:
         """Stores the node's domain as reported by the controller."""
         if domain != self.domain:
-            self._database.change_node(self.node, domain=domain)
+            self._database.update_node(self.node, domain=domain)
             self.domain = domain
 
     def store_linked_program(self, program: str) -> None:
         """Records which agent installation most recently connected to the controller."""
         if program != self._database.node(self.node)["linked_program"]:
-            self._database.change_node(self.node, linked_program=program)
+            self._database.update_node(self.node, linked_program=program)
 
-    def count_refused_frame(self) -> None:
+    def count_rejected_frame(self) -> None:
         """Counts a frame that was rejected because of a stale fence or failed authentication."""
         rejected_count = self._database.node(self.node)["frames_refused"]
-        self._database.change_node(self.node, frames_refused=rejected_count + 1)
+        self._database.update_node(self.node, frames_refused=rejected_count + 1)
 
     def reported_inventory(self) -> bytes | None:
         """Returns the change digest of the last inventory added to the backlog, or None."""
@@ -90,7 +90,7 @@ class AgentIdentity:
 
     def store_reported_inventory(self, digest: bytes, firmware_version: str) -> None:
         """Stores the change digest and firmware version of an inventory that was added to the backlog."""
-        self._database.change_node(
+        self._database.update_node(
             self.node, inventory_digest=digest, firmware_version=firmware_version
         )
 
@@ -106,7 +106,7 @@ class AgentIdentity:
     def store_reported_state(self, fingerprint: str, good: KnownGoodState | None) -> None:
         """Stores the fingerprint of a state that was added to the backlog, and the last known-good state."""
         stored = None if good is None else good.SerializeToString()
-        self._database.change_node(self.node, reported_state=fingerprint, known_good=stored)
+        self._database.update_node(self.node, reported_state=fingerprint, known_good=stored)
 
     def renew_source(self) -> None:
         """Generates a new source ID because the report numbering is restarting.
@@ -114,7 +114,7 @@ class AgentIdentity:
         The controller may have lost earlier reports, so the next check reports the full state and inventory.
         """
         source = secrets.token_hex(SOURCE_BYTES)
-        self._database.change_node(
+        self._database.update_node(
             self.node, source=source, inventory_digest=None, reported_state=None
         )
         self.source = source

@@ -81,18 +81,18 @@ class Ledger:
         self._node = node
         self._max_entries = max_entries
 
-    def knows(self, command_id: str) -> bool:
+    def has_command(self, command_id: str) -> bool:
         """Returns whether the command is already recorded."""
         return self._row(command_id) is not None
 
-    def has_room(self, now_us: int) -> bool:
+    def has_capacity(self, now_us: int) -> bool:
         """Returns whether another command can be recorded, after purging expired entries if the ledger is full."""
-        count = self._database.number("SELECT COUNT(*) FROM command WHERE node = ?", self._node)
+        count = self._database.query_int("SELECT COUNT(*) FROM command WHERE node = ?", self._node)
         return count < self._max_entries or self.purge(now_us, acknowledged_only=False) > 0
 
-    def open_commands(self) -> int:
+    def count_open(self) -> int:
         """Returns the number of pending or running commands."""
-        return self._database.number(
+        return self._database.query_int(
             "SELECT COUNT(*) FROM command WHERE node = ? AND state <> 'FINISHED'", self._node
         )
 
@@ -113,7 +113,7 @@ class Ledger:
         """Returns the oldest pending command, or None."""
         return next(iter(self._entries(EntryState.PENDING, 1)), None)
 
-    def begun(self) -> list[LedgerEntry]:
+    def list_running(self) -> list[LedgerEntry]:
         """Returns the commands recorded as running. After a restart, these are the interrupted commands."""
         return self._entries(EntryState.RUNNING, MAX_OPEN)
 
@@ -135,7 +135,7 @@ class Ledger:
             for row in rows
         ]
 
-    def begin(self, command_id: str) -> bool:
+    def mark_running(self, command_id: str) -> bool:
         """Durably marks a command as running. Returns False if it is no longer pending."""
         return self._transition(command_id, EntryState.PENDING, LedgerTrigger.START)
 
@@ -179,7 +179,7 @@ class Ledger:
         )
         return [row["command_id"] for row in rows]
 
-    def held(self) -> list[str]:
+    def list_outstanding_ids(self) -> list[str]:
         """Returns the IDs of the newest pending, running or unacknowledged commands, up to MAX_OPEN."""
         rows = self._database.rows(
             "SELECT command_id FROM command WHERE node = ? AND acknowledged = 0 ORDER BY entry DESC LIMIT ?",

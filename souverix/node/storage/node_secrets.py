@@ -73,11 +73,11 @@ class WrappedKeys:
     #: Hex-encoded. The plaintext has 32 bytes per key, with the current key first.
     ciphertext: str
 
-    def file(self, state_dir: Path) -> Path:
+    def tmpfs_file(self, state_dir: Path) -> Path:
         """Returns the tmpfs path of the plaintext keys."""
         return directory_in(Path(self.root), state_dir) / Path(f"{self.local_key_id}.keys").name
 
-    def keys_in(self, raw: bytes) -> tuple[EncryptionKey, ...]:
+    def parse_keys(self, raw: bytes) -> tuple[EncryptionKey, ...]:
         """Parses the plaintext keys.
 
         Raises ValueError if they are not the expected keys, because another user could create the tmpfs file first
@@ -114,7 +114,7 @@ class NodeSecrets:
         """Whether the node has ever had a secret."""
         return self._fields_file.exists() or (self.state_dir / SECRETS_FILE).exists()
 
-    def wrapped(self) -> WrappedKeys | None:
+    def read_wrapped_keys(self) -> WrappedKeys | None:
         """Returns the TPM-wrapped keys, or None if the node has never used a TPM. Raises SecretUnreadable."""
         try:
             return from_table(WrappedKeys, json.loads(self._files.read(WRAPPED_FILE)))
@@ -128,8 +128,8 @@ class NodeSecrets:
 
     def tmpfs_directory(self) -> Path | None:
         """Returns the agent's tmpfs directory, or None if the node has never used a TPM. Raises SecretUnreadable."""
-        wrapped = self.wrapped()
-        return wrapped.file(self.state_dir).parent if wrapped else None
+        wrapped = self.read_wrapped_keys()
+        return wrapped.tmpfs_file(self.state_dir).parent if wrapped else None
 
     def keys(self) -> tuple[EncryptionKey, ...]:
         """Returns the local decryption keys, with the current key first.
@@ -138,7 +138,7 @@ class NodeSecrets:
         """
         if self.is_in_tpm:
             return self.keys_on_tmpfs()
-        key = self._key()
+        key = self._read_key()
         try:
             return key, *self.keys_on_tmpfs()
         except SecretUnreadable:
@@ -146,18 +146,20 @@ class NodeSecrets:
 
     def keys_on_tmpfs(self) -> tuple[EncryptionKey, ...]:
         """Reads the unwrapped keys from tmpfs. Raises SecretUnreadable, or SecretNotDelivered if they are missing."""
-        if (wrapped := self.wrapped()) is None:
+        if (wrapped := self.read_wrapped_keys()) is None:
             raise SecretUnreadable(f"{self.state_dir / WRAPPED_FILE} is missing")
-        file = wrapped.file(self.state_dir)
+        file = wrapped.tmpfs_file(self.state_dir)
         try:
-            return wrapped.keys_in(AgentFiles(Path(wrapped.root), file.parent.name).read(file.name))
+            return wrapped.parse_keys(
+                AgentFiles(Path(wrapped.root), file.parent.name).read(file.name)
+            )
         except (OSError, ValueError) as error:
             raise SecretNotDelivered(
                 "waiting for the TPM to decrypt secrets; if this persists, look for "
                 "secrets_key_unavailable in the agent's log"
             ) from error
 
-    def for_disk(self, value: object) -> str:
+    def encrypt_local(self, value: object) -> str:
         """Encrypts a JSON value for local storage. The result is not valid as a configuration secret.
 
         Raises SecretUnreadable.
@@ -169,7 +171,7 @@ class NodeSecrets:
         )
         return base64.b64encode(data).decode()
 
-    def from_disk(self, text: str) -> Any:
+    def decrypt_local(self, text: str) -> Any:
         """Decrypts a value encrypted with `encrypt_local`. Raises SecretUnreadable."""
         from cryptography.exceptions import InvalidTag
 
@@ -179,16 +181,16 @@ class NodeSecrets:
                 return json.loads(secret_values.hpke_suite().decrypt(data, key, _DISK_INFO))
         raise SecretUnreadable("the data is corrupt, or the TPM was cleared or replaced")
 
-    def decrypted(self, config: str) -> str:
+    def decrypt_config(self, config: str) -> str:
         """Returns the configuration with its secrets decrypted. Raises SecretUnreadable, OSError."""
         if secret_values.PREFIX not in config:
             return config
         try:
             plaintext = secret_values.decrypt_secrets(
-                _parse_json(config), self.keys(), (), self._delivered()
+                _parse_json(config), self.keys(), (), self._ciphertexts_by_id()
             )
         except SecretUnreadable as error:
-            if isinstance(error, SecretNotDelivered) or self.wrapped() is None:
+            if isinstance(error, SecretNotDelivered) or self.read_wrapped_keys() is None:
                 raise
             if not self.is_in_tpm:
                 raise SecretNotDelivered(
@@ -202,7 +204,7 @@ class NodeSecrets:
         self._secret_fields([config])
         return _canonical(plaintext)
 
-    def hidden(self, config: str, declared: Iterable[str]) -> str:
+    def encrypt_config(self, config: str, declared: Iterable[str]) -> str:
         """Returns the configuration with its secrets encrypted, so that it can be reported.
 
         `declared` lists the declared configurations that it may derive from, most likely first. Empty strings are
@@ -219,16 +221,16 @@ class NodeSecrets:
                 [*map(_parse_json, candidates)],
                 self.keys(),
                 (),
-                self._delivered(),
+                self._ciphertexts_by_id(),
             )
         )
 
-    def keep(self, delivered: StoredSecrets, in_use: Callable[[], Iterable[str]]) -> None:
+    def store(self, delivered: StoredSecrets, in_use: Callable[[], Iterable[str]]) -> None:
         """Stores secrets delivered to the node. Only the agent calls this method. Raises OSError.
 
         `in_use` returns the current configurations and rollback targets, whose secrets are never evicted.
         """
-        stored = self._kept()
+        stored = self._read_stored()
         if delivered.items() <= stored.items():
             return
         used_ids = {
@@ -244,14 +246,14 @@ class NodeSecrets:
                     newest_first[secret_id] = entry
         self._files.write(SECRETS_FILE, json.dumps(newest_first).encode())
 
-    def masked(self, text: str) -> str:
+    def mask(self, text: str) -> str:
         """Masks every stored secret that the node can decrypt in `text`, such as a process's output."""
-        return self.masker()(text) if text else text
+        return self.create_masker()(text) if text else text
 
-    def masker(self) -> Callable[[str], str]:
+    def create_masker(self) -> Callable[[str], str]:
         """Returns a reusable masking function for the current secrets, which are decrypted only once."""
         forms: set[str] = set()
-        stored = self._kept()
+        stored = self._read_stored()
         try:
             keys = self.keys() if stored else ()
         except SecretUnreadable:
@@ -267,7 +269,7 @@ class NodeSecrets:
 
         return mask
 
-    def _kept(self) -> StoredSecrets:
+    def _read_stored(self) -> StoredSecrets:
         """Reads the stored secrets. A corrupt file is treated as empty and is replaced with the next configuration."""
         try:
             entries = json.loads(self._files.read(SECRETS_FILE))
@@ -277,16 +279,16 @@ class NodeSecrets:
         except (OSError, ValueError, TypeError, AttributeError):
             return {}
 
-    def _delivered(self) -> dict[str, str]:
-        return {secret_id: text for secret_id, (_, text) in self.readable().items()}
+    def _ciphertexts_by_id(self) -> dict[str, str]:
+        return {secret_id: text for secret_id, (_, text) in self.list_decryptable().items()}
 
-    def readable(self) -> StoredSecrets:
+    def list_decryptable(self) -> StoredSecrets:
         """Returns the stored secrets that are encrypted for one of the local keys. Raises SecretUnreadable."""
         ids = (secret_values.encryption_key_id(key.public_key()) for key in self.keys())
         prefixes = tuple(secret_values.PREFIX + key_id for key_id in ids)
         return {
             secret_id: entry
-            for secret_id, entry in self._kept().items()
+            for secret_id, entry in self._read_stored().items()
             if entry[1].startswith(prefixes)
         }
 
@@ -322,13 +324,15 @@ class NodeSecrets:
 
     def key_id(self) -> str:
         """Returns the ID of the node's secrets key, or "" if there is no key yet. Raises SecretUnreadable."""
-        if self.is_in_tpm and (wrapped := self.wrapped()):
+        if self.is_in_tpm and (wrapped := self.read_wrapped_keys()):
             return wrapped.tpm_key_id
         return (
-            secret_values.encryption_key_id(self._key().public_key()) if self._file.exists() else ""
+            secret_values.encryption_key_id(self._read_key().public_key())
+            if self._file.exists()
+            else ""
         )
 
-    def read_or_make_key(self) -> EncryptionKey:
+    def load_or_create_key(self) -> EncryptionKey:
         """Returns the node's private secrets key, generating it if necessary. Raises TrustError on failure."""
         from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
@@ -337,9 +341,9 @@ class NodeSecrets:
 
         if not self._file.exists():
             write_file(self._file, to_pem(X25519PrivateKey.generate()), private=True)
-        return self._key()
+        return self._read_key()
 
-    def _key(self) -> EncryptionKey:
+    def _read_key(self) -> EncryptionKey:
         # Imported lazily, because the updater service rarely needs it.
         from souverix.trust.keys import read_encryption_key
 

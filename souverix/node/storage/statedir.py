@@ -139,7 +139,7 @@ class Database:
         """Returns the first row of a query, or None."""
         return next(iter(self.rows(sql, *values)), None)
 
-    def number(self, sql: str, *values: object) -> int:
+    def query_int(self, sql: str, *values: object) -> int:
         """Returns a query's integer result, or 0 if the result is empty or NULL."""
         row = self.row(sql, *values)
         return int(row[0]) if row is not None and row[0] is not None else 0
@@ -163,14 +163,14 @@ class Database:
             if disk.f_blocks:  # A file system without a size limit, such as ramfs, reports 0.
                 free_blocks = disk.f_bfree if os.geteuid() == 0 else disk.f_bavail
                 limit_bytes = os.stat(file).st_size + free_blocks * disk.f_frsize
-                pages = min(limit_bytes // self.number("PRAGMA page_size"), _MAX_PAGES)
+                pages = min(limit_bytes // self.query_int("PRAGMA page_size"), _MAX_PAGES)
                 self.rows(f"PRAGMA max_page_count = {pages}")
 
     def node(self, node: str) -> Row:
         """Returns the row of an existing node."""
         return self.rows("SELECT * FROM node WHERE node = ?", node)[0]
 
-    def change_node(self, node: str, **columns: object) -> None:
+    def update_node(self, node: str, **columns: object) -> None:
         """Updates columns in a node's row, with the same durability as `write`."""
         changes = ", ".join(f"{column} = ?" for column in columns)
         self.write(f"UPDATE node SET {changes} WHERE node = ?", *columns.values(), node)  # noqa: S608 names from our code
@@ -195,7 +195,7 @@ class Database:
 
     def shrink(self) -> None:
         """Shrinks the file if it has at least `MIN_FREE_BYTES` of unused space."""
-        free_bytes = self.number("PRAGMA freelist_count") * self.number("PRAGMA page_size")
+        free_bytes = self.query_int("PRAGMA freelist_count") * self.query_int("PRAGMA page_size")
         if self._in_transaction or free_bytes < MIN_FREE_BYTES:
             return
         with _translate_sqlite_errors():
@@ -269,7 +269,7 @@ class StateDir:
         """Returns the IDs of the nodes stored in this directory."""
         return [row["node"] for row in self.database.rows("SELECT node FROM node ORDER BY node")]
 
-    def claim(self, node: str) -> None:
+    def require_owner(self, node: str) -> None:
         """Raises StateDirUnusable if the directory belongs to another node."""
         check_owner(self.path, self.nodes(), node)
 

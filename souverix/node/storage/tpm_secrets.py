@@ -89,7 +89,7 @@ class TpmSecrets:
         if is_needed:
             # Do this first, so that a node without tmpfs fails before it loses access to its existing secrets.
             tmpfs.create_directory(tmpfs.directory_in(self._root, self._state_dir))
-        wrapped, key_file = self._secrets.wrapped(), self._state_dir / KEY_FILE
+        wrapped, key_file = self._secrets.read_wrapped_keys(), self._state_dir / KEY_FILE
         has_key_file = key_file.exists()
         if wrapped is None or has_key_file or not self._can_unwrap(wrapped):
             wrapped = self._wrap(self._keys_to_wrap(wrapped), is_needed=is_needed)
@@ -102,10 +102,10 @@ class TpmSecrets:
             sync_directory(self._state_dir)
         for file in self._state_dir.glob(f".{KEY_FILE}.*"):
             erase(file)
-        if is_needed and not wrapped.file(self._state_dir).exists():
-            write_durably(wrapped.file(self._state_dir), self._unwrap(wrapped), private=True)
+        if is_needed and not wrapped.tmpfs_file(self._state_dir).exists():
+            write_durably(wrapped.tmpfs_file(self._state_dir), self._unwrap(wrapped), private=True)
 
-    def for_local_key(
+    def reencrypt_for_local_key(
         self, delivered: StoredSecrets
     ) -> tuple[dict[str, tuple[SecretPath, str]], dict[str, Exception]]:
         """Re-encrypts delivered secrets with the local key. Returns the results and the errors, both keyed by ID.
@@ -114,7 +114,7 @@ class TpmSecrets:
         """
         try:
             self.prepare(is_needed=True)
-            stored = self._secrets.readable()
+            stored = self._secrets.list_decryptable()
         except (OSError, SecretUnreadable) as error:
             return {}, dict.fromkeys(delivered, error)
         results = {
@@ -126,14 +126,14 @@ class TpmSecrets:
         for secret_id in delivered.keys() - results.keys():
             names, text = delivered[secret_id]
             try:
-                results[secret_id] = names, self._encrypted_anew(text, names)
+                results[secret_id] = names, self._reencrypt(text, names)
             except SecretNotDelivered as error:
                 return results, dict.fromkeys(delivered.keys() - results.keys(), error)
             except SecretUnreadable as error:
                 errors[secret_id] = error
         return results, errors
 
-    def _encrypted_anew(self, text: str, names: SecretPath) -> str:
+    def _reencrypt(self, text: str, names: SecretPath) -> str:
         local_keys = self._secrets.keys()
         try:
             with _detect_tpm_failure(self._key) as key:
@@ -161,7 +161,7 @@ class TpmSecrets:
             with contextlib.suppress(SecretUnreadable):
                 return self._secrets.keys_on_tmpfs()  # Available until the next reboot.
             if self._can_unwrap(previous):
-                return previous.keys_in(self._unwrap(previous))
+                return previous.parse_keys(self._unwrap(previous))
             if self._secrets.is_used:
                 EventLog().error(
                     "secrets_lost",
@@ -179,7 +179,7 @@ class TpmSecrets:
         )
         # Unwrap with the TPM, to prove that this works before the key file is erased.
         if is_needed:
-            write_durably(wrapped.file(self._state_dir), self._unwrap(wrapped), private=True)
+            write_durably(wrapped.tmpfs_file(self._state_dir), self._unwrap(wrapped), private=True)
         self._write(wrapped)
         return wrapped
 
@@ -188,7 +188,7 @@ class TpmSecrets:
             data = bytes.fromhex(wrapped.ciphertext)
             with _detect_tpm_failure(self._key) as key:
                 raw = bytes(hpke_suite(key.public_key()).decrypt(data, key, _INFO))
-            wrapped.keys_in(raw)
+            wrapped.parse_keys(raw)
         except (InvalidTag, ValueError) as error:
             raise SecretUnreadable(
                 f"{self._state_dir / WRAPPED_FILE} is corrupt; delete the file and set the "

@@ -73,7 +73,7 @@ def _default_sources(settings: Settings) -> dict[str, str]:
     declared = UpdaterServiceSettings(
         components=settings.components, applications=settings.applications
     )
-    for name in settings.applications.added():
+    for name in settings.applications.list_added():
         installation = Installation(name, declared)
         with suppress(OSError, ValueError):  # The component's status reports this error.
             components.setdefault(name, installation.settings(installation.read().current))

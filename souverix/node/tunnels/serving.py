@@ -54,7 +54,7 @@ class NodeTunnels:
             self._tasks[request.id] = task
             task.add_done_callback(lambda _: self._tasks.pop(request.id))
 
-    def end_all(self) -> None:
+    def close_all(self) -> None:
         """Closes all tunnels. Called when the link closes, because the controller can then no longer close them."""
         for task in self._tasks.values():
             task.cancel()
@@ -95,5 +95,5 @@ class NodeTunnels:
         from souverix.node.tunnels.log_sources import build_log_command
 
         command = await asyncio.to_thread(build_log_command, self._settings, request)
-        async with stream_command_output(command, self._secrets.masked) as local:
+        async with stream_command_output(command, self._secrets.mask) as local:
             await Endpoint(upstream, local).run()

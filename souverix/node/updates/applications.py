@@ -67,7 +67,7 @@ class ApplicationRunner(UpdaterRunner):
         try:
             if desired.is_removal:
                 return self._remove(update.state, purges=desired.updater == PURGED)
-            setup = self._setup_for(update, desired)
+            setup = self._select_setup(update, desired)
         except ValueError as error:
             return CallResult(EXIT_REJECTED, str(error))
         if setup.updater in REMOVALS:
@@ -89,9 +89,9 @@ class ApplicationRunner(UpdaterRunner):
         """Calls the updater of the installed release, if there is one."""
         return self._use_installed_release() and super().restart_with_secrets(record)
 
-    def why_not_now(self, version: str) -> str:
+    def run_before_change_hook(self, version: str) -> str:
         """Runs the before-change hook of the installed release, not of the staged one."""
-        return super().why_not_now(version) if self._use_installed_release() else ""
+        return super().run_before_change_hook(version) if self._use_installed_release() else ""
 
     def _use_installed_release(self) -> bool:
         """Switches to the settings of the installed release. Returns False if there is none."""
@@ -112,14 +112,14 @@ class ApplicationRunner(UpdaterRunner):
         if not result.exit_code:
             self._work.config_file.unlink(missing_ok=True)
             self._work.erase_secrets()
-        return replace(result, output=self._secrets.masked(result.output))
+        return replace(result, output=self._secrets.mask(result.output))
 
-    def _setup_for(self, update: Update, desired: Target) -> ReleaseSetup:
+    def _select_setup(self, update: Update, desired: Target) -> ReleaseSetup:
         """Returns the release setup for an update's next verb, and records the active setup. Raises ValueError."""
         setups = self._installation.read()
         state, current, staged = update.state, setups.current, setups.staged
         if state is UpdateState.STAGING and desired.version:
-            setup = self._setup_in(desired, desired.updater or current.updater)
+            setup = self._read_setup(desired, desired.updater or current.updater)
             is_new = current.updater == PURGED
             self._installation.write(ReleaseSetups() if is_new else replace(setups, staged=None))
             return setup
@@ -142,7 +142,7 @@ class ApplicationRunner(UpdaterRunner):
                     return earlier_setup
         return current
 
-    def _setup_in(self, desired: Target, updater: str) -> ReleaseSetup:
+    def _read_setup(self, desired: Target, updater: str) -> ReleaseSetup:
         """Reads the setup from the manifest of an admitted release. Raises ValueError or `ReleaseRejected`."""
         if not desired.payload or desired.image_id:
             raise ValueError(
@@ -179,8 +179,8 @@ class Applications:
         work_dir: Path,
         pins_file: Path,
     ) -> None:
-        self._declared, self._state_dir = service_settings, state_dir
-        self._component = partial(
+        self._service_settings, self._state_dir = service_settings, state_dir
+        self._create_component = partial(
             Component,
             state_dir=state_dir,
             work_dir=work_dir,
@@ -193,11 +193,11 @@ class Applications:
         """Adds installed or requested applications and drops the rest. Purges all of them if the node is
         being wiped.
         """
-        if not self._declared.applications.updaters:
+        if not self._service_settings.applications.updaters:
             return
         try:
             if (self._state_dir / WIPE_FILE).exists():
-                purge_all(self._declared)
+                purge_all(self._service_settings)
             else:
                 self._refresh(components)
             self._problem = ""
@@ -207,8 +207,11 @@ class Applications:
             self._problem = str(error)
 
     def _refresh(self, components: dict[str, Component]) -> None:
-        configured, requested = self._declared.components, list_applications(self._state_dir)
-        candidates = dict.fromkeys((*self._declared.applications.added(), *requested))
+        configured, requested = (
+            self._service_settings.components,
+            list_applications(self._state_dir),
+        )
+        candidates = dict.fromkeys((*self._service_settings.applications.list_added(), *requested))
         names = [name for name in candidates if name not in configured][:MAX_APPLICATIONS]
         for name in components.keys() - {*configured, *names}:
             components.pop(name).step()  # The final step erases the work directory.
@@ -219,8 +222,8 @@ class Applications:
                 agent_files.create()
                 agent_files.write(APPLICATION_FILE, b"")
             if name not in components:
-                installation = Installation(name, self._declared)
-                components[name] = self._component(
+                installation = Installation(name, self._service_settings)
+                components[name] = self._create_component(
                     name,
                     installation.settings(ReleaseSetup()),
                     members=components,

@@ -62,12 +62,12 @@ class UpdaterRunner:
         monotonic_s: Callable[[], float],
     ) -> None:
         self._name, self._settings = name, settings
-        self._shared, self._work, self._gate = agent_files, work, gate
+        self._agent_files, self._work, self._gate = agent_files, work, gate
         self._log = EventLog(component=name)
         self._secrets = NodeSecrets(agent_files.state_dir)
         self._monotonic_s, self._restart_s = monotonic_s, 0.0
         self._has_checked_disk = False
-        self._files = FileChecker(monotonic_s)
+        self._file_checker = FileChecker(monotonic_s)
         #: Why the last inspection failed, or empty if it succeeded.
         self.problem = ""
         #: The labels on which the result of the last `stage` depends.
@@ -92,7 +92,7 @@ class UpdaterRunner:
         if not self._has_checked_disk:
             with contextlib.suppress(FileNotFoundError, ValueError):
                 stored_config = self._work.config_file.read_text("utf-8")
-                if PREFIX in self._secrets.hidden(stored_config, configs[:1]):
+                if PREFIX in self._secrets.encrypt_config(stored_config, configs[:1]):
                     return True
             self._has_checked_disk = True
         return any(PREFIX in config for config in configs)
@@ -112,15 +112,15 @@ class UpdaterRunner:
         # These states end with a restart anyway, and their changes may be incomplete.
         if secret_directory is None or state in (UpdateState.APPLYING, UpdateState.ROLLING_BACK):
             return False
-        secret_directory.ask_for_restart(secret_directory.restarts_left - 1)
+        secret_directory.request_restart(secret_directory.restarts_left - 1)
         extra_env, timeout_s = {"SOUVERIX_SECRETS_RESTORED": "1"}, self._settings.verb_timeout_s
         result = CallResult(0, "")
         # An empty `stage` clears the staged release so that `apply` only restarts. It also discards the rollback
         # target, so skip it while an update still needs one.
         if state is UpdateState.STAGING or not (record.update or record.soaking):
-            result = self._call("stage", Target(), None, timeout_s, extra_env)
+            result = self._run_verb("stage", Target(), None, timeout_s, extra_env)
         if not result.exit_code:
-            result = self._call("apply", Target(), None, timeout_s, extra_env)
+            result = self._run_verb("apply", Target(), None, timeout_s, extra_env)
         if result.exit_code:
             self._restart_s = self._monotonic_s() + RESTART_RETRY_S
             self._log.warning("restart_failed", reason=result.reason)
@@ -138,9 +138,9 @@ class UpdaterRunner:
             files.move_secrets(needs_restart=needs_restart)
         if config_file and self._settings.program.parent == BUILTIN_UPDATERS_DIR:
             directory = Directory(config_file.parent.resolve(), secret_directory.path)
-            secret_directory.take(directory, config_file.name, needs_restart=needs_restart)
+            secret_directory.move_to_tmpfs(directory, config_file.name, needs_restart=needs_restart)
 
-    def _with_warning(self, measured: Measurement, file: Path | None) -> Measurement:
+    def _flag_secrets_on_disk(self, measured: Measurement, file: Path | None) -> Measurement:
         """Adds the `secrets_on_disk` value if a custom updater stores secrets on the disk of a TPM-backed node."""
         if self._work.secret_directory and file and not is_on_tmpfs(file):
             return replace(measured, values=measured.values | {"secrets_on_disk": str(file)})
@@ -150,18 +150,20 @@ class UpdaterRunner:
         self, expected: Target, target: Target, record: ComponentRecord
     ) -> Measurement | None:
         """Inspects the component, whose expected state is `expected`. Returns None and sets `problem` on failure."""
-        result = self._call("inspect", target, record.update, INSPECT_TIMEOUT_S)
+        result = self._run_verb("inspect", target, record.update, INSPECT_TIMEOUT_S)
         measured, problem = None, result.reason
         if result.exit_code == 0:
             try:
-                inspection = self._measured_in(result)
+                inspection = self._parse_inspection(result)
                 files = self._config_files(result.release_directory, inspection.config)
-                config = self._without_secrets(inspection, expected, record).config
+                config = self._encrypt_secrets(inspection, expected, record).config
                 secret_file = result.config_file if PREFIX in config else None
                 self._move_secrets(secret_file, files)
                 if files:
                     inspection = files.measure(inspection, result.release_directory, record)
-                measured = self._with_warning(replace(inspection, config=config), secret_file)
+                measured = self._flag_secrets_on_disk(
+                    replace(inspection, config=config), secret_file
+                )
                 problem = ""
             except (ValueError, SecretUnreadable) as error:
                 problem = str(error)
@@ -170,11 +172,13 @@ class UpdaterRunner:
         self.problem = problem
         return measured
 
-    def _measured_in(self, result: CallResult) -> Measurement:
-        masker = cache(self._secrets.masker)  # Most inspections have no text to mask.
-        return parse_inspection(result.output, self._files, lambda text: text and masker()(text))
+    def _parse_inspection(self, result: CallResult) -> Measurement:
+        masker = cache(self._secrets.create_masker)  # Most inspections have no text to mask.
+        return parse_inspection(
+            result.output, self._file_checker, lambda text: text and masker()(text)
+        )
 
-    def _without_secrets(
+    def _encrypt_secrets(
         self, measured: Measurement, expected: Target, record: ComponentRecord
     ) -> Measurement:
         """Encrypts the secret values in a measured configuration before it is stored and reported.
@@ -186,7 +190,9 @@ class UpdaterRunner:
         known_configs = [expected.config, last_measured.config if last_measured else ""]
         for update in filter(None, (record.update, record.soaking)):
             known_configs += [update.target.config, update.previous.config]
-        return replace(measured, config=self._secrets.hidden(measured.config, known_configs))
+        return replace(
+            measured, config=self._secrets.encrypt_config(measured.config, known_configs)
+        )
 
     def provide_payload(self, state: UpdateState, desired: Target) -> CallResult | None:
         """Makes the target's payload available to the updater. Returns a failed result if the verb cannot run.
@@ -220,14 +226,14 @@ class UpdaterRunner:
         this point.
         """
         try:
-            config = self._secrets.decrypted(desired.config)
+            config = self._secrets.decrypt_config(desired.config)
             if PREFIX in desired.config and self._secrets.is_in_tpm:
                 self._work.open_secrets()  # The keys may have moved to the TPM during this step.
         except SecretUnreadable as error:
             may_wait = isinstance(error, SecretNotDelivered) and update.state is UpdateState.STAGING
             return CallResult(EXIT_TEMPFAIL if may_wait else EXIT_REJECTED, str(error))
         run_id = secrets.token_hex(8)
-        self._shared.write(RUNNING_FILE, run_id.encode())
+        self._agent_files.write(RUNNING_FILE, run_id.encode())
         if config:
             self._work.write_config(config)
         extra_env = {RUN_VARIABLE: run_id}
@@ -238,7 +244,7 @@ class UpdaterRunner:
             extra_env.pop("SOUVERIX_RELOAD", None)
         # Roll back the release even if its configuration files could not be restored.
         if not result.exit_code or update.state is UpdateState.ROLLING_BACK:
-            verb_result = self._call(
+            verb_result = self._run_verb(
                 verb, desired, update, self._settings.verb_timeout_s, extra_env
             )
             result = result if result.exit_code else verb_result
@@ -247,7 +253,7 @@ class UpdaterRunner:
                 result = self._stage_files(desired, update, result.release_directory, extra_env)
             except (ValueError, SecretUnreadable) as error:
                 result = error_to_result(error)
-        self._shared.remove(RUNNING_FILE)
+        self._agent_files.remove(RUNNING_FILE)
         return result
 
     def _config_files(self, release: Path | None = None, config: str = "") -> ConfigFiles | None:
@@ -269,11 +275,11 @@ class UpdaterRunner:
         if files is None:
             return CallResult(0, "")
         if not desired.version:
-            inspected = self._call("inspect", desired, update, INSPECT_TIMEOUT_S)
+            inspected = self._run_verb("inspect", desired, update, INSPECT_TIMEOUT_S)
             if inspected.exit_code:
                 return replace(inspected, exit_code=EXIT_TEMPFAIL)
             release = inspected.release_directory
-            if release and (damage := self._measured_in(inspected).damage):
+            if release and (damage := self._parse_inspection(inspected).damage):
                 raise ValueError(
                     f"the installed release is corrupt and must be reinstalled: {damage}"
                 )
@@ -284,9 +290,9 @@ class UpdaterRunner:
             script_result = self._run(
                 Path("sh"), str(script), environment, directory, settings.verb_timeout_s
             )
-            return replace(script_result, output=self._secrets.masked(script_result.output))
+            return replace(script_result, output=self._secrets.mask(script_result.output))
 
-        config = self._secrets.decrypted(config)
+        config = self._secrets.decrypt_config(config)
         result = files.stage(desired, update, release, config, run, is_pinned=self._gate.is_pinned)
         self.label_names = files.label_names
         return result
@@ -311,10 +317,10 @@ class UpdaterRunner:
         # The installed digest remains unknown.
         with contextlib.suppress(PayloadUnusable, OSError):
             self._work.provide_payload(target)
-            self._call("adopt", replace(target, config=""), None, self._settings.verb_timeout_s)
+            self._run_verb("adopt", replace(target, config=""), None, self._settings.verb_timeout_s)
         self._work.remove_copies()
 
-    def why_not_now(self, version: str) -> str:
+    def run_before_change_hook(self, version: str) -> str:
         """Runs the before-change hook. Returns its reason for postponing the change, or an empty string to proceed.
 
         A failing hook does not block the change, because it may depend on the application that the update repairs.
@@ -328,7 +334,7 @@ class UpdaterRunner:
         }
         hook, directory = Path(self._settings.before_change), self._work.updater_directory()
         result = self._run(hook, "before-change", environment, directory, INSPECT_TIMEOUT_S)
-        result = replace(result, output=self._secrets.masked(result.output))
+        result = replace(result, output=self._secrets.mask(result.output))
         if result.exit_code in (EXIT_TEMPFAIL, TIMED_OUT):
             last_line = replace(result, output=result.output.strip().rpartition("\n")[2])
             return f"postponed by {self._name}: {last_line.reason}"
@@ -347,7 +353,7 @@ class UpdaterRunner:
         in_memory = self._secrets.is_in_tpm
         return run_updater(program, verb, environment, directory, timeout_s, in_memory=in_memory)
 
-    def _call(
+    def _run_verb(
         self,
         verb: str,
         desired: Target,
@@ -366,7 +372,7 @@ class UpdaterRunner:
             "SOUVERIX_CONFIG": str(self._work.config_file) if desired.config else "",
             "SOUVERIX_DIR": str(directory),
             "SOUVERIX_UPDATERS": str(BUILTIN_UPDATERS_DIR),
-            **content_variables(verb, desired, self._gate.trusted(update, desired)),
+            **content_variables(verb, desired, self._gate.with_trusted_digest(update, desired)),
             **extra_env,
         }
         if secret_directory := self._work.secret_directory:
@@ -379,8 +385,8 @@ class UpdaterRunner:
             except OSError as error:
                 return error_to_result(error)
             if verb in ("apply", "rollback") and not result.exit_code:
-                secret_directory.ask_for_restart(0)
+                secret_directory.request_restart(0)
         if verb in ("inspect", "stage") and result.exit_code == 0:
             # Not masked, because a short secret could match part of a version or path.
             return result
-        return replace(result, output=self._secrets.masked(result.output))
+        return replace(result, output=self._secrets.mask(result.output))

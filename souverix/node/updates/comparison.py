@@ -27,14 +27,14 @@ def is_update_needed(
     measured, soaking = record.measured, record.soaking
     if target.is_empty or measured is None:
         return False
-    if measured.fits(target) and not (target.is_restart or measured.needs_content(target)):
+    if measured.matches(target) and not (target.is_restart or measured.needs_content(target)):
         return False
     if soaking is not None and soaking.target.is_same_change(target):
         # A release that is modified while soaking fails its soak instead of being repaired.
         is_done = bool(target.command) and soaking.target.key == target.key
         if is_done or measured.has_config(target):
             return False
-    last_update = record.last_try(target)
+    last_update = record.find_last_update(target)
     if last_update is None:
         return True
     if target.command and last_update.target.key == target.key:
@@ -51,7 +51,7 @@ def is_reverted_repeatedly(target: Target, record: ComponentRecord, now_us: int)
     recent_successes = (
         update.target.key == target.key
         and update.has_come_up
-        and update.has_labels_of(target)
+        and update.has_same_labels(target)
         # Ignore start times in the future, which were recorded while the clock was wrong.
         and now_us - HOUR_US < update.start_us <= now_us
         for update in record.history
@@ -130,8 +130,10 @@ def describe_difference(measured: Measurement, update: Update) -> str:
             measured.damage
             or f"installed digest is {measured.digest}, expected {desired.installed_digest}"
         )
-    if not measured.fits(desired):
-        file_difference = measured.files.difference(desired.labels) if measured.files else ""
+    if not measured.matches(desired):
+        file_difference = (
+            measured.files.describe_difference(desired.labels) if measured.files else ""
+        )
         return file_difference or "the desired configuration is not in effect"
     # The component only has to be as healthy as before. A rollback accepts degraded health, because it has no
     # alternative.

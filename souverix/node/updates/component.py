@@ -107,44 +107,44 @@ class Component:
         """Loads the component's record. `members` contains all of the node's components by name. Raises OSError."""
         self.name = name
         self._settings, self._members = settings, members
-        self._shared = AgentFiles(state_dir, COMPONENTS_DIRECTORY, name)
+        self._agent_files = AgentFiles(state_dir, COMPONENTS_DIRECTORY, name)
         work = work_dir / COMPONENTS_DIRECTORY / name
-        self._work = WorkDirectory(work, self._shared, secrets_directory)
+        self._work = WorkDirectory(work, self._agent_files, secrets_directory)
         self._wall_us, self._monotonic_s = wall_us, monotonic_s
-        if not self._shared.exists():
+        if not self._agent_files.exists():
             self._work.erase()
-            self._shared.create()
+            self._agent_files.create()
         self._log = EventLog(component=name)
         self.record = self._read(ComponentRecord) or ComponentRecord()
         self._gate = ReleaseGate(name, pins_file, state_dir, work_dir, self.record.verification)
-        self._record_version = self._shared.version_of(RECORD_FILE)
-        self._calls = calls(name, settings, self._shared, self._work, self._gate, monotonic_s)
-        self._calls.problem = self.record.problem
+        self._record_version = self._agent_files.file_version(RECORD_FILE)
+        self._runner = calls(name, settings, self._agent_files, self._work, self._gate, monotonic_s)
+        self._runner.problem = self.record.problem
         self._target: Target | None = None
         self._target_version: tuple[int, int] | None = None
         self._next_s = 0.0
-        self._watch = SoakMonitor(settings, monotonic_s())
+        self._soak_monitor = SoakMonitor(settings, monotonic_s())
         #: When the next inspection is due while a staged update waits.
         self._inspect_s = 0.0
         #: The target key and verification inputs of the last adoption attempt.
-        self._adopted = ("", "")
+        self._last_adoption = ("", "")
         #: Progress in the current state: its start time, whether its verb has finished, and since when the component
         #: has been healthy and on target.
         self._start_s = monotonic_s()
         self.is_verb_done = False
-        self._good_since_s: float | None = None
+        self._healthy_since_s: float | None = None
         self._gate.refresh()
-        if self._shared.version_of(RUNNING_FILE) is not None:
+        if self._agent_files.file_version(RUNNING_FILE) is not None:
             self._clean_up()
 
     def _clean_up(self) -> None:
         """Kills the leftover processes of an interrupted verb, and counts the interruption."""
-        kill_orphans(self._shared.read(RUNNING_FILE).decode(errors="replace"))
+        kill_orphans(self._agent_files.read(RUNNING_FILE).decode(errors="replace"))
         update = self.record.update
         if update is not None:
             interrupted_update = replace(update, interruptions=update.interruptions + 1)
             self._write(replace(self.record, update=interrupted_update))
-        self._shared.remove(RUNNING_FILE)
+        self._agent_files.remove(RUNNING_FILE)
 
     def step(self) -> float:
         """Runs at most one verb and any inspections that are due. Returns the seconds until the next step is due.
@@ -152,65 +152,72 @@ class Component:
         After a disk error, the step is retried with a delay.
         """
         try:
-            if not self._shared.exists():  # The node was wiped.
+            if not self._agent_files.exists():  # The node was wiped.
                 self._work.erase()
                 return DISK_RETRY_S
             changed = self._reload_target() | self._gate.refresh()
-            if not self._has_secrets():
+            if not self._restore_secrets():
                 return CHECK_INTERVAL_S
             if self._monotonic_s() >= self._next_s or (changed and not self._is_changing):
-                self._next_s = self._monotonic_s() + self._act(self.record.update)
-            if self._watched is not None:
-                self._soak(self._watched)
+                self._next_s = self._monotonic_s() + self._reconcile(self.record.update)
+            if self._soaking_update is not None:
+                self._soak(self._soaking_update)
         except (OSError, SecretUnreadable) as error:
             self._log.error("disk_write_failed", cause=error)
-            self._next_s = self._watch.next_s = self._monotonic_s() + DISK_RETRY_S
-        next_s = self._next_s if self._watched is None else min(self._next_s, self._watch.next_s)
+            self._next_s = self._soak_monitor.next_s = self._monotonic_s() + DISK_RETRY_S
+        next_s = (
+            self._next_s
+            if self._soaking_update is None
+            else min(self._next_s, self._soak_monitor.next_s)
+        )
         return max(0.0, next_s - self._monotonic_s())
 
     @property
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether the last soak inspection passed."""
-        return self._watch.is_well
+        return self._soak_monitor.is_healthy
 
-    def why_not_now(self) -> str:
+    def run_before_change_hook(self) -> str:
         """Runs the before-change hook. Returns its reason for postponing, or an empty string. Raises OSError."""
         update = self.record.update
-        return self._calls.why_not_now(update.target.version if update else "")
+        return self._runner.run_before_change_hook(update.target.version if update else "")
 
-    def _has_secrets(self) -> bool:
+    def _restore_secrets(self) -> bool:
         """Restores secret files after a reboot, and returns whether they are available. Waiting resets the timeouts."""
-        runner, record = self._calls, self.record
+        runner, record = self._runner, self.record
         if error := runner.open_secrets(self._target or Target(), record):
             degraded = replace(record.measured or Measurement(), health="degraded", reason=error)
             self._write(replace(record, measured=degraded))
         if error or (runner.is_restart_due and runner.restart_with_secrets(record)):
             self._start_s = self._next_s = self._monotonic_s()
-            self._watch, self.is_verb_done = SoakMonitor(self._settings, self._start_s), False
+            self._soak_monitor, self.is_verb_done = (
+                SoakMonitor(self._settings, self._start_s),
+                False,
+            )
         return not error
 
     def _reload_target(self) -> bool:
         """Reloads the target if its file has changed. Returns whether it was reloaded."""
-        version = self._shared.version_of(TARGET_FILE)
+        version = self._agent_files.file_version(TARGET_FILE)
         if version in (None, self._target_version):
             return False
         self._target, self._target_version = self._read(Target), version
         return True
 
-    def _act(self, update: Update | None) -> float:
+    def _reconcile(self, update: Update | None) -> float:
         """Advances the update, or inspects the component if there is none. Returns the seconds until the next call."""
         if update is None:
-            return self._compare(self._target or Target())
+            return self._start_update_if_needed(self._target or Target())
         group = UpdateGroup(self.name, update, self._members)
         if update.state is UpdateState.STAGING:
             return self._stage(update, group)
-        if update.state is UpdateState.VERIFYING and (failed_update := group.given_up()):
+        if update.state is UpdateState.VERIFYING and (failed_update := group.find_member_failure()):
             return self._end_state(failed_update, StateOutcome.FAILED)
         if update.state is UpdateState.ROLLING_BACK and not self.is_verb_done:
             if blocker := find_rollback_blocker(update):
                 annotated = replace(update, reason=f"{update.reason}; {blocker}")
                 return self._end_state(annotated, StateOutcome.FAILED)
-            if not group.may_go_back:
+            if not group.can_roll_back:
                 self._start_s = self._monotonic_s()
                 return CHECK_INTERVAL_S
         if update.state is UpdateState.COMMITTING and self.record.soaking is not None:
@@ -218,25 +225,25 @@ class Component:
             return self._end_state(replace(update, reason=""), StateOutcome.DONE)
         if not self.is_verb_done and update.state in VERBS:
             return self._call_verb(update, VERBS[update.state])
-        return self._check(update)
+        return self._verify_change(update)
 
     # Starting an update.
 
-    def _compare(self, target: Target) -> float:
+    def _start_update_if_needed(self, target: Target) -> float:
         """Inspects the component and starts an update if needed."""
         measured = self._adopt(target, self._measure(target))
         if self.record.soaking is None:  # During a soak, this would discard the rollback target.
-            self._gate.recognise(target, measured)
+            self._gate.verify_installed(target, measured)
         record = replace(self.record, measured=measured, compared_with=target.key)
         if target.attempt and measured is not None:
             record = replace(record, compared_attempt=target.attempt)
-        if not is_update_needed(target, record, self._gate.inputs_of(target), self._wall_us()):
+        if not is_update_needed(target, record, self._gate.input_digest(target), self._wall_us()):
             self._write(
                 replace(record, soaking=attach_soak_to_target(record.soaking, target, measured))
             )
             return self._settings.inspect_interval_s
         # Use a single write, so that the agent never sees the comparison without the resulting update.
-        self._enter(new_update(target, record, self._wall_us()), record)
+        self._enter_state(new_update(target, record, self._wall_us()), record)
         return 0.0
 
     def _stage(self, update: Update, group: UpdateGroup) -> float:
@@ -246,16 +253,16 @@ class Component:
             "",
             update.target.attempt,
         )
-        if failed_update := group.given_up():
+        if failed_update := group.find_member_failure():
             return self._end_state(failed_update, StateOutcome.FAILED)
-        if is_replaced and not group.has_begun:
+        if is_replaced and not group.has_started:
             self._write(_without_staging(self.record))
             self._work.remove_copies()
             self._log.info("update_replaced", version=update.target.version)
             return 0.0
         if not is_replaced and (reason := find_downgrade_blocker(target, self.record)):
             rejected_update = replace(
-                update, reason=reason, refused_with=self._gate.inputs_of(target)
+                update, reason=reason, refused_with=self._gate.input_digest(target)
             )
             return self._end_state(rejected_update, StateOutcome.FAILED)
         if is_reverted_repeatedly(update.target, self.record, self._wall_us()):
@@ -263,19 +270,21 @@ class Component:
         # A restart has nothing to stage, and `stage` could discard the rollback target of the soaking update.
         if not (self.is_verb_done or (update.target.is_restart and self.record.soaking)):
             return self._call_verb(update, VERBS[update.state])
-        if awaited_member := group.awaited_to_change(open_attempt=target.attempt):
-            if group.is_at_work(
-                awaited_member
-            ):  # That member has its own, possibly longer, timeouts.
+        if awaited_member := group.find_blocking_member(open_attempt=target.attempt):
+            if group.is_busy(awaited_member):  # That member has its own, possibly longer, timeouts.
                 self._start_s = self._monotonic_s()
-            return self._hold(update, f"waiting for component {awaited_member}", CHECK_INTERVAL_S)
-        if not group.has_begun and (reason := self.why_not_now() or group.why_not_now()):
-            return self._hold(update, reason, TEMPFAIL_RETRY_S)
+            return self._postpone(
+                update, f"waiting for component {awaited_member}", CHECK_INTERVAL_S
+            )
+        if not group.has_started and (
+            reason := self.run_before_change_hook() or group.run_before_change_hooks()
+        ):
+            return self._postpone(update, reason, TEMPFAIL_RETRY_S)
         # Exclude waiting time, because the controller uses update durations to estimate future updates.
         start_us = self._wall_us() if update.reason else update.start_us
         return self._end_state(replace(update, reason="", start_us=start_us), StateOutcome.DONE)
 
-    def _hold(self, update: Update, reason: str, pause_s: float) -> float:
+    def _postpone(self, update: Update, reason: str, pause_s: float) -> float:
         """Postpones a staged update, and fails it once it has waited too long."""
         now_s = self._monotonic_s()
         if now_s - self._start_s > (SHORT_TEMPFAIL_S if update.target.command else MAX_TEMPFAIL_S):
@@ -284,20 +293,20 @@ class Component:
             )
         if reason != update.reason or now_s >= self._inspect_s:
             self._inspect_s = now_s + self._settings.inspect_interval_s
-            self._wait(update, update.target, reason)
+            self._retry_later(update, update.target, reason)
         return pause_s
 
     def _adopt(self, target: Target, measured: Measurement | None) -> Measurement | None:
         """Checks once per target whether pre-installed software matches the target's payload, without restarting it."""
-        attempt = (target.key, self._gate.inputs_of(target))
-        if measured is None or not measured.is_adoptable or self._adopted == attempt:
+        attempt = (target.key, self._gate.input_digest(target))
+        if measured is None or not measured.is_adoptable or self._last_adoption == attempt:
             return measured
         if not (target.payload and measured.has_release(target)):
             return measured
-        self._adopted = attempt
+        self._last_adoption = attempt
         if not self._gate.is_signed(target):
             return measured
-        self._calls.adopt(target)
+        self._runner.adopt(target)
         return self._measure(target)
 
     # Running verbs.
@@ -322,31 +331,31 @@ class Component:
                 lambda: self._measure(update.target),
                 is_soaking=self.record.soaking is not None,
             )
-            payload_failure = self._calls.provide_payload(update.state, desired)
-            result = payload_failure or self._calls.change(verb, desired, update)
+            payload_failure = self._runner.provide_payload(update.state, desired)
+            result = payload_failure or self._runner.change(verb, desired, update)
         except ReleaseRejected as rejection:
-            return self._refuse(update, str(rejection))
+            return self._reject_release(update, str(rejection))
         except VerificationUnavailable as error:
             result = CallResult(EXIT_TEMPFAIL, str(error))
         except PayloadUnusable as payload_error:
             if not desired.command:
                 # The agent downloads the payload again as soon as a controller is reachable.
-                self._work.discard_fetched(desired)
-                return self._wait(update, desired, str(payload_error))
+                self._work.discard_download(desired)
+                return self._retry_later(update, desired, str(payload_error))
             result = CallResult(EXIT_REJECTED, str(payload_error))
         if update.state is UpdateState.STAGING:
-            update = replace(update, label_names=self._calls.label_names)
+            update = replace(update, label_names=self._runner.label_names)
         # An updater that was killed by a signal, for example by the OOM killer, does not indicate a bad version.
         is_retryable = result.exit_code == EXIT_TEMPFAIL or result.exit_code < 0
         may_wait_long = result.exit_code == EXIT_TEMPFAIL and not desired.command
         retry_timeout_s = MAX_TEMPFAIL_S if may_wait_long else SHORT_TEMPFAIL_S
         if is_retryable and self._monotonic_s() - self._start_s <= retry_timeout_s:
-            return self._wait(update, desired, result.reason)
+            return self._retry_later(update, desired, result.reason)
         failed = result.exit_code != 0
         reason = f"{verb}: {result.reason}" if failed else ""
         if update.state is UpdateState.STAGING and not failed:
             if desired.version:
-                self._gate.note_staged()
+                self._gate.mark_staged()
             self.is_verb_done = True
             self._write(replace(self.record, update=replace(update, reason="")))
             return 0.0
@@ -357,7 +366,7 @@ class Component:
         self.is_verb_done = True
         if update.state is UpdateState.APPLYING:
             measured = self._measure(update.target)
-            is_applied = measured is not None and measured.fits(update.target)
+            is_applied = measured is not None and measured.matches(update.target)
             # An inspection can override a failed exit code only if the change is observable. A restart is not, and
             # rendered files prove nothing because this process wrote them.
             changes_config = update.target.config not in ("", update.previous.config)
@@ -370,34 +379,38 @@ class Component:
             self._write(replace(self.record, update=annotated))
         return 0.0
 
-    def _refuse(self, update: Update, reason: str) -> float:
+    def _reject_release(self, update: Update, reason: str) -> float:
         """Fails an update whose release did not pass verification. The component is unchanged."""
         target = update.target
-        self._gate.refusal = ReleaseRejection(
+        self._gate.rejection = ReleaseRejection(
             version=target.version, payload=target.payload, reason=reason, time_us=self._wall_us()
         )
         rejected_update = replace(
             update,
             reason=f"release rejected by the node: {reason}",
-            refused_with=self._gate.inputs_of(target),
+            refused_with=self._gate.input_digest(target),
         )
         return self._end_state(rejected_update, StateOutcome.FAILED)
 
-    def _wait(self, update: Update, desired: Target, reason: str) -> float:
+    def _retry_later(self, update: Update, desired: Target, reason: str) -> float:
         """Records why a verb is postponed and inspects the component. Returns the retry delay in seconds."""
         waiting = replace(update, reason=reason)
         self._write(replace(self.record, measured=self._measure(desired), update=waiting))
         return TEMPFAIL_RETRY_S
 
-    def _check(self, update: Update) -> float:
+    def _verify_change(self, update: Update) -> float:
         """Inspects the component after a change, and leaves the state once it is stable or has timed out."""
         desired = update.previous if update.state is UpdateState.ROLLING_BACK else update.target
         measured, now_s = self._measure(desired), self._monotonic_s()
         self._write(replace(self.record, measured=measured))
-        problem = self._calls.problem if measured is None else describe_difference(measured, update)
+        problem = (
+            self._runner.problem if measured is None else describe_difference(measured, update)
+        )
         if measured is not None and not problem:
-            self._good_since_s = now_s if self._good_since_s is None else self._good_since_s
-            if now_s - self._good_since_s >= self._settings.healthy_s:
+            self._healthy_since_s = (
+                now_s if self._healthy_since_s is None else self._healthy_since_s
+            )
+            if now_s - self._healthy_since_s >= self._settings.healthy_s:
                 needs_soak = update.state is UpdateState.VERIFYING and (
                     update.target.soak_s or update.target.group
                 )
@@ -405,14 +418,14 @@ class Component:
                     update, StateOutcome.DONE_SO_FAR if needs_soak else StateOutcome.DONE
                 )
             return CHECK_INTERVAL_S
-        self._good_since_s = None
+        self._healthy_since_s = None
         if now_s - self._start_s > self._settings.start_timeout_s:
             reason = "; ".join(filter(None, (update.reason, problem)))
             return self._end_state(replace(update, reason=reason), StateOutcome.FAILED)
         return CHECK_INTERVAL_S
 
     def _measure(self, expected: Target) -> Measurement | None:
-        return self._calls.measure(expected, self._target or Target(), self.record)
+        return self._runner.measure(expected, self._target or Target(), self.record)
 
     # Soaking.
 
@@ -423,31 +436,31 @@ class Component:
         )
 
     @property
-    def _watched(self) -> Update | None:
+    def _soaking_update(self) -> Update | None:
         """The soaking update, or None while a later update is changing the component."""
         return None if self._is_changing else self.record.soaking
 
     def _soak(self, update: Update) -> None:
         """Runs the soak inspection if it is due, and ends the soak once it has passed or failed."""
         group = UpdateGroup(self.name, update, self._members)
-        if failed_update := group.given_up():
+        if failed_update := group.find_member_failure():
             self._end_state(failed_update, StateOutcome.FAILED)
         elif group.is_committed:
             self._end_state(update, StateOutcome.DONE)
         elif group.is_coming_up:
             # This component may depend on the member that is restarting, so the soak starts when all members are up.
-            self._watch = SoakMonitor(self._settings, self._monotonic_s() + CHECK_INTERVAL_S)
-        elif self._monotonic_s() >= self._watch.next_s:
+            self._soak_monitor = SoakMonitor(self._settings, self._monotonic_s() + CHECK_INTERVAL_S)
+        elif self._monotonic_s() >= self._soak_monitor.next_s:
             measured, now_s = self._measure(update.target), self._monotonic_s()
             problem = (
-                self._calls.problem if measured is None else describe_difference(measured, update)
+                self._runner.problem if measured is None else describe_difference(measured, update)
             )
             if problem:
-                self._watch.note_problem(now_s)
+                self._soak_monitor.record_failure(now_s)
             else:
-                update = self._watch.note_well(update, now_s)
+                update = self._soak_monitor.record_success(update, now_s)
             self._write(replace(self.record, measured=measured, soaking=update))
-            if self._watch.has_failed:
+            if self._soak_monitor.has_failed:
                 self._end_state(replace(update, reason=problem), StateOutcome.FAILED)
             elif not problem and update.soaked_s >= update.target.soak_s and group.has_soaked:
                 self._end_state(update, StateOutcome.DONE)
@@ -458,11 +471,11 @@ class Component:
         """Reads the target or record. A corrupt file is set aside, and its content is measured or sent again."""
         name = TARGET_FILE if kind is Target else RECORD_FILE
         try:
-            return parse_record(self._shared.read(name), kind, self._shared.path / name)
+            return parse_record(self._agent_files.read(name), kind, self._agent_files.path / name)
         except FileNotFoundError:
             return None
         except ValueError as error:
-            self._shared.rename(name, f"{Path(name).stem}.damaged")
+            self._agent_files.rename(name, f"{Path(name).stem}.damaged")
             self._log.error("file_damaged", cause=error)
             return None
 
@@ -479,10 +492,10 @@ class Component:
             )
             record = replace(record, soaking=None, history=history)
             update = inherit_rollback_target(soaking, update)
-        self._enter(update, record)
+        self._enter_state(update, record)
         return 0.0
 
-    def _enter(self, update: Update, record: ComponentRecord) -> None:
+    def _enter_state(self, update: Update, record: ComponentRecord) -> None:
         """Persists an update's new state and resets the per-state timers."""
         now_s = self._monotonic_s()
         if update.state in FINAL_STATES:
@@ -496,20 +509,23 @@ class Component:
         else:
             self._write(replace(record, update=update))
         if update.state is UpdateState.SOAKING or self._is_changing:
-            self._watch = SoakMonitor(self._settings, now_s, is_up=True)
+            self._soak_monitor = SoakMonitor(self._settings, now_s, is_up=True)
         self._start_s = self._next_s = now_s
-        self.is_verb_done, self._good_since_s = False, None
+        self.is_verb_done, self._healthy_since_s = False, None
         is_failure = update.state in FINAL_STATES - {UpdateState.SUCCEEDED}
         log = self._log.warning if is_failure else self._log.info
         log("update", state=update.state, version=update.target.version, reason=update.reason)
 
     def _write(self, record: ComponentRecord) -> None:
         verification = self._gate.report(record.measured)
-        record = replace(record, problem=self._calls.problem, verification=verification)
+        record = replace(record, problem=self._runner.problem, verification=verification)
         # Also rewrite the file if it was corrupted or deleted, because the agent depends on it.
-        if record != self.record or self._shared.version_of(RECORD_FILE) != self._record_version:
-            self._shared.write(RECORD_FILE, encode_record(record))
-            self.record, self._record_version = record, self._shared.version_of(RECORD_FILE)
+        if (
+            record != self.record
+            or self._agent_files.file_version(RECORD_FILE) != self._record_version
+        ):
+            self._agent_files.write(RECORD_FILE, encode_record(record))
+            self.record, self._record_version = record, self._agent_files.file_version(RECORD_FILE)
 
 
 def _without_staging(record: ComponentRecord) -> ComponentRecord:

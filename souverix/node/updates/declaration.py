@@ -146,7 +146,7 @@ class ApplicationSettings:
         """The directory that contains one metadata file per application."""
         return Path(self.directory, ".added")
 
-    def added(self) -> list[str]:
+    def list_added(self) -> list[str]:
         """Returns the names of the applications that were added and have not been purged."""
         return sorted(filter(is_component_name, (path.name for path in self.index.glob("*"))))
 

@@ -44,7 +44,7 @@ class FileChecker:
         self._intact: set[int] = set()
         self._changed: int | None = None
 
-    def damage(self, files: FileList) -> str:
+    def find_corruption(self, files: FileList) -> str:
         """Describes the first corrupt file, or returns an empty string. Raises ValueError if the check itself fails."""
         if self._monotonic_s() - self._read_all_s >= READ_ALL_INTERVAL_S:
             self._read_all_s, self._intact, self._changed = self._monotonic_s(), set(), None
@@ -54,14 +54,14 @@ class FileChecker:
                 entries = (line.removesuffix(b"\n") for line in lines if not line.startswith(b"#"))
                 root = os.fsencode(files.root)
                 return next(
-                    filter(None, (self._check(root, entry, intact) for entry in entries)), ""
+                    filter(None, (self._check_entry(root, entry, intact) for entry in entries)), ""
                 )
         except OSError as error:
             raise ValueError(f"failed to check the installed files: {error}") from error
         finally:
             self._intact = intact
 
-    def _check(self, root: bytes, entry: bytes, intact: set[int]) -> str:
+    def _check_entry(self, root: bytes, entry: bytes, intact: set[int]) -> str:
         """Describes the problem with one entry's file, or returns an empty string. Raises OSError."""
         match = _ENTRY.fullmatch(entry)
         if match is None:
@@ -71,7 +71,7 @@ class FileChecker:
             name = re.sub(rb"\\.", lambda escape: _ESCAPES.get(escape[0], escape[0]), name)
         name, _, link_target = name.partition(b"//")
         try:
-            problem = self._problem(b"%s/%s" % (root, name), kind, link_target, intact)
+            problem = self._check_file(b"%s/%s" % (root, name), kind, link_target, intact)
         except (FileNotFoundError, NotADirectoryError):
             problem = "is missing"
         except OSError as error:
@@ -80,7 +80,7 @@ class FileChecker:
             problem = f"cannot be read: {error.strerror}"
         return problem and f"{name.removeprefix(b'./').decode(errors='replace')} {problem}"
 
-    def _problem(self, path: bytes, kind: bytes, link_target: bytes, intact: set[int]) -> str:
+    def _check_file(self, path: bytes, kind: bytes, link_target: bytes, intact: set[int]) -> str:
         inode = os.lstat(path)
         if kind == b"link":
             is_same = stat.S_ISLNK(inode.st_mode) and os.readlink(path) == link_target

@@ -32,10 +32,10 @@ class GroupMember(Protocol):
     is_verb_done: bool
 
     @property
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether the last soak inspection passed."""
 
-    def why_not_now(self) -> str:
+    def run_before_change_hook(self) -> str:
         """Runs the before-change hook. Returns its reason for postponing, or an empty string to proceed."""
 
 
@@ -49,12 +49,14 @@ class UpdateGroup:
         self._others = {peer: members[peer] for peer in order if peer != name and peer in members}
         #: Each other member's latest update that shares a rollout attempt with this update. Members that needed no
         #: update are absent.
-        self._parts = self._newest(lambda other: not {*other.attempts}.isdisjoint(update.attempts))
+        self._member_updates = self._find_latest_updates(
+            lambda other: not {*other.attempts}.isdisjoint(update.attempts)
+        )
         soaking = members[name].record.soaking if name in members else None
         #: Whether this is a follow-up change to a component that was already updated with the group.
-        self._is_further = soaking is not None and self._attempt in soaking.attempts
+        self._is_follow_up = soaking is not None and self._attempt in soaking.attempts
 
-    def _newest(self, predicate: Callable[[Update], bool]) -> dict[str, Update]:
+    def _find_latest_updates(self, predicate: Callable[[Update], bool]) -> dict[str, Update]:
         return {
             name: update
             for name, member in self._others.items()
@@ -62,22 +64,22 @@ class UpdateGroup:
         }
 
     @property
-    def has_begun(self) -> bool:
+    def has_started(self) -> bool:
         """Whether another member has been changed. If so, this member must follow even if its target was replaced."""
-        is_changed = any(update.state in _ACTIVE_STATES for update in self._parts.values())
-        return is_changed and not self._is_further
+        is_changed = any(update.state in _ACTIVE_STATES for update in self._member_updates.values())
+        return is_changed and not self._is_follow_up
 
     @property
     def is_coming_up(self) -> bool:
         """Whether another member is still staging, applying or verifying."""
-        return any(update.state in _STARTING_STATES for update in self._parts.values())
+        return any(update.state in _STARTING_STATES for update in self._member_updates.values())
 
     @property
     def has_soaked(self) -> bool:
         """Whether all other soaking members are healthy and have completed their soak time."""
         return all(
-            update.soaked_s >= update.target.soak_s and self._others[name].is_well
-            for name, update in self._parts.items()
+            update.soaked_s >= update.target.soak_s and self._others[name].is_healthy
+            for name, update in self._member_updates.items()
             if update.state is UpdateState.SOAKING
         )
 
@@ -87,23 +89,25 @@ class UpdateGroup:
         return any(
             update.state in (UpdateState.COMMITTING, UpdateState.SUCCEEDED)
             and update.change_us >= self._update.soak_start_us
-            for update in self._parts.values()
+            for update in self._member_updates.values()
         )
 
-    def given_up(self) -> Update | None:
+    def find_member_failure(self) -> Update | None:
         """If another member has failed, returns this update annotated with that failure. Otherwise returns None."""
         # A member that needed no update in this attempt can still fail the soak of an earlier one.
-        related_updates = self._newest(lambda other: other.target.attempt in self._update.attempts)
-        for name, update in (related_updates | self._parts).items():
+        related_updates = self._find_latest_updates(
+            lambda other: other.target.attempt in self._update.attempts
+        )
+        for name, update in (related_updates | self._member_updates).items():
             if not (update.has_come_up or update.state in _STARTING_STATES):
                 reason = update.reason if update.fails_with else f"{name} failed: {update.reason}"
                 return replace(self._update, reason=reason, fails_with=update.fails_with or name)
         return None
 
-    def awaited_to_change(self, *, open_attempt: str) -> str:
+    def find_blocking_member(self, *, open_attempt: str) -> str:
         """Returns a member that is not staged yet, or an earlier member that is not up yet, or an empty string."""
         for name, member in self._others.items():
-            update = self._parts.get(name)
+            update = self._member_updates.get(name)
             if update is None:
                 if open_attempt == self._attempt != member.record.compared_attempt:
                     return name
@@ -113,22 +117,26 @@ class UpdateGroup:
                     return name
         return ""
 
-    def is_at_work(self, name: str) -> bool:
+    def is_busy(self, name: str) -> bool:
         """Returns whether a member is staging or changing its component, rather than waiting for another member."""
-        update = self._parts.get(name)
+        update = self._member_updates.get(name)
         return update is not None and not (
             update.state is UpdateState.STAGING and self._others[name].is_verb_done
         )
 
-    def why_not_now(self) -> str:
+    def run_before_change_hooks(self) -> str:
         """Runs the before-change hooks of the other staged members. Returns the first reason to postpone, if any."""
         staged_names = (
-            name for name, update in self._parts.items() if update.state is UpdateState.STAGING
+            name
+            for name, update in self._member_updates.items()
+            if update.state is UpdateState.STAGING
         )
-        return next(filter(None, (self._others[name].why_not_now() for name in staged_names)), "")
+        return next(
+            filter(None, (self._others[name].run_before_change_hook() for name in staged_names)), ""
+        )
 
     @property
-    def may_go_back(self) -> bool:
+    def can_roll_back(self) -> bool:
         """Whether all later members have run `rollback`.
 
         They do not have to be healthy yet, because their old versions may depend on this member's old version.
@@ -136,7 +144,7 @@ class UpdateGroup:
         return not any(
             update.state in _ACTIVE_STATES
             or (update.state is UpdateState.ROLLING_BACK and not self._others[name].is_verb_done)
-            for name, update in self._parts.items()
+            for name, update in self._member_updates.items()
             # Ignore members with a different group order, which could otherwise deadlock.
             if name not in self._earlier and update.target.group == self._update.target.group
         )

@@ -58,7 +58,7 @@ class _DownloadedBlobs:
         with self._open(digest) as file:
             data = file.read(oci.MAX_DOCUMENT_BYTES)
         if oci.compute_digest(data) != digest:
-            raise self._damaged(digest)
+            raise self._discard_corrupt(digest)
         return data
 
     def copy(self, blob: oci.Descriptor, archive: tarfile.TarFile) -> None:
@@ -66,11 +66,11 @@ class _DownloadedBlobs:
         name = blob.digest.removeprefix("sha256:")
         with self._open(blob.digest) as file:
             if os.fstat(file.fileno()).st_size != blob.size_bytes:
-                raise self._damaged(blob.digest)
+                raise self._discard_corrupt(blob.digest)
             reader = _HashingReader(file)
             archive.addfile(_tar_entry(f"blobs/sha256/{name}", blob.size_bytes), reader)
         if reader.hasher.hexdigest() != name:
-            raise self._damaged(blob.digest)
+            raise self._discard_corrupt(blob.digest)
 
     def _open(self, digest: str) -> BinaryIO:
         try:
@@ -80,7 +80,7 @@ class _DownloadedBlobs:
                 f"image blob {digest} is not available on the node: {error.strerror}"
             ) from error
 
-    def _damaged(self, digest: str) -> PayloadUnusable:
+    def _discard_corrupt(self, digest: str) -> PayloadUnusable:
         self._files.remove(digest.removeprefix("sha256:"))
         return PayloadUnusable(f"image blob {digest} is corrupt")
 

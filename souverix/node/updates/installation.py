@@ -58,15 +58,15 @@ class Installation:
     """An application installed on disk. Methods raise OSError or ValueError."""
 
     def __init__(self, name: str, service_settings: UpdaterServiceSettings) -> None:
-        self._name, self._declared, self._allowed = (
+        self._name, self._service_settings, self._application_settings = (
             name,
             service_settings,
             service_settings.applications,
         )
-        self._directory = Path(self._allowed.directory, name)
-        self._file = self._allowed.index / name
+        self._directory = Path(self._application_settings.directory, name)
+        self._file = self._application_settings.index / name
         #: Outside the work directory, which is erased with the agent's state while the rendered files remain.
-        self.generations = self._allowed.index / ".generations" / name
+        self.generations = self._application_settings.index / ".generations" / name
 
     def read(self) -> ReleaseSetups:
         """Returns the installed and staged releases. Raises ValueError if the file is corrupt or writable by others."""
@@ -81,8 +81,8 @@ class Installation:
 
     def write(self, setups: ReleaseSetups) -> None:
         """Records the releases and creates the directories. Raises ValueError if others can write to the index."""
-        _create_readable_directories(self._allowed.index)
-        if problem := find_unsafe_permissions(self._allowed.index, os.geteuid()):
+        _create_readable_directories(self._application_settings.index)
+        if problem := find_unsafe_permissions(self._application_settings.index, os.geteuid()):
             raise ValueError(problem)
         write_durably(self._file, json.dumps(asdict(setups), indent=1).encode(), private=True)
         _create_readable_directories(self._directory / "data")
@@ -96,15 +96,15 @@ class Installation:
             environment=setup.environment | fixed_variables,
             before_change=str(hook) if setup.before_change else "",
             config_directory=str(self._directory / "config"),
-            inspect_interval_s=self._allowed.inspect_interval_s,
-            start_timeout_s=self._allowed.start_timeout_s,
-            healthy_s=self._allowed.healthy_s,
+            inspect_interval_s=self._application_settings.inspect_interval_s,
+            start_timeout_s=self._application_settings.start_timeout_s,
+            healthy_s=self._application_settings.healthy_s,
         )
 
     def blockers(self, setup: ReleaseSetup) -> Iterator[str]:
         """Yields human-readable reasons why a release cannot be installed."""
         current, unit = self.read().current, setup.environment.get("UNIT")
-        if setup.updater not in self._allowed.updaters:
+        if setup.updater not in self._application_settings.updaters:
             yield f"updater {setup.updater[:63]} is not allowed by applications.updaters on the node"
         is_compatible = (current.updater, current.environment.get("UNIT")) == (setup.updater, unit)
         if current.updater not in REMOVALS and not is_compatible:
@@ -114,15 +114,17 @@ class Installation:
                 yield f"the application is installed with a different {name}; remove it first"
         if current.updater == PURGED and os.path.lexists(self._directory):
             yield f"{self._directory} already exists and is not managed by Souverix"
-        other_names = [name for name in self._allowed.added() if name != self._name]
+        other_names = [
+            name for name in self._application_settings.list_added() if name != self._name
+        ]
         if len(other_names) >= MAX_APPLICATIONS:
             yield f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge one first"
         for name in other_names if unit else ():
-            setups = Installation(name, self._declared).read()
+            setups = Installation(name, self._service_settings).read()
             if unit == (setups.staged or setups.current).environment.get("UNIT"):
                 yield f"unit {unit} is already used by {name}"
         directory = self._directory.resolve()
-        for name, component in self._declared.components.items():
+        for name, component in self._service_settings.components.items():
             if unit and component.environment.get("UNIT") in (unit, unit.removesuffix(".service")):
                 yield f"unit {unit} is already used by {name}"
             for path in filter(
@@ -174,7 +176,7 @@ class Installation:
 def purge_all(service_settings: UpdaterServiceSettings) -> None:
     """Removes all applications and their data, continuing after failures. Raises OSError if any removal failed."""
     problems = []
-    for name in service_settings.applications.added():
+    for name in service_settings.applications.list_added():
         try:
             with tempfile.TemporaryDirectory() as work:
                 result = Installation(name, service_settings).remove(Path(work), purges=True)

@@ -124,7 +124,7 @@ class Target:
         )
         return own_fields == other_fields
 
-    def without_terms(self) -> Target:
+    def without_rollout(self) -> Target:
         """Returns the target without its rollout attempt, soak time and group."""
         return replace(self, attempt="", soak_s=0.0, group=())
 
@@ -185,7 +185,7 @@ class MeasuredFiles:
     #: Whether the files were rendered from a release or configuration other than the current one.
     is_stale: bool = False
 
-    def difference(self, labels: Mapping[str, str] | None) -> str:
+    def describe_difference(self, labels: Mapping[str, str] | None) -> str:
         """Returns why the files must be rendered again for these node labels, or an empty string if they are
         current.
         """
@@ -221,13 +221,15 @@ class Measurement:
     #: None if the component has no templates.
     files: MeasuredFiles | None = None
 
-    def fits(self, target: Target) -> bool:
+    def matches(self, target: Target) -> bool:
         """Returns whether both the release and the configuration match the target."""
         return self.has_release(target) and self.has_config(target)
 
     def has_config(self, target: Target) -> bool:
         """Returns whether the configuration and rendered files match the target. A restart ignores rendered files."""
-        differs = self.files and not target.is_restart and self.files.difference(target.labels)
+        differs = (
+            self.files and not target.is_restart and self.files.describe_difference(target.labels)
+        )
         return target.config in ("", self.config) and not differs
 
     def has_release(self, target: Target) -> bool:
@@ -282,7 +284,7 @@ class Update:
     #: The node labels that the update's templates can read.
     label_names: tuple[str, ...] = ()
 
-    def has_labels_of(self, target: Target) -> bool:
+    def has_same_labels(self, target: Target) -> bool:
         """Returns whether `target` has the same values for the labels that this update's templates read."""
         names = () if target.command else self.label_names
         return select_labels(names, self.target.labels) == select_labels(names, target.labels)
@@ -406,7 +408,7 @@ class ComponentRecord:
         """All updates: unfinished ones first, followed by the history."""
         return (*filter(None, (self.update, self.soaking)), *self.history)
 
-    def last_try(self, target: Target) -> Update | None:
+    def find_last_update(self, target: Target) -> Update | None:
         """Returns the latest finished update that attempted `target`, or None.
 
         Within a rollout attempt, updates requested by a command and by the desired state are equivalent. After the
@@ -427,7 +429,7 @@ class ComponentRecord:
             )
 
         return next(
-            (u for u in self.history if is_attempt_at_target(u) and u.has_labels_of(target)), None
+            (u for u in self.history if is_attempt_at_target(u) and u.has_same_labels(target)), None
         )
 
 

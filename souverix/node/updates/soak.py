@@ -41,31 +41,31 @@ class SoakMonitor:
         self._settings = settings
         #: When the next inspection is due.
         self.next_s = now_s
-        self._starts_until_s = now_s if is_up else now_s + settings.start_timeout_s
+        self._startup_deadline_s = now_s if is_up else now_s + settings.start_timeout_s
         #: The time of the last inspection, or None if it failed.
-        self._good_s: float | None = None
+        self._last_healthy_s: float | None = None
         self._unsaved_s = 0.0
         self._failures = 0.0
 
     @property
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether the last inspection passed."""
-        return self._good_s is not None
+        return self._last_healthy_s is not None
 
     @property
     def has_failed(self) -> bool:
         """Whether the component has been unhealthy for about `healthy_s`."""
         return self._failures >= max(MIN_FAILURES, self._settings.healthy_s / RECHECK_INTERVAL_S)
 
-    def note_problem(self, now_s: float) -> None:
+    def record_failure(self, now_s: float) -> None:
         """Records a failed inspection. The adjacent intervals do not count as soak time."""
-        self._good_s, self.next_s = None, now_s + RECHECK_INTERVAL_S
-        self._failures += now_s >= self._starts_until_s
+        self._last_healthy_s, self.next_s = None, now_s + RECHECK_INTERVAL_S
+        self._failures += now_s >= self._startup_deadline_s
 
-    def note_well(self, update: Update, now_s: float) -> Update:
+    def record_success(self, update: Update, now_s: float) -> Update:
         """Records a healthy inspection. Returns the update to persist, whose `soaked_s` advances in batches."""
-        self._unsaved_s += 0.0 if self._good_s is None else now_s - self._good_s
-        self._good_s = self._starts_until_s = now_s
+        self._unsaved_s += 0.0 if self._last_healthy_s is None else now_s - self._last_healthy_s
+        self._last_healthy_s = self._startup_deadline_s = now_s
         self._failures = max(0.0, self._failures - FAILURE_DECAY)
         remaining_s = update.target.soak_s - update.soaked_s
         delay_s = max(RECHECK_INTERVAL_S, remaining_s - self._unsaved_s)
@@ -84,7 +84,7 @@ def is_replaced_by(soaking: Update, later: Update, measured: Measurement | None)
         is_permanent = later.state is UpdateState.STUCK and bool(later.irreversible_reason)
         return is_permanent or later.state is UpdateState.SOAKING
     with_any_labels = replace(soaking.target, labels=None)
-    is_active = soaking.changes_release or (measured and measured.fits(with_any_labels))
+    is_active = soaking.changes_release or (measured and measured.matches(with_any_labels))
     return later.changes_release or not is_active
 
 
@@ -118,7 +118,7 @@ def attach_soak_to_target(
 
     The soak is then reported under that target's rollout attempt, but remains in its original update group.
     """
-    if soaking is None or measured is None or not measured.fits(target):
+    if soaking is None or measured is None or not measured.matches(target):
         return soaking
     if target.version and not target.command:
         relabelled = replace(soaking.target, labels=target.labels)

@@ -272,7 +272,9 @@ def parse_inspection(
     }
     digest, damage = fields.get("digest", "").strip(), ""
     if "file_list" in fields:
-        damage = checker.damage(FileList(fields["file_list"], fields.get("file_root", "/")))
+        damage = checker.find_corruption(
+            FileList(fields["file_list"], fields.get("file_root", "/"))
+        )
     if damage and fields.get("file_changes") == "allowed":
         digest, damage = "", ""
     damage = damage or mask(fields.get("damage", "").strip())

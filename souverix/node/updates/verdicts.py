@@ -27,7 +27,7 @@ class ReleaseProof:
     counter: int = 0
 
     @classmethod
-    def of(cls, target: Target) -> ReleaseProof:
+    def from_target(cls, target: Target) -> ReleaseProof:
         """Returns an ungraded proof that identifies the target's release."""
         release = target.release or Release()
         return cls(
@@ -42,9 +42,9 @@ class ReleaseProof:
         """The fields that identify the release."""
         return self.version, self.payload, self.digest, self.image_id
 
-    def is_about(self, target: Target) -> bool:
+    def matches(self, target: Target) -> bool:
         """Returns whether `target` refers to this release."""
-        return self.identity == ReleaseProof.of(target).identity
+        return self.identity == ReleaseProof.from_target(target).identity
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -93,7 +93,7 @@ class _Ledger:
     recent: tuple[ReleaseProof, ...] = ()
     change: _PendingChange | None = None
 
-    def settled(self) -> _Ledger:
+    def finalize(self) -> _Ledger:
         """Returns the ledger with the current update finalized. A rolled-back release does not count as having run."""
         if not (self.change and self.change.is_applied) or self.change.proof.grade is Grade.NONE:
             return replace(self, change=None)
@@ -129,12 +129,12 @@ class ReleaseGate:
         self._pins = EffectivePins()
         self._key_digests: tuple[str, ...] = ()
         #: The latest rejection, cleared when a release is accepted.
-        self.refusal: ReleaseRejection | None = reported.refusal if reported else None
+        self.rejection: ReleaseRejection | None = reported.refusal if reported else None
         self._versions: object = None
         #: When to retry after a verifier failure.
         self._retry_s = math.inf
         #: The input digest of the last already-installed target that was verified.
-        self._recognised = ""
+        self._verified_inputs = ""
 
     @property
     def is_pinned(self) -> bool:
@@ -147,14 +147,14 @@ class ReleaseGate:
         if versions != self._versions or time.monotonic() > self._retry_s:
             self._versions, self._retry_s = versions, math.inf
             try:
-                self._ask(None)
+                self._verify(None)
             except VerificationUnavailable as error:
                 is_pinned = previous_pins.is_pinned or not previous_pins.name
                 self._pins = replace(previous_pins, is_pinned=is_pinned, problem=str(error))
                 self._retry_s = time.monotonic() + RETRY_S
         return self._pins != previous_pins
 
-    def inputs_of(self, target: Target) -> str:
+    def input_digest(self, target: Target) -> str:
         """Returns a digest of a target's verification inputs. A rejected target is verified again when it changes."""
         irreversible = sorted(target.irreversible_versions)
         inputs = (target.version, target.release, irreversible, self._pins, self._versions)
@@ -187,25 +187,25 @@ class ReleaseGate:
             if not is_soaking:
                 self.finish()
             if desired.version:
-                return self._begin(update, desired, measure)
+                return self._admit_for_staging(update, desired, measure)
         if not self._pins.is_pinned:
             return desired
         change = self._ledger.change
         if change is None:
             return _without_release(desired)
         if update.state is UpdateState.ROLLING_BACK:
-            return self._way_back(desired, change)
-        if not (change.is_staged and change.proof.is_about(desired)):
+            return self._admit_rollback(desired, change)
+        if not (change.is_staged and change.proof.matches(desired)):
             return _without_release(desired)
         self._write(replace(self._ledger, change=replace(change, is_applied=True)))
         return _with_required_content(desired)
 
-    def note_staged(self) -> None:
+    def mark_staged(self) -> None:
         """Records that the updater has staged the admitted release. Raises OSError."""
         if change := self._ledger.change:
             self._write(replace(self._ledger, change=replace(change, is_staged=True)))
 
-    def trusted(self, update: Update | None, desired: Target) -> Update | None:
+    def with_trusted_digest(self, update: Update | None, desired: Target) -> Update | None:
         """Returns the update with its rollback digest taken from the ledger instead of the untrusted record."""
         if update is None or not self._pins.is_pinned:
             return update
@@ -217,10 +217,10 @@ class ReleaseGate:
     def is_signed(self, target: Target) -> bool:
         """Returns whether the target is verified or needs no verification, so that the updater may read its payload."""
         with contextlib.suppress(VerificationUnavailable):
-            return not self._pins.is_pinned or self._ask(target).proof is not None
+            return not self._pins.is_pinned or self._verify(target).proof is not None
         return False
 
-    def recognise(self, target: Target, measured: Measurement | None) -> None:
+    def verify_installed(self, target: Target, measured: Measurement | None) -> None:
         """Verifies an already installed file, because pins or signatures can arrive later. Raises OSError."""
         is_installed = measured is not None and (measured.version, measured.digest) == (
             target.version,
@@ -228,25 +228,25 @@ class ReleaseGate:
         )
         if not (
             self._pins.is_pinned and target.payload and is_installed
-        ) or self._recognised == self.inputs_of(target):
+        ) or self._verified_inputs == self.input_digest(target):
             return
         with contextlib.suppress(VerificationUnavailable):
-            proof, self._recognised = self._ask(target).proof, self.inputs_of(target)
+            proof, self._verified_inputs = self._verify(target).proof, self.input_digest(target)
             if proof is not None and not proof.image_id:
                 change = _PendingChange(proof=proof, is_applied=True)
-                self._write(replace(self._ledger.settled(), change=change).settled())
+                self._write(replace(self._ledger.finalize(), change=change).finalize())
 
     def finish(self) -> None:
         """Records that the update has finished. Raises OSError."""
-        self._write(self._ledger.settled())
+        self._write(self._ledger.finalize())
 
     def report(self, measured: Measurement | None) -> Verification:
         """Returns the verification status of the measured release."""
-        ledger = self._ledger.settled()
+        ledger = self._ledger.finalize()
         if not self._pins.is_pinned:
             return Verification(pins=self._pins)
         report = Verification(
-            pins=self._pins, highest_counter=ledger.highest_counter, refusal=self.refusal
+            pins=self._pins, highest_counter=ledger.highest_counter, refusal=self.rejection
         )
         if measured is None or self._pins.problem:
             return replace(report, grade=Grade.UNSPECIFIED)
@@ -264,18 +264,18 @@ class ReleaseGate:
             replace(report, grade=Grade.UNSPECIFIED) if proofs and not measured.digest else report
         )
 
-    def _begin(
+    def _admit_for_staging(
         self, update: Update, desired: Target, measure: Callable[[], Measurement | None]
     ) -> Target:
-        response = self._ask(desired)
+        response = self._verify(desired)
         if not response.pins.is_pinned:
             # Record the change anyway, so that the update can still apply or roll back if pins are added meanwhile.
             change = _PendingChange(
-                proof=ReleaseProof.of(desired),
+                proof=ReleaseProof.from_target(desired),
                 previous_version=update.previous.version,
                 previous_digest=update.previous_digest,
             )
-            self._write(replace(self._ledger.settled(), change=change))
+            self._write(replace(self._ledger.finalize(), change=change))
             return desired
         if response.proof is None:
             reason = response.refusal or f"failed to load the signer pins: {response.pins.problem}"
@@ -288,11 +288,11 @@ class ReleaseGate:
         change = _PendingChange(
             proof=response.proof, previous_version=measured.version, previous_digest=measured.digest
         )
-        self._write(replace(self._ledger.settled(), change=change))
-        self.refusal = None
+        self._write(replace(self._ledger.finalize(), change=change))
+        self.rejection = None
         return _with_required_content(desired)
 
-    def _way_back(self, desired: Target, change: _PendingChange) -> Target:
+    def _admit_rollback(self, desired: Target, change: _PendingChange) -> Target:
         """Admits a rollback only to the previous version, and only with the payload that previously ran."""
         # The first installation is being undone.
         if desired.is_removal and not change.previous_version:
@@ -300,7 +300,7 @@ class ReleaseGate:
         if not desired.version or desired.version != change.previous_version:
             return _without_release(desired)
         self._write(replace(self._ledger, change=replace(change, is_applied=False)))
-        is_verified = any(proof.is_about(desired) for proof in self._ledger.recent)
+        is_verified = any(proof.matches(desired) for proof in self._ledger.recent)
         if change.previous_digest:
             # An unsigned manifest could list different layers for the same image ID.
             is_content_trusted = is_verified or not desired.image_id
@@ -310,33 +310,33 @@ class ReleaseGate:
         trusted_target = desired if has_run else replace(desired, payload="", release=None)
         return _with_required_content(trusted_target)
 
-    def _ask(self, target: Target | None) -> VerifierResponse:
+    def _verify(self, target: Target | None) -> VerifierResponse:
         """Refreshes the effective pins and verifies `target`, if given. Raises `VerificationUnavailable`."""
         try:
-            response = self._answer(target)
+            response = self._query_verifier(target)
         except (OSError, ValueError) as error:
             response = VerifierResponse(pins=EffectivePins(is_pinned=True, problem=str(error)))
         self._pins = replace(response.pins, problem=response.pins.problem[:MAX_REASON_CHARS])
         self._key_digests = response.key_digests
         return response
 
-    def _answer(self, target: Target | None) -> VerifierResponse:
+    def _query_verifier(self, target: Target | None) -> VerifierResponse:
         """Queries the verifier. Raises `VerificationUnavailable`, or OSError or ValueError for bad pins or ledger."""
         file = self._pins_file
         if file is None or _file_version(file) is None:
             # Keep the counters in case pins are added later.
             with contextlib.suppress(OSError, ValueError):
-                self._read_own_files()
+                self._load_state()
             return VerifierResponse(pins=EffectivePins())
-        accepted = self._read_own_files()
+        accepted = self._load_state()
         if self._is_service and (problem := find_unsafe_permissions(file, os.geteuid())):
             raise ValueError(problem)
-        ledger = self._ledger.settled()
+        ledger = self._ledger.finalize()
         request = VerifierRequest(
             component=self._component,
             pins=file.read_text("utf-8"),
             accepted=accepted,
-            offered=self._offered(),
+            offered=self._read_offered_successions(),
             target=target and replace(target, config="", standing=None),
             highest_counter=ledger.highest_counter,
             recent=ledger.recent,
@@ -356,7 +356,7 @@ class ReleaseGate:
             return replace(response, pins=replace(response.pins, is_pinned=True), refusal=refusal)
         return response
 
-    def _read_own_files(self) -> tuple[str, ...]:
+    def _load_state(self) -> tuple[str, ...]:
         """Loads the ledger, and returns the accepted successions. Raises OSError and ValueError."""
         ledger = _Ledger()
         accepted: tuple[str, ...] = ()
@@ -370,7 +370,7 @@ class ReleaseGate:
             raise ValueError(f"a file in {self._directory} is corrupt: {error}") from error
         return accepted
 
-    def _offered(self) -> tuple[str, ...]:
+    def _read_offered_successions(self) -> tuple[str, ...]:
         with contextlib.suppress(OSError, ValueError):
             return parse_successions(self._agent_files.read(OFFERED_FILE))
         return ()

@@ -132,8 +132,8 @@ def _verify_signatures(
     """Returns the strongest available proof for a release. Raises `_Rejected`."""
     component, keys = request.component, pins.keys_for(request.component)
     documents = list(_decode_documents(release))
-    ungraded_proof = ReleaseProof.of(target)
-    has_run = any(proof.is_about(target) for proof in request.recent)
+    ungraded_proof = ReleaseProof.from_target(target)
+    has_run = any(proof.matches(target) for proof in request.recent)
     reason = ""
     statements = _find_statements(documents, release.digest, keys)
     for signer, statement in sorted(statements, key=lambda entry: -entry[1].counter):

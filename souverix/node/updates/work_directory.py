@@ -49,10 +49,10 @@ class WorkDirectory:
     """One component's work directory. `path` may be the same directory as `shared`, which the agent writes."""
 
     def __init__(self, path: Path, shared: AgentFiles, secrets_directory: str = "") -> None:
-        self._path, self._shared = path, shared
+        self._path, self._agent_files = path, shared
         self._state_dir = shared.state_dir
         self._is_separate = path != shared.path
-        self._fetched = shared.below(PAYLOADS_DIRECTORY)
+        self._downloads = shared.subdirectory(PAYLOADS_DIRECTORY)
         self.config_file = path / "config.json"
         #: Exists once the component has had templates or a manifest (`config_files`).
         self.generations = path / "generations"
@@ -80,9 +80,9 @@ class WorkDirectory:
             if temporary_file.name.startswith(f".{self.config_file.name}."):
                 erase(temporary_file)
         if self._is_separate:  # Remove files left from before the standalone service was enabled.
-            self._shared.remove(self.config_file.name)
-            self._shared.below(UPDATER_DIRECTORY).remove(self.config_file.name)
-            self._shared.below("generations").remove("journal.json")
+            self._agent_files.remove(self.config_file.name)
+            self._agent_files.subdirectory(UPDATER_DIRECTORY).remove(self.config_file.name)
+            self._agent_files.subdirectory("generations").remove("journal.json")
         self.secret_directory = directory
 
     def erase_secrets(self) -> None:
@@ -129,7 +129,7 @@ class WorkDirectory:
             self._pack(target, file)
             return
         try:
-            source = self._fetched.open(_digest_hex(digest))
+            source = self._downloads.open(_digest_hex(digest))
         except OSError as error:
             problem = f"the artifact is not available on the node: {error.strerror}"
             raise PayloadUnusable(problem) from error
@@ -139,10 +139,10 @@ class WorkDirectory:
             else:
                 _verify_digest(source, digest)
 
-    def discard_fetched(self, target: Target) -> None:
+    def discard_download(self, target: Target) -> None:
         """Deletes the downloaded payload so that the agent downloads it again. Raises OSError."""
         if not target.image_id:  # For an image, the packer has already deleted the corrupt blob.
-            self._fetched.remove(_digest_hex(target.payload))
+            self._downloads.remove(_digest_hex(target.payload))
 
     def remove_copies(self) -> None:
         """Deletes copied payloads and packed images."""
@@ -200,7 +200,7 @@ def migrate_updater_files(components: AgentFiles, names: Iterable[str], work_dir
     erase(temporary)
     temporary.mkdir(mode=0o700)
     for name in names:
-        source = components.below(name).below(UPDATER_DIRECTORY)
+        source = components.subdirectory(name).subdirectory(UPDATER_DIRECTORY)
         if source.exists():
             source.copy_to(temporary / name / UPDATER_DIRECTORY)
     if any(temporary.iterdir()):

@@ -28,7 +28,7 @@ class Workers:
     """The parts of the agent that perform actions."""
 
     applier: Applier
-    programs: DecommissionHooks
+    decommission_hooks: DecommissionHooks
     scripts: Scripts
     logs: CollectedLogs
     #: Restarts the agent after the current command's result is recorded. Raises CommandRejected.
@@ -107,7 +107,7 @@ def _check_complete_step(action: action_pb2.ResolvedAction) -> None:
 async def _complete_step(
     workers: Workers, action: action_pb2.ResolvedAction, receive_us: int
 ) -> Output:
-    return await workers.programs.complete(action.complete_step.step)
+    return await workers.decommission_hooks.complete(action.complete_step.step)
 
 
 async def _restart(workers: Workers, action: action_pb2.ResolvedAction, receive_us: int) -> Output:

@@ -26,7 +26,7 @@ class ApplicationNames:
     def __init__(
         self, state_dir: Path, configured_names: Collection[str], updaters: Sequence[str]
     ) -> None:
-        self._state_dir, self._own = state_dir, configured_names
+        self._state_dir, self._configured_names = state_dir, configured_names
         #: The updaters that the node owner allows.
         self.updaters = updaters
         self.names: list[str] = []
@@ -34,7 +34,11 @@ class ApplicationNames:
 
     def reload(self) -> None:
         """Reloads the names from disk. The updater service restores any that the agent has lost."""
-        self.names = [name for name in list_applications(self._state_dir) if name not in self._own]
+        self.names = [
+            name
+            for name in list_applications(self._state_dir)
+            if name not in self._configured_names
+        ]
 
     def admit(self, updaters: Mapping[str, str]) -> str:
         """Registers applications, given as a map of name to updater. Returns any rejection reasons as one string."""
@@ -47,7 +51,7 @@ class ApplicationNames:
         return "; ".join(rejections[:MAX_APPLICATIONS])
 
     def _admit(self, name: str, updater: str) -> None:
-        if name in self._own:
+        if name in self._configured_names:
             raise UpdateFailed(
                 "the component is defined in the node's configuration file and cannot be added or "
                 "removed remotely"

@@ -95,7 +95,7 @@ class Applier:
     @property
     def desired_state_digest(self) -> bytes:
         """The digest of the last received desired state. Empty if there is none or it must be sent again."""
-        desired = None if self.secrets.was_undecrypted else self._desired
+        desired = None if self.secrets.has_decryption_errors else self._desired
         return b"" if desired is None else desired_state_digest(desired)
 
     @property
@@ -110,7 +110,7 @@ class Applier:
         """
         async with self._lock:
             rejection = self._admit_applications(request)
-            targets = self._targets(request, command)
+            targets = self._build_targets(request, command)
             effective_targets = {
                 name: target
                 for name, target in targets.items()
@@ -120,19 +120,19 @@ class Applier:
             if not (effective_targets or has_updater or request.policy):
                 names = ", ".join(sorted(request.components))
                 raise UpdateFailed(f"this node has no updater for {names}")
-            await self.secrets.wait_for(request)
+            await self.secrets.receive_with_retries(request)
             for target in targets.values():
                 self._check_secrets(target.config)
             with self._applying(request, targets if request.is_desired_state else {}):
                 # Download first, because no group member can start until all members have their payloads.
                 await _change_concurrently(
                     {name: target for name, target in targets.items() if target.group},
-                    self._fetched,
+                    self._prepare_target,
                 )
                 await self._change_all(targets, self._update)
         if rejection:
             raise UpdateFailed(rejection)
-        return self._output(request, effective_targets)
+        return self._build_output(request, effective_targets)
 
     async def restart(self, name: str, command: str) -> None:
         """Restarts a component once through its updater. `command` is an ID that is stable across restarts.
@@ -146,8 +146,8 @@ class Applier:
             )
         async with self._lock:
             current = self._components.target(name)
-            base = current if self._components.fits(name, current) else Target()
-            restart = replace(base.without_terms(), command=f"{RESTART_PREFIX}{command}")
+            base = current if self._components.matches(name, current) else Target()
+            restart = replace(base.without_rollout(), command=f"{RESTART_PREFIX}{command}")
             update = await self._update(name, restart)
         if update is None:
             raise UpdateFailed(f"the updater service did not restart {name}")
@@ -181,9 +181,9 @@ class Applier:
 
     async def _reconcile(self, desired: action_pb2.ResolvedConfig) -> None:
         """Updates the components that differ from the desired state."""
-        await self.secrets.take(desired)
+        await self.secrets.receive(desired)
         rejection = self._admit_applications(desired)
-        targets = self._targets(desired)
+        targets = self._build_targets(desired)
         empty_targets = dict.fromkeys(self._components.names, Target())
         with self._applying(desired, targets):
             await self._change_all(empty_targets | targets, self._set_target)
@@ -212,7 +212,7 @@ class Applier:
                 ActivePolicy(request.policy, request.policy_version) if request.policy else None
             )
             if (policy or request.components) and policy != store.last_applied()[0]:
-                store.follow(policy, self.reporter.clock.wall_us())
+                store.set_active_policy(policy, self.reporter.clock.wall_us())
                 self._is_report_due = True
         finally:
             if self._is_report_due:
@@ -249,17 +249,19 @@ class Applier:
         )
         rejection = self._components.applications.admit(updaters)
         for name, updater in updaters.items():
-            if self._components.followed(name, Target(updater=updater)) == Target():
+            if self._components.accepted_target(name, Target(updater=updater)) == Target():
                 rejection = rejection or (
                     f"{name}: the application was installed with a different updater; remove it first"
                 )
         return rejection
 
-    def _targets(self, request: action_pb2.ResolvedConfig, command: str = "") -> dict[str, Target]:
+    def _build_targets(
+        self, request: action_pb2.ResolvedConfig, command: str = ""
+    ) -> dict[str, Target]:
         """Returns the targets of this node's components, including any rollout parameters. Raises CommandRejected."""
         requested_targets, terms = build_targets(request, command), request.terms
         accepted_targets = {
-            name: self._components.followed(name, requested_targets[name])
+            name: self._components.accepted_target(name, requested_targets[name])
             for name in sorted(requested_targets)
         }
         targets = {name: target for name, target in accepted_targets.items() if target is not None}
@@ -290,35 +292,37 @@ class Applier:
     async def _set_target(self, name: str, target: Target) -> None:
         current = self._components.target(name)
         try:
-            target = self._without_refused_version(name, target)
-            self._await_secrets(name, target)
+            target = self._without_blocked_version(name, target)
+            self._require_secrets(name, target)
         except UpdateFailed:
             if not current.is_empty:
                 self._components.set_target(name, Target())
             raise
-        if target != current or self._components.missing_content(name, target):
-            target = await self._with_content(name, target)
-        self._components.fetching.pop(name, None)
+        if target != current or self._components.needs_download(name, target):
+            target = await self._download_payloads(name, target)
+        self._components.pending_updates.pop(name, None)
         if target != current:
             self._components.set_target(name, target)
 
     def _check_secrets(self, config: str) -> None:
-        if reason := self.secrets.why_missing(config):
+        if reason := self.secrets.find_missing_reason(config):
             raise UpdateFailed(reason)
 
-    def _await_secrets(self, name: str, target: Target) -> None:
+    def _require_secrets(self, name: str, target: Target) -> None:
         """Raises UpdateFailed if a secret is missing, but reports the update as pending, because a key may arrive."""
-        if reason := self.secrets.why_missing(target.config):
-            self._components.fetching[name] = replace(self._waiting(name, target), reason=reason)
+        if reason := self.secrets.find_missing_reason(target.config):
+            self._components.pending_updates[name] = replace(
+                self._get_pending_update(name, target), reason=reason
+            )
             raise UpdateFailed(reason)
 
-    def _waiting(self, name: str, target: Target) -> Update:
+    def _get_pending_update(self, name: str, target: Target) -> Update:
         """Returns the placeholder update that is reported until the target can be passed to the updater service."""
-        update = self._components.fetching.get(name)
+        update = self._components.pending_updates.get(name)
         if update is None or update.target != target:
             now_us = self.reporter.clock.wall_us()
             update = Update(target=target, previous=Target(), start_us=now_us, change_us=now_us)
-            self._components.fetching[name] = update
+            self._components.pending_updates[name] = update
         return update
 
     def _store_document(self, name: str, target: Target) -> None:
@@ -341,7 +345,7 @@ class Applier:
         Returns the update, or None if none was needed. Raises UpdateFailed.
         """
         persistent = self._components.persistent_target(name)
-        target = await self._fetched(name, target)
+        target = await self._prepare_target(name, target)
         update = await self._components.update_to(name, replace(target, standing=persistent))
         if persistent is not None:
             self._components.set_target(name, persistent)
@@ -349,14 +353,16 @@ class Applier:
             raise UpdateFailed(f"{update.state}: {update.reason}")
         return update
 
-    async def _fetched(self, name: str, target: Target) -> Target:
+    async def _prepare_target(self, name: str, target: Target) -> Target:
         """Downloads a command's payloads and returns the applicable part of its target. Raises UpdateFailed."""
         try:
-            return await self._wait_for_content(name, self._without_refused_version(name, target))
+            return await self._download_with_retries(
+                name, self._without_blocked_version(name, target)
+            )
         finally:
-            self._components.fetching.pop(name, None)
+            self._components.pending_updates.pop(name, None)
 
-    def _without_refused_version(self, name: str, target: Target) -> Target:
+    def _without_blocked_version(self, name: str, target: Target) -> Target:
         """Removes the version from a target if the controller withholds that version from this node.
 
         Raises UpdateFailed unless the version is already running, because the target's configuration may not suit any
@@ -364,13 +370,13 @@ class Applier:
         """
         if target.release is None or not target.release.refusal:
             return target
-        if self._components.fits(name, Target(version=target.version)):
+        if self._components.matches(name, Target(version=target.version)):
             return replace(target, version="", payload="", release=None, irreversible_reason="")
         reason = f"version {target.version} is blocked: {target.release.refusal}"
-        reported_update = self._components.fetching.get(name)
+        reported_update = self._components.pending_updates.get(name)
         if reported_update is None or reported_update.target != target:
             now_us = self.reporter.clock.wall_us()
-            self._components.fetching[name] = Update(
+            self._components.pending_updates[name] = Update(
                 target=target,
                 previous=Target(),
                 state=UpdateState.FAILED,
@@ -380,14 +386,14 @@ class Applier:
             )
         raise UpdateFailed(reason)
 
-    async def _wait_for_content(self, name: str, target: Target) -> Target:
+    async def _download_with_retries(self, name: str, target: Target) -> Target:
         """Downloads a target's payloads, retrying through partitions and upstream restarts. Raises UpdateFailed."""
-        directory = self._components.payloads(name)
+        directory = self._components.payload_directory(name)
         best_progress, backoff_s, stalled_s, last_progress_s = (-math.inf, 0), 0.0, 0.0, 0.0
         last_check_s = time.monotonic()
         while True:
             try:
-                return await self._with_content(name, target)
+                return await self._download_payloads(name, target)
             except UpdateFailed as error:
                 now_s = time.monotonic()
                 stalled_s, last_check_s = (
@@ -406,7 +412,7 @@ class Applier:
             backoff_s = min(2 * backoff_s, MAX_FETCH_BACKOFF_S)
             await asyncio.sleep(backoff_s)
 
-    async def _with_content(self, name: str, target: Target) -> Target:
+    async def _download_payloads(self, name: str, target: Target) -> Target:
         """Downloads a target's payloads if the component needs them. Raises UpdateFailed.
 
         If a payload was never uploaded and is optional, returns the target without it, so that the updater can obtain
@@ -415,19 +421,21 @@ class Applier:
         if not target.payload or not self._components.needs_content(name, target):
             return target
         self._components.remove_old_payloads(name, target)
-        pending_update = self._waiting(name, target)
+        pending_update = self._get_pending_update(name, target)
         try:
             for digest in target.payloads:
-                await self._fetch(digest, self._components.payloads(name))
+                await self._fetch(digest, self._components.payload_directory(name))
         except (PayloadError, OSError) as error:
             if isinstance(error, PayloadNotFound) and not target.requires_content:
                 return replace(target, payload="")
             reason = f"failed to download version {target.version}: {error}"
-            self._components.fetching[name] = replace(pending_update, reason=reason)
+            self._components.pending_updates[name] = replace(pending_update, reason=reason)
             raise UpdateFailed(reason) from error
         return target
 
-    def _output(self, request: action_pb2.ResolvedConfig, applied: Mapping[str, Target]) -> Output:
+    def _build_output(
+        self, request: action_pb2.ResolvedConfig, applied: Mapping[str, Target]
+    ) -> Output:
         components: Output = {}
         for name, target in applied.items():
             version = target.version if name in self._components.names else ""

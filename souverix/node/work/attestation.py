@@ -82,7 +82,7 @@ class Attestations:
         #: Whether a challenge is waiting for its statement.
         self.is_working = False
 
-    def challenged(self, controller: str, challenge: AttestationChallenge) -> None:
+    def receive_challenge(self, controller: str, challenge: AttestationChallenge) -> None:
         """Queues a controller's challenge, replacing any unanswered one."""
         self._challenge = (controller, challenge)
         self.is_working = True
@@ -117,10 +117,10 @@ class Attestations:
             nonce=challenge.nonce, time=timestamp(self.clock.wall_us())
         )
         # Read outside the worker thread, because the database may only be used from this thread.
-        configuration = await self._measured_configuration()
+        configuration = await self._measure_configuration()
 
         def measure() -> None:
-            registers = [*self.host.registers(), configuration, self._measured_packages()]
+            registers = [*self.host.registers(), configuration, self._measure_packages()]
             if self.settings.measured_files:
                 registers.append(measure_files(self.settings.measured_files))
             add_registers(statement, registers)
@@ -154,7 +154,7 @@ class Attestations:
             partial(quote, keys.attestation, attester, statement, log_file, known_boot)
         )
 
-    async def _measured_configuration(self) -> Register:
+    async def _measure_configuration(self) -> Register:
         """Returns a register with one part for each component that has a configuration, sorted by name."""
         managed = await self.components.configurations()
         parts = [
@@ -169,7 +169,7 @@ class Attestations:
         ]
         return Register("configuration", tuple(sorted(parts, key=lambda part: part.name)))
 
-    def _measured_packages(self) -> Register:
+    def _measure_packages(self) -> Register:
         """Returns a register that contains the digest of the host's SBOM."""
         sbom = build_sbom_blob(self.host.packages(), self.host.inventory().os)
         digest = UNREADABLE if sbom is None else _digest_bytes(sbom.reference.digest)

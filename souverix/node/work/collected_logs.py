@@ -44,7 +44,7 @@ class CollectedLogs:
         with tarfile.open(fileobj=archive, mode="w:gz") as tar:
             for source in self._sources:
                 text = read_log_tail(source).decode(errors="surrogateescape")
-                content = self._secrets.masked(text).encode(errors="surrogateescape")
+                content = self._secrets.mask(text).encode(errors="surrogateescape")
                 entry = tarfile.TarInfo(source.lstrip("/"))
                 entry.size = len(content)
                 tar.addfile(entry, io.BytesIO(content))
@@ -54,7 +54,7 @@ class CollectedLogs:
             raise DiskUnwritable(f"failed to write {self._file}: {error.strerror}") from error
         return split_into_chunks(archive.getvalue(), BLOB_NAME, MEDIA_TYPE)
 
-    def kept(self) -> Blob | None:
+    def read_archive(self) -> Blob | None:
         """Returns the last collected archive, or None if it is missing or unreadable."""
         try:
             return split_into_chunks(self._file.read_bytes(), BLOB_NAME, MEDIA_TYPE)

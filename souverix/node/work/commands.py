@@ -88,7 +88,7 @@ class Commands:
         An interrupted command may or may not have taken effect, so at-most-once commands fail and all others are
         requeued. Raises StateUnavailable.
         """
-        for entry in self.ledger.begun():
+        for entry in self.ledger.list_running():
             if not entry.at_most_once:
                 self.ledger.requeue(entry.command_id)
                 self._log.info("command_requeued", command=entry.command_id)
@@ -109,7 +109,7 @@ class Commands:
         if not command_id or len(command_id.encode()) > MAX_COMMAND_ID_BYTES:
             self._log.warning("command_id_invalid", length=len(command_id))
             return
-        if self.ledger.knows(command_id):
+        if self.ledger.has_command(command_id):
             self._log.info("command_duplicate", command=command_id, attempt=frame.attempt)
             if self.ledger.result(command_id) is not None:
                 self.finished(command_id)
@@ -134,7 +134,7 @@ class Commands:
 
         Raises StateUnavailable if the cancellation cannot be recorded. No command starts until it has been recorded.
         """
-        if command_id in self._unrecorded or self.ledger.knows(command_id):
+        if command_id in self._unrecorded or self.ledger.has_command(command_id):
             self._cancels.add(command_id)
             self._wake.set()
             self._record_cancels()
@@ -165,15 +165,15 @@ class Commands:
         self, entry: LedgerEntry, stop: asyncio.Event, long_running: asyncio.TaskGroup
     ) -> None:
         if self._clock.wall_us() >= entry.expire_us:
-            self._end(entry.command_id, command_pb2.DELIVERY_STATE_EXPIRED)
+            self._finish_pending(entry.command_id, command_pb2.DELIVERY_STATE_EXPIRED)
             return
         try:
             handler = get_handler(entry.action)
             handler.check(entry.action)
         except CommandRejected as error:
-            self._end(entry.command_id, command_pb2.DELIVERY_STATE_REJECTED, str(error))
+            self._finish_pending(entry.command_id, command_pb2.DELIVERY_STATE_REJECTED, str(error))
             return
-        if not self.ledger.begin(entry.command_id):
+        if not self.ledger.mark_running(entry.command_id):
             return
         if handler.is_long:
             long_running.create_task(self._perform(handler, entry, stop))
@@ -194,7 +194,7 @@ class Commands:
         ) as span:
             result = build_result(entry.command_id, command_pb2.DELIVERY_STATE_SUCCEEDED, 0)
             try:
-                output = await self._output_of(handler, entry, stop)
+                output = await self._run_handler(handler, entry, stop)
                 if output is None:
                     return
                 result.output.CopyFrom(document_to_struct(output))
@@ -202,14 +202,14 @@ class Commands:
                 result.state = command_pb2.DELIVERY_STATE_REJECTED
                 result.error_message = str(rejection)
             except (StateUnavailable, StepFailed, UpdateFailed) as failure:
-                span.failed(type(failure).__name__)
+                span.set_error(type(failure).__name__)
                 result.state = command_pb2.DELIVERY_STATE_FAILED
                 result.error_message = str(failure)
             result.time.CopyFrom(timestamp(self._clock.wall_us()))
             result.traceparent = span.context
             await self._store_result(result, stop)
 
-    async def _output_of(
+    async def _run_handler(
         self, handler: ActionHandler, entry: LedgerEntry, stop: asyncio.Event
     ) -> Output | None:
         """Runs a command and returns its output, or None if the agent is stopping and the grace period has expired."""
@@ -254,16 +254,16 @@ class Commands:
     def _record(self, arrival: _ReceivedCommand, now_us: int) -> None:
         """Records a command as pending or rejected. Raises DiskUnwritable on a disk error or if the ledger is full."""
         frame = arrival.frame
-        if self.ledger.knows(frame.command_id):
+        if self.ledger.has_command(frame.command_id):
             return
         self.ledger.purge(now_us)
-        if not self.ledger.has_room(now_us):
+        if not self.ledger.has_capacity(now_us):
             raise DiskUnwritable("the command ledger is full of unexpired commands")
         if frame.traceparent and len(self._traces) < MAX_OPEN:
             self._traces[frame.command_id] = parse(frame.traceparent)
         if arrival.expire_us is None:
             self._reject(frame, now_us, "a command requires a valid send_time and expire_time")
-        elif self.ledger.open_commands() >= MAX_OPEN:
+        elif self.ledger.count_open() >= MAX_OPEN:
             self._reject(
                 frame,
                 now_us,
@@ -276,15 +276,17 @@ class Commands:
     def _record_cancels(self) -> None:
         """Applies the buffered cancellations to recorded commands. Raises StateUnavailable."""
         for command_id in self._cancels - self._unrecorded.keys():
-            granted = self._end(command_id, command_pb2.DELIVERY_STATE_CANCELLED)
+            granted = self._finish_pending(command_id, command_pb2.DELIVERY_STATE_CANCELLED)
             self._cancels.remove(command_id)
             self._log.info("cancel_requested", command=command_id, granted=granted)
 
     def _reject(self, frame: nodelink_pb2.CommandFrame, now_us: int, reason: str) -> None:
         self.ledger.record(frame, now_us, now_us)
-        self._end(frame.command_id, command_pb2.DELIVERY_STATE_REJECTED, reason)
+        self._finish_pending(frame.command_id, command_pb2.DELIVERY_STATE_REJECTED, reason)
 
-    def _end(self, command_id: str, state: command_pb2.DeliveryState, reason: str = "") -> bool:
+    def _finish_pending(
+        self, command_id: str, state: command_pb2.DeliveryState, reason: str = ""
+    ) -> bool:
         """Finishes a command without running it. Returns False if it is no longer pending."""
         result = build_result(command_id, state, self._clock.wall_us(), reason)
         was_pending = self._finish(EntryState.PENDING, result)

@@ -88,12 +88,12 @@ class Components:
         self._directory = state_dir / COMPONENTS_DIRECTORY
         #: Stores the start time of each component's last update that was reported as finished.
         self._reported_file = state_dir / "told_updates.json"
-        self._own = sorted(declared)
+        self._configured_names = sorted(declared)
         self.applications = ApplicationNames(state_dir, declared, updaters)
         #: Whether the node has components or allows applications to be added.
         self.is_used = bool(self.names or updaters)
         #: Each component's pending update while its payloads are not available yet.
-        self.fetching: dict[str, Update] = {}
+        self.pending_updates: dict[str, Update] = {}
         #: Each component's upcoming target, whose payloads are prefetched (`souverix.node.work.upcoming`).
         self.upcoming: dict[str, Target] = {}
         self._log = EventLog()
@@ -101,9 +101,9 @@ class Components:
     @property
     def names(self) -> list[str]:
         """The sorted names of all components."""
-        return sorted((*self._own, *self.applications.names))
+        return sorted((*self._configured_names, *self.applications.names))
 
-    def followed(self, name: str, target: Target) -> Target | None:
+    def accepted_target(self, name: str, target: Target) -> Target | None:
         """Returns the part of a target that applies, or None if the component is absent and cannot be added.
 
         For an installed component, a different updater is ignored rather than rejected. Otherwise, specifying one would
@@ -111,7 +111,7 @@ class Components:
         """
         if name not in self.names:
             return None
-        if name in self._own:
+        if name in self._configured_names:
             return replace(target, updater="")
         measured, allowed_updaters = self._record(name).measured, self.applications.updaters
         if measured is None or measured.updater in REMOVALS:
@@ -129,16 +129,16 @@ class Components:
         """Drops applications that were purged or never installed, unless a target is about to add them."""
         for name in self.applications.names:
             record, targets = (
-                self._complete_record(name),
+                self._read_raw_record(name),
                 (requested_targets.get(name), self.persistent_target(name)),
             )
             is_wanted = any(
                 target and target.updater and not target.is_removal for target in targets
             )
-            is_purged = record == ComponentRecord() or self.fits(name, Target(updater=PURGED))
+            is_purged = record == ComponentRecord() or self.matches(name, Target(updater=PURGED))
             if is_purged and not (is_wanted or record.update or record.soaking):
                 self.applications.forget(name)
-                self.fetching.pop(name, None)
+                self.pending_updates.pop(name, None)
 
     def target(self, name: str) -> Target:
         """Returns a component's target. Raises StateUnavailable."""
@@ -146,11 +146,11 @@ class Components:
 
     def persistent_target(self, name: str) -> Target | None:
         """Returns the target that is enforced when no command overrides it, or None if there is none."""
-        target = self._known_target(name)
+        target = self._target_or_empty(name)
         persistent = target.standing if target.command else target
         return None if persistent is None or persistent.is_empty else persistent
 
-    def missing_content(self, name: str, target: Target) -> bool:
+    def needs_download(self, name: str, target: Target) -> bool:
         """Returns whether the component may need the target's payloads and some are not downloaded yet."""
         if not target.payload or not self.needs_content(name, target):
             return False
@@ -158,7 +158,7 @@ class Components:
 
     def missing_payloads(self, name: str, target: Target) -> list[str]:
         """Returns the digests of the target's payloads that are not downloaded yet."""
-        directory = self.payloads(name)
+        directory = self.payload_directory(name)
         return [
             digest
             for digest in target.payloads
@@ -170,15 +170,15 @@ class Components:
         measured = self._record(name).measured
         return measured is None or measured.needs_content(target)
 
-    def fits(self, name: str, target: Target) -> bool:
+    def matches(self, name: str, target: Target) -> bool:
         """Returns whether a component matches a target, ignoring its rendered files."""
         measured = self._record(name).measured
-        return measured is not None and replace(measured, files=None).fits(target)
+        return measured is not None and replace(measured, files=None).matches(target)
 
-    def match_targets(self) -> bool:
+    def all_match_targets(self) -> bool:
         """Returns whether every component that has a target matches it."""
-        targets = ((name, self._known_target(name)) for name in self.names)
-        return all(target.is_empty or self.fits(name, target) for name, target in targets)
+        targets = ((name, self._target_or_empty(name)) for name in self.names)
+        return all(target.is_empty or self.matches(name, target) for name, target in targets)
 
     def config_hash(self, name: str) -> str:
         """Returns the hash of a component's configuration, or an empty string if none is known."""
@@ -203,14 +203,14 @@ class Components:
     def configurations_in_use(self) -> Iterator[str]:
         """Yields the current, desired and rollback configurations of all components. Some may be empty."""
         for name, record in self._records().items():
-            target = self._known_target(name)
+            target = self._target_or_empty(name)
             yield from (
                 source.config for source in (target, target.standing, record.measured) if source
             )
             for update in filter(None, (record.update, record.soaking)):
                 yield from (update.target.config, update.previous.config)
 
-    def payloads(self, name: str) -> Path:
+    def payload_directory(self, name: str) -> Path:
         """Returns a component's payload directory."""
         return self._directory / name / PAYLOADS_DIRECTORY
 
@@ -233,7 +233,7 @@ class Components:
             payload_file_name(digest) for target in needed_targets for digest in target.payloads
         }
         with contextlib.suppress(OSError):  # Retried on the next call.
-            for file in self.payloads(name).iterdir():
+            for file in self.payload_directory(name).iterdir():
                 if file.stem not in in_use:
                     file.unlink()
 
@@ -258,16 +258,16 @@ class Components:
         self.set_target(name, target)
         last_alive_s = time.monotonic()
         while True:
-            record = self._complete_record(name)
+            record = self._read_raw_record(name)
             if record.compared_with == target.key and record.update is None:
-                update = record.last_try(target)
+                update = record.find_last_update(target)
                 if update or record.measured is not None:
                     return update
                 problem = f"the component cannot be inspected: {record.problem}"
                 break
             # An updater service that was started with a different configuration never processes this component.
             is_seen = record != ComponentRecord() or any(
-                other_record.update for other_record in map(self._complete_record, self.names)
+                other_record.update for other_record in map(self._read_raw_record, self.names)
             )
             if is_seen and self._is_updater_running():
                 last_alive_s = time.monotonic()
@@ -281,7 +281,7 @@ class Components:
     def is_updating(self) -> bool:
         """Returns whether the updater service is changing a component, or has a new target to process."""
         for name in self.names:
-            record, target = self._complete_record(name), self._known_target(name)
+            record, target = self._read_raw_record(name), self._target_or_empty(name)
             is_new = not target.is_empty and record.compared_with != target.key
             if record.update is not None or (is_new and record.measured is not None):
                 return self._is_updater_running()
@@ -297,7 +297,9 @@ class Components:
         is_updater_running = self._is_updater_running()
         for name in self.names:
             record = self._record(name)
-            component = state.components.add(name=name, is_application=name not in self._own)
+            component = state.components.add(
+                name=name, is_application=name not in self._configured_names
+            )
             _fill_component_state(component, record)
             if not is_updater_running:
                 component.digest = ""  # A change would go undetected.
@@ -374,7 +376,7 @@ class Components:
         except (OSError, ValueError) as error:
             raise StateUnavailable(f"component {name}: {error}") from error
 
-    def _known_target(self, name: str) -> Target:
+    def _target_or_empty(self, name: str) -> Target:
         """Returns a component's target, or an empty target if unreadable. The updater service removes corrupt files."""
         try:
             return self.target(name)
@@ -383,15 +385,15 @@ class Components:
 
     def _record(self, name: str) -> ComponentRecord:
         """Returns a component's record as reported: with any pending download, and without restarts."""
-        record = self._complete_record(name)
-        update = record.update or self.fetching.get(name)
+        record = self._read_raw_record(name)
+        update = record.update or self.pending_updates.get(name)
         return replace(
             record,
             update=None if update is None or update.target.is_restart else update,
             history=tuple(entry for entry in record.history if not entry.target.is_restart),
         )
 
-    def _complete_record(self, name: str) -> ComponentRecord:
+    def _read_raw_record(self, name: str) -> ComponentRecord:
         if not self.applications.updaters and name in self.applications.names:
             return ComponentRecord(problem="the node's configuration no longer allows applications")
         try:

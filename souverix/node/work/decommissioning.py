@@ -31,10 +31,10 @@ class DecommissionHooks:
 
     def __init__(self, settings: DecommissioningSettings, state_dir: Path, node: str) -> None:
         self._timeout_s = settings.timeout_s
-        self._caller = HookRunner(state_dir / DIRECTORY)
+        self._runner = HookRunner(state_dir / DIRECTORY)
         self._log = EventLog(node)
         #: The verb and hook path for each step.
-        self._programs = {
+        self._hooks = {
             lifecycle_pb2.DECOMMISSION_STEP_WORKLOAD_MOVED: (
                 "move-workload",
                 settings.move_workload,
@@ -48,14 +48,14 @@ class DecommissionHooks:
 
         Raises CommandRejected if the step has no hook, StepFailed or StateUnavailable.
         """
-        verb, program = self._programs.get(step, ("", ""))
+        verb, program = self._hooks.get(step, ("", ""))
         if not program:
             name = lifecycle_pb2.DecommissionStep.Name(step) if verb else str(step)
             raise CommandRejected(
                 f"this node has no hook for {name}; perform the step manually and confirm it"
             )
         while (
-            result := await self._caller.call(Path(program), verb, self._timeout_s)
+            result := await self._runner.call(Path(program), verb, self._timeout_s)
         ).exit_code == EXIT_TEMPFAIL:
             self._log.info("step_postponed", step=verb, cause=result.reason)
             await asyncio.sleep(TEMPFAIL_RETRY_S)
@@ -63,15 +63,15 @@ class DecommissionHooks:
             raise StepFailed(f"{verb} failed: {result.reason}")
         evidence: dict[str, Json] = {"program": program}
         if step == lifecycle_pb2.DECOMMISSION_STEP_DATA_EXPORTED:
-            evidence |= await asyncio.to_thread(self._exported, result.output)
+            evidence |= await asyncio.to_thread(self._describe_export, result.output)
         return evidence
 
-    def _exported(self, output: str) -> dict[str, Json]:
+    def _describe_export(self, output: str) -> dict[str, Json]:
         """Returns the path, size and digest of the file reported by `export-data`."""
         names = [line.removeprefix("file=") for line in output.splitlines() if "file=" in line]
         if not names:
             raise StepFailed("export-data did not print a file=PATH line")
-        path = self._caller.directory / names[-1].strip()
+        path = self._runner.directory / names[-1].strip()
         try:
             with path.open("rb") as file:
                 digest = hashlib.file_digest(file, "sha256").hexdigest()

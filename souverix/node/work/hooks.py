@@ -50,4 +50,4 @@ class HookRunner:
             raise
         finally:
             marker_file.unlink()
-        return replace(result, output=node_secrets.masked(result.output))
+        return replace(result, output=node_secrets.mask(result.output))

@@ -53,8 +53,8 @@ _NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{MAX_NAME}}}")
 class _Outage(NamedTuple):
     """An outage's monotonic and wall-clock start times, its cause, and the dropped-report count at its start."""
 
-    began_s: float
-    began_us: int
+    start_s: float
+    start_us: int
     cause: str
     dropped: int
 
@@ -71,7 +71,7 @@ class LocalEvents:
         self._log = EventLog(node)
         #: The monotonic time at which each program's burst allowance is fully replenished.
         self._paid_at_s: dict[str, float] = {}
-        self._refused: Counter[str] = Counter()
+        self._rejected_counts: Counter[str] = Counter()
         self._outage: _Outage | None = None
 
     def submit(self, event: observation_pb2.LocalEvent) -> None:
@@ -107,27 +107,27 @@ class LocalEvents:
         except (EventRejected, StateUnavailable) as error:
             self._log.warning("event_write_failed", type=event_type, text=text, cause=error)
 
-    def report_refused(self) -> None:
+    def report_rejected(self) -> None:
         """Emits an event with the number of rejected events per program since the last call."""
-        if self._refused:
-            rejected_counts, self._refused = self._refused, Counter()
+        if self._rejected_counts:
+            rejected_counts, self._rejected_counts = self._rejected_counts, Counter()
             text = f"{rejected_counts.total()} events were rejected by the rate or backlog limit"
             self.emit(
                 "events_refused", text, dict(rejected_counts.most_common(MAX_VALUES)), WARNING
             )
 
-    def outage_began(self, cause: str) -> None:
+    def start_outage(self, cause: str) -> None:
         """Records that the controller connection was lost. Does nothing if an outage is already in progress."""
         if self._outage is None:
             now_s, now_us = self._clock.monotonic_s(), self._clock.wall_us()
             self._outage = _Outage(now_s, now_us, cause, self._backlog.superseded)
 
-    def outage_ended(self) -> bool:
+    def end_outage(self) -> bool:
         """Ends the current outage, and emits an event if it was long. Returns whether it was long."""
         outage, self._outage = self._outage, None
-        if outage is None or self._clock.monotonic_s() - outage.began_s < LONG_OUTAGE_S:
+        if outage is None or self._clock.monotonic_s() - outage.start_s < LONG_OUTAGE_S:
             return False
-        values = {"since": timestamp(outage.began_us).ToJsonString()}
+        values = {"since": timestamp(outage.start_us).ToJsonString()}
         if dropped := self._backlog.superseded - outage.dropped:
             values["dropped_reports"] = str(dropped)
         text = f"the node was disconnected from its controller: {outage.cause}"
@@ -137,8 +137,10 @@ class LocalEvents:
     def _store(self, event: observation_pb2.LocalEvent, rate_key: str) -> None:
         problem = self._charge(rate_key) or self._backlog_full_reason(event.program)
         if problem:
-            is_counted = event.program in self._refused or len(self._refused) < MAX_PROGRAMS
-            self._refused[event.program if is_counted else OTHERS] += 1
+            is_counted = (
+                event.program in self._rejected_counts or len(self._rejected_counts) < MAX_PROGRAMS
+            )
+            self._rejected_counts[event.program if is_counted else OTHERS] += 1
             raise EventRejected(problem)
         now = timestamp(self._clock.wall_us())
         event.event_time.CopyFrom(now)
@@ -163,7 +165,7 @@ class LocalEvents:
 
     def _backlog_full_reason(self, program: str) -> str:
         """Returns why the backlog cannot accept another event from `program`, or an empty string if it can."""
-        queued_counts = self._backlog.events_waiting()
+        queued_counts = self._backlog.count_pending_events()
         if queued_counts[program] < MAX_WAITING - queued_counts.total():
             return ""
         return (

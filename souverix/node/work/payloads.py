@@ -40,7 +40,10 @@ class DeltaFetcher:
 
     async def fetch(self, digest: str, directory: Path) -> Path:
         """Returns the path of the verified file. Raises `PayloadError` and `OSError`."""
-        find, download_delta = partial(self._find, directory), partial(self._bring, directory)
+        find, download_delta = (
+            partial(self._find, directory),
+            partial(self._download_delta, directory),
+        )
         source = partial(
             self._rebuilder.fetch,
             find=find,
@@ -56,7 +59,7 @@ class DeltaFetcher:
         bases = [base for base in archives if base != digest]
         return await self._find_delta(digest, bases) if bases else None
 
-    async def _bring(self, directory: Path, delta: Delta) -> tuple[Path, Path]:
+    async def _download_delta(self, directory: Path, delta: Delta) -> tuple[Path, Path]:
         async def source(digest: str, offset: int) -> PayloadChunks:
             async with aclosing(self._source(digest, offset)) as chunks:
                 async for chunk in chunks:

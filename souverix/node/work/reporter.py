@@ -75,7 +75,7 @@ class Reporter:
             has_reconnected, self._has_reconnected = self._has_reconnected, False
             self._requested.clear()
             self.is_working = True
-            self.events.report_refused()
+            self.events.report_rejected()
             try:
                 await self.report_inventory()
             except StateUnavailable as error:
@@ -98,7 +98,7 @@ class Reporter:
         Upstream controllers learn only from events that the node is back. A host also often syncs its clock when its
         network returns, and its last report would otherwise keep showing clock skew.
         """
-        if self.events.outage_ended():
+        if self.events.end_outage():
             self._has_reconnected = True
             self.report_soon()
         elif abs(self._clock_origin_s() - self._seen_origin_s) >= MIN_CLOCK_STEP_S:
@@ -156,7 +156,7 @@ class Reporter:
         state.runtime.MergeFrom(self.host.runtime())
         self._describe_unmanaged(state)
         policy, applied_us = self.configuration.last_applied()
-        if policy is not None and self.components.match_targets():
+        if policy is not None and self.components.all_match_targets():
             state.policy, state.policy_version = policy.bundle, policy.version
         if applied_us is not None:
             state.last_applied_time.CopyFrom(timestamp(applied_us))

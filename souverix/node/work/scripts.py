@@ -24,7 +24,7 @@ class Scripts:
 
     def __init__(self, allowed: Mapping[str, str], state_dir: Path) -> None:
         self._allowed = allowed
-        self._caller = HookRunner(state_dir / DIRECTORY)
+        self._runner = HookRunner(state_dir / DIRECTORY)
 
     async def run(self, name: str) -> dict[str, Json]:
         """Runs a script to completion and returns the tail of its output.
@@ -36,7 +36,7 @@ class Scripts:
             raise CommandRejected(
                 f"script {name[:63]!r} is not allowed on this node (allowed: {allowed_names})"
             )
-        result = await self._caller.call(Path(self._allowed[name]), name, TIMEOUT_S)
+        result = await self._runner.call(Path(self._allowed[name]), name, TIMEOUT_S)
         if result.exit_code != 0:
             raise StepFailed(f"{name} failed: {result.reason}")
         tail = result.output.encode()[-MAX_OUTPUT_BYTES:]

@@ -59,7 +59,7 @@ class ReceivedSecrets:
         self._missing: dict[str, str] = {}
 
     @property
-    def was_undecrypted(self) -> bool:
+    def has_decryption_errors(self) -> bool:
         """Whether any secret failed to decrypt, for example because the TPM key changed after it was sent."""
         return bool(self._errors)
 
@@ -77,7 +77,7 @@ class ReceivedSecrets:
         try:
             if (tpm := self._tpm()) is None:
                 if self._credentials is not None and secrets.is_in_tpm:
-                    secrets.read_or_make_key()  # The node has switched back to a file-based key.
+                    secrets.load_or_create_key()  # The node has switched back to a file-based key.
                 return False
             await tpm.device.run(partial(tpm.prepare, is_needed=secrets.is_used))
         except (OSError, TrustError, TpmError) as error:
@@ -88,11 +88,11 @@ class ReceivedSecrets:
         self._problem = ""
         return secrets.is_used and self._store.restore()
 
-    async def wait_for(self, request: ResolvedConfig) -> None:
+    async def receive_with_retries(self, request: ResolvedConfig) -> None:
         """Stores a request's secrets, retrying while the TPM is temporarily unavailable. Raises StateUnavailable."""
-        await first_done(self._keep_trying(request), self._fail_at_end())
+        await first_done(self._keep_trying(request), self._fail_on_shutdown())
 
-    async def _fail_at_end(self) -> None:
+    async def _fail_on_shutdown(self) -> None:
         await self._stopped.wait()
         await asyncio.sleep(STOP_GRACE_S)
         raise StateUnavailable(
@@ -101,14 +101,14 @@ class ReceivedSecrets:
 
     async def _keep_trying(self, request: ResolvedConfig) -> None:
         deadline_s = time.monotonic() + MAX_TPM_WAIT_S
-        await self.take(request)
+        await self.receive(request)
         while (
             SecretNotDelivered in map(type, self._errors.values()) and time.monotonic() < deadline_s
         ):
             await asyncio.sleep(CHECK_S)
-            await self.take(request)
+            await self.receive(request)
 
-    async def take(self, request: ResolvedConfig) -> None:
+    async def receive(self, request: ResolvedConfig) -> None:
         """Stores a request's secrets locally, so that a rollback needs no controller. Raises StateUnavailable."""
         received_secrets: dict[str, tuple[SecretPath, str]] = {}
         self._missing, self._errors = {}, {}
@@ -126,7 +126,7 @@ class ReceivedSecrets:
         if received_secrets and (tpm := self._tpm()):
             try:
                 received_secrets, errors = await tpm.device.run(
-                    partial(tpm.for_local_key, received_secrets)
+                    partial(tpm.reencrypt_for_local_key, received_secrets)
                 )
             except TpmError as error:  # The TPM's request queue is full.
                 raise StateUnavailable(str(error)) from error
@@ -137,11 +137,11 @@ class ReceivedSecrets:
             }
             self._errors = errors
         try:
-            self._store.secrets.keep(received_secrets, self._in_use)
+            self._store.secrets.store(received_secrets, self._configurations_in_use)
         except OSError as error:
             raise StateUnavailable(f"failed to store the secrets: {error}") from error
 
-    def why_missing(self, config: str) -> str:
+    def find_missing_reason(self, config: str) -> str:
         """Returns why a secret in a JSON configuration is missing, or an empty string if all are available."""
         declared = iter_secrets(json.loads(config)) if config and self._missing else ()
         return next((self._missing[text] for _, text in declared if text in self._missing), "")
@@ -155,5 +155,5 @@ class ReceivedSecrets:
 
         return TpmSecrets(self._state_dir, self._secrets_directory, keys.secrets)
 
-    def _in_use(self) -> list[str]:
-        return [*self._store.declared(), *self._components.configurations_in_use()]
+    def _configurations_in_use(self) -> list[str]:
+        return [*self._store.read_declared(), *self._components.configurations_in_use()]

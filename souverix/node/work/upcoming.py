@@ -72,7 +72,7 @@ class Prefetcher:
 
     def _is_busy(self) -> bool:
         has_pending_update = any(
-            update.state not in FINAL_STATES for update in self._components.fetching.values()
+            update.state not in FINAL_STATES for update in self._components.pending_updates.values()
         )
         return has_pending_update or self._is_working()
 
@@ -82,10 +82,10 @@ class Prefetcher:
             if self._is_busy():
                 self._interrupted.set()
                 return
-            if components.missing_content(name, target):
+            if components.needs_download(name, target):
                 components.remove_old_payloads(name, target)
                 for digest in components.missing_payloads(name, target):
-                    await self._fetch(digest, components.payloads(name))
+                    await self._fetch(digest, components.payload_directory(name))
                 self._log.info("upcoming_content_fetched", component=name, version=target.version)
 
     async def fetch_now(self, digest: str, directory: Path) -> object:

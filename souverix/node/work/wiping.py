@@ -182,7 +182,7 @@ async def _wipe(settings: Settings, state_dir: Path, order: StoredWipeOrder) -> 
             await asyncio.to_thread(
                 purge_all, UpdaterServiceSettings(applications=settings.applications)
             )
-        elif remaining := settings.applications.added():
+        elif remaining := settings.applications.list_added():
             raise OSError(f"the updater service has not purged {', '.join(remaining)} yet")
 
     async def delete_data() -> None:

@@ -77,7 +77,7 @@ class Statement(NamedTuple):
     #: The subjects' SHA-256 digests in hexadecimal.
     subjects: frozenset[str]
     #: Whether the statement also covers content without a usable SHA-256 digest, which could be any payload.
-    is_vague: bool
+    has_unknown_subjects: bool
 
 
 def is_cosign_signature(document: bytes, digest: str) -> bool:

@@ -100,7 +100,7 @@ class Pins:
         """Returns whether these pins require verification of a component's releases."""
         return bool(self.keys_for(component)) or self.requires_statement(component)
 
-    def signers_of(self, succession: Envelope) -> list[str]:
+    def find_valid_signers(self, succession: Envelope) -> list[str]:
         """Returns the names of the authorized signers that have validly signed a succession."""
         signers = self.signers.items()
         return [
@@ -163,7 +163,7 @@ def apply_successions(pins: Pins, documents: Iterable[bytes]) -> tuple[Pins, lis
     for document, envelope, successor in sorted(
         candidates, key=lambda candidate: candidate[2].generation
     ):
-        if pins.precedes(successor) and len(pins.signers_of(envelope)) >= pins.threshold:
+        if pins.precedes(successor) and len(pins.find_valid_signers(envelope)) >= pins.threshold:
             pins = successor
             applied_documents.append(document)
     return pins, applied_documents

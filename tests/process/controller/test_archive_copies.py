@@ -69,7 +69,7 @@ async def test_complete_segments_are_copied_before_anything_is_removed(
     files = {path.name: path.read_bytes() for path in leader.log.directory.path.iterdir()}
     retained = kept(leader, HistorySection(copies=place))
     await retained.copy_all()
-    assert await retained.shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await retained.prune_next(wall_clock_ms() + 31 * DAY_MS)
     await retained.copy_all()
 
     store = from_url(place if "://" in place else Path(place).as_uri())

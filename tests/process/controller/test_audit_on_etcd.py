@@ -29,7 +29,7 @@ async def test_a_byte_changed_in_etcd_is_found(
             await top.submit(lambda p: write_audit(p, record, domain="global"))
         client = Etcd(access)
         await client.open()
-        key = KeyLayout(PREFIX).commit(top.state.next_offset - 3)
+        key = KeyLayout(PREFIX).commit_key(top.state.next_offset - 3)
         stored = (await client.range(key)).kvs[0].value
         await client.txn([], [put(key, stored.replace(b"to see", b"to sEe"))], [])
         await client.close()

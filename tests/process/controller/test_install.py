@@ -146,8 +146,8 @@ def test_a_restore_leaves_the_data_to_the_service_and_names_its_unit(
                 running.replica, running.blobs, running.payloads.store, settings
             )
             maker = BackupBuilder(sources, None)
-            await maker.begin()
-            (root / "backup").write_bytes(b"".join([each async for each in maker.pieces()]))
+            await maker.prepare()
+            (root / "backup").write_bytes(b"".join([each async for each in maker.chunks()]))
 
     assert init(root).exit_code == 0
     settings, secret = root / "etc/global.toml", root / "etc/hook.secret"

@@ -40,7 +40,7 @@ class Site:
     def answer(self, key_id: str = "k1") -> grpc.StatusCode:
         token = self.provider.keys.token("alice", iss=self.provider.issuer, key_id=key_id)
         try:
-            self.people.of_token(token)
+            self.people.authenticate_token(token)
         except ClientRejected as refused:
             return refused.code
         return grpc.StatusCode.OK
@@ -103,14 +103,14 @@ async def test_a_withdrawn_key_ends_by_itself(
     async with running(provider, tmp_path) as site:
         await until(lambda: list(tmp_path.glob("oidc-*")), "the first keys")
         token = provider.keys.token("alice", iss=provider.issuer, life=timedelta(hours=1))
-        assert site.people.of_token(token)
+        assert site.people.authenticate_token(token)
         del provider.keys.keys["k1"]
         await clock.advance(seconds=FETCH_INTERVAL_S - 5)
         clock.block(seconds=6)
 
         def is_refused() -> bool:
             with contextlib.suppress(ClientRejected):
-                return not site.people.of_token(token)
+                return not site.people.authenticate_token(token)
             return True
 
         await until(is_refused, "the end of the key")

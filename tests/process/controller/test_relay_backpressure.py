@@ -32,11 +32,11 @@ async def test_a_relay_that_does_not_read_is_ended_and_what_it_keeps_is_taken_on
     [stream] = served.host.relay_links.streams.values()
     # More than a connection holds that nobody reads from. Only answers bypass the send window.
     for _ in range(FRAMES):
-        stream.answer(
+        stream.respond(
             relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES})
         )
     await relay.say(deposit=deposit(report(1, "v1")))
-    await until(lambda: served.body(ROOT, "nodes/n1", ACTUAL_STATE))
+    await until(lambda: served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE))
     said = 0
     async with asyncio.timeout(DEADLINE_S):
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):

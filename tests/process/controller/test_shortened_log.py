@@ -32,10 +32,10 @@ async def test_old_events_may_be_removed_during_a_backup(
     await archived(leader, 150)
     stores = BlobStore(tmp_path / "values"), PayloadStore(tmp_path / "payloads", 0)
     backup = BackupBuilder(BackupSources(leader.replica, *stores, None))
-    manifest = await backup.begin()
-    pieces = backup.pieces()
+    manifest = await backup.prepare()
+    pieces = backup.chunks()
     file = await anext(pieces) + await anext(pieces)
-    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     file += b"".join([piece async for piece in pieces])
 
     reader = BackupReader(io.BytesIO(file))

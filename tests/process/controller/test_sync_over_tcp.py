@@ -28,8 +28,10 @@ async def test_a_chunk_that_was_cut_off_is_continued_in_the_next_session(tree: T
         await tree.start()
         link.stall_after(150_000)
         stream = await observe(zone, "n1", data)
-        path = tree["global"].links.path_of(zone.name)
-        await until(lambda: sum(path.incomplete.held.values()) > 100_000, "a part of the chunk")
+        path = tree["global"].links.peer_path(zone.name)
+        await until(
+            lambda: sum(path.incomplete.received_sizes.values()) > 100_000, "a part of the chunk"
+        )
         link.cut()
         before = link.request_bytes
         link.heal()

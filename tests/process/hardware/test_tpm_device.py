@@ -76,7 +76,9 @@ def use_all(keys: NodeKeys) -> None:
 def wrong_passwords(swtpm: Swtpm) -> int:
     with open_connection(swtpm.path, DEADLINE_S) as connection:
         return int.from_bytes(
-            connection.capability(Capability.PROPERTIES, LOCKOUT_COUNTER, 1).rest()[-4:]
+            connection.get_capability(Capability.PROPERTIES, LOCKOUT_COUNTER, 1).read_remaining()[
+                -4:
+            ]
         )
 
 
@@ -209,7 +211,8 @@ def test_we_derive_the_endorsement_keys_that_others_do(new_tpm: NewTpm, tmp_path
     tool(swtpm, "createek", "-G", "ecc", "-c", "0x81010002")
     with open_connection(swtpm.path, DEADLINE_S) as connection:
         theirs = [
-            Public.parse(connection.public(each.handle)) for each in ENDORSEMENT_PROFILES.values()
+            Public.parse(connection.read_public(each.handle))
+            for each in ENDORSEMENT_PROFILES.values()
         ]
     swtpm.clear()
     assert tool(swtpm, "getcap", "handles-persistent") == b""

@@ -133,5 +133,5 @@ def test_openssl_verifies_a_request_from_a_tpm(
 
 def test_openssl_verifies_an_etcd_member(tmp_path: Path) -> None:
     """Go loads these certificates in every test that starts an etcd cluster."""
-    Membership.of_new_cluster().issue("127.0.0.1:2380", tmp_path)
+    Membership.for_new_cluster().issue_certificate("127.0.0.1:2380", tmp_path)
     run(find_program("openssl"), "verify", "-CAfile", tmp_path / "ca.pem", tmp_path / "cert.pem")

@@ -60,7 +60,7 @@ def test_an_authority_without_leave_to_delegate_has_none_below_it(
     at = certificate_tree.made_at
     key = new_tls_key()
     region = certificate_tree.authorities["region-a"]
-    certificate = region.issue_authority(key.public_key(), "edge-zone-a9", at, may_delegate=False)
+    certificate = region.issue_ca(key.public_key(), "edge-zone-a9", at, may_delegate=False)
     zone = IssuingCa(key, (certificate, *region.certificates))
     leaf = issued(zone, certificate_tree, Kind.NODE, "n1")
     presented = (leaf, *zone.intermediates)

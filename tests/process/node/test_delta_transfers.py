@@ -57,7 +57,7 @@ class Level:
         async def source(digest: str, offset: int) -> PayloadChunks:
             yield PayloadChunk(0, content, len(content))
 
-        await self.payloads.take(sha256_digest(content), source)
+        await self.payloads.store_upload(sha256_digest(content), source)
         return sha256_digest(content)
 
     async def find(self, digest: str, bases: Sequence[str]) -> Delta | None:
@@ -251,7 +251,7 @@ async def test_a_deleted_payload_takes_its_deltas_with_it(root: Level) -> None:
     assert await root.find(NEW_DIGEST, [OLD_DIGEST])
     await root.payloads.delete(NEW_DIGEST)
     assert await root.find(NEW_DIGEST, [OLD_DIGEST]) is None
-    assert set(await root.payloads.complete()) == {OLD_DIGEST, NEXT_DIGEST}
+    assert set(await root.payloads.list_complete()) == {OLD_DIGEST, NEXT_DIGEST}
 
 
 def test_deltas_are_for_uncompressed_tar_files_up_to_a_size(tmp_path: Path) -> None:

@@ -21,7 +21,7 @@ async def test_a_caller_that_waits_may_send_no_more_than_a_hello_of_tls(
     monkeypatch.setattr(enrollment, "MAX_PROXIED", 0)
     port = free_port()
     tunnel = EnrollmentTunnel("relay-1", [], lambda: pytest.fail("nobody is carried"))
-    async with tunnel.listening(f"127.0.0.1:{port}"):
+    async with tunnel.listen(f"127.0.0.1:{port}"):
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(bytes(40 * 1024))
         await until(lambda: reader.at_eof() or reader.exception(), "the relay to hang up")

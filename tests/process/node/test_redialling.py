@@ -106,7 +106,7 @@ async def node() -> AsyncIterator[Node]:
 
 
 async def test_a_visit_begins_where_the_last_one_was_served(node: Node) -> None:
-    node.connection.end_visit(0.0)
+    node.connection.close_scheduled(0.0)
     await node.linked(2)
     assert node.standby.hellos == 0
 

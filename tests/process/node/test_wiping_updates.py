@@ -54,7 +54,7 @@ async def test_a_wipe_ends_updates_and_deletes_keys_behind_links(
         await until(lambda: [each.name for each in state_dir.iterdir()] == [WIPE_FILE])
         assert not keys.exists()
         assert await updater.wait() == -signal.SIGKILL
-        await until(lambda: not (allowed.added() or (tmp_path / "added/web").exists()))
+        await until(lambda: not (allowed.list_added() or (tmp_path / "added/web").exists()))
     finally:
         stop.set()
         await wiping

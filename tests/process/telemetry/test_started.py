@@ -60,7 +60,7 @@ def test_a_failed_span_names_the_first_cause() -> None:
     def fail(name: str, cause: str) -> None:
         with telemetry.span(name) as span:
             if cause:
-                span.failed(cause)
+                span.set_error(cause)
             raise KeyError(name)
 
     with OtlpReceiver() as receiver:

@@ -62,6 +62,6 @@ def test_the_ansible_role_sees_that_the_key_store_has_the_authority(
     script = yaml.safe_load(tasks.read_text())[0]["ansible.builtin.shell"]["cmd"]
     script = script.replace("{{ souverix_data_dir }}", str(tmp_path))
     script = script.replace("{{ souverix_domain }}", "no-such-domain")
-    KeyStore(tmp_path).begin(Ed25519Signer.generate(), {entry: b"pem"})
+    KeyStore(tmp_path).initialize(Ed25519Signer.generate(), {entry: b"pem"})
     ran = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
     assert ran.stdout == says

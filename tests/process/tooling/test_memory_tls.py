@@ -52,7 +52,7 @@ async def presented_chain(
 
 def client_of(tree: CertificateTree, **options: Any) -> ClientTls:
     credentials = tree.leaf("global", Kind.USER, "alice", **options).read()
-    return ClientTls.of(credentials, credentials.controller_name())
+    return ClientTls.from_credentials(credentials, credentials.controller_name())
 
 
 async def test_the_server_sees_the_client_chain(

@@ -53,7 +53,12 @@ async def hub(
     server.add_secure_port(f"127.0.0.3:{port}", ListenerTls(held).credentials())
     await server.start()
     node = certificate_tree.leaf(ZONE, Kind.NODE, "n1").read()
-    made = Hub(port, ClientTls.of(node, node.controller_name()), to_der(held.current.leaf), {})
+    made = Hub(
+        port,
+        ClientTls.from_credentials(node, node.controller_name()),
+        to_der(held.current.leaf),
+        {},
+    )
     real, over = socket.getaddrinfo, threading.Event()
 
     def resolve(host: str | bytes, *arguments: Any, **options: Any) -> list[Any]:
@@ -87,9 +92,9 @@ async def test_each_address_of_a_name_gets_its_turn_and_the_name_is_resolved_ane
             await dialer.open([name], hub.tls)
         hub.names["hub.example"] = ["127.0.0.9", "127.0.0.2", "127.0.0.3"]
         first = await target_of(dialer, hub, name)
-        assert dialer.refused(first)
+        assert dialer.record_rejection(first)
         second = await target_of(dialer, hub, name)
-        assert not dialer.refused(second)
+        assert not dialer.record_rejection(second)
     assert {first.target, second.target} == {hub.at("127.0.0.2"), hub.at("127.0.0.3")}
 
 
@@ -102,10 +107,12 @@ async def test_a_hint_is_followed_but_must_prove_the_name(
     await stranger.start()
     async with Dialer(environment={}) as dialer:
         standby = await target_of(dialer, hub, hub.at("127.0.0.2"))
-        assert dialer.refused(standby, f"127.0.0.1:{port}")
+        assert dialer.record_rejection(standby, f"127.0.0.1:{port}")
         with pytest.raises(Unreachable, match=f"127.0.0.1:{port}"):
             await dialer.open([standby.address], hub.tls)
-        assert dialer.refused(await target_of(dialer, hub, standby.address), hub.at("127.0.0.3"))
+        assert dialer.record_rejection(
+            await target_of(dialer, hub, standby.address), hub.at("127.0.0.3")
+        )
         assert (await target_of(dialer, hub, standby.address)).target == hub.at("127.0.0.3")
     await stranger.stop(0)
 
@@ -117,7 +124,7 @@ async def test_a_hint_opens_no_way_beside_several_configured_ones(hub: Hub) -> N
         for _ in range(3):
             standby = await target_of(dialer, hub, *addresses)
             assert standby.target == hub.at("127.0.0.2")
-            dialer.refused(standby, hub.at("127.0.0.3"))
+            dialer.record_rejection(standby, hub.at("127.0.0.3"))
 
 
 async def test_a_slow_leader_is_overtaken_by_its_standby_and_still_gets_one_handshake(
@@ -129,13 +136,13 @@ async def test_a_slow_leader_is_overtaken_by_its_standby_and_still_gets_one_hand
         for _ in range(3):
             standby = await target_of(dialer, hub, *addresses)
             assert standby.address == hub.at("127.0.0.2")
-            dialer.refused(standby, leader.endpoint)
+            dialer.record_rejection(standby, leader.endpoint)
         await until(lambda: leader.connections == 1, "the leader's connection")
         (first,) = leader.clients
         leader.heal()
         while (connection := await dialer.open(addresses, hub.tls)).route == standby:
             await connection.close()
-            dialer.refused(standby, leader.endpoint)
+            dialer.record_rejection(standby, leader.endpoint)
         async with connection:
             assert [each.fileno() for each in leader.clients] == [first.fileno()]
 
@@ -165,7 +172,7 @@ async def test_a_name_that_only_the_proxy_knows_is_reached(hub: Hub) -> None:
     with HttpProxy({"hub.example": "127.0.0.2"}, "site:p@ss") as proxy:
         dialer = Dialer(environment={"https_proxy": f"http://site:p%40ss@{proxy.endpoint}"})
         route = await target_of(dialer, hub, hub.at("hub.example"))
-        assert await dialer.certificate([route.address]) == (route, hub.certificate)
+        assert await dialer.fetch_certificate([route.address]) == (route, hub.certificate)
         assert proxy.asked == [route.address] * 2
 
 
@@ -200,7 +207,7 @@ async def test_a_refusal_of_the_proxy_is_explained_without_the_password(
         dialer = Dialer(environment={"https_proxy": f"http://site:{password}@{proxy.endpoint}"})
         for dial in (
             dialer.open([hub.at("hub.example")], hub.tls),
-            dialer.certificate([hub.at("hub.example")]),
+            dialer.fetch_certificate([hub.at("hub.example")]),
         ):
             with pytest.raises(Unreachable, match=f"via proxy {proxy.endpoint}.*{advice}") as error:
                 await dial
@@ -247,7 +254,7 @@ async def test_an_expired_certificate_is_named_whoever_has_it(
     expired = certificate_tree.leaf(ZONE, Kind.CONTROLLER, "c", at=then, life=timedelta(minutes=1))
     with pytest.raises(Unreachable, match="the client certificate expired at"):
         await Dialer().open(
-            [hub.at("127.0.0.2")], ClientTls.of(expired.read(), hub.tls.server_name)
+            [hub.at("127.0.0.2")], ClientTls.from_credentials(expired.read(), hub.tls.server_name)
         )
     server = grpc.aio.server()
     credentials = ListenerTls(ReloadedCredentials(expired)).credentials()

@@ -41,7 +41,7 @@ class Site:
 
     def channel(self) -> Any:
         """gRPC's thread for the channel inherits from a daemon, so that a failed test cannot hang pytest."""
-        tls = ClientTls.of(self.files.read(), self.in_file.server_name)
+        tls = ClientTls.from_credentials(self.files.read(), self.in_file.server_name)
         return self.tpm.tpm.submit(lambda: open_blocking_channel(self.address, (), tls)).result()
 
 

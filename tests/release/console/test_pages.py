@@ -197,13 +197,13 @@ def test_each_kind_of_item_says_where_and_has_a_next_step_that_opens(stage: Stag
     for kind in KINDS.values():
         assert "here" in kind.title.format(id="here", domain="here").split()
         item = attention_pb2.AttentionItem(kind=kind.number, domain=HARBOUR)
-        name, is_of_nodes = enum_label(item, "kind"), kind.group.startswith("{count} nodes")
+        name, is_of_nodes = enum_label(item, "kind"), kind.group_title.startswith("{count} nodes")
         assert is_of_nodes or name in NEXT_STEPS, f"{name} has no button"
         names.add(name)
         item.resource = f"nodes/{SICK}" if is_of_nodes else resources.get(name, HERE[1:])
         addresses.add(next_step_link(item, HERE).url)
         item.examples.extend([item.resource] * 2)
-        item.resource, item.next_step = HERE[1:], kind.group_step.format(domain=HARBOUR)
+        item.resource, item.next_step = HERE[1:], kind.group_next_step.format(domain=HARBOUR)
         addresses.add(next_step_link(item, HERE).url)
     assert names >= NEXT_STEPS.keys()
     browser = stage.http(HARBOUR_ADMIN)

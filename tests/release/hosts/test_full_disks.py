@@ -276,7 +276,7 @@ def test_a_start_on_a_full_disk_does_not_use_up_the_reserved_space(
     with closing(StateDir.open(node_disk.path)) as directory:
         for number in range(200):
             directory.database.write("UPDATE chunk SET data = ?", bytes([number]))
-        assert directory.database.number("SELECT count(*) FROM chunk") == writes
+        assert directory.database.query_int("SELECT count(*) FROM chunk") == writes
 
 
 def fill_reserved_space(database: Database) -> None:

@@ -83,7 +83,7 @@ def test_a_real_registry_with_tokens(
     tmp_path.joinpath("root.pem").write_text(authority.pem)
 
     def issue(request: Request) -> Answer:
-        assert request.headers["Authorization"] == (login and login.basic)
+        assert request.headers["Authorization"] == (login and login.basic_auth_header)
         asked = parse_qs(urlsplit(request.target).query)
         kind, name, action = asked["scope"][0].split(":")
         access = [{"type": kind, "name": name, "actions": [action]}]
@@ -94,7 +94,7 @@ def test_a_real_registry_with_tokens(
             "access": access,
         }
         token = jwt.encode(claims, key, "ES256", {"x5c": [base64.b64encode(certificate).decode()]})
-        return Answer(body=json.dumps({"token": token}).encode())
+        return Answer(iter_body=json.dumps({"token": token}).encode())
 
     scripted.answers["/token"] = issue
     token = {"realm": f"http://{scripted.address}/token", "service": "images", "issuer": "test"}

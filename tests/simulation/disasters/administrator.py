@@ -42,7 +42,7 @@ class Withdrawal:
 
     zone: Controller
     key: Key
-    body: Any
+    iter_body: Any
     #: The peers that were in sync with the victim at a time when it knew this decision.
     witnesses: set[Controller] = field(default_factory=set)
 
@@ -51,8 +51,8 @@ class Withdrawal:
         if self.key.aspect == RETIREMENT:
             return self.zone.domain in state.authority.retired
         if self.key.aspect == STREAM_SEALED:
-            sealed = state.validity.bounds.sealed_incarnation(self.zone.name)
-            return bool(sealed >= self.body.incarnation)
+            sealed = state.validity.restrictions.revoked_incarnation(self.zone.name)
+            return bool(sealed >= self.iter_body.incarnation)
         return bool(state.siblings(self.key))
 
     def is_undone(self, state: FederationState) -> bool:

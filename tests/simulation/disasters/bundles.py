@@ -45,10 +45,10 @@ def _repair(parent: Replica, child: Replica) -> bool:
         child.controller.name,
     )
     _search(
-        parent, versions.begin(stream_positions(child.state, _scope(child, parent).may_bring), ())
+        parent, versions.start(stream_positions(child.state, _scope(child, parent).is_accepted), ())
     )
     for run in _export(child, parent, is_full=True):
-        _search(parent, versions.take(run))
+        _search(parent, versions.add_run(run))
     search = versions.compare()
     result = _search(parent, search)
     while isinstance(result, event_pb2.Run):
@@ -79,7 +79,7 @@ def _carry(exporter: Replica, importer: Replica) -> None:
     """Exports a bundle and starts its import, which a crash may interrupt. Raises `InvariantViolated`."""
     sender, state = exporter.controller, importer.state
     scope, key_id = _scope(importer, exporter), sender.signer_for(exporter.state).key_id
-    is_known = state.keys.knows(sender.name, key_id)
+    is_known = state.keys.has_key(sender.name, key_id)
     if is_known and state.keys.is_revoked(sender.name, sender.domain, key_id, state.authority):
         return
     checker = BundleChecker(scope)
@@ -95,15 +95,17 @@ def _carry(exporter: Replica, importer: Replica) -> None:
 
 
 def _export(exporter: Replica, importer: Replica, *, is_full: bool) -> list[event_pb2.Run]:
-    held = [] if is_full else stream_positions(importer.state, _scope(importer, exporter).may_bring)
+    held = (
+        [] if is_full else stream_positions(importer.state, _scope(importer, exporter).is_accepted)
+    )
     selection = BundleSelection(
         exporter.state,
         _scope(exporter, importer).is_sent,
         clamp_peer_positions(held, exporter.state),
     )
     runs: list[event_pb2.Run] = []
-    while (reading := selection.next_reading()) is not None:
-        selection.take(reading, exporter.commits(reading.first_offset, 64))
+    while (reading := selection.next_read()) is not None:
+        selection.add_commits(reading, exporter.commits(reading.first_offset, 64))
         runs += selection.runs()
     return runs
 

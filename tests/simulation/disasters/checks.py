@@ -71,7 +71,7 @@ class Checks:
     def _is_in_sync(self, peer: Controller) -> bool:
         fleet, state = self._fleet, leader_of(self._fleet.victim).state
         # The bundles of a revoked zone are rejected, so it cannot return anything.
-        is_mute = fleet.is_air_gapped and state.validity.bounds.sealed_incarnation(peer.name)
+        is_mute = fleet.is_air_gapped and state.validity.restrictions.revoked_incarnation(peer.name)
         return peer not in fleet.offline and peer.domain in state.authority.records and not is_mute
 
     def _is_recovering(self, controller: Controller) -> bool:

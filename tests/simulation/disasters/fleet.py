@@ -54,7 +54,7 @@ class Leader:
     def _write(self, proposal: Proposal) -> None:
         if self.copies.has_work():
             figures = self._replica.controller.fleet.history.figures
-            figures.reinstated += len(self.copies.write_due(proposal))
+            figures.reinstated += len(self.copies.write_pending(proposal))
         else:
             recovery.write_due_records(proposal)
 
@@ -91,7 +91,7 @@ class DisasterFleet(Fleet):
         if applied is None:
             self.leaders[replica] = Leader(replica)
         else:
-            self.leaders[replica].copies.note(applied)
+            self.leaders[replica].copies.on_commit(applied)
         self.leaders[replica].reconcile()
         if replica is self.victim.leader:
             self.observe(replica.state, self.leaders[replica])

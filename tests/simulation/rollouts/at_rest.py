@@ -42,7 +42,7 @@ class AtRest:
         for node in rollouts.nodes.values():
             node_at = find_node(state, node.subject)
             if node_at and not rollouts.fleet.is_retired(domain := node_at.home.domain):
-                drift = analyzer.drift_of(node_at)
+                drift = analyzer.compute_drift(node_at)
                 self.twins.append(
                     Twin(
                         node,

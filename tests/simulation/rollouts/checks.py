@@ -88,22 +88,25 @@ class Checks:
         run, rollouts = decision.rollout.run, self._rollouts
         record = read_run_record(proposal, run, run.domain)
         before = [
-            (e, Assignments(proposal, run.domain).of(f"nodes/{e.node}")) for e in decision.starts
+            (e, Assignments(proposal, run.domain).read_node(f"nodes/{e.node}"))
+            for e in decision.starts
         ]
         yield
         self._check_record(
             proposal.state, decision.rollout, record, read_run_record(proposal, run, run.domain)
         )
         for start, old in before:
-            node, new = rollouts.nodes[start.node], old.assignments.of(old.subject)
+            node, new = rollouts.nodes[start.node], old.assignments.read_node(old.subject)
             if new.record == old.record:
                 continue
             self._trace(proposal.state.controller, node, new.record)
             # The engine may also pin hidden revisions of other policies. A step that leaves a policy stores no pin.
-            pinned = {**new.record.pins, run.name: start.kind.revision}
+            pinned = {**new.record.pins, run.name: start.node_class.revision}
             for policy in rollouts.edits:
                 revision = new.assignments.revision(policy.name, pinned.get(policy.name, ""))
-                if revision is not None and new.pinned(policy.name) != old.pinned(policy.name):
+                if revision is not None and new.pinned_revision(policy.name) != old.pinned_revision(
+                    policy.name
+                ):
                     self._check_step(revision, start, old, new)
             if [e.id for e in new.record.steps] == [e.id for e in old.record.steps]:
                 self._check_pin(node, old, new)
@@ -172,7 +175,7 @@ class Checks:
         before, after = (declaration.merge(rollouts.specs(rollouts.pins(e))) for e in (old, new))
         for name, wanted in after.items():
             if VERSION in wanted and wanted != before.get(name):
-                state = new.report.state_of(name)
+                state = new.report.component_state(name)
                 running = {VERSION: 0} | values_of(state.version, state.configuration)
                 require(
                     wanted == running or crosses_irreversible_reason(running, wanted),
@@ -186,7 +189,7 @@ class Checks:
         if empty_ms is not None and self._rollouts.nodes[start.node].reassigned_ms >= empty_ms:
             return
         lead, nodes = read_run_record(new.facts, run, run.owner), self._rollouts.nodes.values()
-        if not (start.kind.is_broken or self._is_canary(run.name, lead, start, new)):
+        if not (start.node_class.is_broken or self._is_canary(run.name, lead, start, new)):
             require(
                 any(self.has_run(each, run.name) for each in nodes) or lead.changes_nothing,
                 "I20",
@@ -206,7 +209,7 @@ class Checks:
         """I29: a step respects pauses and waves. I20: only a canary is updated before one has soaked."""
         policy = Policy(revision.owner, revision.policy)
         nodes, name = self._rollouts.nodes, policy.name
-        previous = old.assignments.revision(name, old.pinned(name))
+        previous = old.assignments.revision(name, old.pinned_revision(name))
         node, edit = nodes[start.node], self._rollouts.edits[policy][revision.id]
         last, step = (find_step(each.record, name) or Step() for each in (old, new))
         if step.revision == revision.id:
@@ -244,7 +247,7 @@ class Checks:
         rollouts = self._rollouts
         for step in record.steps:
             if step.has_succeeded and step.components and step.id not in node.soaked:
-                pins = rollouts.pins(Assignments(proposal, domain).of(node.subject))
+                pins = rollouts.pins(Assignments(proposal, domain).read_node(node.subject))
                 assigned = rollouts.declaration(proposal, domain, node).merge(rollouts.specs(pins))
                 if all(
                     node.components[e.name].runs(assigned.get(e.name, {})) for e in step.components
@@ -262,7 +265,7 @@ class Checks:
             for p in known
             if (revision := read_policy_history(proposal, *p, domain).stable)
         }
-        pins = rollouts.pins(assignments.of(node.subject))
+        pins = rollouts.pins(assignments.read_node(node.subject))
         assigned, expected = (declaration.merge(rollouts.specs(each)) for each in (pins, stable))
         require(
             assigned == expected, "I34", f"the new node {node.name} gets {assigned}, not {expected}"
@@ -280,7 +283,7 @@ class Checks:
             return
         self._last_delivered[node], rollouts = delivered, self._rollouts
         declaration = rollouts.declaration(state, node.domain, node)
-        pins = rollouts.pins(Assignments(state, node.domain).of(node.subject))
+        pins = rollouts.pins(Assignments(state, node.domain).read_node(node.subject))
         for policy, revision in pins.items():
             edit = rollouts.edits[policy][revision]
             is_approved = edit.is_approved or edit.approval_domains.isdisjoint(declaration.path)
@@ -325,5 +328,5 @@ def _commands_for(state: FederationState, node: Node) -> set[str]:
         step.command_id
         for domain in state.domains_of_subject.get(node.subject, ())
         for write in state.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
-        for step in write.body().steps
+        for step in write.iter_body().steps
     }

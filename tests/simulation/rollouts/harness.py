@@ -79,7 +79,7 @@ class Rollouts:
     def pins(self, node: AssignedNode) -> dict[Policy, str]:
         """Returns the ID of each revision that a node holds."""
         known = (policy for policy in self.edits if policy.name in node.assignments.histories)
-        return {policy: pin for policy in known if (pin := node.pinned(policy.name))}
+        return {policy: pin for policy in known if (pin := node.pinned_revision(policy.name))}
 
     def specs(self, revisions: dict[Policy, str]) -> dict[Policy, policy_pb2.PolicySpec | None]:
         """Returns what users wrote as some revisions."""

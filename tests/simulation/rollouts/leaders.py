@@ -67,7 +67,7 @@ class Leader:
         self._principal, self._now_ms = f"controller:{self._me}", replica.controller.wall_ms
         self._changes, self._listeners = Changes(), ExitStack()
         self._live = LiveColumns(self._state, self._changes, self._now_ms)
-        self._live.begin()
+        self._live.start()
         self._engine = Engine(self._state, self._me, self._live)
         self._listeners.enter_context(
             self._live.listen(lambda *rows: self.queue(self._engine.note_rows(*rows)))
@@ -103,16 +103,16 @@ class Leader:
         nodes = self._rollouts.nodes
         if (
             applied.authority_changed
-            or applied.of(COMMAND)
-            or any(map(affects_assignments, applied.except_nodes()))
+            or applied.keys_for(COMMAND)
+            or any(map(affects_assignments, applied.non_node_keys()))
         ):
             self._desired, self._assignments = DesiredStates(self._state), {}
             self.queue(nodes.values())
-        for domain, subject, _ in applied.of(NODE_SPEC, PLACEMENT):
+        for domain, subject, _ in applied.keys_for(NODE_SPEC, PLACEMENT):
             node = nodes.get(subject.partition("/")[2])
-            if node and self._state.authority.is_decided_by(self._me, domain):
+            if node and self._state.authority.is_master_of_record(self._me, domain):
                 node.reassigned_ms = self._fleet.world.now_ms
-        subjects = (*applied.nodes(), *(key.subject for key in applied.of(DELIVERY)))
+        subjects = (*applied.nodes(), *(key.subject for key in applied.keys_for(DELIVERY)))
         names = {subject.rpartition("/")[2] for subject in subjects}
         self.queue(node for name, node in nodes.items() if name in names)
 
@@ -141,7 +141,7 @@ class Leader:
 
     def snapshot(self) -> Snapshot:
         """Brings the read model up to date, and returns it."""
-        while self._live.work(_ROWS_AT_ONCE):
+        while self._live.refresh_slice(_ROWS_AT_ONCE):
             pass
         return Snapshot(self._live.columns, self._now_ms(), {})
 
@@ -250,7 +250,7 @@ class Leader:
     def _own_domain_of(self, facts: Facts, node: Node) -> str:
         node_at = find_node(facts, node.subject)
         domain = node_at.home.domain if node_at else ""
-        return domain if self._engine.roles.follows(domain) else ""
+        return domain if self._engine.roles.tracks_steps(domain) else ""
 
     # The node link.
 

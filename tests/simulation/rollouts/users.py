@@ -394,7 +394,7 @@ class Users:
             me = proposal.identity
             place = proposal.state.authority.decide_write(
                 me.controller, me.domain, domain, link_up=not at
-            ).place
+            ).route
             if place is WriteRoute.FORWARD:
                 raise WrongState(f"another controller is the master-of-record of {domain}")
             write(WriteContext(proposal, AUTHOR, place is WriteRoute.LOCAL_UNCONFIRMED))
@@ -408,7 +408,9 @@ class Users:
             for each in self._fleet.controllers
             if (leader := each.leader)
             if (
-                each.domain == at if at else leader.state.authority.is_decided_by(each.name, domain)
+                each.domain == at
+                if at
+                else leader.state.authority.is_master_of_record(each.name, domain)
             )
         ]
         if leaders:

@@ -99,7 +99,7 @@ def test_an_older_supply_policy_file_keeps_published_pin_successions(tmp_path: P
     written(tmp_path, {"supplyPolicy": {"name": "a1", "spec": {"pinSuccessions": ["YQ=="]}}})
     _, (declaration,) = read_declarations(tmp_path)
     current = artifact_pb2.SupplyPolicy(spec={"closed": True, "pin_successions": [b"a", b"b"]})
-    assert declaration.applied_to(current).spec == artifact_pb2.SupplyPolicySpec(
+    assert declaration.apply_to(current).spec == artifact_pb2.SupplyPolicySpec(
         pin_successions=[b"a", b"b"]
     )
 

@@ -65,7 +65,7 @@ def as_caller(principal: str = "user:alice") -> Caller:
 
 def client_tls(shown: Credentials) -> ClientTls:
     """Returns the TLS settings of a member for a call to the root's controller."""
-    return ClientTls.of(shown, domain_dns_name((ROOT,), shown.identity.trust_domain))
+    return ClientTls.from_credentials(shown, domain_dns_name((ROOT,), shown.identity.trust_domain))
 
 
 def config_of(
@@ -202,7 +202,7 @@ class Controller:
         self.replica, self.links = self.host.replica, self.host.links
         self.state, self.api = self.replica.state, Handlers(self.host)
         self.host.start()
-        await self.host.serving()
+        await self.host.wait_until_serving()
         operator = self.leaf(Kind.USER, "operator") if self.certificates else None
         self.channel = self._open_channel(operator)
         self.stub = Stub(self.channel)
@@ -342,14 +342,14 @@ class Controller:
 
     # Its state.
 
-    def body(self, domain: str, subject: str, aspect: Aspect) -> Any:
+    def iter_body(self, domain: str, subject: str, aspect: Aspect) -> Any:
         """Returns the value of a fact, or None."""
         winner = self.state.winner(Key(domain, subject, aspect))
-        return winner.body() if winner is not None else None
+        return winner.iter_body() if winner is not None else None
 
     def audited(self, action: str) -> list[Any]:
         """Returns the audit records of one action that are known here."""
-        records = [item.write.body() for item in self.state.audits]
+        records = [item.write.iter_body() for item in self.state.audits]
         return [record for record in records if record.action == action]
 
     def knows(self, domain: str, policy: str) -> bool:

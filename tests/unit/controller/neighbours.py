@@ -136,7 +136,8 @@ class Neighbours:
         self.is_cut = True
         zone, region = self.tree["zone-a"].links, self.tree["region"].links
         await until(
-            lambda: not zone.syncing() and "zone-a-control" not in region.syncing(), "a cut"
+            lambda: not zone.active_sessions() and "zone-a-control" not in region.active_sessions(),
+            "a cut",
         )
 
     async def heal(self) -> None:

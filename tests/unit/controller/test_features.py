@@ -56,7 +56,7 @@ async def test_a_feature_starts_without_the_others(
 ) -> None:
     async with assemble(config, [*NEEDS.get(install, ()), install]) as host:
         host.start()
-        await host.serving()
+        await host.wait_until_serving()
         assert host.listeners.port
     assert not host.failure.done()
 
@@ -80,7 +80,7 @@ async def test_a_task_that_fails_ends_the_replica(config: ControllerConfig) -> N
     async with assemble(config, [install]) as host:
         host.start()
         with pytest.raises(RuntimeError, match="broken"):
-            await host.serving()
+            await host.wait_until_serving()
 
 
 def test_only_the_replica_sets_its_fields() -> None:

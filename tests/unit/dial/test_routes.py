@@ -30,10 +30,10 @@ def starts(
     """When each attempt starts, if the `failing` ones fail at once and all others hang."""
     race, running, started = ConnectionRace(history), dict[Route, float](), []
     for now_s in range(for_s):
-        while (route := race.next(routes, running, now_s)) is not None:
+        while (route := race.next_route(routes, running, now_s)) is not None:
             started.append((float(now_s), route))
             if route in failing:
-                race.failed(route)
+                race.record_failure(route)
             else:
                 running[route] = now_s
     return started
@@ -72,43 +72,43 @@ def test_a_route_that_failed_is_tried_again_while_another_hangs() -> None:
 
 def test_a_slow_link_gets_one_handshake_once_it_is_known() -> None:
     history = RouteHistory()
-    history.connected(A, handshake_s=4)
+    history.record_success(A, handshake_s=4)
     assert starts(history, [A, B], 8) == [(0, A)]
 
 
 def test_an_overloaded_controller_is_not_dialled_by_a_second_way() -> None:
     history = RouteHistory()
-    history.connected(A, handshake_s=0.01)
-    history.ended(A)
+    history.record_success(A, handshake_s=0.01)
+    history.record_disconnect(A)
     assert starts(history, [A6, A, PROXIED], 31) == [(0, A), (OTHER_TRANSPORT_DELAY_S, A6)]
 
 
 def test_the_direct_route_comes_before_the_proxy() -> None:
-    assert RouteHistory().ordered([PROXIED, A])[0] == A
+    assert RouteHistory().sort_routes([PROXIED, A])[0] == A
 
 
 def test_refusals_of_standbys_do_not_move_a_caller_to_the_proxy() -> None:
     history, routes = RouteHistory(), [A, B, PROXIED]
-    history.connected(A, 0.01)
-    assert [history.refused(each, "", routes) for each in (A, B)] == [True, False]
-    assert history.ordered(routes) == routes
+    history.record_success(A, 0.01)
+    assert [history.record_rejection(each, "", routes) for each in (A, B)] == [True, False]
+    assert history.sort_routes(routes) == routes
 
 
 def test_a_hint_moves_a_configured_route_to_the_front_and_adds_another_behind_them() -> None:
     history, other = RouteHistory(), Route("other.example:7400", "10.0.1.1:7400")
-    assert history.refused(A, C.target, [A, B, C])
-    assert history.ordered([A, B, C, *routes_to(NAME, [C.target], is_hinted=True)]) == [C, B, A]
+    assert history.record_rejection(A, C.target, [A, B, C])
+    assert history.sort_routes([A, B, C, *routes_to(NAME, [C.target], is_hinted=True)]) == [C, B, A]
     (unknown,) = routes_to(NAME, ["10.9.9.9:7400"], is_hinted=True)
-    assert history.ordered([A, other, unknown]) == [other, unknown, A]
+    assert history.sort_routes([A, other, unknown]) == [other, unknown, A]
 
 
 def test_a_round_ends_with_the_standby_that_still_names_a_dead_leader() -> None:
     """Otherwise there is nothing left to dial, and the caller gets "no address" instead of the standby's answer."""
     history = RouteHistory()
     for routes in ([A, B], [A, B, *routes_to(NAME, [A.target], is_hinted=True)]):
-        ConnectionRace(history).failed(A)
-        history.connected(B, 0.01)
-        assert not history.refused(B, A.target, routes)
+        ConnectionRace(history).record_failure(A)
+        history.record_success(B, 0.01)
+        assert not history.record_rejection(B, A.target, routes)
 
 
 @pytest.mark.parametrize(
@@ -137,12 +137,12 @@ def test_a_round_ends_whatever_listeners_hint_and_each_has_had_its_turn(
     history, asked = RouteHistory(), []
     configured = routes = routes_to(NAME, [f"10.0.0.{n + 1}:7400" for n in range(count)])
     for hint in (f"10.0.0.{n}:7400" for n in hints):
-        route = ConnectionRace(history).next(routes, {}, 0)
+        route = ConnectionRace(history).next_route(routes, {}, 0)
         if route is None:
             break
         asked.append(route)
-        history.connected(route, 0.01)
-        if not history.refused(route, hint, routes):
+        history.record_success(route, 0.01)
+        if not history.record_rejection(route, hint, routes):
             break
         routes = configured + routes_to(
             NAME, history.hint[:1] if history.hint else (), is_hinted=True

@@ -93,7 +93,7 @@ class Side:
                 first = effect.first_offset
                 end = min(first + self.commits_a_reading, len(self.controller.commits))
                 commits = [self.controller.read(offset) for offset in range(first, end)]
-                self.carry_out(self.session.read(commits, self.now_ms))
+                self.carry_out(self.session.on_log_read(commits, self.now_ms))
             elif isinstance(effect, Ingest):
                 if self.holds_ingests:
                     self.held.append(effect)
@@ -128,7 +128,7 @@ class Side:
             self._compare(self.controller.submit(lambda p: adopt(p, outcome, self.session.peer)))
         elif outcome == fork_search.ForkResult(withheld=outcome.withheld):
             self.session.withhold(outcome.withheld)
-            self.carry_out(self.session.compared(self.now_ms, self.clock))
+            self.carry_out(self.session.on_compared(self.now_ms, self.clock))
         else:
             self.comparison = outcome
 
@@ -161,17 +161,17 @@ class Side:
             if receipt is Receipt.KEY_AWAITED:
                 self.session.await_key(run.seal.key_id)
         streams = [stream_from_message(run.stream) for run in effect.runs]
-        self.carry_out(self.session.ingested(streams, effect.size, self.now_ms))
+        self.carry_out(self.session.on_ingested(streams, effect.size, self.now_ms))
         self.wake()
 
     def wake(self) -> None:
         """Tells the session that the log may have new events."""
-        self.carry_out(self.session.advanced(self.now_ms, tree_changed=True))
+        self.carry_out(self.session.on_commit(self.now_ms, tree_changed=True))
         self.carry_out(self.session.announce_in_sync(self.now_ms, self.clock))
 
     def take(self, frame: sync_pb2.Frame) -> None:
         """Gives the session a frame."""
-        self.carry_out(self.session.received(frame, self.now_ms, self.clock))
+        self.carry_out(self.session.on_frame(frame, self.now_ms, self.clock))
         self.carry_out(self.session.announce_in_sync(self.now_ms, self.clock))
 
     def tick(self) -> None:
@@ -210,7 +210,7 @@ def opened(
     below = Side(child, parent, PeerRole.PARENT, **(child_settings or {}))
     above = Side(parent, child, PeerRole.CHILD, **(parent_settings or {}))
     for side in (below, above):
-        side.carry_out(side.session.opened(side.now_ms, side.clock))
+        side.carry_out(side.session.on_open(side.now_ms, side.clock))
     return below, above
 
 
@@ -234,4 +234,6 @@ def write_node(controller: MemoryController, domain: str, size: int = 1) -> None
 
 def versions(controller: MemoryController, domain: str) -> set[str]:
     """Returns the versions of a domain's policy at a controller, including concurrent ones."""
-    return {w.body().version for w in controller.state.siblings(Key(domain, "policies/p1", POLICY))}
+    return {
+        w.iter_body().version for w in controller.state.siblings(Key(domain, "policies/p1", POLICY))
+    }

@@ -64,7 +64,7 @@ class SlowLine:
         self._allowance = [0.0, 0.0]
         self.sessions += 1
         for end in (self.below, self.above):
-            end.carry_out(end.session.opened(end.now_ms, end.clock))
+            end.carry_out(end.session.on_open(end.now_ms, end.clock))
 
     def run(self, for_s: float) -> None:
         """Lets time pass."""

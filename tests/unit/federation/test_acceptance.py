@@ -148,10 +148,10 @@ def test_seal_that_its_key_did_not_make_is_quarantined(
 def test_grant_whose_id_is_not_its_keys_is_void(root: MemoryController) -> None:
     keys = KeyRing(Ed25519Verifier(), root.root_signer.public_key)
     key = Ed25519Signer.generate()
-    keys.put(
+    keys.add_grant(
         facts_pb2.KeyGrant(controller="c", domain="d", key_id="0" * 16, public_key=key.public_key)
     )
-    assert not keys.knows("c", "0" * 16)
+    assert not keys.has_key("c", "0" * 16)
     assert keys.domain_of("c") is None
 
 
@@ -202,7 +202,7 @@ def test_grant_of_a_foreign_domain_takes_nothing_from_a_controller(
             key_id=controller.signer.key_id,
             public_key=controller.signer.public_key,
         )
-        root.state.keys.put(grant)
+        root.state.keys.add_grant(grant)
     other.declare("cell-b", "region-b")
     root.receive_from(other)
 
@@ -302,7 +302,7 @@ def test_event_under_a_term_whose_record_lost_is_accepted(
     lost = authority_pb2.AuthorityRecord()
     lost.CopyFrom(root.state.authority.records["region-a"])
     lost.term = 2
-    root.state.authority.note_term(lost)
+    root.state.authority.observe_term(lost)
     assert root.state.authority.term_of("region-a") == (1, 1)
     assert check_event(stream, write, SEAL, root.state.keys, root.state.authority) == ""
 

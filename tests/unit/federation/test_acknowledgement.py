@@ -46,15 +46,15 @@ def ack(stream: StreamId, sequence: int, durable_at: str = ROOT) -> sync_pb2.Ack
 
 def test_a_peer_acknowledges_no_more_than_is_held(region: MemoryController, own: StreamId) -> None:
     both = towards_the_root(region)
-    assert both.take(ack(own, 99), ROOT, NOW_MS) == {own: 2}
+    assert both.handle_ack(ack(own, 99), ROOT, NOW_MS) == {own: 2}
     assert both.acked == {own: 2}
 
 
 def test_acknowledgement_never_goes_back(region: MemoryController, own: StreamId) -> None:
     both = towards_the_root(region)
-    both.take(ack(own, 2), ROOT, NOW_MS)
-    both.take(ack(own, 1), ROOT, NOW_MS)
-    both.position(own, 1)
+    both.handle_ack(ack(own, 2), ROOT, NOW_MS)
+    both.handle_ack(ack(own, 1), ROOT, NOW_MS)
+    both.record_peer_position(own, 1)
     assert both.acked == {own: 2}
 
 
@@ -62,23 +62,23 @@ def test_acknowledgement_of_a_higher_level_is_not_the_peers(
     region: MemoryController, own: StreamId
 ) -> None:
     both = towards_the_root(region)
-    assert both.take(ack(own, 2, durable_at="higher"), ROOT, NOW_MS) == {own: 2}
+    assert both.handle_ack(ack(own, 2, durable_at="higher"), ROOT, NOW_MS) == {own: 2}
     assert both.acked == {}
 
 
 def test_debt_shrinks_with_what_is_acknowledged(region: MemoryController, own: StreamId) -> None:
     both = towards_the_root(region)
     before = both.debt(NOW_MS).events
-    both.take(ack(own, 2), ROOT, NOW_MS)
+    both.handle_ack(ack(own, 2), ROOT, NOW_MS)
     assert before - both.debt(NOW_MS).events == 2
 
 
 def test_position_of_telemetry_is_no_acknowledgement(region: MemoryController) -> None:
     both = towards_the_root(region)
     telemetry = StreamId("region-a", region.identity.origin, Lane.TELEMETRY)
-    both.position(telemetry, 3)
+    both.record_peer_position(telemetry, 3)
     assert both.acked == {}
-    both.peer_sent(telemetry, 3)
+    both.record_received(telemetry, 3)
     assert both.acked == {telemetry: 3}
 
 
@@ -90,6 +90,6 @@ def test_telemetry_is_not_spoken_of_before_blobs_were_compared(
 
 
 def test_a_stream_named_twice_is_told_once(region: MemoryController, own: StreamId) -> None:
-    [frame] = towards_the_root(region).frames([own, own])
+    [frame] = towards_the_root(region).build_ack_frames([own, own])
     [told] = frame.ack.streams
     assert (frame.ack.durable_at, told.sequence) == ("region-a", 2)

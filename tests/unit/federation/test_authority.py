@@ -140,7 +140,7 @@ def decide(
     link_up: bool,
 ) -> WriteRoute:
     own = made.domain_served_by(controller) or ""
-    return made.decide_write(controller, own, domain, link_up=link_up).place
+    return made.decide_write(controller, own, domain, link_up=link_up).route
 
 
 @pytest.mark.parametrize("link_up", [True, False])
@@ -160,7 +160,9 @@ def test_others_pass_a_write_on_while_the_link_is_up(controller: str, domain: st
     autonomous = record(table().domain_served_by(controller) or "", autonomy=autonomy(True))
     made = table(autonomous)
     assert decide(made, controller, domain, link_up=True) is WriteRoute.FORWARD
-    assert made.decide_write(controller, "x", domain, link_up=True).master == TREE[domain][1]
+    assert (
+        made.decide_write(controller, "x", domain, link_up=True).master_of_record == TREE[domain][1]
+    )
 
 
 def autonomy(granted: bool) -> authority_pb2.Autonomy:

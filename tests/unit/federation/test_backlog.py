@@ -14,26 +14,26 @@ def index() -> StreamIndex:
 
 
 def test_event_is_found_in_the_commit_that_holds_it() -> None:
-    assert [index().offset_of(n) for n in (1, 3, 4, 5, 9, 10)] == [10, 10, 12, 15, 15, None]
-    assert [index().time_ms_of(n) for n in (1, 4, 9, 10)] == [1000, 2000, 3000, None]
+    assert [index().find_offset(n) for n in (1, 3, 4, 5, 9, 10)] == [10, 10, 12, 15, 15, None]
+    assert [index().commit_time_ms(n) for n in (1, 4, 9, 10)] == [1000, 2000, 3000, None]
 
 
 def test_events_count_as_made_in_the_streams_order_and_not_after_they_came() -> None:
     found = index()
-    assert [found.made_by(run) for run in (-1, 0, 1, 2)] == [
+    assert [found.run_timestamp(run) for run in (-1, 0, 1, 2)] == [
         0,
         ms_to_hlc(900),
         ms_to_hlc(900),
         ms_to_hlc(3000 + MAX_AHEAD_MS),
     ]
-    assert found.made_at(1, ms_to_hlc(800)) == ms_to_hlc(900)
-    assert found.made_at(2, ms_to_hlc(2000)) == ms_to_hlc(2000)
-    assert [found.run_made_after(ms_to_hlc(ms)) for ms in (0, 900, 9000)] == [0, 2, 3]
-    assert [found.run_of(n) for n in (1, 3, 4, 9, 10)] == [0, 0, 1, 2, 3]
+    assert found.clamp_timestamp(1, ms_to_hlc(800)) == ms_to_hlc(900)
+    assert found.clamp_timestamp(2, ms_to_hlc(2000)) == ms_to_hlc(2000)
+    assert [found.first_run_after(ms_to_hlc(ms)) for ms in (0, 900, 9000)] == [0, 2, 3]
+    assert [found.find_run(n) for n in (1, 3, 4, 9, 10)] == [0, 0, 1, 2, 3]
 
 
 def test_commit_names_the_last_event_it_holds() -> None:
-    assert [index().last_at(offset) for offset in (9, 10, 11, 12, 15, 16)] == [
+    assert [index().last_sequence_in_commit(offset) for offset in (9, 10, 11, 12, 15, 16)] == [
         None,
         3,
         None,

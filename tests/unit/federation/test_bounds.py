@@ -225,7 +225,7 @@ def test_a_seal_from_below_is_refused(
     tree.root.receive_from(writer)
     held = tree.root.state.streams[StreamId(domain, writer.identity.origin, Lane.CONTROL)]
     assert held.quarantine_reason == reason
-    assert tree.root.state.validity.bounds.sealed_incarnation(whose) == 0
+    assert tree.root.state.validity.restrictions.revoked_incarnation(whose) == 0
 
 
 # The next incarnation.
@@ -323,7 +323,8 @@ def test_a_revocation_survives_a_repair_that_replaces_the_declaration_of_its_dom
     sealed = region.expel(tree.zone.name)
     region.submit(lambda p: truncate(p, {stream: 0}, tree.root.name))
     assert (
-        region.replayed().validity.bounds.sealed_incarnation(tree.zone.name) == sealed.incarnation
+        region.replayed().validity.restrictions.revoked_incarnation(tree.zone.name)
+        == sealed.incarnation
     )
 
 

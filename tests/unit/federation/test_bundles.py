@@ -52,10 +52,10 @@ def selected(
 ) -> Iterator[event_pb2.Run]:
     """The runs of a bundle, the log being read a few commits at a time."""
     selection = BundleSelection(controller.state, scope.is_sent, held)
-    while (reading := selection.next_reading()) is not None:
+    while (reading := selection.next_read()) is not None:
         at = reading.first_offset
         commits = controller.commits[at : at + step]
-        selection.take(reading, commits)
+        selection.add_commits(reading, commits)
         yield from selection.runs()
 
 
@@ -88,7 +88,7 @@ def test_the_next_bundle_leaves_out_what_the_last_one_back_acknowledged(
 ) -> None:
     region.write_policy("region-a", "first")
     take_in(root, region.name, list(selected(region, up(region), {})))
-    said = stream_positions(root.state, down(root).may_bring)
+    said = stream_positions(root.state, down(root).is_accepted)
     region.write_policy("region-a", "second")
     runs = list(selected(region, up(region), clamp_peer_positions(said, region.state)))
     assert sum(len(run.events) for run in runs) == 1
@@ -106,11 +106,11 @@ def test_the_log_is_read_once_in_its_order(region: MemoryController) -> None:
     selection = BundleSelection(region.state, up(region).is_sent, {})
     read: list[int] = []
     lanes: list[int] = []
-    while (reading := selection.next_reading()) is not None:
+    while (reading := selection.next_read()) is not None:
         assert not reading.control_only
         commits = region.commits[reading.first_offset : reading.first_offset + 2]
         read += [commit.offset for commit in commits]
-        selection.take(reading, commits)
+        selection.add_commits(reading, commits)
         lanes += [run.stream.lane for run in selection.runs()]
     assert read == list(range(read[0], region.state.next_offset))
     # What is stated between others stays there.
@@ -131,9 +131,9 @@ def test_what_is_written_while_a_bundle_is_made_is_the_next_ones(
         held.received for stream, held in region.state.streams.items() if up(region).is_sent(stream)
     )
     count = 0
-    while (reading := selection.next_reading()) is not None:
+    while (reading := selection.next_read()) is not None:
         region.write_policy("region-a", "meanwhile")
-        selection.take(reading, region.commits[reading.first_offset :])
+        selection.add_commits(reading, region.commits[reading.first_offset :])
         count += sum(len(run.events) for run in selection.runs())
     assert count == expected
 

@@ -111,7 +111,7 @@ def test_runs_that_wait_and_refused_ones_are_remembered() -> None:
     check(restored, stranger.state)
     reasons = [held.waiting_reason for held in restored.streams.values()]
     assert "KEY_UNKNOWN" in reasons
-    assert not restored.evidence.wants(forged)
+    assert not restored.evidence.should_store(forged)
 
     # What they waited for comes: both states bring them into effect.
     for other in (region, root):

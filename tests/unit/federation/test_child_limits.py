@@ -29,7 +29,7 @@ HOUR_MS = DAY_MS // 24
 
 
 def waiting(budget: ChildBudget, now_ms: int) -> set[DataCategory]:
-    return {wait.data for wait in budget.waits(now_ms)}
+    return {wait.data for wait in budget.throttles(now_ms)}
 
 
 # The budget.
@@ -37,17 +37,17 @@ def waiting(budget: ChildBudget, now_ms: int) -> set[DataCategory]:
 
 def test_a_child_without_limits_never_waits() -> None:
     budget = ChildBudget(ChildLimit, {}, 0)
-    budget.take(DataCategory.REPORTS, 10**9, 10**12)
-    assert budget.waits(0) == []
-    assert budget.uses(0) == []
+    budget.charge(DataCategory.REPORTS, 10**9, 10**12)
+    assert budget.throttles(0) == []
+    assert budget.usage(0) == []
 
 
 def test_a_used_limit_continues_after_an_hour_and_says_so() -> None:
     budget = ChildBudget(lambda: ChildLimit(events_per_day=2400), {}, 0)
-    budget.take(DataCategory.REPORTS, 2399, 10**9)
-    assert budget.waits(0) == []
-    budget.take(DataCategory.REPORTS, 1, 0)
-    (wait,) = budget.waits(0)
+    budget.charge(DataCategory.REPORTS, 2399, 10**9)
+    assert budget.throttles(0) == []
+    budget.charge(DataCategory.REPORTS, 1, 0)
+    (wait,) = budget.throttles(0)
     assert (wait.data, wait.until_ms) == (DataCategory.REPORTS, HOUR_MS + 1)
     assert wait.reason == "daily limit of 2400 events reached for state and telemetry"
     assert waiting(budget, HOUR_MS - 1) == {DataCategory.REPORTS}
@@ -56,24 +56,24 @@ def test_a_used_limit_continues_after_an_hour_and_says_so() -> None:
 
 def test_reports_do_not_hold_back_commands_and_audit() -> None:
     budget = ChildBudget(lambda: ChildLimit(events_per_day=100), {}, 0)
-    budget.take(DataCategory.REPORTS, 1000, 0)
+    budget.charge(DataCategory.REPORTS, 1000, 0)
     assert waiting(budget, 0) == {DataCategory.REPORTS}
-    budget.take(DataCategory.RECORDS, 100, 0)
+    budget.charge(DataCategory.RECORDS, 100, 0)
     assert waiting(budget, 0) == {DataCategory.REPORTS, DataCategory.RECORDS}
 
 
 def test_bytes_and_blobs_have_limits_of_their_own() -> None:
     budget = ChildBudget(lambda: ChildLimit(event_bytes_per_day=1000, blob_bytes_per_day=10), {}, 0)
-    budget.take(DataCategory.REPORTS, 1, 1000)
+    budget.charge(DataCategory.REPORTS, 1, 1000)
     assert waiting(budget, 0) == {DataCategory.REPORTS}
-    budget.take(DataCategory.BLOBS, 0, 10)
+    budget.charge(DataCategory.BLOBS, 0, 10)
     assert waiting(budget, 0) == {DataCategory.REPORTS, DataCategory.BLOBS}
 
 
 def test_what_an_earlier_process_counted_still_counts() -> None:
     reports = LimitMeasure(DataCategory.REPORTS, in_bytes=False)
     budget = ChildBudget(lambda: ChildLimit(events_per_day=24), {reports: 24}, -6 * HOUR_MS)
-    used = {use.measure: use.used for use in budget.uses(0)}
+    used = {use.measure: use.used for use in budget.usage(0)}
     assert used[reports] == 18
 
 
@@ -137,7 +137,7 @@ def test_a_child_keeps_reports_beyond_its_limit_and_sends_commands(
     exchange(below, above)
     assert received(root, Lane.STATE) == 5
     assert versions(root, "region-a") == {"v7"}
-    assert [wait.data for wait in below.session.waits] == [DataCategory.REPORTS]
+    assert [wait.data for wait in below.session.throttles] == [DataCategory.REPORTS]
     assert not below.session.is_in_sync
     assert below.session.debt(region.now_ms).events == 3
 
@@ -153,9 +153,9 @@ def test_a_child_sends_what_it_kept_when_its_limit_allows_it(
     write_nodes(region, 3)
     below.wake()
     exchange(below, above)
-    until_ms = below.session.waits[0].until_ms
+    until_ms = below.session.throttles[0].until_ms
     root.now_ms = region.now_ms = until_ms
-    above.carry_out(above.session.ingested((), 0, root.now_ms))
+    above.carry_out(above.session.on_ingested((), 0, root.now_ms))
     exchange(below, above)
     assert received(root, Lane.STATE) == 8
     assert below.session.is_in_sync
@@ -186,8 +186,8 @@ def test_a_child_that_does_not_know_limits_is_held_to_them(
     below, above = linked(region, root, budget)
     for _ in range(3):
         write_nodes(region, 2)
-        below.session.waits = ()
-        below.carry_out(below.session.advanced(region.now_ms))
+        below.session.throttles = ()
+        below.carry_out(below.session.on_commit(region.now_ms))
         for frame in list(below.outgoing):
             above.take(type(below.sent[0]).FromString(frame))
         below.outgoing.clear()

@@ -76,7 +76,7 @@ def test_decoded_write_carries_the_events_fields_and_its_very_bytes() -> None:
     assert (write.context, write.resolves, write.term) == ((dot,), (dot,), (1, 2))
     assert (write.request_id, write.principal, write.unconfirmed) == ("r1", "user:alice", True)
     assert write.raw is raw
-    assert write.body().version == "v1"
+    assert write.iter_body().version == "v1"
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_encoded_event_is_decoded_to_what_was_written(context: CausalContext) ->
         context,
         raw,
     )
-    assert write.body() == body
+    assert write.iter_body() == body
     assert write.event().moved_from == moved_from
     assert (write.event().report_source, write.event().report_sequence) == ("source", 12)
 

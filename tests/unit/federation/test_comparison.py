@@ -18,7 +18,7 @@ def compared(one: MemoryController, other: MemoryController) -> LogComparison:
     mine, theirs = LogComparison(one.state, everything), LogComparison(other.state, everything)
     mine.digests()
     for page in theirs.digests():
-        mine.take_digests(page)
+        mine.add_peer_digests(page)
     return mine
 
 
@@ -83,7 +83,7 @@ def test_equality_holds_for_what_the_digests_said_though_the_log_grew_since() ->
     mine.digests()
     root.write_policy(ROOT, "newer")
     for page in LogComparison(region.state, everything).digests():
-        mine.take_digests(page)
+        mine.add_peer_digests(page)
     assert mine.equal_positions()[StreamId(ROOT, root.identity.origin, Lane.CONTROL)] == 1
 
 

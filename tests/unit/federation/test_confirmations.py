@@ -76,7 +76,7 @@ def test_confirmation_counts_that_comes_before_the_write(
     for run in (r for r in runs if r not in own and r.stream.domain == ZONE):
         other.receive(root.name, run)
     assert not is_marked(other)
-    assert not other.state.confirmations.waiting
+    assert not other.state.confirmations.unconfirmed
 
 
 def test_confirmation_of_what_is_no_lane_says_nothing(
@@ -85,4 +85,4 @@ def test_confirmation_of_what_is_no_lane_says_nothing(
     _, zone = pair
     body = facts_pb2.Confirmation(controller="x", incarnation=1, lane=99, sequence=1)
     zone.submit(lambda p: p.write(ZONE, "streams/x.1.99", CONFIRMATION, body, principal="x"))
-    assert not zone.state.confirmations.reached
+    assert not zone.state.confirmations.confirmed_sequences

@@ -38,13 +38,13 @@ def id_of(*writes: Write) -> str:
 
 
 def due_ids(ledger: ConflictLedger) -> set[str]:
-    return {due.conflict_id for due in ledger.records_due()}
+    return {due.conflict_id for due in ledger.ready_to_record()}
 
 
 def test_rivals_that_stand_side_by_side_are_due_with_their_values() -> None:
     ledger = ConflictLedger()
     ledger.record_concurrent(KEY, (B, A))
-    [due] = ledger.records_due()
+    [due] = ledger.ready_to_record()
     assert (due.key, due.conflict_id, due.dots) == (KEY, id_of(A, B), (A.dot, B.dot))
     assert due.siblings == {A.dot: A, B.dot: B}
     assert ledger.open_keys == {KEY: id_of(A, B)}
@@ -63,7 +63,7 @@ def test_recorded_conflict_is_due_no_more_even_when_its_rivals_are_seen_again() 
     ledger.record_concurrent(KEY, (A, B))
     ledger.add_record(id_of(A, B), KEY, C, (A.dot, B.dot))
     ledger.record_concurrent(KEY, (A, B))
-    assert ledger.due == {}
+    assert ledger.unrecorded == {}
     assert ledger.recorded == {id_of(A, B): (KEY, C)}
 
 
@@ -72,7 +72,7 @@ def test_record_that_came_first_leaves_nothing_due() -> None:
     ledger.add_record(id_of(A, B), KEY, C, (A.dot, B.dot))
     ledger.record_concurrent(KEY, (A, B))
     ledger.record_resolution(KEY, write("r", resolves="ab"), (), never_here)
-    assert ledger.due == {}
+    assert ledger.unrecorded == {}
 
 
 def test_record_speaks_for_the_pairs_among_its_siblings() -> None:
@@ -81,7 +81,7 @@ def test_record_speaks_for_the_pairs_among_its_siblings() -> None:
     ledger.record_concurrent(KEY, (A, B, C))
     ledger.add_record(id_of(A, B, C), KEY, write("r"), (A.dot, B.dot, C.dot))
     ledger.record_concurrent(KEY, (A, C))
-    assert ledger.due == {}
+    assert ledger.unrecorded == {}
 
 
 def test_record_does_not_speak_for_a_sibling_it_does_not_list() -> None:
@@ -102,9 +102,9 @@ def test_record_speaks_for_its_key_only() -> None:
 def test_resolution_of_rivals_that_never_stood_here_waits_for_their_values() -> None:
     ledger = ConflictLedger()
     ledger.record_resolution(KEY, write("r", resolves="ab"), (A,), never_here)
-    assert ledger.records_due() == []
+    assert ledger.ready_to_record() == []
     ledger.record_superseded(KEY, B)
-    [due] = ledger.records_due()
+    [due] = ledger.ready_to_record()
     assert due.siblings == {A.dot: A, B.dot: B}
 
 
@@ -119,8 +119,8 @@ def test_several_conflicts_may_wait_for_one_value() -> None:
 def test_value_that_was_superseded_here_before_is_not_waited_for() -> None:
     ledger = ConflictLedger()
     ledger.record_resolution(KEY, write("r", resolves="ab"), (B,), lambda _, dot: dot == A.dot)
-    [due] = ledger.records_due()
-    assert due.gone == {A.dot}
+    [due] = ledger.ready_to_record()
+    assert due.unavailable == {A.dot}
     record = build_conflict_record(due, rank, resolved=True)
     assert [(s.controller, s.winner) for s in record.siblings] == [("b", True), ("a", False)]
 
@@ -131,7 +131,7 @@ def test_record_ends_the_waiting_for_values() -> None:
     ledger.add_record(id_of(A, B), KEY, C, (A.dot, B.dot))
     ledger.record_superseded(KEY, A)
     ledger.record_superseded(KEY, B)
-    assert ledger.due == {}
+    assert ledger.unrecorded == {}
 
 
 def test_record_lists_all_siblings_winner_first_with_what_each_counts_for() -> None:

@@ -8,37 +8,37 @@ from federation.sync.handshake import CREDIT_BYTES
 
 
 def test_nothing_may_be_sent_before_the_peer_granted_anything() -> None:
-    assert not FlowControl().may_send
+    assert not FlowControl().can_send
 
 
 def test_last_frame_may_overdraw_and_the_next_waits_for_what_comes_back() -> None:
     credit = FlowControl()
-    credit.opened(100)
-    credit.sent(150)
-    assert (credit.may_send, credit.in_flight_bytes) == (False, 150)
-    credit.replenished(150)
-    assert (credit.may_send, credit.in_flight_bytes) == (True, 0)
+    credit.set_initial(100)
+    credit.record_sent(150)
+    assert (credit.can_send, credit.in_flight_bytes) == (False, 150)
+    credit.replenish(150)
+    assert (credit.can_send, credit.in_flight_bytes) == (True, 0)
 
 
 def test_credit_without_measure_counts_up_to_the_bound() -> None:
     credit = FlowControl()
-    credit.opened(1 << 62)
-    credit.replenished(1 << 62)
-    credit.sent(MAX_CREDIT_BYTES)
-    assert not credit.may_send
+    credit.set_initial(1 << 62)
+    credit.replenish(1 << 62)
+    credit.record_sent(MAX_CREDIT_BYTES)
+    assert not credit.can_send
 
 
 def test_credit_for_what_was_never_sent_leaves_nothing_under_way() -> None:
     credit = FlowControl()
-    credit.opened(10)
-    credit.replenished(50)
+    credit.set_initial(10)
+    credit.replenish(50)
     assert credit.in_flight_bytes == 0
 
 
 def test_peer_beyond_its_grant_is_told_so_until_credit_is_given_back() -> None:
     credit = FlowControl()
-    credit.received(CREDIT_BYTES + 1)
+    credit.record_received(CREDIT_BYTES + 1)
     with pytest.raises(PeerError, match="credit"):
-        credit.received(1)
-    credit.granted(CREDIT_BYTES + 1)
-    credit.received(1)
+        credit.record_received(1)
+    credit.grant(CREDIT_BYTES + 1)
+    credit.record_received(1)

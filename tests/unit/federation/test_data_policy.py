@@ -34,7 +34,7 @@ def observe(controller: MemoryController, firmware: str) -> None:
 
 
 def firmware_at(controller: MemoryController) -> set[str]:
-    return {write.body().firmware_version for write in controller.state.siblings(INVENTORY)}
+    return {write.iter_body().firmware_version for write in controller.state.siblings(INVENTORY)}
 
 
 @pytest.fixture
@@ -108,8 +108,8 @@ def test_a_bundle_leaves_out_what_a_link_does(
     scope.peer, scope.peer_domain = root.name, ROOT
     selection = BundleSelection(region.state, scope.is_sent, {})
     lanes = set()
-    while (reading := selection.next_reading()) is not None:
-        selection.take(reading, region.commits[reading.first_offset :])
+    while (reading := selection.next_read()) is not None:
+        selection.add_commits(reading, region.commits[reading.first_offset :])
         lanes |= {run.stream.lane for run in selection.runs()}
     assert int(Lane.STATE) in lanes
     assert int(Lane.TELEMETRY) not in lanes

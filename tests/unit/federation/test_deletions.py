@@ -92,7 +92,7 @@ def test_the_masters_word_stands_and_the_other_one_can_be_restored(
     for controller in pair:
         winner = controller.state.winner(EXISTENCE)
         assert winner is not None
-        assert winner.body().exists == (deleted_by == "other")
+        assert winner.iter_body().exists == (deleted_by == "other")
         assert EXISTENCE in controller.state.conflicts.open_keys
 
     put(zone, exists=deleted_by == "master")
@@ -100,7 +100,7 @@ def test_the_masters_word_stands_and_the_other_one_can_be_restored(
     assert not root.state.conflicts.open_keys
     winner = root.state.winner(EXISTENCE)
     assert winner is not None
-    assert winner.body().exists == (deleted_by == "master")
+    assert winner.iter_body().exists == (deleted_by == "master")
 
 
 @pytest.mark.parametrize("deleted_by", ["former master", "new master"])
@@ -132,7 +132,7 @@ def test_a_change_that_was_known_is_deleted_without_a_conflict(pair: Pair) -> No
     assert not zone.state.conflicts.open_keys
     winner = zone.state.winner(EXISTENCE)
     assert winner is not None
-    assert not winner.body().exists
+    assert not winner.iter_body().exists
 
 
 def test_several_lost_changes_of_a_subject_are_one_conflict(pair: Pair) -> None:
@@ -148,7 +148,7 @@ def change(controller: MemoryController, key: Key, principal: str = "user:a") ->
     """Writes a value, a second after everything before."""
     body = getattr(event_pb2.Event(), key.aspect)
     if key.aspect == "domain_spec":
-        body = controller.state.siblings(key)[0].body()
+        body = controller.state.siblings(key)[0].iter_body()
     write(controller, key, body, principal)
 
 
@@ -209,7 +209,7 @@ def test_a_deletion_and_a_concurrent_change_of_any_resource_are_a_conflict(
         assert list(controller.state.conflicts.open_keys) == [existence]
         winner = controller.state.winner(existence)
         assert winner is not None
-        assert winner.body().exists == (
+        assert winner.iter_body().exists == (
             change_wins
             and key.aspect not in ("role_binding", "endorsement_key", "tpm_manufacturer")
         )

@@ -28,9 +28,9 @@ def test_a_new_key_of_the_root_repeats_the_comparison_if_only_the_zone_has_its_e
     divergence = DivergenceTracker(scope)
     for stream, held in zone.state.streams.items():
         position = sync_pb2.StreamPosition(sequence=held.received, chain_hash=held.chain_hash)
-        divergence.note_position(stream, position)
-    assert not divergence.can_be_settled(tree_changed=False)
+        divergence.record_position(stream, position)
+    assert not divergence.needs_new_comparison(tree_changed=False)
 
     region.receive_from(root)
 
-    assert divergence.can_be_settled(tree_changed=False) == is_lost
+    assert divergence.needs_new_comparison(tree_changed=False) == is_lost

@@ -51,7 +51,7 @@ def test_a_grant_takes_effect_only_when_admitted(
     root.submit(lambda proposal: admit(proposal, grant))
 
     assert root.state.authority.records["zone"] == zone.state.authority.records["zone"]
-    assert root.state.keys.knows(zone.name, zone.signer.key_id)
+    assert root.state.keys.has_key(zone.name, zone.signer.key_id)
     assert lost_incarnation(root.state, grant) == 0
 
 

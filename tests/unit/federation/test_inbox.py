@@ -31,7 +31,7 @@ def run(stream: StreamId) -> event_pb2.Run:
 def test_runs_are_returned_with_their_streams() -> None:
     inbox = inbox_of()
     runs = sync_pb2.Runs(runs=[run(OTHER)])
-    [(stream, taken)] = inbox.take(runs)
+    [(stream, taken)] = inbox.parse_runs(runs)
     assert stream == OTHER
     assert taken.stream == stream_to_message(OTHER)
     assert (taken.first_sequence, list(taken.events), taken.seal.sequence) == (
@@ -43,10 +43,10 @@ def test_runs_are_returned_with_their_streams() -> None:
 
 def test_stream_without_a_proper_name_is_refused() -> None:
     with pytest.raises(InvalidWrite):
-        inbox_of().take(sync_pb2.Runs(runs=[event_pb2.Run()]))
+        inbox_of().parse_runs(sync_pb2.Runs(runs=[event_pb2.Run()]))
 
 
 def test_a_child_may_not_bring_a_stream_of_a_domain_above_it() -> None:
     runs = sync_pb2.Runs(runs=[run(STREAM._replace(domain=ROOT))])
     with pytest.raises(PeerError, match=ROOT):
-        inbox_of(PeerRole.CHILD).take(runs)
+        inbox_of(PeerRole.CHILD).parse_runs(runs)

@@ -45,7 +45,7 @@ def region(root: MemoryController) -> MemoryController:
 
 def version(controller: MemoryController, key: Key = POLICY) -> str:
     winner = controller.state.winner(key)
-    return winner.body().version if winner is not None else ""
+    return winner.iter_body().version if winner is not None else ""
 
 
 def own_runs(controller: MemoryController, lane: Lane = Lane.CONTROL) -> list[event_pb2.Run]:
@@ -220,7 +220,9 @@ def test_a_succession_that_is_not_the_origins_own_has_no_effect(
 
     def succeed(proposal: Proposal) -> None:
         before = proposal.mark()
-        changed: facts_pb2.KeySuccession = proposal.succeed(fresh.public_key, principal="x").body()
+        changed: facts_pb2.KeySuccession = proposal.rotate_signing_key(
+            fresh.public_key, principal="x"
+        ).iter_body()
         proposal.revert(before)
         for name, value in change.items():
             setattr(changed, name, value)
@@ -230,15 +232,15 @@ def test_a_succession_that_is_not_the_origins_own_has_no_effect(
     root.receive_from(region)
     held = root.state.streams[StreamId("region-a", region.identity.origin, Lane.CONTROL)]
     assert held.quarantine_reason == "SUCCESSION_INVALID"
-    assert not root.state.keys.knows(region.name, fresh.key_id)
+    assert not root.state.keys.has_key(region.name, fresh.key_id)
 
 
 def test_nothing_follows_a_succession_in_its_commit(region: MemoryController) -> None:
     fresh = Ed25519Signer.generate()
 
     def succeed_and_write(proposal: Proposal) -> None:
-        proposal.succeed(fresh.public_key, principal="x")
-        assert proposal.full
+        proposal.rotate_signing_key(fresh.public_key, principal="x")
+        assert proposal.is_full
         proposal.write(*POLICY, policy_pb2.PolicySpec(version="v1"), principal="x")
 
     with pytest.raises(WrongState):
@@ -291,13 +293,15 @@ def test_a_replaced_key_cannot_restate_a_rotation_to_another_key(
     run = restated(region, thief)
     if is_thief_first:
         receipt(root, run)
-        assert root.state.keys.knows(region.name, thief.key_id)
+        assert root.state.keys.has_key(region.name, thief.key_id)
 
-    region.submit(lambda p: p.succeed(Ed25519Signer.generate().public_key, principal="x"))
+    region.submit(
+        lambda p: p.rotate_signing_key(Ed25519Signer.generate().public_key, principal="x")
+    )
     root.receive_from(region)
     receipt(root, run)
 
-    assert not root.state.keys.knows(region.name, thief.key_id)
+    assert not root.state.keys.has_key(region.name, thief.key_id)
 
 
 def test_a_restated_rotation_needs_the_seal_of_its_new_key(
@@ -307,14 +311,14 @@ def test_a_restated_rotation_needs_the_seal_of_its_new_key(
     run = restated(region, successor)
     run.seal.signature = region.signer.sign(b"anything")
     receipt(root, run)
-    assert not root.state.keys.knows(region.name, successor.key_id)
+    assert not root.state.keys.has_key(region.name, successor.key_id)
 
 
 def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
     root: MemoryController, region: MemoryController
 ) -> None:
     run = forged(root, root.signer, "forged")
-    root.submit(lambda p: p.succeed(Ed25519Signer.generate().public_key, principal="x"))
+    root.submit(lambda p: p.rotate_signing_key(Ed25519Signer.generate().public_key, principal="x"))
     stream, common = stream_from_message(run.stream), run.first_sequence - 1
     claimed = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
 

@@ -64,13 +64,13 @@ def test_both_sides_agree_on_what_they_share(domain: str) -> None:
 
 def test_child_brings_its_subtree_and_what_nobody_knows_yet() -> None:
     scope = scope_of("region-a", PeerRole.CHILD, "edge-a1")
-    brings = {d for d in (*PARENTS, "unknown") if scope.may_bring(stream(d))}
+    brings = {d for d in (*PARENTS, "unknown") if scope.is_accepted(stream(d))}
     assert brings == {"edge-a1", "cell-1", "unknown"}
 
 
 def test_parent_may_bring_anything() -> None:
     scope = scope_of("edge-a1", PeerRole.PARENT, "region-a")
-    assert all(scope.may_bring(stream(d)) for d in (*PARENTS, "unknown"))
+    assert all(scope.is_accepted(stream(d)) for d in (*PARENTS, "unknown"))
 
 
 def test_child_that_knows_no_tree_yet_sends_its_own_domain() -> None:
@@ -88,7 +88,7 @@ def test_only_what_was_written_below_a_child_counts_towards_its_limits() -> None
         )
         scope.table.put(record)
     written = {
-        controller: scope.is_from_below(StreamId("edge-a1", Origin(controller, 1), Lane.STATE))
+        controller: scope.is_from_downstream(StreamId("edge-a1", Origin(controller, 1), Lane.STATE))
         for controller in ("above", "child", "below", "unknown")
     }
     assert written == {"above": False, "child": True, "below": True, "unknown": True}

@@ -23,7 +23,7 @@ def reconcile(at: MemoryController, *former_keys: Ed25519Signer) -> MembershipCo
     for _ in range(20):
         if not copies.has_work():
             return copies
-        at.submit(copies.write_due)
+        at.submit(copies.write_pending)
     raise AssertionError("the work does not end")
 
 
@@ -52,7 +52,7 @@ def revoke(at: MemoryController, name: str, reason: str = "") -> Key:
 
 
 def copies_at(at: MemoryController) -> list[event_pb2.MembershipCopy]:
-    keys = at.state.subjects_everywhere("membership-copies")
+    keys = at.state.subjects_in_all_domains("membership-copies")
     return [Key(*key, MEMBERSHIP_COPY).require(at.state) for key in keys]
 
 
@@ -188,7 +188,7 @@ def test_a_zone_cannot_keep_a_lost_revocation_from_being_reinstated(
 
     reconcile(root)
 
-    assert lost.body() in [each.body() for each in root.state.siblings(key)]
+    assert lost.iter_body() in [each.iter_body() for each in root.state.siblings(key)]
 
 
 def test_the_writes_of_a_child_cause_no_work(
@@ -207,7 +207,7 @@ def test_the_writes_of_a_child_cause_no_work(
     zone.submit(flood)
     root.receive_from(zone)
     assert root.last_applied is not None
-    copies.note(root.last_applied)
+    copies.on_commit(root.last_applied)
 
     assert not copies.has_work()
 

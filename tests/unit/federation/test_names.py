@@ -114,7 +114,7 @@ def test_a_loser_begins_no_update_while_a_controller_that_cannot_see_it_gives_it
     for region in (a, b):
         sync(region, root)
         rollout = read_rollout(region.state, DomainRun("staging", ROOT, "jobs/r"))
-        unseen.append(rollout and read_tree_view(region.state, rollout, ()).is_unseen)
+        unseen.append(rollout and read_tree_view(region.state, rollout, ()).is_hidden_by_collision)
     assert unseen == [False, True]
 
 
@@ -138,7 +138,7 @@ def test_two_claims_are_not_judged_in_one_commit(
     a.declare("staging", "a")
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, a.name, "a")
     [run] = own_runs(a)
-    assert root.submit(lambda p: (receive_on_link(p, scope, run), p.full)) == (
+    assert root.submit(lambda p: (receive_on_link(p, scope, run), p.is_full)) == (
         Receipt.ACCEPTED,
         True,
     )
@@ -176,7 +176,7 @@ def test_reports_of_a_new_domain_do_not_overtake_a_declaration_that_a_limit_hold
     root: MemoryController, b: MemoryController
 ) -> None:
     budget = ChildBudget(lambda: ChildLimit(events_per_day=10), {}, root.now_ms)
-    budget.take(DataCategory.RECORDS, 10, 0)
+    budget.charge(DataCategory.RECORDS, 10, 0)
     declare_staging(b)
     connected(b, root, {"budget_of": lambda _: budget})
     assert not any(stream.domain == "staging" for stream in root.state.streams)
@@ -192,12 +192,12 @@ def test_a_bundle_with_a_loser_is_taken_without_it(
     scope = LinkScope(root.state, ROOT, root.name, PeerRole.CHILD, b.name, "b")
     follower, runs = BundleChecker(scope), own_runs(b)
     assert {follower.classify(run) for run in runs} == {RunStatus.DECLINED, RunStatus.NEW}
-    assert follower.shows_clash
+    assert follower.has_new_collision
     root.submit(lambda p: [receive_on_link(p, scope, run) for run in runs])
     assert versions(root, "b") == {"after"}
     assert is_declined(root.state, "b", "staging")
     assert all(
-        each.stream.domain != "staging" for each in stream_positions(root.state, scope.may_bring)
+        each.stream.domain != "staging" for each in stream_positions(root.state, scope.is_accepted)
     )
 
 
@@ -211,7 +211,7 @@ def test_a_key_for_the_id_of_a_controller_above_is_declined(
     )
     b.submit(lambda p: p.write("zone", "controllers/x", KEY_GRANT, grant, principal="user:a"))
     sync(b, root)
-    assert not root.state.keys.knows(root.name, b.signer.key_id)
+    assert not root.state.keys.has_key(root.name, b.signer.key_id)
 
 
 def test_no_number_of_stored_streams_ends_a_session(

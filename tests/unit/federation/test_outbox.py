@@ -104,8 +104,8 @@ def taken(outbox: Outbox) -> list[tuple[StreamId, int, int]]:
 
 def drained(controller: MemoryController, outbox: Outbox) -> list[tuple[StreamId, int, int]]:
     found = []
-    while (reading := outbox.next_reading()) is not None:
-        outbox.take(reading, commits_from(controller, reading))
+    while (reading := outbox.next_read()) is not None:
+        outbox.add_commits(reading, commits_from(controller, reading))
         found += taken(outbox)
     return found
 
@@ -116,23 +116,23 @@ def test_many_commits_of_a_stream_travel_as_one_run_under_the_last_seal(
     for number in range(20):
         region.write_policy("region-a", f"v{number}")
     outbox = outbox_of(region)
-    reading = outbox.next_reading()
+    reading = outbox.next_read()
     assert reading is not None
-    outbox.take(reading, commits_from(region, reading))
-    assert outbox.exhausted is False
+    outbox.add_commits(reading, commits_from(region, reading))
+    assert outbox.is_drained is False
     [(runs, _)] = frames(outbox)
     [run] = runs.runs
     assert run.seal == region.commits[-1].runs[0].seal
     assert (run.first_sequence, run.seal.sequence, len(run.events)) == (1, 20, 20)
-    assert outbox.exhausted
+    assert outbox.is_drained
 
 
 def test_event_bytes_are_those_of_the_log(region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     outbox = outbox_of(region)
-    reading = outbox.next_reading()
+    reading = outbox.next_read()
     assert reading is not None
-    outbox.take(reading, commits_from(region, reading))
+    outbox.add_commits(reading, commits_from(region, reading))
     [(runs, _)] = frames(outbox)
     assert list(runs.runs[0].events) == list(region.commits[-1].runs[0].events)
 
@@ -148,9 +148,9 @@ def test_joined_runs_and_frames_are_cut_by_size(region: MemoryController) -> Non
     for _ in range(5):
         write_node(region, size=MAX_JOINED_BYTES // 3)
     outbox = outbox_of(region)
-    reading = outbox.next_reading()
+    reading = outbox.next_read()
     assert reading is not None
-    outbox.take(reading, commits_from(region, reading))
+    outbox.add_commits(reading, commits_from(region, reading))
     sizes = [size for _, size in frames(outbox)]
     assert len(sizes) == 3
     assert max(sizes) <= MAX_JOINED_BYTES
@@ -165,9 +165,9 @@ def test_frame_names_no_more_runs_than_its_bound(region: MemoryController) -> No
 
     region.submit(decide)
     outbox = outbox_of(region)
-    reading = outbox.next_reading()
+    reading = outbox.next_read()
     assert reading is not None
-    outbox.take(reading, commits_from(region, reading))
+    outbox.add_commits(reading, commits_from(region, reading))
     assert [len(runs.runs) for runs, _ in frames(outbox)] == [MAX_RUNS_PER_FRAME, 1]
 
 
@@ -187,9 +187,9 @@ def test_control_overtakes_what_lies_before_it(
     overtaken(region)
     outbox = outbox_of(region, max_deferred_bytes=max_deferred_bytes)
     order = []
-    while (reading := outbox.next_reading()) is not None or not outbox.exhausted:
+    while (reading := outbox.next_read()) is not None or not outbox.is_drained:
         if reading is not None:
-            outbox.take(reading, commits_from(region, reading, count=3))
+            outbox.add_commits(reading, commits_from(region, reading, count=3))
         while (frame := outbox.next_frame(LEAD_BYTES)) is not None:
             order += spans(frame[0].runs)
     assert order[0] == (control_of(region), 1, 1)
@@ -204,21 +204,21 @@ def test_log_is_read_once_where_what_is_overtaken_may_be_put_by(region: MemoryCo
     overtaken(region)
     outbox = outbox_of(region)
     offsets = []
-    while (reading := outbox.next_reading()) is not None:
+    while (reading := outbox.next_read()) is not None:
         commits = commits_from(region, reading, count=3)
         offsets += [commit.offset for commit in commits]
-        outbox.take(reading, commits)
+        outbox.add_commits(reading, commits)
         frames(outbox, LEAD_BYTES)
     assert offsets == sorted(set(offsets))
-    assert outbox.exhausted
+    assert outbox.is_drained
 
 
 def test_line_is_not_idle_while_control_is_looked_for(region: MemoryController) -> None:
     overtaken(region)
     outbox = outbox_of(region)
-    reading = outbox.next_reading()
+    reading = outbox.next_read()
     assert reading is not None
-    outbox.take(reading, commits_from(region, reading, count=3))
+    outbox.add_commits(reading, commits_from(region, reading, count=3))
     assert outbox.next_frame(LEAD_BYTES) is None
     lead = outbox.next_frame(LEAD_BYTES - 1)
     assert lead is not None
@@ -229,15 +229,15 @@ def test_fact_stated_during_a_backlog_is_fetched_by_itself(region: MemoryControl
     for _ in range(CONTROL_SEEK_COMMITS + 10):
         write_node(region)
     outbox = outbox_of(region, max_deferred_bytes=1)
-    reading = outbox.next_reading()
+    reading = outbox.next_read()
     assert reading is not None
-    outbox.take(reading, commits_from(region, reading, count=2))
+    outbox.add_commits(reading, commits_from(region, reading, count=2))
     region.write_policy("region-a", "urgent")
 
-    reading = outbox.next_reading()
+    reading = outbox.next_read()
 
     assert reading == ReadLog(region.state.next_offset - 1, control_only=True)
-    assert outbox.take(reading, commits_from(region, reading))
+    assert outbox.add_commits(reading, commits_from(region, reading))
     frame = outbox.next_frame(LEAD_BYTES)
     assert frame is not None
     assert spans(frame[0].runs) == [(control_of(region), 1, 1)]
@@ -246,8 +246,8 @@ def test_fact_stated_during_a_backlog_is_fetched_by_itself(region: MemoryControl
 def test_backlog_leaves_room_while_control_is_live(region: MemoryController) -> None:
     overtaken(region)
     outbox = outbox_of(region)
-    while (reading := outbox.next_reading()) is not None:
-        outbox.take(reading, commits_from(region, reading, count=3))
+    while (reading := outbox.next_read()) is not None:
+        outbox.add_commits(reading, commits_from(region, reading, count=3))
         outbox.next_frame(1, control_is_live=True)
     assert outbox.next_frame(1, control_is_live=True) is None
     assert outbox.next_frame(0, control_is_live=True) is not None
@@ -258,9 +258,9 @@ def test_joined_run_is_cut_at_its_seals_while_control_is_live(region: MemoryCont
         write_node(region, size=PART_BYTES // 2)
     region.write_policy("region-a", "urgent")
     outbox = outbox_of(region)
-    reading = outbox.next_reading()
+    reading = outbox.next_read()
     assert reading is not None
-    outbox.take(reading, commits_from(region, reading)[:-1])
+    outbox.add_commits(reading, commits_from(region, reading)[:-1])
     parts = []
     while (part := outbox.next_frame(0, control_is_live=True)) is not None:
         parts += spans(part[0].runs)
@@ -277,8 +277,8 @@ def test_control_of_before_the_session_does_not_count_as_live(region: MemoryCont
     overtaken(region)
     outbox = outbox_of(region)
     live = []
-    while (reading := outbox.next_reading()) is not None:
-        live.append(outbox.take(reading, commits_from(region, reading, count=3)))
+    while (reading := outbox.next_read()) is not None:
+        live.append(outbox.add_commits(reading, commits_from(region, reading, count=3)))
         outbox.next_frame(LEAD_BYTES)
     assert not any(live)
 
@@ -296,7 +296,7 @@ def test_peer_is_sent_only_what_it_lacks_even_within_a_run(region: MemoryControl
     )
     write_node(region)
     outbox = new_outbox(region)
-    outbox.peer_holds(state_of(region), 3)
+    outbox.record_peer_position(state_of(region), 3)
     outbox.reposition()
     assert drained(region, outbox) == [(state_of(region), 4, 6)]
 
@@ -304,21 +304,21 @@ def test_peer_is_sent_only_what_it_lacks_even_within_a_run(region: MemoryControl
 def test_peer_that_holds_more_than_we_is_sent_nothing_of_it(region: MemoryController) -> None:
     write_node(region)
     outbox = new_outbox(region)
-    outbox.peer_holds(state_of(region), 9)
+    outbox.record_peer_position(state_of(region), 9)
     outbox.reposition()
     assert drained(region, outbox) == []
     assert outbox.sent[state_of(region)] == 9
-    assert outbox.exhausted
+    assert outbox.is_drained
 
 
 def test_reading_begins_at_the_first_event_the_peer_lacks(region: MemoryController) -> None:
     for _ in range(6):
         write_node(region)
     outbox = new_outbox(region)
-    outbox.peer_holds(state_of(region), 4)
+    outbox.record_peer_position(state_of(region), 4)
     outbox.reposition()
-    fifth = region.state.streams[state_of(region)].index.offset_of(5)
-    reading = outbox.next_reading()
+    fifth = region.state.streams[state_of(region)].index.find_offset(5)
+    reading = outbox.next_read()
     assert reading is not None
     assert reading.first_offset == fifth
 
@@ -349,12 +349,12 @@ def test_reading_under_way_does_not_undo_a_repositioning(region: MemoryControlle
     region.write_policy("region-a", "v1")
     outbox = new_outbox(region, wanted.__contains__)
     outbox.reposition()
-    reading = outbox.next_reading()
+    reading = outbox.next_read()
     assert reading is not None
 
     wanted.add(state_of(region))
     outbox.reposition()
-    outbox.take(reading, commits_from(region, reading))
+    outbox.add_commits(reading, commits_from(region, reading))
 
     assert sorted(taken(outbox) + drained(region, outbox)) == [
         (control_of(region), 1, 1),

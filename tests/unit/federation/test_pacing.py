@@ -21,7 +21,7 @@ REPORT = Key(DOMAIN, "nodes/n1", ACTUAL_STATE)
 def report(below: Side, above: Side) -> None:
     state = node_pb2.ActualState(components=running_app(f"1.{len(below.controller.commits)}"))
     below.controller.submit(lambda p: p.write(*REPORT, state, principal="node:n1"))
-    below.carry_out(below.session.advanced(below.now_ms, only_reports=True))
+    below.carry_out(below.session.on_commit(below.now_ms, only_reports=True))
     exchange(below, above)
 
 

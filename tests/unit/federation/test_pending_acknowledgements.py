@@ -16,49 +16,49 @@ def test_events_before_the_first_that_waits_are_acknowledged() -> None:
     waiting = PendingAcknowledgements(known=True)
     waiting.hold(STREAM, 5, ["a", "b"])
     waiting.hold(STREAM, 7, ["b"])
-    assert waiting.durable(STREAM, 9) == 4
-    assert waiting.settle("a") == set()
-    assert waiting.durable(STREAM, 9) == 4
-    assert waiting.settle("b") == {STREAM}
-    assert waiting.durable(STREAM, 9) == 9
+    assert waiting.durable_sequence(STREAM, 9) == 4
+    assert waiting.resolve("a") == set()
+    assert waiting.durable_sequence(STREAM, 9) == 4
+    assert waiting.resolve("b") == {STREAM}
+    assert waiting.durable_sequence(STREAM, 9) == 9
 
 
 def test_a_later_event_goes_on_waiting_when_an_earlier_one_is_released() -> None:
     waiting = PendingAcknowledgements(known=True)
     waiting.hold(STREAM, 7, ["b"])
     waiting.hold(STREAM, 5, ["a"])
-    assert waiting.settle("a") == {STREAM}
-    assert waiting.durable(STREAM, 9) == 6
+    assert waiting.resolve("a") == {STREAM}
+    assert waiting.durable_sequence(STREAM, 9) == 6
 
 
 def test_one_chunk_releases_every_stream_that_waits_for_it() -> None:
     waiting = PendingAcknowledgements(known=True)
     waiting.hold(STREAM, 1, ["a"])
     waiting.hold(OTHER, 3, ["a"])
-    assert waiting.settle("a") == {STREAM, OTHER}
-    assert waiting.settle("a") == set()
+    assert waiting.resolve("a") == {STREAM, OTHER}
+    assert waiting.resolve("a") == set()
 
 
 def test_an_event_held_twice_is_released_once() -> None:
     waiting = PendingAcknowledgements(known=True)
     waiting.hold(STREAM, 1, ["a", "a"])
     waiting.hold(STREAM, 1, ["a"])
-    assert waiting.settle("a") == {STREAM}
-    assert waiting.durable(STREAM, 1) == 1
+    assert waiting.resolve("a") == {STREAM}
+    assert waiting.durable_sequence(STREAM, 1) == 1
 
 
 def test_only_telemetry_waits() -> None:
     waiting = PendingAcknowledgements(known=False)
-    assert waiting.durable(STREAM._replace(lane=Lane.CONTROL), 9) == 9
-    assert waiting.durable(STREAM, 9) == 0
+    assert waiting.durable_sequence(STREAM._replace(lane=Lane.CONTROL), 9) == 9
+    assert waiting.durable_sequence(STREAM, 9) == 0
     waiting.known = True
-    assert waiting.durable(STREAM, 9) == 9
+    assert waiting.durable_sequence(STREAM, 9) == 9
 
 
 def test_an_event_received_later_does_not_count_before_it_is_received() -> None:
     waiting = PendingAcknowledgements(known=True)
     waiting.hold(STREAM, 12, ["a"])
-    assert waiting.durable(STREAM, 9) == 9
+    assert waiting.durable_sequence(STREAM, 9) == 9
 
 
 def test_beyond_the_bound_nothing_more_is_acknowledged(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,6 +67,6 @@ def test_beyond_the_bound_nothing_more_is_acknowledged(monkeypatch: pytest.Monke
     waiting.hold(STREAM, 3, ["a", "b"])
     waiting.hold(STREAM, 6, ["c"])
     waiting.hold(STREAM, 5, ["d"])
-    waiting.settle("a")
-    waiting.settle("b")
-    assert waiting.durable(STREAM, 9) == 4
+    waiting.resolve("a")
+    waiting.resolve("b")
+    assert waiting.durable_sequence(STREAM, 9) == 4

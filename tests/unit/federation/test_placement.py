@@ -72,7 +72,7 @@ def set_version(controller: MemoryController, version: str, domain: str = OLD) -
 
 def versions(controller: MemoryController, domain: str) -> set[str]:
     siblings = controller.state.siblings(Key(domain, NODE, DESIRED_STATE))
-    return {write.body().components["app"].target_version for write in siblings}
+    return {write.iter_body().components["app"].target_version for write in siblings}
 
 
 def test_common_ancestor_is_the_nearest_domain_that_holds_both() -> None:
@@ -98,7 +98,7 @@ def test_move_writes_the_next_epoch_into_both_domains() -> None:
     for domain in (OLD, NEW):
         winner = fleet.root.state.winner(Key(domain, NODE, PLACEMENT))
         assert winner is not None
-        assert winner.body() == placement
+        assert winner.iter_body() == placement
 
 
 def test_moved_event_keeps_stamp_request_and_writer_and_names_no_old_number_in_its_context() -> (
@@ -111,7 +111,7 @@ def test_moved_event_keeps_stamp_request_and_writer_and_names_no_old_number_in_i
     assert before is not None
     assert after is not None
 
-    assert after.body() == before.body()
+    assert after.iter_body() == before.iter_body()
     assert (after.stamp, after.request_id, after.principal) == (
         before.stamp,
         before.request_id,
@@ -177,7 +177,7 @@ def test_node_that_returns_supersedes_what_it_left_behind() -> None:
     assert versions(fleet.root, OLD) == {"v9"}
     winner = fleet.root.state.winner(Key(OLD, NODE, PLACEMENT))
     assert winner is not None
-    assert (winner.body().domain, winner.body().epoch) == (OLD, 3)
+    assert (winner.iter_body().domain, winner.iter_body().epoch) == (OLD, 3)
 
 
 def test_move_takes_effect_in_both_zones() -> None:
@@ -189,7 +189,7 @@ def test_move_takes_effect_in_both_zones() -> None:
     assert versions(fleet.new, NEW) == {"v1"}
     winner = fleet.old.state.winner(Key(OLD, NODE, PLACEMENT))
     assert winner is not None
-    assert winner.body().domain == NEW
+    assert winner.iter_body().domain == NEW
     assert not any(s.quarantine_reason for s in fleet.new.state.streams.values())
 
 
@@ -253,7 +253,7 @@ def test_late_deletion_reaches_the_node_in_its_new_domain() -> None:
 
     winner = fleet.root.state.winner(Key(NEW, NODE, EXISTENCE))
     assert winner is not None
-    assert not winner.body().exists
+    assert not winner.iter_body().exists
 
 
 def test_only_the_mover_carries_late_writes() -> None:

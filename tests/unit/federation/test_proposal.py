@@ -130,7 +130,7 @@ def test_event_that_is_too_large_is_refused_and_leaves_nothing(region: MemoryCon
     proposal = proposal_of(region)
     with pytest.raises(InvalidWrite, match="too large"):
         put(proposal, POLICY, policy("x" * MAX_EVENT_BYTES))
-    assert proposal.empty
+    assert proposal.is_empty
     assert put(proposal, POLICY, policy()).sequence == 1
 
 
@@ -195,7 +195,7 @@ def test_what_is_left_after_reverting_makes_a_sound_commit(
     root.receive_from(region)
     winner = root.state.winner(POLICY)
     assert winner is not None
-    assert (winner.body().version, winner.sequence) == ("v2", 2)
+    assert (winner.iter_body().version, winner.sequence) == ("v2", 2)
 
 
 def test_reverting_drops_received_and_refused_runs_too(
@@ -213,7 +213,7 @@ def test_reverting_drops_received_and_refused_runs_too(
 
     proposal.revert(mark)
 
-    assert proposal.empty
+    assert proposal.is_empty
     assert proposal.mark() == mark
     assert proposal.receive("x", good) is Receipt.ACCEPTED
 
@@ -223,9 +223,9 @@ def test_reverting_a_grant_lets_the_proposal_take_more(root: MemoryController) -
     mark = proposal.mark()
     record = authority_pb2.AuthorityRecord(domain="region-b", parent=ROOT)
     put(proposal, Key("region-b", "domains/region-b", AUTHORITY), record)
-    assert proposal.full
+    assert proposal.is_full
     proposal.revert(mark)
-    assert not proposal.full
+    assert not proposal.is_full
 
 
 # Bounds.
@@ -233,7 +233,7 @@ def test_reverting_a_grant_lets_the_proposal_take_more(root: MemoryController) -
 
 def test_proposal_is_full_before_a_commit_would_be_too_large(region: MemoryController) -> None:
     proposal = proposal_of(region)
-    while not proposal.full:
+    while not proposal.is_full:
         put(proposal, POLICY, policy("x" * 60_000))
     assert FULL_BYTES <= proposal.size < FULL_BYTES + 61_000
     assert len(proposal.build(bytes(16), "r1", 1).data) <= proposal.size
@@ -284,7 +284,7 @@ def test_stamps_from_the_future_are_admitted_by_a_controller_above(
     [key] = [key for key, _ in root.state.table.items() if key.aspect == "admission"]
     winner = root.state.winner(key)
     assert winner is not None
-    record = winner.body()
+    record = winner.iter_body()
     assert key.domain == "region-a"
     assert (record.controller, record.first_sequence, record.last_sequence) == (region.name, 2, 2)
     assert record.received_stamp <= ms_to_hlc(root.now_ms + MAX_AHEAD_MS)

@@ -78,7 +78,7 @@ def test_runs_of_one_stream_may_share_a_commit(
     assert receipts == [Receipt.ACCEPTED, Receipt.ACCEPTED]
     winner = root.state.winner(POLICY)
     assert winner is not None
-    assert winner.body().version == "v2"
+    assert winner.iter_body().version == "v2"
 
 
 def test_part_of_a_run_that_is_held_already_is_skipped(
@@ -106,7 +106,7 @@ def test_run_beyond_a_gap_is_not_taken(root: MemoryController, region: MemoryCon
     region.write_policy("region-a", "v2")
     proposal = proposal_of(root)
     assert proposal.receive("x", last_run(region)) is Receipt.GAP
-    assert proposal.empty
+    assert proposal.is_empty
 
 
 def refusal(controller: MemoryController, run: event_pb2.Run) -> str:
@@ -199,4 +199,4 @@ def test_malformed_run_is_an_error(region: MemoryController, broken: dict[str, o
     proposal = proposal_of(region)
     with pytest.raises(InvalidWrite):
         proposal.receive("x", run)
-    assert proposal.empty
+    assert proposal.is_empty

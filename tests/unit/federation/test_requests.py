@@ -15,7 +15,7 @@ METHOD = "/souverix.v1.NodeService/UpdateNode"
 def note(requests: IdempotencyCache, request_id: str, sequence: int) -> None:
     head = (STREAM.origin, sequence, 1, "nodes/n1", NODE_SPEC, (), (1,))
     write = Write(*head, request_id, USER, False, (), b"", DIGEST)
-    requests.note(STREAM, write, sequence + 10)
+    requests.add(STREAM, write, sequence + 10)
 
 
 def test_request_is_remembered_with_what_it_wrote_first() -> None:
@@ -41,10 +41,10 @@ def test_beyond_the_bound_the_oldest_are_forgotten() -> None:
     for number in range(1, 5):
         note(requests, f"r{number}", number)
     assert len(requests) == 2
-    assert requests.forgotten == 2
+    assert requests.evicted_count == 2
     assert (USER, "r2") not in requests
-    assert [requests.unpacked(packed).sequence for _, packed in requests.packed(5)] == [3, 4]
-    assert [requests.unpacked(packed).sequence for _, packed in requests.packed(1)] == [4]
+    assert [requests.unpack(packed).sequence for _, packed in requests.newest_entries(5)] == [3, 4]
+    assert [requests.unpack(packed).sequence for _, packed in requests.newest_entries(1)] == [4]
 
 
 def updating(**fields: str) -> node_pb2.UpdateNodeRequest:

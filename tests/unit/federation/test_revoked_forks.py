@@ -42,9 +42,11 @@ def test_the_root_adopts_the_version_that_the_revocation_names(lost_writes: int)
     found = above.comparison
     assert below.comparison is None
     assert found is not None
-    tree.root.submit(lambda p: truncate(p, found.here, tree.region.name, found.adopted_offset))
+    tree.root.submit(
+        lambda p: truncate(p, found.local_truncations, tree.region.name, found.adopted_offset)
+    )
 
-    assert not above.session.scope.state.validity.to_preload().contradicted
+    assert not above.session.scope.state.validity.invalidations_to_preload().contradicted
     assert all(side.session.is_in_sync for side in connected(tree.region, tree.root))
     assert version(tree.root.state) == "new2"
     assert facts(tree.root.state)["table"] == facts(tree.region.state)["table"]

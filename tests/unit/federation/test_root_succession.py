@@ -230,14 +230,14 @@ def test_what_is_known_is_no_objection_and_a_fork_of_it_is() -> None:
     roots.adopt(GENESIS)
     one, two = chain_of(R0, R1, R2)
     assert roots.rejection_reason(two) is RejectionReason.OUT_OF_ORDER
-    assert roots.take(one) is None
-    assert roots.take(one) is None
+    assert roots.add(one) is None
+    assert roots.add(one) is None
     assert roots.successions == (one,)
     assert roots.current == R1.public_key
-    assert roots.take(sign_succession([], NAMED, R0, R3)) is RejectionReason.FORKED
-    assert roots.take(sign_succession([one], NAMED, R0, R3)) is RejectionReason.FORKED
-    assert roots.take(changed(one, acceptance=b"")) is RejectionReason.SIGNATURE_INVALID
-    assert roots.take(two) is None
+    assert roots.add(sign_succession([], NAMED, R0, R3)) is RejectionReason.FORKED
+    assert roots.add(sign_succession([one], NAMED, R0, R3)) is RejectionReason.FORKED
+    assert roots.add(changed(one, acceptance=b"")) is RejectionReason.SIGNATURE_INVALID
+    assert roots.add(two) is None
     assert roots.current == R2.public_key
 
 
@@ -255,20 +255,20 @@ def test_how_anothers_chain_stands_to_this_one() -> None:
     fork = chain_of(R0, R3)
     alone = RootChain(VERIFIER, R0.public_key)
     alone.adopt(GENESIS)
-    assert alone.difference([]) is None
-    assert alone.difference(whole) is None
-    assert alone.difference(chain_of(R1, R2)) is RootChainMismatch.FOREIGN
-    assert alone.difference(chain_of(R0, R1, genesis=OTHER_GENESIS)) is RootChainMismatch.FOREIGN
-    assert alone.difference(chain_of(R3, R0)) is RootChainMismatch.FORKED
+    assert alone.find_mismatch([]) is None
+    assert alone.find_mismatch(whole) is None
+    assert alone.find_mismatch(chain_of(R1, R2)) is RootChainMismatch.FOREIGN
+    assert alone.find_mismatch(chain_of(R0, R1, genesis=OTHER_GENESIS)) is RootChainMismatch.FOREIGN
+    assert alone.find_mismatch(chain_of(R3, R0)) is RootChainMismatch.FORKED
     told = RootChain(VERIFIER, R1.public_key, whole)
-    assert told.difference(whole) is None
-    assert told.difference(whole[:1]) is None, "the other has not heard of all"
-    assert told.difference([*whole, sign_succession(whole, NAMED, R2, R3)]) is None
-    assert told.difference(chain_of(R0, R1, R3)) is RootChainMismatch.FORKED
-    assert told.difference(fork) is RootChainMismatch.FOREIGN
+    assert told.find_mismatch(whole) is None
+    assert told.find_mismatch(whole[:1]) is None, "the other has not heard of all"
+    assert told.find_mismatch([*whole, sign_succession(whole, NAMED, R2, R3)]) is None
+    assert told.find_mismatch(chain_of(R0, R1, R3)) is RootChainMismatch.FORKED
+    assert told.find_mismatch(fork) is RootChainMismatch.FOREIGN
     unaudited = RootChain(VERIFIER, R1.public_key)
-    assert unaudited.difference(whole) is RootChainMismatch.NEEDED_HERE
-    assert unaudited.difference(fork) is RootChainMismatch.FOREIGN
+    assert unaudited.find_mismatch(whole) is RootChainMismatch.NEEDED_HERE
+    assert unaudited.find_mismatch(fork) is RootChainMismatch.FOREIGN
 
 
 # As facts.
@@ -396,7 +396,7 @@ def test_what_was_made_of_a_log_without_the_chain_is_told_from_what_was_made_wit
     plain = RootChain(VERIFIER, R1.public_key)
     assert plain.fingerprint != RootChain(VERIFIER, R1.public_key, chain).fingerprint
     taught = RootChain(VERIFIER, R0.public_key)
-    taught.take(chain[0])
+    taught.add(chain[0])
     assert taught.fingerprint == RootChain(VERIFIER, R0.public_key).fingerprint, (
         "facts are no grounds"
     )

@@ -37,7 +37,7 @@ def test_an_accepted_run_takes_effect_everywhere_though_its_key_had_ended(tree: 
     for state in (tree.region.state, observer.state):
         winner = state.winner(DESIRED)
         assert winner is not None
-        assert winner.body().components["app"].target_version == "late"
+        assert winner.iter_body().components["app"].target_version == "late"
         assert not state.blocked
     assert contents(observer.replayed()) == contents(observer.state)
 
@@ -92,11 +92,11 @@ def test_refused_runs_are_listed_until_somebody_discards_them(tree: Tree) -> Non
     forged.CopyFrom(run)
     forged.seal.signature = bytes(64)
     assert taken(tree.region, forged) is Receipt.QUARANTINED
-    assert tree.region.state.evidence.undecided(stream_of(tree.zone)) == 1
+    assert tree.region.state.evidence.count_undecided(stream_of(tree.zone)) == 1
 
     decide(tree.region, forged, controller_pb2.BATCH_DECISION_DISCARD)
 
-    assert tree.region.state.evidence.undecided(stream_of(tree.zone)) == 0
+    assert tree.region.state.evidence.count_undecided(stream_of(tree.zone)) == 0
 
 
 @pytest.mark.parametrize("later", [0, 2])

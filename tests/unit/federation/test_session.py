@@ -105,7 +105,7 @@ def test_both_sides_of_a_partition_converge_with_siblings_kept(
 
     assert versions(root, "region-a") == versions(region, "region-a")
     assert versions(root, "region-a") == {"of the region", "of the root"}
-    assert root.state.conflicts.due.keys() == region.state.conflicts.due.keys()
+    assert root.state.conflicts.unrecorded.keys() == region.state.conflicts.unrecorded.keys()
     assert below.session.is_in_sync
     assert above.session.is_in_sync
 

@@ -128,10 +128,10 @@ def test_telemetry_is_acknowledged_once_its_blobs_are_here_and_holds_no_credit(
 ) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = connected(region, root, parent_settings={"stores_blobs": True})
-    above.carry_out(above.session.values_compared(root.now_ms))
+    above.carry_out(above.session.on_blobs_checked(root.now_ms))
     stream = write_inventory(region, "region-a", "first")
     write_inventory(region, "region-a", "second")
-    above.session.hold(stream, 2, ["second"])
+    above.session.delay_ack(stream, 2, ["second"])
     below.wake()
     exchange(below, above)
     assert root.state.received(stream) == 2
@@ -140,7 +140,7 @@ def test_telemetry_is_acknowledged_once_its_blobs_are_here_and_holds_no_credit(
     returned = sum(f.credit.bytes for f in above.sent if f.HasField("credit"))
     assert returned == sum(len(e) for run in below.runs_sent() for e in run.events)
 
-    above.carry_out(above.session.value_settled("second", root.now_ms))
+    above.carry_out(above.session.on_chunk_resolved("second", root.now_ms))
     exchange(below, above)
     assert below.session.acked[stream] == 2
     assert below.session.is_in_sync
@@ -156,11 +156,11 @@ def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(
     assert stream not in below.session.acked
     assert all(stream not in each.positions for each in below.acknowledged)
     assert not below.runs_sent()
-    above.session.hold(stream, 1, ["first"])
-    above.carry_out(above.session.values_compared(root.now_ms))
+    above.session.delay_ack(stream, 1, ["first"])
+    above.carry_out(above.session.on_blobs_checked(root.now_ms))
     exchange(below, above)
     assert below.session.acked.get(stream, 0) == 0
-    above.carry_out(above.session.value_settled("first", root.now_ms))
+    above.carry_out(above.session.on_chunk_resolved("first", root.now_ms))
     exchange(below, above)
     assert below.session.acked[stream] == 1
     assert below.session.is_in_sync
@@ -176,7 +176,7 @@ def test_higher_levels_acknowledgements_go_down_to_whom_they_concern(
     own = StreamId("edge-a1", zone.identity.origin, Lane.CONTROL)
     regions = StreamId("region-a", root.identity.origin, Lane.CONTROL)
 
-    above.carry_out(above.session.durable_above(ROOT, {own: 1, regions: 4}, region.now_ms))
+    above.carry_out(above.session.forward_upstream_ack(ROOT, {own: 1, regions: 4}, region.now_ms))
     exchange(below, above)
 
     assert below.acknowledged[-1].domain == ROOT
@@ -192,7 +192,7 @@ def test_acknowledgements_of_higher_levels_are_paged(root: MemoryController) -> 
         StreamId("region-a", region.identity.origin._replace(incarnation=n), Lane.STATE): 1
         for n in range(1, 2502)
     }
-    above.carry_out(above.session.durable_above("higher", many, root.now_ms))
+    above.carry_out(above.session.forward_upstream_ack("higher", many, root.now_ms))
     assert [len(frame.ack.streams) for frame in above.sent] == [1000, 1000, 501]
 
 

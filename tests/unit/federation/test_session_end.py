@@ -43,7 +43,7 @@ class Crowded:
     def try_admit(self, controller: str, backlog_events: int) -> int | None:
         return 1234
 
-    def replayed(self, controller: str) -> None: ...
+    def release(self, controller: str) -> None: ...
 
 
 def test_too_many_replays_are_sent_away_with_a_time_to_come_back(root: MemoryController) -> None:
@@ -130,12 +130,12 @@ def test_closed_session_does_nothing_more(root: MemoryController) -> None:
     session, now = below.session, region.now_ms
     region.write_policy("region-a", "v1")
     stream = StreamId("region-a", region.identity.origin, Lane.CONTROL)
-    assert session.received(FRAMES["heartbeat"], now, 0) == []
-    assert session.advanced(now, tree_changed=True) == []
-    assert session.ingested([stream], 1, now) == []
-    assert session.read([event_pb2.Commit()], now) == []
+    assert session.on_frame(FRAMES["heartbeat"], now, 0) == []
+    assert session.on_commit(now, tree_changed=True) == []
+    assert session.on_ingested([stream], 1, now) == []
+    assert session.on_log_read([event_pb2.Commit()], now) == []
     assert session.tick(now + 1_000_000, 0) == []
     assert session.announce_in_sync(now, 0) == []
-    assert session.durable_above(ROOT, {stream: 1}, now) == []
+    assert session.forward_upstream_ack(ROOT, {stream: 1}, now) == []
     assert session.close(0, "again") == []
     assert not session.is_in_sync

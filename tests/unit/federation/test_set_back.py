@@ -45,7 +45,7 @@ def repaired(side: Side, other: Side) -> tuple[Side, Side]:
     found, controller = side.comparison, side.controller
     assert found is not None
     controller.submit(
-        lambda p: truncate(p, found.here, other.controller.name, found.adopted_offset)
+        lambda p: truncate(p, found.local_truncations, other.controller.name, found.adopted_offset)
     )
     controller.go_on_after(controller.identity.incarnation)
     if side.session.peer_role.value == "parent":
@@ -75,12 +75,12 @@ def test_what_was_forgotten_comes_back(
     side.holds_ingests = True
     exchange(*sides)
     assert side.live == 1
-    given_back = [side.session.has_given_back]
+    given_back = [side.session.has_recovered_events]
     side.holds_ingests = False
     while side.held:
         side.ingest(side.held.pop(0))
         exchange(*sides)
-    given_back.append(side.session.has_given_back)
+    given_back.append(side.session.has_recovered_events)
     assert given_back == [False, True]
     domain = controller.identity.domain
     assert versions(root, domain) == versions(region, domain) == {"v2"}
@@ -101,7 +101,7 @@ def test_what_was_written_since_stands_beside_it(
     side, other = (below, above) if controller is region else (above, below)
     assert side.comparison is not None
     stream = stream_of(controller)
-    assert side.comparison.here == {stream: controller.state.received(stream) - 3}
+    assert side.comparison.local_truncations == {stream: controller.state.received(stream) - 3}
 
     one, two = repaired(side, other)
     assert one.session.is_in_sync
@@ -138,7 +138,7 @@ def test_a_fork_is_found_in_a_long_stream(root: MemoryController, region: Memory
     region.go_on_after(1)
     below, _ = connected(region, root)
     assert below.comparison is not None
-    assert below.comparison.here == {stream_of(region): 217}
+    assert below.comparison.local_truncations == {stream_of(region): 217}
 
 
 @pytest.fixture
@@ -168,9 +168,9 @@ def give_up_a_version(
     below, _ = connected(region, root)
     assert below.comparison is not None
     found, stream = below.comparison, stream_of(region)
-    fork = found.here[stream]
+    fork = found.local_truncations[stream]
     adopted_offset = found.adopted_offset if is_pinned else None
-    region.submit(lambda p: truncate(p, found.here, root.name, adopted_offset))
+    region.submit(lambda p: truncate(p, found.local_truncations, root.name, adopted_offset))
     region.go_on_after(region.identity.incarnation)
     assert (region.state.received(stream) > fork) == is_pinned
     return stream, fork
@@ -184,7 +184,10 @@ def test_a_version_that_was_given_up_for_the_parents_does_not_come_back_from_a_c
     # The child is faster than the parent.
     _, above = connected(zone, region)
     assert above.comparison is not None
-    assert (above.comparison.here, above.comparison.there) == ({}, {stream: fork})
+    assert (above.comparison.local_truncations, above.comparison.peer_truncations) == (
+        {},
+        {stream: fork},
+    )
     zone.submit(lambda p: truncate(p, {stream: fork}, region.name))
     connected(zone, region)
     connected(region, root)
@@ -306,9 +309,11 @@ def test_a_write_is_not_taken_for_seen_by_who_saw_another_version(
     region.write_policy("region-a", "x1")
     below, above = connected(region, root)
     repaired(below, above)
-    assert [o.write.body().version for o in region.state.reappending.masked.values()] == ["v1"]
+    assert [o.write.iter_body().version for o in region.state.reappend_queue.masked.values()] == [
+        "v1"
+    ]
     region.submit(reappend_masked)
-    assert not region.state.reappending
+    assert not region.state.reappend_queue
     connected(region, root)
     assert versions(root, ROOT) == versions(region, ROOT)
     assert versions(root, "region-a") >= {"v1", "x1"}
@@ -324,7 +329,7 @@ def test_a_write_in_the_commit_of_a_truncation_hides_nothing(
     def write_and_truncate(proposal: Proposal) -> None:
         body = policy_pb2.PolicySpec(version="x1")
         proposal.write("region-a", "policies/p1", POLICY, body, principal="user:test")
-        truncate(proposal, found.here, root.name, found.adopted_offset)
+        truncate(proposal, found.local_truncations, root.name, found.adopted_offset)
 
     region.submit(write_and_truncate)
     region.go_on_after(region.identity.incarnation)
@@ -357,7 +362,7 @@ def test_after_a_repair_a_write_that_saw_all_there_is_ends_a_conflict(
     repaired(*connected(region, root))
     assert versions(region, "region-a") == {"v1", "w1"}
     region.write_policy("region-a", "x1")
-    assert not region.state.reappending
+    assert not region.state.reappend_queue
     assert versions(region, "region-a") == {"x1"}
 
 
@@ -372,7 +377,7 @@ def test_a_write_that_saw_what_came_back_makes_no_conflict(
     repaired(*connected(region, root))
     if writer == "region":
         region.write_policy("region-a", "x1")
-    assert not region.state.reappending
+    assert not region.state.reappend_queue
     connected(region, root)
     assert versions(root, "region-a") == versions(region, "region-a") == {"x1"}
 

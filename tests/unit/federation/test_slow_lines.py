@@ -159,7 +159,7 @@ def test_a_child_on_a_thin_line_gives_up_its_place_among_the_replays(
         def try_admit(self, controller: str, backlog_events: int) -> None:
             self.is_taken = True
 
-        def replayed(self, controller: str) -> None:
+        def release(self, controller: str) -> None:
             self.is_taken = False
 
     places, last = Places(), write_noise(region, 1, 150, 2000)

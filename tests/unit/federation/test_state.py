@@ -51,12 +51,12 @@ def facts(state: FederationState) -> object:
         state.streams.keys(),
         {s: (h.received, h.chain_hash, h.applied) for s, h in state.streams.items()},
         state.authority.records,
-        state.conflicts.due.keys(),
+        state.conflicts.unrecorded.keys(),
         state.conflicts.recorded,
         state.conflicts.open_keys,
         [
-            (digest, state.requests.unpacked(packed))
-            for digest, packed in state.requests.packed(len(state.requests))
+            (digest, state.requests.unpack(packed))
+            for digest, packed in state.requests.newest_entries(len(state.requests))
         ],
         list(state.audits),
         state.next_offset,
@@ -140,7 +140,7 @@ def test_stream_waits_for_the_facts_it_rests_on_and_then_takes_effect_by_itself(
     assert (held.applied, len(held.waiting), held.waiting_reason) == (1, 0, "")
     winner = stranger.state.winner(key)
     assert winner is not None
-    assert winner.body().version == "v1"
+    assert winner.iter_body().version == "v1"
 
 
 def test_facts_in_any_order_make_the_same_table(
@@ -177,7 +177,7 @@ def test_run_of_several_grants_that_had_to_wait_takes_effect_once(
     held = stranger.state.streams[declaration]
     assert (held.applied, held.received, len(held.waiting)) == (4, 4, 0)
     assert stranger.state.authority.path_of("edge-a1") == (ROOT, "region-a", "edge-a1")
-    assert stranger.state.keys.knows(zone.name, zone.signer.key_id)
+    assert stranger.state.keys.has_key(zone.name, zone.signer.key_id)
 
 
 def test_run_stops_at_the_event_that_must_wait_and_goes_on_from_there(
@@ -210,14 +210,14 @@ def test_run_stops_at_the_event_that_must_wait_and_goes_on_from_there(
     assert (held.received, held.applied, held.waiting_reason) == (2, 1, "TERM_UNKNOWN")
     winner = observer.state.winner(POLICY)
     assert winner is not None
-    assert winner.body().version == "v1"
+    assert winner.iter_body().version == "v1"
 
     observer.receive_from(root)
 
     assert (held.applied, len(held.waiting)) == (2, 0)
     winner = observer.state.winner(POLICY)
     assert winner is not None
-    assert winner.body().version == "v2"
+    assert winner.iter_body().version == "v2"
     assert facts(observer.replayed()) == facts(observer.state)
 
 
@@ -332,7 +332,7 @@ def test_late_write_of_a_superseded_master_is_told_and_an_early_one_is_not(
 ) -> None:
     def told(controller: MemoryController) -> list[str]:
         assert controller.last_applied is not None
-        return [write.body().version for _, write in controller.last_applied.superseded]
+        return [write.iter_body().version for _, write in controller.last_applied.superseded]
 
     region.write_policy("region-a", "in time")
     early = runs_of(region)[-1]
@@ -353,12 +353,12 @@ def test_late_write_of_a_superseded_master_is_told_and_an_early_one_is_not(
     assert told(root) == ["late"]
     winner = root.state.winner(POLICY)
     assert winner is not None
-    assert winner.body().version == "late"
+    assert winner.iter_body().version == "late"
 
     root.write_policy("region-a", "of the new master", context=())
     winner = root.state.winner(POLICY)
     assert winner is not None
-    assert winner.body().version == "of the new master"
+    assert winner.iter_body().version == "of the new master"
 
 
 def test_own_incarnation_is_the_highest_it_wrote_under(region: MemoryController) -> None:
@@ -372,4 +372,4 @@ def test_dots_of_siblings_are_those_of_their_streams(region: MemoryController) -
     write = region.write_policy("region-a", "v1")
     assert write.dot == Dot(Origin("region-a-control", 1), 1)
     assert region.state.siblings(POLICY) == (write,)
-    assert isinstance(write.body(), policy_pb2.PolicySpec)
+    assert isinstance(write.iter_body(), policy_pb2.PolicySpec)

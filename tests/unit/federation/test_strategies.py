@@ -47,7 +47,7 @@ class Fleet:
             for each in self.all:
                 each.now_ms += 1000
             body = node_pb2.DesiredState(components=app(writer.name))
-            in_place = not writer.state.authority.is_decided_by(writer.name, domain)
+            in_place = not writer.state.authority.is_master_of_record(writer.name, domain)
             writer.submit(
                 lambda p, body=body, in_place=in_place: p.write(  # type: ignore[misc]
                     domain, NODE, DESIRED.aspect, body, principal="user:a", unconfirmed=in_place
@@ -73,7 +73,7 @@ class Fleet:
             assert winner is not None
             reason = recorded_win_reason(conflict_values(key, state.siblings(key), state.rank))
             why = conflict_pb2.WinReason.Name(reason).removeprefix("WIN_REASON_")
-            found.add((winner.body().components["app"].target_version, why))
+            found.add((winner.iter_body().components["app"].target_version, why))
         [agreed] = found
         return agreed
 

@@ -53,7 +53,7 @@ def table(shelf: Shelf) -> SubjectTable:
 
 def put(table: SubjectTable, *writes: Write) -> None:
     for each in writes:
-        table.aspects_to_change(ZONE, each.subject)[each.aspect] = (each,)
+        table.mutable_aspects(ZONE, each.subject)[each.aspect] = (each,)
 
 
 def store(table: SubjectTable, shelf: Shelf) -> None:
@@ -73,8 +73,8 @@ def test_cooled_subject_is_read_from_the_store_once_and_hot_again(
     put(table, write(1), write(2, LIFECYCLE))
     store(table, shelf)
     assert table.mark(ZONE, NODE) is None
-    assert table.cool(ZONE, NODE, mark=5)
-    assert table.hot(ZONE, NODE) is None
+    assert table.evict(ZONE, NODE, mark=5)
+    assert table.get_if_hot(ZONE, NODE) is None
     assert table.mark(ZONE, NODE) == 5
 
     assert table.siblings(SPEC) == (write(1),)
@@ -85,32 +85,32 @@ def test_cooled_subject_is_read_from_the_store_once_and_hot_again(
 def test_write_to_a_cold_subject_meets_what_was_there(table: SubjectTable, shelf: Shelf) -> None:
     put(table, write(1))
     store(table, shelf)
-    table.cool(ZONE, NODE)
-    assert table.aspects_to_change(ZONE, NODE) == {"node_spec": (write(1),)}
+    table.evict(ZONE, NODE)
+    assert table.mutable_aspects(ZONE, NODE) == {"node_spec": (write(1),)}
     assert list(table.subjects[ZONE, "nodes"]) == [NODE]
 
 
 def test_glances_and_scans_leave_a_cold_subject_cold(table: SubjectTable, shelf: Shelf) -> None:
     put(table, write(1))
     store(table, shelf)
-    table.cool(ZONE, NODE)
+    table.evict(ZONE, NODE)
     assert dict(table.items()) == {SPEC: (write(1),)}
-    assert table.hot(ZONE, NODE) is None
+    assert table.get_if_hot(ZONE, NODE) is None
     assert shelf.loads == 0
 
 
 def test_contested_subject_stays_hot(table: SubjectTable, shelf: Shelf) -> None:
-    table.aspects_to_change(ZONE, NODE)[NODE_SPEC] = (write(1), write(2))
+    table.mutable_aspects(ZONE, NODE)[NODE_SPEC] = (write(1), write(2))
     store(table, shelf)
-    assert not table.cool(ZONE, NODE)
+    assert not table.evict(ZONE, NODE)
     assert table.siblings(SPEC) == (write(1), write(2))
     assert shelf.loads == 0
 
 
 def test_subject_that_was_never_met_cannot_be_cooled(table: SubjectTable) -> None:
-    assert not table.cool(ZONE, NODE)
+    assert not table.evict(ZONE, NODE)
     put(table, write(1))
-    assert not table.cool("region-a", NODE)
+    assert not table.evict("region-a", NODE)
 
 
 def test_without_a_store_a_cooled_subject_is_reported_as_lost() -> None:
@@ -152,18 +152,18 @@ def test_scan_reads_cold_subjects_once_each_and_hot_ones_as_they_are() -> None:
     shelf = Shelf()
     root.state.table.attach(shelf)
     shelf.held["global", "policies/p1"] = dict(root.state.table.peek("global", "policies/p1"))
-    assert root.state.table.cool("global", "policies/p1")
+    assert root.state.table.evict("global", "policies/p1")
 
     scan = StateScan(root.state)
     for _ in range(2):
         winner = scan.winner(key)
         assert winner is not None
-        assert winner.body().version == "v1"
+        assert winner.iter_body().version == "v1"
     assert scan.siblings(key) == (winner,)
     assert scan.winner(Key(*key[:2], NODE_SPEC)) is None
     hot = scan.winner(key._replace(subject="policies/p2"))
     assert hot is not None
-    assert hot.body().version == "v2"
+    assert hot.iter_body().version == "v2"
     assert (shelf.loads, shelf.glances) == (0, 1)
     ahead = StateScan(root.state, ["policies/p1", "policies/p2", "policies/unknown"])
     assert ahead.winner(key) == scan.winner(key)

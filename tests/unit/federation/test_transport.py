@@ -98,7 +98,9 @@ def test_a_frame_is_continued_although_the_earlier_session_still_completes_it() 
     ids=["too large", "expands too much", "no size", "no frame", "more than declared", "not zstd"],
 )
 def test_a_bad_compressed_frame_is_refused(compressed: bytes) -> None:
-    fragment = sync_pb2.FrameFragment(**Fragmenter(compressed).take(len(compressed))._asdict())
+    fragment = sync_pb2.FrameFragment(
+        **Fragmenter(compressed).next_fragment(len(compressed))._asdict()
+    )
     with pytest.raises(PeerError):
         pair()[1].unpack(sync_pb2.Packet(fragment=fragment), 0)
 

@@ -31,9 +31,9 @@ def written(format_version: int = FORMAT_VERSION) -> bytes:
     )
     manifest.create_time.FromJsonString("2027-01-02T03:04:05Z")
     writer = BackupWriter(manifest)
-    data = writer.begin()
+    data = writer.start()
     for name, content in MEMBERS.items():
-        data += writer.begin_member(name, len(content))
+        data += writer.start_member(name, len(content))
         for at in range(0, max(1, len(content)), 100_000):
             data += writer.put(content[at : at + 100_000])
     return data + writer.finish()

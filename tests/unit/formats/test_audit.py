@@ -123,9 +123,11 @@ def is_of(run: event_pb2.Run, stream: StreamId) -> bool:
 def test_a_good_export_is_proved_from_the_roots_key_to_each_event(tree: Tree) -> None:
     read: list[int] = []
     report = verify_audit(io.BytesIO(tree.export()), tree.root_key, read.append)
-    assert report.first_fault is None
+    assert report.first_failure is None
     assert all(each.status is ProofStatus.VERIFIED for each in report.streams)
-    audits = {e.stream.domain: e.proved for e in report.streams if e.stream.lane is Lane.AUDIT}
+    audits = {
+        e.stream.domain: e.verified_events for e in report.streams if e.stream.lane is Lane.AUDIT
+    }
     assert audits == {"global": 4, REGION: 4, ZONE: 4}
     assert sum(read) == 12
     assert report.uncovered == []
@@ -144,8 +146,8 @@ def test_entries_stay_proved_when_keys_were_exchanged(tree: Tree) -> None:
     note(tree.zone, ZONE, "after")
     tree.settle()
     report = tree.verified(tree.export())
-    assert report.first_fault is None
-    assert stream_in(report, ZONE_AUDIT).proved == 5
+    assert report.first_failure is None
+    assert stream_in(report, ZONE_AUDIT).verified_events == 5
 
 
 def test_what_a_controller_wrote_after_it_was_sealed_is_void_and_the_rest_stands(
@@ -163,8 +165,8 @@ def test_what_a_controller_wrote_after_it_was_sealed_is_void_and_the_rest_stands
     report = tree.verified(tree.export())
     found = stream_in(report, ZONE_AUDIT)
     assert (found.status, found.reason) == (ProofStatus.VOID_AT_END, "STREAM_SEALED")
-    assert (found.proved, found.events) == (4, 5)
-    assert report.first_fault is None, "it was decided by whom it is for to decide"
+    assert (found.verified_events, found.events) == (4, 5)
+    assert report.first_failure is None, "it was decided by whom it is for to decide"
 
 
 def test_the_key_of_another_root_proves_nothing(tree: Tree) -> None:
@@ -182,7 +184,7 @@ def test_every_root_of_the_chain_proves_an_export_and_no_other_does(tree: Tree) 
     data = tree.export()
     for root in (first, second, third):
         report = verify_audit(io.BytesIO(data), root.public_key)
-        assert report.first_fault is None
+        assert report.first_failure is None
         assert all(each.status is ProofStatus.VERIFIED for each in report.streams)
     assert tree.refusal(data, Ed25519Signer.generate().public_key) is BundleErrorReason.ROOT_UNKNOWN
 
@@ -192,7 +194,7 @@ def test_a_later_root_proves_nothing_where_the_export_leaves_its_chain_out(tree:
     tree.root.rotate_root(new)
     without = tree.export(chain=())
     assert tree.refusal(without, new.public_key) is BundleErrorReason.ROOT_UNKNOWN
-    assert verify_audit(io.BytesIO(without), tree.root_key).first_fault is None
+    assert verify_audit(io.BytesIO(without), tree.root_key).first_failure is None
 
 
 def test_an_export_with_a_chain_that_the_root_did_not_sign_is_refused(tree: Tree) -> None:
@@ -215,7 +217,7 @@ def test_a_chain_that_contradicts_the_facts_is_found(tree: Tree) -> None:
     tree.root.rotate_root(Ed25519Signer.generate())
     named = tree.root.state.keys.roots.genesis_hash
     fork = sign_succession([], named, tree.root.root_signer, Ed25519Signer.generate())
-    fault = tree.verified(tree.export(chain=[fork])).first_fault
+    fault = tree.verified(tree.export(chain=[fork])).first_failure
     assert fault is not None
     assert (fault.status, fault.reason) == (ProofStatus.BROKEN, "ROOT_SUCCESSION_FORKED")
 
@@ -347,8 +349,8 @@ def test_an_exporter_in_hostile_hands_can_withhold_and_not_forge(
 ) -> None:
     report = tree.verified(tree.export(forge(tree, tree.runs())))
     found = stream_in(report, ZONE_AUDIT)
-    assert (found.status, found.reason, found.proved) == (status, reason, 0)
-    assert report.first_fault is found
+    assert (found.status, found.reason, found.verified_events) == (status, reason, 0)
+    assert report.first_failure is found
     others = [each for each in report.streams if each.stream.domain != ZONE]
     assert all(each.status is ProofStatus.VERIFIED for each in others)
 

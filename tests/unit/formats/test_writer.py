@@ -53,7 +53,7 @@ def test_volumes_keep_to_their_size_and_hold_the_whole_between_them(tmp_path: Pa
         block = b"".join(
             (number * 1_000_003 + i * i * i).to_bytes(8, "big") for i in range(125_000)
         )
-        writer.put_value(sync_pb2.Chunk(digest=f"sha256:{number}", data=block))
+        writer.put_blob(sync_pb2.Chunk(digest=f"sha256:{number}", data=block))
     volumes = writer.finish()
     assert len(volumes) > 1
     assert all(volume.stat().st_size <= MIN_VOLUME_BYTES for volume in volumes)

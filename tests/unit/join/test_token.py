@@ -54,7 +54,7 @@ def test_a_name_in_a_token_is_no_path() -> None:
 
 def test_a_token_for_another_command_names_that_one() -> None:
     with pytest.raises(JoinRejected, match="souverix-node join"):
-        TOKEN.require(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
+        TOKEN.require_kind(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
 
 
 def test_a_request_is_read_again_and_a_token_alone_is_none() -> None:

@@ -73,7 +73,7 @@ class Node:
     def report(self, **measured: Measurement) -> node_pb2.ActualState:
         """Returns the node's report after these components were inspected."""
         for name, each in measured.items():
-            directory = self.components.payloads(name).parent
+            directory = self.components.payload_directory(name).parent
             directory.mkdir(parents=True, exist_ok=True)
             write_record(directory, ComponentRecord(measured=each))
         states: list[node_pb2.ActualState] = []

@@ -57,7 +57,7 @@ class Desk:
             on_append=lambda: None,
             components=components,
             max_report_age_s=3600.0,
-            collected_logs=logs.kept,
+            collected_logs=logs.read_archive,
         )
         applier = Applier(
             reporter,

@@ -142,7 +142,7 @@ async def test_what_a_restart_interrupted_fails_or_runs_again(tmp_path: Path) ->
     ledger = Ledger(state.database, NODE)
     for command_id, at_most_once in (("once", True), ("again", False)):
         ledger.record(ping(command_id, at_most_once=at_most_once), 1, in_a_minute_us())
-        assert ledger.begin(command_id)
+        assert ledger.mark_running(command_id)
     ledger.record(ping("waiting", at_most_once=True), 1, in_a_minute_us())
     state.close()
     async with (
@@ -213,8 +213,8 @@ async def test_a_lower_fence_is_left_and_counted_and_its_command_not_run(tmp_pat
             await controller.send(NODE, command=ping("stale"))
             await until(lambda: len(controller.hellos) >= 3)
     state = StateDir.open(tmp_path)
-    refused = state.database.number("SELECT frames_refused FROM node")
-    known = Ledger(state.database, NODE).knows("stale")
+    refused = state.database.query_int("SELECT frames_refused FROM node")
+    known = Ledger(state.database, NODE).has_command("stale")
     state.close()
     assert refused >= 2
     assert not known
@@ -316,7 +316,7 @@ async def test_a_cancel_is_granted_while_the_command_waits(tmp_path: Path) -> No
 
 async def test_a_desired_state_that_cannot_be_applied_is_told(tmp_path: Path) -> None:
     controller = ScriptedController()
-    NodeSecrets(tmp_path).read_or_make_key()
+    NodeSecrets(tmp_path).load_or_create_key()
 
     def told() -> list[str]:
         events = [each.local_event for each in controller.reports if each.HasField("local_event")]

@@ -55,7 +55,7 @@ async def test_the_content_of_a_version_that_runs_is_fetched_only_if_it_is_not_t
     tmp_path: Path,
 ) -> None:
     node = Node(tmp_path)
-    directory = node.components.payloads("gateway").parent
+    directory = node.components.payload_directory("gateway").parent
     directory.mkdir(parents=True)
     node.error = InsufficientSpace("the disk is full")
     for measured, is_fetched in (
@@ -86,7 +86,7 @@ async def test_a_required_content_that_nobody_has_is_not_left_to_the_updater(
 
 async def test_what_has_arrived_of_a_content_is_kept_for_the_next_attempt(tmp_path: Path) -> None:
     node = Node(tmp_path)
-    payloads = node.components.payloads("gateway")
+    payloads = node.components.payload_directory("gateway")
     payloads.mkdir(parents=True)
     part, old = (payloads / name for name in (f"{'a' * 64}.part", "c" * 64))
     part.write_text("half")
@@ -144,7 +144,7 @@ async def test_what_no_updater_can_get_is_refused(
     node = Node(tmp_path)
     async with node.running():
         node.applier.receive(desired)
-        await until(lambda: bool(node.backlog.events_waiting()))
+        await until(lambda: bool(node.backlog.count_pending_events()))
     assert node.components.target("gateway").is_empty
 
 
@@ -198,7 +198,7 @@ async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(
     applier = Applier(
         node.applier.reporter, node.components, partial(fetch, source=source), lambda: True
     )
-    node.applier, payloads = applier, node.components.payloads("gateway")
+    node.applier, payloads = applier, node.components.payload_directory("gateway")
     images, history = list[Image](), list[Update]()
     async with node.running():
         for version in "1234":
@@ -255,7 +255,7 @@ async def test_a_refused_version_is_reported_and_its_configuration_is_not_applie
 
 def test_the_content_stays_to_which_a_soak_or_an_undo_goes_back(tmp_path: Path) -> None:
     components = Node(tmp_path).components
-    payloads = components.payloads("gateway")
+    payloads = components.payload_directory("gateway")
     one, two, three, four, five = (
         Target(version=name, payload=store_archive(payloads, name)) for name in "12345"
     )
@@ -279,13 +279,13 @@ async def test_only_the_component_whose_secret_is_missing_waits(tmp_path: Path) 
     async with node.running():
         node.applier.receive(desired)
         await until(lambda: node.components.target("gateway").version == "2")
-        assert "did not send secret password" in node.components.fetching["db"].reason
+        assert "did not send secret password" in node.components.pending_updates["db"].reason
         assert node.components.target("db").is_empty
         complete = action_pb2.ResolvedConfig(secrets={compute_secret_id(text): "for this node"})
         complete.MergeFrom(desired)
         node.applier.receive(complete)
         await until(lambda: text in node.components.target("db").config)
-        assert not node.components.fetching
+        assert not node.components.pending_updates
 
 
 async def test_the_policy_is_reported_while_all_components_match_it(tmp_path: Path) -> None:

@@ -103,7 +103,7 @@ def signed(key_file: Path) -> nodelink_pb2.AttestationStatement:
 def test_the_controllers_side_reads_what_the_agents_side_signs(tmp_path: Path) -> None:
     said = verify_statement(signed(tmp_path / "key"), SPEAKER, Ed25519Verifier())
     assert list(said.registers) == ["a", "b"]
-    assert said.parts_of("b") == [("x", "sha256:" + "01" * 32)]
+    assert said.get_parts("b") == [("x", "sha256:" + "01" * 32)]
 
 
 def test_the_key_is_made_once_and_is_its_owners_alone(tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ class Stream:
         self.signer = signer or tree.controller(ZONE).read()
         self.node = Authenticator(tree.leaf(ZONE, Kind.NODE, NODE).read())
         self.hello = nodelink_pb2.AgentHello(node=NODE, agent_version="1.0")
-        self.node.complete(self.hello)
+        self.node.add_exchange_key(self.hello)
         self.controller = Sealer(self.signer, self.hello, CHALLENGE)
 
     def begun(self) -> Stream:
@@ -81,7 +81,7 @@ def test_a_controller_under_a_withdrawn_authority_is_refused(
     node = Authenticator(
         tree.leaf(ZONE, Kind.NODE, NODE).read(), [certificate_key_hash(other.certificate)]
     )
-    node.complete(stream.hello)
+    node.add_exchange_key(stream.hello)
     with pytest.raises(NotAuthentic, match="has been withdrawn"):
         node.open(Sealer(stream.signer, stream.hello, CHALLENGE).challenge)
 

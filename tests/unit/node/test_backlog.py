@@ -98,12 +98,16 @@ def test_chunks_live_as_long_as_a_report_that_names_them(tmp_path: Path) -> None
     kept = backlog(tmp_path)
     kept.append(inventory_report("h0"), {"d": b"data", "e": b"else"})
     kept.append(inventory_report("h1"), {"d": b"data"})
-    assert (kept.chunk("d"), kept.chunk("e"), kept.chunk("f")) == (b"data", b"else", None)
+    assert (kept.get_chunk("d"), kept.get_chunk("e"), kept.get_chunk("f")) == (
+        b"data",
+        b"else",
+        None,
+    )
     assert kept.next_after(0)
     kept.acknowledge(1)
-    assert (kept.chunk("d"), kept.chunk("e")) == (b"data", None)
+    assert (kept.get_chunk("d"), kept.get_chunk("e")) == (b"data", None)
     kept.acknowledge(2)
-    assert kept.chunk("d") is None
+    assert kept.get_chunk("d") is None
 
 
 def test_chunks_are_bounded_in_bytes(tmp_path: Path) -> None:
@@ -111,7 +115,7 @@ def test_chunks_are_bounded_in_bytes(tmp_path: Path) -> None:
     for number in range(5):
         kept.append(inventory_report(f"h{number}"), {str(number): bytes([number]) * 100})
     assert (kept.waiting, kept.superseded) == (2, 3)
-    assert (kept.chunk("2"), kept.chunk("3")) == (None, bytes([3]) * 100)
+    assert (kept.get_chunk("2"), kept.get_chunk("3")) == (None, bytes([3]) * 100)
 
 
 def test_beginning_anew_renumbers_what_waits_under_a_new_source(tmp_path: Path) -> None:
@@ -135,7 +139,7 @@ def test_nodes_sharing_a_file_do_not_see_each_other(tmp_path: Path) -> None:
     one.append(inventory_report("of-one"), {"d": b"shared"})
     two.append(inventory_report("of-two"), {"d": b"shared"})
     assert drained(one) == [(1, "of-one")]
-    assert (one.chunk("d"), two.chunk("d")) == (None, b"shared")
+    assert (one.get_chunk("d"), two.get_chunk("d")) == (None, b"shared")
     assert drained(two) == [(1, "of-two")]
 
 

@@ -48,7 +48,7 @@ class Shown:
 def test_the_names_that_are_demanded_follow_from_the_own_chain(files: TrustFiles) -> None:
     certificate = load_agent_certificate(files, "n1", [Kind.NODE])
     assert certificate.agent_tls().server_name == f"_nodes.{ZONE}"
-    assert certificate.to_controller().server_name == ZONE
+    assert certificate.controller_tls().server_name == ZONE
 
 
 def test_another_ones_certificate_is_refused_at_the_start(files: TrustFiles) -> None:
@@ -119,7 +119,7 @@ async def test_a_renewal_counts_once_the_other_side_takes_it(
     certificate = load_agent_certificate(files, "n1", [Kind.NODE])
     used = certificate.agent_tls()
     waiting = asyncio.create_task(
-        certificate.renewed(used, Route(f"localhost:{port}", f"127.0.0.1:{port}"))
+        certificate.wait_for_renewal(used, Route(f"localhost:{port}", f"127.0.0.1:{port}"))
     )
     await clock.advance(seconds=0.1)
     assert not waiting.done()
@@ -140,4 +140,4 @@ async def test_a_renewal_that_nobody_takes_is_not_put_to_use(
     certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=files.certificate.parent)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(1):
-            await certificate.renewed(used, Route("localhost:1", "127.0.0.1:1"))
+            await certificate.wait_for_renewal(used, Route("localhost:1", "127.0.0.1:1"))

@@ -129,7 +129,7 @@ async def test_a_disk_that_refuses_fails_the_command(desk: Desk, tmp_path: Path)
 def test_a_cancel_stops_what_waits_and_nothing_else(desk: Desk) -> None:
     for name in ("waits", "runs"):
         desk.commands.receive(command(name))
-    desk.ledger.begin("runs")
+    desk.ledger.mark_running("runs")
     for name in ("waits", "runs", "unknown"):
         desk.commands.cancel(name)
     assert desk.finished == ["waits"]
@@ -142,7 +142,7 @@ def test_a_cancel_stops_what_waits_and_nothing_else(desk: Desk) -> None:
 def test_a_repeat_of_what_still_waits_changes_nothing(desk: Desk) -> None:
     desk.commands.receive(command("c"))
     desk.commands.receive(command("c"))
-    assert desk.ledger.open_commands() == 1
+    assert desk.ledger.count_open() == 1
     assert desk.finished == []
 
 
@@ -158,7 +158,7 @@ def test_too_many_at_a_time_are_rejected(desk: Desk) -> None:
 def test_a_command_without_usable_id_is_passed_over(desk: Desk) -> None:
     desk.commands.receive(command(""))
     desk.commands.receive(command("x" * (commands_module.MAX_COMMAND_ID_BYTES + 1)))
-    assert desk.ledger.open_commands() == 0
+    assert desk.ledger.count_open() == 0
 
 
 async def test_a_version_needs_a_component(desk: Desk) -> None:
@@ -179,7 +179,7 @@ async def test_a_step_that_takes_long_keeps_no_other_command_waiting(
         await end.wait()
         return {"program": "drain"}
 
-    monkeypatch.setattr(desk.commands.workers.programs, "complete", take_long)
+    monkeypatch.setattr(desk.commands.workers.decommission_hooks, "complete", take_long)
     async with desk.working():
         desk.commands.receive(command("long", complete_step=command_pb2.CompleteStep()))
         desk.commands.receive(command("ping"))
@@ -216,7 +216,9 @@ async def test_the_end_of_the_logs_becomes_a_blob_of_the_inventory(desk: Desk) -
     assert report is not None
     [blob] = [each for each in report.inventory.blobs if each.name == "logs"]
     assert (blob.digest, blob.size_bytes) == (result.output["digest"], result.output["size_bytes"])
-    archive = b"".join(desk.backlog.chunk(chunk.digest) or b"" for chunk in blob.chunks or [blob])
+    archive = b"".join(
+        desk.backlog.get_chunk(chunk.digest) or b"" for chunk in blob.chunks or [blob]
+    )
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         [entry] = tar.getmembers()
         assert entry.name == str(desk.log).lstrip("/")

@@ -99,15 +99,15 @@ def test_what_holds_after_a_command_is_known_also_after_a_restart(tmp_path: Path
 def test_content_is_needed_only_for_another_version(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
     digest = "a" * 64
-    assert not known.missing_content("gateway", Target(version="1", payload=f"sha256:{digest}"))
+    assert not known.needs_download("gateway", Target(version="1", payload=f"sha256:{digest}"))
     wanted = Target(version="2", payload=f"sha256:{digest}")
-    assert known.missing_content("gateway", wanted)
-    known.payloads("gateway").mkdir()
-    (known.payloads("gateway") / digest).write_text("two")
-    assert not known.missing_content("gateway", wanted)
-    (known.payloads("gateway") / digest).unlink()
+    assert known.needs_download("gateway", wanted)
+    known.payload_directory("gateway").mkdir()
+    (known.payload_directory("gateway") / digest).write_text("two")
+    assert not known.needs_download("gateway", wanted)
+    (known.payload_directory("gateway") / digest).unlink()
     (tmp_path / "components/gateway/record.json").write_text("{")
-    assert known.missing_content("gateway", wanted), "it is not known what is there"
+    assert known.needs_download("gateway", wanted), "it is not known what is there"
 
 
 async def test_an_attestation_waits_for_the_first_inspection(
@@ -192,7 +192,7 @@ async def test_a_command_fails_if_nothing_updates_the_component(
 def test_an_update_whose_content_is_not_here_yet_is_reported(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
     target = Target(version="2", payload="sha256:2")
-    known.fetching["gateway"] = Update(
+    known.pending_updates["gateway"] = Update(
         target=target, previous=Target(), reason="the link is closed"
     )
     [update] = described(known, OK).components[0].updates
@@ -202,7 +202,7 @@ def test_an_update_whose_content_is_not_here_yet_is_reported(tmp_path: Path) -> 
 
 def test_what_has_arrived_of_the_next_version_is_not_deleted(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
-    payloads = known.payloads("gateway")
+    payloads = known.payload_directory("gateway")
     payloads.mkdir()
     one, two, three = (digit * 64 for digit in "123")
     for name in (one, f"{two}.part", f"{three}.part"):

@@ -60,7 +60,7 @@ def test_a_damaged_file_is_told_with_the_next_step(
 
 
 def secret(path: Path, text: str) -> str:
-    key = NodeSecrets(path).read_or_make_key().public_key()
+    key = NodeSecrets(path).load_or_create_key().public_key()
     return encrypt_secret(text, key, ("password",))
 
 
@@ -111,7 +111,7 @@ def test_a_secret_for_another_key_is_refused_with_the_next_step(
     applied = store.apply("n", {"port": 1.0}, NOW_US)
     lost = secret(tmp_path, "correct horse")
     (tmp_path / "secrets.key").unlink()
-    NodeSecrets(tmp_path).read_or_make_key()
+    NodeSecrets(tmp_path).load_or_create_key()
     with pytest.raises(StateUnavailable, match=r"password was encrypted for key .* set it again"):
         store.apply("n", {"password": lost}, NOW_US)
     assert store.read("n") == applied

@@ -17,7 +17,7 @@ def most() -> float:
 
 def fail(plan: DialPlan, now_s: float, retry_after_s: float | None = None) -> tuple[str, ...]:
     addresses = plan.next().addresses
-    plan.ended(addresses[0], now_s, steady=False, retry_after_s=retry_after_s)
+    plan.record_close(addresses[0], now_s, steady=False, retry_after_s=retry_after_s)
     return addresses
 
 
@@ -42,7 +42,7 @@ def test_the_pause_grows_to_a_bound_and_shrinks_after_a_steady_link() -> None:
     for _ in range(40):
         fail(plan, 0.0)
     assert plan.next().not_before_s == MAX_PAUSE_S
-    plan.ended("a", 0.0, steady=True, retry_after_s=None)
+    plan.record_close("a", 0.0, steady=True, retry_after_s=None)
     assert plan.next().not_before_s == INITIAL_PAUSE_S
 
 
@@ -71,7 +71,7 @@ def test_nodes_spread_their_tries_over_the_time_that_their_controller_names() ->
     plans = [DialPlan(["a", "b"], iter([chance] * 2).__next__) for chance in chances]
     for plan in plans:
         plan.spread_over(20.0)
-        plan.ended("a", 100.0, steady=True, retry_after_s=None)
+        plan.record_close("a", 100.0, steady=True, retry_after_s=None)
     assert [round(plan.next().not_before_s) for plan in plans] == [100, 110, 120]
 
 
@@ -88,7 +88,7 @@ def test_nodes_spread_after_each_round_but_not_within_it() -> None:
 def test_a_time_that_was_named_to_one_node_is_not_spread() -> None:
     plan = DialPlan(["a"], lambda: 0.0)
     plan.spread_over(20.0)
-    plan.ended("a", 0.0, steady=True, retry_after_s=3.0)
+    plan.record_close("a", 0.0, steady=True, retry_after_s=3.0)
     assert plan.next().not_before_s == 3.0
 
 

@@ -35,14 +35,14 @@ def frame(**kind: Any) -> nodelink_pb2.ConnectResponse:
 def dialled() -> Link:
     link = Link(DialPlan(["a"], lambda: 0.0), fence(), heartbeat_s=5.0)
     link.tick(0.0)
-    link.sent(SendHello(), 0.0)
+    link.record_sent(SendHello(), 0.0)
     return link
 
 
 def welcomed_after(round_trip_s: float) -> Link:
     link = dialled()
     link.receive(frame(challenge={}), 0.0)
-    link.sent(SendProof("c", b""), 0.0)
+    link.record_sent(SendProof("c", b""), 0.0)
     link.receive(frame(welcome={"silence_limit": duration(LIMIT_S)}), round_trip_s)
     return link
 
@@ -71,7 +71,7 @@ def test_a_relay_that_only_says_wait_holds_a_far_node_no_longer_than_a_near_one(
         now_s += 1
         send = next(link.sendable(now_s))
         if isinstance(send, SendHeartbeat):
-            link.sent(send, now_s)
+            link.record_sent(send, now_s)
             asked_s += [now_s] if send.nonce else []
         link.receive(frame(heartbeat_ack={}), now_s)
         assert link.rtt_s is None
@@ -98,8 +98,8 @@ def test_a_result_overtakes_a_chunk_but_no_report(large: Send, overtaking: Send 
     link = dialled()
     link.receive(frame(welcome={"resumption": {}}), 0.0)
     link.receive(frame(want_values={"digests": ["d"]}), 0.0)
-    link.sent(large, 0.0)
+    link.record_sent(large, 0.0)
     link.flow.send(nodelink_pb2.ConnectRequest(chunk={"data": bytes(100_000)}), 0.0)
-    link.sent(SendHeartbeat(0, None), 0.0)
-    link.result_ready("c")
+    link.record_sent(SendHeartbeat(0, None), 0.0)
+    link.queue_result("c")
     assert next(link.sendable(0.0), None) == overtaking

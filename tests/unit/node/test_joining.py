@@ -40,7 +40,7 @@ def test_somebody_must_vouch_for_the_root(
         load_pinned_roots(tmp_path, "abc", None)
     root = certificate_tree.root.certificate
     written = ":".join(fingerprint(root)[i : i + 2] for i in range(0, 64, 2)).upper()
-    assert load_pinned_roots(tmp_path, written, None).of([root]) == (root,)
+    assert load_pinned_roots(tmp_path, written, None).select_trusted([root]) == (root,)
     write_roots(tmp_path, [root])
     assert load_pinned_roots(tmp_path, "", None).roots == (root,)
     with pytest.raises(FilesUnusable, match="failed to read"):

@@ -24,7 +24,7 @@ def record(ledger: Ledger, *command_ids: str) -> None:
 
 
 def finish(ledger: Ledger, command_id: str) -> None:
-    assert ledger.begin(command_id)
+    assert ledger.mark_running(command_id)
     assert ledger.finish(EntryState.RUNNING, build_result(command_id, SUCCEEDED, NOW_US))
 
 
@@ -37,14 +37,14 @@ def test_commands_wait_in_the_order_they_came(ledger: Ledger) -> None:
     second = ledger.next_pending()
     assert second is not None
     assert second.command_id == "a"
-    assert ledger.open_commands() == 1
+    assert ledger.count_open() == 1
 
 
 def test_a_command_is_begun_once_only(ledger: Ledger) -> None:
     record(ledger, "c")
-    assert ledger.begin("c")
-    assert not ledger.begin("c")
-    assert [entry.command_id for entry in ledger.begun()] == ["c"]
+    assert ledger.mark_running("c")
+    assert not ledger.mark_running("c")
+    assert [entry.command_id for entry in ledger.list_running()] == ["c"]
 
 
 def test_a_result_is_recorded_once_only(ledger: Ledger) -> None:
@@ -72,7 +72,7 @@ def test_results_wait_until_they_are_acknowledged(ledger: Ledger) -> None:
     ledger.acknowledge("c")
     finish(ledger, "c")
     assert ledger.unacknowledged() == ["b", "c"]
-    assert ledger.knows("a")
+    assert ledger.has_command("a")
 
 
 def test_entries_go_after_expiry_and_skew_when_the_controller_has_the_result(
@@ -84,7 +84,7 @@ def test_entries_go_after_expiry_and_skew_when_the_controller_has_the_result(
     ledger.acknowledge("confirmed")
     assert ledger.purge(PURGED_FROM_US - 2) == 0
     assert ledger.purge(PURGED_FROM_US) == 1
-    assert [ledger.knows(name) for name in ("confirmed", "unconfirmed", "waiting")] == [
+    assert [ledger.has_command(name) for name in ("confirmed", "unconfirmed", "waiting")] == [
         False,
         True,
         True,
@@ -95,7 +95,7 @@ def test_a_full_ledger_makes_room_of_what_is_past_its_time_only(tmp_path: Path) 
     ledger = Ledger(database(tmp_path), NODE, max_entries=2)
     record(ledger, "a", "b")
     finish(ledger, "a")
-    assert not ledger.has_room(NOW_US)
-    assert ledger.has_room(PURGED_FROM_US)
-    assert not ledger.knows("a")
-    assert ledger.knows("b")
+    assert not ledger.has_capacity(NOW_US)
+    assert ledger.has_capacity(PURGED_FROM_US)
+    assert not ledger.has_command("a")
+    assert ledger.has_command("b")

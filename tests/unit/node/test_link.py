@@ -65,7 +65,7 @@ def dialled(met: nodelink_pb2.Fence | None = MET) -> Link:
 
 def linked(reports: int = 0) -> Link:
     link = dialled()
-    link.sent(SendHello(), 0.0)
+    link.record_sent(SendHello(), 0.0)
     answer = welcome(reports=reports)
     assert link.receive(answer, 0.0) == [FrameAccepted(answer)]
     return link
@@ -76,7 +76,7 @@ def willing(link: Link, now_s: float = 0.0) -> Send | None:
 
 
 def without_heartbeat(link: Link) -> Link:
-    link.sent(SendHeartbeat(0, None), 0.0)
+    link.record_sent(SendHeartbeat(0, None), 0.0)
     return link
 
 
@@ -94,7 +94,7 @@ def test_every_state_but_the_last_has_a_way_out_and_each_edge_a_reason() -> None
 def test_says_hello_once_and_nothing_else_before_the_welcome() -> None:
     link = dialled()
     assert list(link.sendable(0.0)) == [SendHello()]
-    link.sent(SendHello(), 0.0)
+    link.record_sent(SendHello(), 0.0)
     assert willing(link) is None
     assert link.state is LinkState.HANDSHAKE
 
@@ -105,7 +105,7 @@ def test_a_lost_link_is_dialled_again_within_the_time_that_the_welcome_named() -
     named = welcome()
     named.welcome.return_spread.CopyFrom(duration(40))
     link.receive(named, 0.0)
-    link.leave(LinkTrigger.SILENCE, "cut", 100.0)
+    link.close_stream(LinkTrigger.SILENCE, "cut", 100.0)
     assert round(link.deadline_s()) == 100 + 40 // 2
 
 
@@ -122,7 +122,7 @@ def test_a_fence_that_could_not_be_kept_is_asked_for_again() -> None:
     link = dialled()
     assert link.receive(welcome(token=6), 0.0)[0] == StoreFence(fence(6))
     assert link.receive(frame(6, result_ack={}), 0.0)[0] == StoreFence(fence(6))
-    link.fence_stored(fence(6))
+    link.on_fence_stored(fence(6))
     accepted = frame(6, result_ack={})
     assert link.receive(accepted, 0.0) == [FrameAccepted(accepted)]
 
@@ -162,7 +162,7 @@ def test_a_link_stands_only_while_the_controller_itself_answers(returns_nonces: 
         now_s += 2
         beat = willing(link, now_s)
         assert isinstance(beat, SendHeartbeat)
-        link.sent(beat, now_s)
+        link.record_sent(beat, now_s)
         nonces += [beat.nonce] if beat.nonce else []
         # An earlier nonce is the best that a relay can get an answer to.
         nonce = beat.nonce if returns_nonces or len(nonces) < 2 else nonces[0]
@@ -179,7 +179,7 @@ def test_a_relay_that_offers_custody_gets_one_batch_and_cannot_hold_the_node() -
         assert link.receive(offer, 0.0) == [FrameAccepted(offer)]
         [batch] = link.sendable(0.0)
         assert isinstance(batch, SendReplayChunk)
-        link.sent(batch, 0.0, is_end=True)
+        link.record_sent(batch, 0.0, is_end=True)
         assert willing(link) is None
         return link
 
@@ -272,17 +272,17 @@ def test_the_challenge_restarts_the_time_for_the_handshake() -> None:
 )
 def test_only_a_steady_link_ends_the_back_off(stood_s: float, pause_s: float) -> None:
     link = dialled()
-    link.leave(LinkTrigger.STREAM_ENDED, "", 0.0)
+    link.close_stream(LinkTrigger.STREAM_ENDED, "", 0.0)
     assert link.tick(1.0) == [Dial("a")]
     link.receive(welcome(), 1.0)
-    link.leave(LinkTrigger.STREAM_ENDED, "", 1.0 + stood_s)
+    link.close_stream(LinkTrigger.STREAM_ENDED, "", 1.0 + stood_s)
     assert link.deadline_s() == 1.0 + stood_s + pause_s
 
 
 def test_heartbeats_fall_due_as_the_controller_wishes() -> None:
     link = linked()
     assert willing(link, 0.0) == SendHeartbeat(0, None)
-    link.sent(SendHeartbeat(0, None), 0.0)
+    link.record_sent(SendHeartbeat(0, None), 0.0)
     assert willing(link, 1.9) == SendReport(0)
     link.receive(frame(heartbeat_ack=nodelink_pb2.HeartbeatAck(ping_ms=1500)), 1.75)
     assert willing(link, 2.0) == SendHeartbeat(2000, 0.25)
@@ -300,10 +300,10 @@ def test_heartbeats_fit_into_the_lease_whatever_the_wish() -> None:
 def test_results_go_before_reports_and_reports_before_chunks() -> None:
     link = without_heartbeat(linked())
     link.receive(frame(want_values={"digests": ["d1", "d1", "d2"]}), 0.0)
-    link.result_ready("c1")
-    link.result_ready("c1")
+    link.queue_result("c1")
+    link.queue_result("c1")
     assert willing(link) == SendResult("c1")
-    link.sent(SendResult("c1"), 0.0)
+    link.record_sent(SendResult("c1"), 0.0)
     assert willing(link) == SendReport(0)
     fetched = []
     for send in link.sendable(0.0):
@@ -316,7 +316,7 @@ def test_reports_follow_each_other_within_the_window() -> None:
     link = without_heartbeat(linked(reports=10))
     for number in range(11, 11 + REPORT_WINDOW):
         assert willing(link) == SendReport(number - 1)
-        link.sent(SendReport(number - 1), 0.0, report=number)
+        link.record_sent(SendReport(number - 1), 0.0, report=number)
     assert willing(link) is None
     link.receive(frame(report_ack={"sequence": 11}), 0.0)
     assert willing(link) == SendReport(10 + REPORT_WINDOW)
@@ -340,7 +340,7 @@ def test_stopping_says_goodbye_and_ends() -> None:
     link.stop(1.0)
     assert link.receive(frame(command=command("c")), 1.0) == []
     assert list(link.sendable(1.0)) == [SendGoodbye()]
-    link.sent(SendGoodbye(), 1.0)
+    link.record_sent(SendGoodbye(), 1.0)
     assert link.state is LinkState.STOPPED
 
 
@@ -368,9 +368,9 @@ def test_a_challenge_is_answered_once_the_statement_is_there() -> None:
     link = without_heartbeat(linked())
     link.receive(challenged(), 0.0)
     assert SendAttestation(NONCE) not in list(link.sendable(0.0))
-    link.attested(NONCE)
+    link.on_attested(NONCE)
     assert willing(link) == SendAttestation(NONCE)
-    link.sent(SendAttestation(NONCE), 0.0)
+    link.record_sent(SendAttestation(NONCE), 0.0)
     assert SendAttestation(NONCE) not in list(link.sendable(0.0))
 
 
@@ -378,9 +378,9 @@ def test_only_the_newest_challenge_of_this_link_is_answered() -> None:
     link = without_heartbeat(linked())
     link.receive(challenged(), 0.0)
     link.receive(challenged(b"\x08" * 32), 0.0)
-    link.attested(NONCE)
+    link.on_attested(NONCE)
     assert SendAttestation(NONCE) not in list(link.sendable(0.0))
-    link.attested(b"\x08" * 32)
+    link.on_attested(b"\x08" * 32)
     assert willing(link) == SendAttestation(b"\x08" * 32)
     link.drop(SendAttestation(b"\x08" * 32))
     assert not any(isinstance(send, SendAttestation) for send in link.sendable(0.0))
@@ -389,11 +389,11 @@ def test_only_the_newest_challenge_of_this_link_is_answered() -> None:
 def test_a_statement_of_an_earlier_link_is_not_sent_over_the_next() -> None:
     link = without_heartbeat(linked())
     link.receive(challenged(), 0.0)
-    link.leave(LinkTrigger.STREAM_ENDED, "cut", 1.0)
+    link.close_stream(LinkTrigger.STREAM_ENDED, "cut", 1.0)
     link.tick(100.0)
-    link.sent(SendHello(), 100.0)
+    link.record_sent(SendHello(), 100.0)
     link.receive(welcome(), 100.0)
-    link.attested(NONCE)
+    link.on_attested(NONCE)
     assert not any(isinstance(send, SendAttestation) for send in link.sendable(100.0))
 
 
@@ -412,6 +412,6 @@ def test_a_new_timing_is_answered_at_once_and_then_kept() -> None:
     link.receive(frame(heartbeat_timing=timing), 1.0)
     heartbeat = next(link.sendable(1.0))
     assert isinstance(heartbeat, SendHeartbeat)
-    link.sent(heartbeat, 1.0)
+    link.record_sent(heartbeat, 1.0)
     assert link.heartbeat_due_s() == 41.0
     assert link.tick(60.0) == []

@@ -11,8 +11,10 @@ from souverix.node.link.link_status import SCHEDULE_GRACE_S, LinkWatch
 
 def test_an_outage_counts_from_the_end_of_the_link_and_names_the_last_cause() -> None:
     watch = LinkWatch(Link(DialPlan(["a:1"], lambda: 0.0), None, 5.0), 0.0)
-    watch.closed(LinkClosed("a:1", LinkTrigger.SILENCE, "silent", was_established=True), 100.0)
-    watch.closed(
+    watch.record_close(
+        LinkClosed("a:1", LinkTrigger.SILENCE, "silent", was_established=True), 100.0
+    )
+    watch.record_close(
         LinkClosed("a:1", LinkTrigger.STREAM_ENDED, "refused", was_established=False), 130.0
     )
     assert watch.status(145.0) == (False, "disconnected for 45s: refused")
@@ -23,7 +25,7 @@ def test_a_pause_between_visits_is_in_order_until_the_next_visit_is_overdue() ->
     link = Link(plan, None, 5.0)
     watch = LinkWatch(link, 0.0)
     plan.pause_until(700.0)
-    watch.closed(
+    watch.record_close(
         LinkClosed("a:1", LinkTrigger.SCHEDULED_DISCONNECT, "", was_established=True), 100.0
     )
     assert watch.status(100.0) == (True, "idle; next scheduled connection in 10m")

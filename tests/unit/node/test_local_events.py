@@ -76,8 +76,8 @@ def test_a_program_that_tells_too_much_is_refused_and_that_is_told(desk: Desk) -
         with pytest.raises(EventRejected, match="a burst of 60, then one every 60"):
             desk.tell("too much", "noisy")
     desk.tell("heard", "quiet")
-    desk.events.report_refused()
-    desk.events.report_refused()
+    desk.events.report_rejected()
+    desk.events.report_rejected()
     desk.clock.monotonic_s += 60
     desk.tell("later", "noisy")
     told = desk.told()
@@ -89,7 +89,7 @@ def test_programs_that_change_their_names_are_counted_together(desk: Desk) -> No
     for number in range(MAX_PROGRAMS * 3):
         with contextlib.suppress(EventRejected):
             desk.tell("", program=f"p{number}")
-    desk.events.report_refused()
+    desk.events.report_rejected()
     told = desk.told()[-1]
     assert told.text == f"{MAX_PROGRAMS * 2} events were rejected by the rate or backlog limit"
     assert told.values["others"] == str(MAX_PROGRAMS)
@@ -139,18 +139,18 @@ def test_invalid_events_are_refused_and_cost_nothing(
 ) -> None:
     with pytest.raises(EventRejected, match=problem):
         desk.events.submit(event(**fields))
-    desk.events.report_refused()
+    desk.events.report_rejected()
     assert desk.backlog.waiting == 0
 
 
 def test_only_a_long_absence_is_told(desk: Desk) -> None:
-    desk.events.outage_began("the controller restarts")
-    desk.events.outage_ended()
-    desk.events.outage_began("the controller did not answer in time")
-    desk.events.outage_began("no welcome")
+    desk.events.start_outage("the controller restarts")
+    desk.events.end_outage()
+    desk.events.start_outage("the controller did not answer in time")
+    desk.events.start_outage("no welcome")
     desk.clock.monotonic_s += LONG_OUTAGE_S
-    desk.events.outage_ended()
-    desk.events.outage_ended()
+    desk.events.end_outage()
+    desk.events.end_outage()
     [told] = desk.told()
     assert told.type == "absence_ended"
     assert told.text.endswith("the controller did not answer in time")

@@ -18,8 +18,8 @@ def send(secrets: NodeSecrets, value: str, *in_use: str) -> str:
     """Gives the node a domain's secret, and returns the configuration that has it."""
     names, key_name = ("password",), f"zone/{'0' * 16}/{'1' * 16}"
     text = encrypt_secret(value, X25519PrivateKey.generate().public_key(), names, key_name)
-    own = encrypt_secret(value, secrets.read_or_make_key().public_key(), names)
-    secrets.keep({compute_secret_id(text): (names, own)}, lambda: in_use)
+    own = encrypt_secret(value, secrets.load_or_create_key().public_key(), names)
+    secrets.store({compute_secret_id(text): (names, own)}, lambda: in_use)
     return json.dumps({"password": text})
 
 
@@ -30,21 +30,21 @@ def test_old_secrets_are_dropped_unless_they_are_in_use(
     secrets = NodeSecrets(tmp_path)
     working = send(secrets, "works")
     failed = [send(secrets, f"fails {number}", working) for number in range(3)]
-    assert secrets.decrypted(working) == '{"password":"works"}'
-    assert secrets.masked("fails 1, fails 2") == "[secret], [secret]"
+    assert secrets.decrypt_config(working) == '{"password":"works"}'
+    assert secrets.mask("fails 1, fails 2") == "[secret], [secret]"
     with pytest.raises(
         SecretNotDelivered, match="from domain zone has not been delivered to this node"
     ):
-        secrets.decrypted(failed[0])
+        secrets.decrypt_config(failed[0])
 
 
 def test_with_another_key_a_domains_secret_must_only_be_sent_again(tmp_path: Path) -> None:
     secrets = NodeSecrets(tmp_path)
     config = send(secrets, "works")
     (tmp_path / node_secrets.KEY_FILE).unlink()
-    secrets.read_or_make_key()
+    secrets.load_or_create_key()
     with pytest.raises(SecretNotDelivered):
-        secrets.decrypted(config)
+        secrets.decrypt_config(config)
 
 
 def test_a_secret_is_masked_as_programs_print_it(tmp_path: Path) -> None:
@@ -52,4 +52,4 @@ def test_a_secret_is_masked_as_programs_print_it(tmp_path: Path) -> None:
     for value in ('a"b c', "secret", "{\nfirst line\n}"):
         send(secrets, value)
     for printed in ('a"b c', r"a\"b c", "a%22b%20c", "YSJiIGM=", "first line"):
-        assert secrets.masked(f"{{{printed}}}") == "{[secret]}"
+        assert secrets.mask(f"{{{printed}}}") == "{[secret]}"

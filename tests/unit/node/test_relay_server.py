@@ -121,7 +121,7 @@ async def test_agents_pause_longer_in_a_long_outage_and_in_a_large_site(
     for outage_s, expected_s in ((0.0, 1), (4.0, 1), (30.0, 6), (3600.0, 10)):
         times_s.append(outage_s)
         assert await pause_s(relay) == pytest.approx(expected_s, abs=0.01)
-    relay.upstream.changed()
+    relay.upstream.on_session_change()
     pauses_s = [await pause_s(relay) for _ in range(3 * MAX_REDIALS_PER_S)]
     assert (pauses_s[0], pauses_s[-1]) == pytest.approx((1, 3), abs=0.02)
 
@@ -144,8 +144,8 @@ async def test_a_stored_batch_names_the_callers_key_whatever_the_caller_says(
         )
 
     assert [each async for each in relay.Connect(requests(), context)]
-    relay.write()
-    batch = store.batch_of("n1", "s1")
+    relay.flush()
+    batch = store.get_batch("n1", "s1")
     database.close()
     assert batch is not None
     assert batch.tls_key_hash == public_key_hash(own.key.public_key())

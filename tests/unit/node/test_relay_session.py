@@ -37,7 +37,7 @@ class Told(AgentStream):
     def deliver_heartbeat_ack(self, ping_ms: int) -> None:
         self.heard.append(ping_ms)
 
-    def ended(self) -> None:
+    def close(self) -> None:
         self.heard.append("ended")
 
 
@@ -148,7 +148,7 @@ def test_frames_are_cut_into_batches() -> None:
     index = session.open(Told(), hello())
     for _ in range(MAX_SESSION_FRAMES):
         session.send(index, nodelink_pb2.ConnectRequest(report=nodelink_pb2.Report()))
-    assert not session.has_room
+    assert not session.has_capacity
     controller: Flow[Response, Request] = Flow(Response, PathEstimate(), new_reassembler(1 << 20))
     sizes = []
     while messages := sent(session):
@@ -158,7 +158,7 @@ def test_frames_are_cut_into_batches() -> None:
             session.receive(receipt, 0.0)
     assert max(sizes) == MAX_BATCH_FRAMES
     assert sum(sizes) == MAX_SESSION_FRAMES + 1
-    assert session.has_room
+    assert session.has_capacity
 
 
 def test_as_many_nodes_are_carried_as_the_controller_allows() -> None:
@@ -257,7 +257,7 @@ async def test_a_ping_is_answered_without_a_fence() -> None:
     fence = nodelink_pb2.Fence(placement_epoch=3, controller="c", fencing_token=9)
     passage.deliver(nodelink_pb2.ConnectResponse(fence=fence, welcome=nodelink_pb2.Welcome()))
     passage.deliver_heartbeat_ack(77)
-    passage.ended()
+    passage.close()
     welcome, answer, goodbye = await frames_of(passage)
     assert welcome.fence == fence
     assert answer == nodelink_pb2.ConnectResponse(heartbeat_ack={"ping_ms": 77})
@@ -267,7 +267,7 @@ async def test_a_ping_is_answered_without_a_fence() -> None:
 async def test_an_agent_that_was_sent_away_is_told_nothing_more() -> None:
     passage = AgentStream()
     passage.deliver(nodelink_pb2.ConnectResponse(goodbye=nodelink_pb2.LinkGoodbye(message="why")))
-    passage.ended()
+    passage.close()
     assert [frame.goodbye.message for frame in await frames_of(passage)] == ["why"]
 
 
@@ -275,5 +275,5 @@ async def test_an_agent_that_reads_too_slowly_is_left() -> None:
     passage = AgentStream()
     for ping_ms in range(MAX_WAITING_FRAMES + 1):
         passage.deliver_heartbeat_ack(ping_ms)
-    assert passage.is_over
+    assert passage.is_closed
     assert await frames_of(passage) == []

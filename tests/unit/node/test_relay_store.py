@@ -47,7 +47,7 @@ def store(tmp_path: Path) -> RelayStore:
 
 
 def held(store: RelayStore, node: str = "n1", source: str = "s1") -> list[bytes]:
-    batch = store.batch_of(node, source)
+    batch = store.get_batch(node, source)
     return list(batch.reports) if batch is not None else []
 
 
@@ -67,7 +67,7 @@ def test_what_is_kept_outlives_the_relay(tmp_path: Path, store: RelayStore) -> N
     assert (again.buffered_reports, again.buffered_bytes) == (3, store.buffered_bytes)
     assert again.stored_batches() == [("n2", "s1"), ("n1", "s1")]
     assert again.oldest_us() == 1
-    assert again.batch_of("n1", "s1") == kept(1).batch
+    assert again.get_batch("n1", "s1") == kept(1).batch
 
 
 def test_a_batch_is_forgotten_when_all_of_it_has_arrived(store: RelayStore) -> None:
@@ -110,12 +110,12 @@ def test_what_nobody_takes_is_given_up_in_the_end(store: RelayStore) -> None:
 
 
 def test_the_last_welcome_of_a_node_is_remembered(store: RelayStore) -> None:
-    assert store.welcome_of("n1") is None
+    assert store.get_welcome("n1") is None
     for epoch in (1, 2):
         fence = nodelink_pb2.Fence(placement_epoch=epoch)
         frame = nodelink_pb2.ConnectResponse(fence=fence, welcome=nodelink_pb2.Welcome(domain="z"))
         store.store_welcomes([("n1", StoredWelcome(f"s{epoch}", frame))])
-    found = store.welcome_of("n1")
+    found = store.get_welcome("n1")
     assert found is not None
     assert (found.source, found.frame.fence.placement_epoch) == ("s2", 2)
 

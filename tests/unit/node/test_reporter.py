@@ -85,7 +85,7 @@ class Reporting:
 
     def states_waiting(self) -> int:
         """How many states wait in the backlog."""
-        return self.store.number("SELECT COUNT(*) FROM report WHERE kind = 'actual_state'")
+        return self.store.query_int("SELECT COUNT(*) FROM report WHERE kind = 'actual_state'")
 
     def reports(self) -> bool:
         """Look at the node. Tells whether its state was reported."""
@@ -169,7 +169,7 @@ async def test_a_long_absence_is_followed_by_a_report(node: Reporting) -> None:
     stop = asyncio.Event()
     running = asyncio.create_task(node.reporter.run(stop, 3600.0))
     await until(lambda: node.states_waiting() == 1)
-    node.reporter.events.outage_began("silence")
+    node.reporter.events.start_outage("silence")
     node.passes(3600)
     node.reporter.on_reconnected()
     await until(lambda: node.states_waiting() == 2)
@@ -196,7 +196,7 @@ async def test_a_new_firmware_is_told_once_also_after_a_restart(node: Reporting)
         await node.reporter.report_inventory(always=True)
 
     await start()
-    assert node.backlog.events_waiting().total() == 0
+    assert node.backlog.count_pending_events().total() == 0
     node.machine.firmware_version = "1.1"
     await start()
     await start()

@@ -25,7 +25,7 @@ def test_a_directory_serves_one_agent_at_a_time(tmp_path: Path) -> None:
 
 def test_it_is_durable_by_its_settings_and_private(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path / "new")
-    assert state.database.number("PRAGMA synchronous") == 2
+    assert state.database.query_int("PRAGMA synchronous") == 2
     row = state.database.row("PRAGMA journal_mode")
     assert row is not None
     assert row[0] == "wal"
@@ -103,6 +103,6 @@ def test_a_transaction_that_fails_leaves_nothing(tmp_path: Path) -> None:
         interrupted()
     assert AgentIdentity(state.database, NODE).domain == ""
     with state.database.transaction():
-        identity.count_refused_frame()
-    assert state.database.number("SELECT frames_refused FROM node") == 1
+        identity.count_rejected_frame()
+    assert state.database.query_int("SELECT frames_refused FROM node") == 1
     state.close()

@@ -25,7 +25,7 @@ def frame(version: int) -> action_pb2.ResolvedConfig:
 
 async def test_a_change_takes_over_and_one_version_is_kept(tmp_path: Path) -> None:
     components = Components(tmp_path, {"app": ComponentSettings(updater="files")})
-    directory, stop, arrived = components.payloads("app"), asyncio.Event(), asyncio.Event()
+    directory, stop, arrived = components.payload_directory("app"), asyncio.Event(), asyncio.Event()
     directory.mkdir(parents=True)
     running: list[str] = []
 

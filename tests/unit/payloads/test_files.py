@@ -16,7 +16,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PayloadStore:
     """A store of ten bytes with two payloads. One is deleted right after the first directory listing."""
     store, glob = PayloadStore(tmp_path, max_bytes=10), Path.glob
     for data in (b"stays", b"goes"):
-        draft = store.draft(sha256_digest(data))
+        draft = store.open_partial(sha256_digest(data))
         draft.append(data, len(data))
         store.finish(draft, RETAINED)
         draft.close()
@@ -31,7 +31,7 @@ def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PayloadStore:
 
 
 def test_a_payload_deleted_during_a_listing_is_omitted(store: PayloadStore) -> None:
-    assert store.kept() == {sha256_digest(b"stays"): 5}
+    assert store.list_retained() == {sha256_digest(b"stays"): 5}
 
 
 def test_a_payload_deleted_during_a_listing_uses_no_space(store: PayloadStore) -> None:

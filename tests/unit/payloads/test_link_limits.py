@@ -73,8 +73,8 @@ def test_the_link_rests_so_long_that_it_keeps_to_its_rate() -> None:
         (100, 10.5, 1.5),  # A second transfer at the same time waits for the first one.
         (100, 60.0, 1.0),  # What was not used earlier is not made up for.
     ]:
-        assert budget.carried(size_kib * KIB, now_s) == pytest.approx(rest_s)
-    assert LinkBudget(LinkLimits()).carried(MIB, 0.0) == 0
+        assert budget.record_transfer(size_kib * KIB, now_s) == pytest.approx(rest_s)
+    assert LinkBudget(LinkLimits()).record_transfer(MIB, 0.0) == 0
 
 
 @pytest.mark.parametrize(

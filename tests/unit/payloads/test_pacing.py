@@ -30,7 +30,7 @@ def simulate(bytes_per_s: float, round_trip_s: float, size_bytes: int) -> tuple[
         now_s, position = heapq.heappop(arrivals)
         if position == size_bytes:
             return size_bytes / bytes_per_s / now_s, max(waits[10:]), grant.chunk_bytes
-        if window.arrived(position, size_bytes, now_s):
+        if window.record_progress(position, size_bytes, now_s):
             grant, at_sender_s = window.grant(), now_s + round_trip_s / 2
 
 

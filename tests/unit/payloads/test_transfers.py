@@ -153,7 +153,7 @@ async def test_uploads_stay_and_the_least_recently_used_of_the_others_make_room(
 ) -> None:
     kept, old, used, new = (Parent(bytes([n]) * 1000) for n in range(4))
     digests = [sha256_digest(each.content) for each in (kept, old, used, new)]
-    await payloads_in(tmp_path, None, 3000).take(digests[0], kept.send)
+    await payloads_in(tmp_path, None, 3000).store_upload(digests[0], kept.send)
     for digest, parent in zip(digests[1:3], (old, used), strict=True):
         await read(payloads_in(tmp_path, parent, 3000), digest)
     os.utime(tmp_path / "cached" / payload_file_name(digests[1]), (1, 1))
@@ -163,7 +163,7 @@ async def test_uploads_stay_and_the_least_recently_used_of_the_others_make_room(
     assert present == [1000, 0, 1000, 1000]
     too_large = Parent(bytes(2001))
     with pytest.raises(InsufficientSpace, match="the payload storage limit is 3000"):
-        await payloads.take(sha256_digest(too_large.content), too_large.send)
+        await payloads.store_upload(sha256_digest(too_large.content), too_large.send)
 
 
 async def test_a_copy_that_an_undo_needs_makes_no_room(tmp_path: Path) -> None:
@@ -175,10 +175,10 @@ async def test_a_copy_that_an_undo_needs_makes_no_room(tmp_path: Path) -> None:
     payloads = payloads_in(tmp_path, new, 2000)
     payloads.rollback_payloads = lambda: asyncio.sleep(0, {digests[0]: "domains/a/policies/p1"})
     await read(payloads, digests[2])
-    assert await payloads.complete() == sorted(digests[::2])
+    assert await payloads.list_complete() == sorted(digests[::2])
     too_large = Parent(bytes(1001))
     with pytest.raises(InsufficientSpace, match="retained for rollbacks of domains/a/policies/p1"):
-        await payloads.take(sha256_digest(too_large.content), too_large.send)
+        await payloads.store_upload(sha256_digest(too_large.content), too_large.send)
 
 
 async def test_a_payload_does_not_take_the_last_space_of_the_disk(
@@ -200,7 +200,7 @@ async def test_without_a_source_a_payload_must_be_uploaded(tmp_path: Path) -> No
     payloads = payloads_in(tmp_path, None)
     with pytest.raises(PayloadNotFound, match="has not been uploaded"):
         await read(payloads)
-    await payloads.take(DIGEST, Parent().send)
+    await payloads.store_upload(DIGEST, Parent().send)
     assert await read(payloads, offset=len(CONTENT) - 3) == CONTENT[-3:]
     assert (await payloads.stat(DIGEST)).uploaded
     await payloads.delete(DIGEST)
@@ -231,10 +231,10 @@ async def test_an_upload_continues_a_fetch_that_waits(tmp_path: Path) -> None:
     payloads = payloads_in(tmp_path, parent)
     asking = payloads.read(DIGEST, 0)
     await anext(asking)
-    await payloads.take(DIGEST, uploader.send)
+    await payloads.store_upload(DIGEST, uploader.send)
     assert uploader.offsets == [CHUNK_BYTES]
     assert (await payloads.stat(DIGEST)).uploaded
-    assert await payloads.complete() == [DIGEST]
+    assert await payloads.list_complete() == [DIGEST]
     with pytest.raises(PayloadUnavailable, match="interrupted"):
         async for _ in asking:
             pass

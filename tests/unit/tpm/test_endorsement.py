@@ -48,19 +48,19 @@ TPM = Certified("tpm", FACTORY)
 def test_only_the_manufacturers_certificate_for_this_key_leads_to_its_root() -> None:
     manufacturer = ManufacturerCas(FACTORY.pem + Certified("second", None).pem + ROOT.pem)
     assert (
-        manufacturer.roots[manufacturer.root_of(TPM.der + b"\xff\xff", TPM.public, NOW) or ""]
+        manufacturer.roots[manufacturer.find_root(TPM.der + b"\xff\xff", TPM.public, NOW) or ""]
         == "CN=root"
     )
-    assert manufacturer.root_of(TPM.der, ROOT.public, NOW) is None
-    assert manufacturer.root_of(TPM.der, TPM.public, NOW.replace(year=2041)) is None
-    assert manufacturer.root_of(b"", TPM.public, NOW) is None
-    assert ManufacturerCas(ROOT.pem).root_of(TPM.der, TPM.public, NOW) is None
+    assert manufacturer.find_root(TPM.der, ROOT.public, NOW) is None
+    assert manufacturer.find_root(TPM.der, TPM.public, NOW.replace(year=2041)) is None
+    assert manufacturer.find_root(b"", TPM.public, NOW) is None
+    assert ManufacturerCas(ROOT.pem).find_root(TPM.der, TPM.public, NOW) is None
     forged = Certified("tpm", Certified("factory", None))
     for other in (
         forged,
         Certified("tpm", FACTORY, usage=x509.oid.ExtendedKeyUsageOID.CLIENT_AUTH),
     ):
-        assert manufacturer.root_of(other.der, other.public, NOW) is None
+        assert manufacturer.find_root(other.der, other.public, NOW) is None
 
 
 def test_a_manufacturer_has_only_authorities_with_their_roots() -> None:

@@ -98,12 +98,12 @@ def test_signed_data_that_the_tpm_has_not_made_are_refused() -> None:
 
 def test_a_bank_cannot_hide_behind_a_second_selection_of_it() -> None:
     with pytest.raises(StructureError, match="twice"):
-        Reader((2).to_bytes(4) + pack_pcr_selection({"sha256": [7]})[4:] * 2).selection()
+        Reader((2).to_bytes(4) + pack_pcr_selection({"sha256": [7]})[4:] * 2).read_pcr_selection()
 
 
 @pytest.mark.parametrize("kind", KeyKind)
 def test_each_attribute_of_a_kind_is_checked(kind: KeyKind) -> None:
-    public = PUBLICS[kind].checked(kind)
+    public = PUBLICS[kind].require_kind(kind)
     for attribute in FIXED | Attribute.RESTRICTED | Attribute.SIGN | Attribute.DECRYPT:
         with pytest.raises(StructureError):
-            replace(public, attributes=public.attributes ^ attribute).checked(kind)
+            replace(public, attributes=public.attributes ^ attribute).require_kind(kind)

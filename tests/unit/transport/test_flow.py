@@ -162,7 +162,7 @@ def test_frames_that_a_relay_can_make_do_not_count_as_progress() -> None:
     flow.receive(ConnectRequest(receipt=position), 2.0)
     assert flow.last_progress_s == 1.0
     content = ConnectRequest(heartbeat={"ping_ms": 1}).heartbeat.SerializeToString()
-    whole = Fragmenter(content).take(len(content))._asdict()
+    whole = Fragmenter(content).next_fragment(len(content))._asdict()
     flow.receive(ConnectRequest(heartbeat={}, last_fragment=whole), 3.0)
     assert flow.last_progress_s == 1.0
 

@@ -19,22 +19,25 @@ def test_each_byte_arrives_once_wherever_the_link_is_cut(
     sender, receiver = Fragmenter(message), Reassembler(300, 1, 300)
     arrived_bytes, whole = 0, None
     for size, is_cut in [*steps, (300, False)]:
-        fragment = sender.take(size)
+        fragment = sender.next_fragment(size)
         if is_cut:
             sender = Fragmenter(message)
-            sender.resume(receiver.held)
+            sender.resume(receiver.received_sizes)
             continue
         arrived_bytes += len(fragment.data)
         if whole := receiver.add(fragment):
             break
-    assert (whole, arrived_bytes, receiver.held) == (message, len(message), {})
+    assert (whole, arrived_bytes, receiver.received_sizes) == (message, len(message), {})
 
 
 def test_fragments_of_two_messages_may_alternate_and_repeat() -> None:
     one, other, receiver = Fragmenter(b"abcd"), Fragmenter(b"wxyz"), Reassembler(4, 2, 8)
-    first = one.take(2)
-    assert [receiver.add(each) for each in (first, other.take(2), first)] == [None] * 3
-    assert [receiver.add(one.take(2)), receiver.add(other.take(2))] == [b"abcd", b"wxyz"]
+    first = one.next_fragment(2)
+    assert [receiver.add(each) for each in (first, other.next_fragment(2), first)] == [None] * 3
+    assert [receiver.add(one.next_fragment(2)), receiver.add(other.next_fragment(2))] == [
+        b"abcd",
+        b"wxyz",
+    ]
 
 
 @pytest.mark.parametrize(("max_messages", "max_bytes"), [(2, 100), (100, 10)])
@@ -42,8 +45,8 @@ def test_the_message_that_waited_longest_is_dropped(max_messages: int, max_bytes
     receiver = Reassembler(10, max_messages, max_bytes)
     senders = [Fragmenter(bytes([n]) * 10) for n in range(3)]
     for sender in senders:
-        receiver.add(sender.take(4))
-    assert receiver.held == {senders[1].digest: 4, senders[2].digest: 4}
+        receiver.add(sender.next_fragment(4))
+    assert receiver.received_sizes == {senders[1].digest: 4, senders[2].digest: 4}
 
 
 @pytest.mark.parametrize(
@@ -58,7 +61,7 @@ def test_the_message_that_waited_longest_is_dropped(max_messages: int, max_bytes
 )
 def test_a_bad_fragment_drops_its_message(change: dict[str, object], error: str) -> None:
     sender, receiver = Fragmenter(b"abcd"), Reassembler(10, 1, 10)
-    receiver.add(sender.take(2))
+    receiver.add(sender.next_fragment(2))
     with pytest.raises(FragmentError, match=error):
-        receiver.add(Fragment(**{**sender.take(2)._asdict(), **change}))
-    assert receiver.held == {}
+        receiver.add(Fragment(**{**sender.next_fragment(2)._asdict(), **change}))
+    assert receiver.received_sizes == {}

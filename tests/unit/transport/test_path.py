@@ -29,15 +29,15 @@ class Line:
         rate, end_s = kbit_per_s * 125, self._now_s + for_s
         before, waited_s = self._window.sent_bytes, 0.0
         while self._now_s < end_s:
-            while self._window.has_room:
+            while self._window.has_capacity:
                 size = self.path.fragment_bytes
                 waited_s = max(waited_s, self._free_s - self._now_s)
                 self._free_s = max(self._free_s, self._now_s) + size / rate
-                self._window.sent(size, self._now_s)
+                self._window.record_sent(size, self._now_s)
                 self._answers.append((self._free_s + round_trip_s, self._window.sent_bytes))
             at_s, total = self._answers.popleft()
             self._now_s = max(self._now_s, at_s)
-            self._window.acknowledged(total, self._now_s)
+            self._window.record_ack(total, self._now_s)
         return (self._window.sent_bytes - before) / rate / for_s, waited_s
 
 
@@ -68,7 +68,7 @@ def test_the_limit_for_silence_follows_the_round_trip_within_bounds() -> None:
     for round_trip_s in (0.01, 5.0, 500.0):
         path = PathEstimate()
         for now_s in range(50):
-            path.note_round_trip(round_trip_s, now_s)
+            path.record_round_trip(round_trip_s, now_s)
         limits.append(path.silence_limit_s(15))
     assert limits == [15, pytest.approx(20, abs=0.1), MAX_SILENCE_S]
 
@@ -76,15 +76,15 @@ def test_the_limit_for_silence_follows_the_round_trip_within_bounds() -> None:
 def test_a_timeout_doubles_the_limit_until_the_next_measurement() -> None:
     line = Line()
     line.run(10_000, 0.01, 5)
-    line.path.note_timeout()
+    line.path.record_timeout()
     assert (line.path.silence_limit_s(15), line.path.window_bytes) == (30, INITIAL_WINDOW_BYTES)
-    line.path.note_round_trip(0.01, 6)
+    line.path.record_round_trip(0.01, 6)
     assert line.path.silence_limit_s(15) == 15
 
 
 def test_a_peer_cannot_acknowledge_more_than_was_sent() -> None:
     window = SendWindow(PathEstimate())
-    window.sent(10, 0.0)
-    window.acknowledged(1_000_000, 1.0)
-    window.sent(10, 1.0)
+    window.record_sent(10, 0.0)
+    window.record_ack(1_000_000, 1.0)
+    window.record_sent(10, 1.0)
     assert window.in_flight_bytes == 10

@@ -68,18 +68,18 @@ def test_an_authority_names_no_server_outside_its_domain(
 def test_names_of_ones_own_need_leave_all_the_way_up(certificate_tree: CertificateTree) -> None:
     at = certificate_tree.made_at
     root_key, key = new_tls_key(), new_tls_key()
-    plain = certificate_tree.root.issue_authority(root_key.public_key(), "global", at)
+    plain = certificate_tree.root.issue_ca(root_key.public_key(), "global", at)
     above = IssuingCa(root_key, (plain, *certificate_tree.root.certificates))
     with pytest.raises(NameInvalid, match="may issue server names only under"):
-        above.issue_authority(key.public_key(), "region-c", at, permit_dns=["example.net"])
-    widened = certificate_tree.root.issue_authority(
+        above.issue_ca(key.public_key(), "region-c", at, permit_dns=["example.net"])
+    widened = certificate_tree.root.issue_ca(
         root_key.public_key(), "global", at, permit_dns=["example.net"]
     )
     above = IssuingCa(root_key, (widened, *certificate_tree.root.certificates))
     region = IssuingCa(
         key,
         (
-            above.issue_authority(key.public_key(), "region-c", at, permit_dns=["c.example.net"]),
+            above.issue_ca(key.public_key(), "region-c", at, permit_dns=["c.example.net"]),
             *above.certificates,
         ),
     )
@@ -123,19 +123,19 @@ def test_no_authority_is_made_for_a_domain_that_is_above(certificate_tree: Certi
     zone = certificate_tree.authorities["edge-zone-a1"]
     for domain in ("global", "region-a", "edge-zone-a1"):
         with pytest.raises(NameInvalid, match="already in the issuer's path"):
-            zone.issue_authority(new_tls_key().public_key(), domain, certificate_tree.made_at)
+            zone.issue_ca(new_tls_key().public_key(), domain, certificate_tree.made_at)
 
 
 def test_an_authority_opens_with_its_own_key_only(certificate_tree: CertificateTree) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
-    opened = IssuingCa.opened(zone.key, zone.intermediates, roots, at)
+    opened = IssuingCa.from_chain(zone.key, zone.intermediates, roots, at)
     assert opened.certificates == zone.certificates
     with pytest.raises(CertificateRejected) as refused:
-        IssuingCa.opened(new_tls_key(), zone.intermediates, roots, at)
+        IssuingCa.from_chain(new_tls_key(), zone.intermediates, roots, at)
     assert refused.value.reason is Reason.KEY_UNSUPPORTED
     with pytest.raises(CertificateRejected):
-        IssuingCa.opened(zone.key, zone.intermediates, roots, at + timedelta(days=365 * 10))
+        IssuingCa.from_chain(zone.key, zone.intermediates, roots, at + timedelta(days=365 * 10))
     assert "key" not in repr(opened)
 
 

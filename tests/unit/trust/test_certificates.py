@@ -113,7 +113,7 @@ def test_a_chain_is_good_while_all_of_it_is(
     )
     old = certificate_tree.authorities["region-a"]
     brief_key = new_tls_key()
-    brief = old.issue_authority(
+    brief = old.issue_ca(
         brief_key.public_key(), "edge-zone-a7", certificate_tree.made_at, life=timedelta(minutes=1)
     )
     authority = IssuingCa(brief_key, (brief, *old.certificates))

@@ -32,8 +32,8 @@ def test_credentials_read_back_and_know_their_place(
     credentials = files.read()
     assert credentials.identity.principal == "node:n1"
     assert credentials.path == ("global", "region-a", "edge-zone-a1")
-    assert credentials.authorities == certificate_tree.authorities["edge-zone-a1"].certificates
-    assert credentials.verified(certificate_tree.made_at).leaf == credentials.leaf
+    assert credentials.ca_chain == certificate_tree.authorities["edge-zone-a1"].certificates
+    assert credentials.verify(certificate_tree.made_at).leaf == credentials.leaf
     assert credentials.controller_name() == f"edge-zone-a1.region-a.global.{TRUST_DOMAIN}"
     assert credentials.controller_name(levels_up=1) == f"region-a.global.{TRUST_DOMAIN}"
     assert credentials.controller_name(levels_up=9) == f"global.{TRUST_DOMAIN}"
@@ -72,7 +72,7 @@ def test_a_root_is_added_beside_another_of_its_name_and_each_chain_finds_its_own
         assert read_roots(files.roots) == (old, new)
     write_roots(directory, (new, old))
     credentials = files.read()
-    assert credentials.authorities[-1] == old
+    assert credentials.ca_chain[-1] == old
     assert credentials.chain_pem.count(b"BEGIN") == 4
 
 

@@ -91,7 +91,7 @@ def test_what_was_renewed_while_a_clock_ran_ahead_is_good_now_and_due_at_once(
     again = authority.issue(new_tls_key().public_key(), Kind.NODE, "n1", now, renewed_from=ahead)
     check_time(again, now)
     assert not is_from_future(again, now)
-    assert get_lineage(again).began == first.not_valid_before_utc
+    assert get_lineage(again).lineage_start == first.not_valid_before_utc
 
 
 def test_a_renewed_certificate_is_due_by_its_own_life(certificate_tree: CertificateTree) -> None:
@@ -99,7 +99,7 @@ def test_a_renewed_certificate_is_due_by_its_own_life(certificate_tree: Certific
     made_at = certificate_tree.made_at + 19 * HOUR
     assert last.not_valid_before_utc > first.not_valid_before_utc
     assert renewal_time(last) - made_at == renewal_time(first) - certificate_tree.made_at
-    assert get_lineage(last).life_began == (made_at - BACKDATED).replace(microsecond=0)
+    assert get_lineage(last).lifetime_start == (made_at - BACKDATED).replace(microsecond=0)
 
 
 def test_renewed_certificates_use_only_standard_extensions(
@@ -163,7 +163,7 @@ MALFORMED = {
 
 
 def test_other_qualifiers_are_ignored() -> None:
-    assert get_lineage(with_qualifiers("other", VALID)).began.timestamp() == 50
+    assert get_lineage(with_qualifiers("other", VALID)).lineage_start.timestamp() == 50
 
 
 @pytest.mark.parametrize("case", MALFORMED)

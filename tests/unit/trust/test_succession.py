@@ -74,7 +74,7 @@ def test_a_new_root_changes_the_chain_and_not_the_certificate() -> None:
     before = node()
     bundle = TrustBundle(roots=roots(THIRD), successions=LINE, authorities=under(THIRD))
     after = apply_trust_bundle(before, bundle)
-    assert after.verified(NOW).certificates[-1] == THIRD.certificate
+    assert after.verify(NOW).certificates[-1] == THIRD.certificate
     assert (after.leaf, after.roots) == (before.leaf, (THIRD.certificate,))
     assert not must_renew(after, bundle)
     assert is_bundle_installed(summarize_installed_trust(after), bundle)

@@ -378,10 +378,10 @@ def test_keys_for_other_ends_are_passed_over_and_said(provider: Provider) -> Non
     ]
     keys = parse_keys(json.dumps({"keys": [good, *others]}).encode())
     assert len(keys.skipped) == len(others)
-    assert keys.of({"alg": "ES256", "kid": "k1"})
+    assert keys.find_key({"alg": "ES256", "kid": "k1"})
     for number in range(2, 9):
         with pytest.raises(TokenRejected):
-            keys.of({"alg": "ES256", "kid": f"k{number}"})
+            keys.find_key({"alg": "ES256", "kid": f"k{number}"})
     assert "1024 bits" in problem({"keys": [weak]})
 
 
@@ -401,7 +401,7 @@ def test_keys_of_several_kinds_may_share_an_id() -> None:
     for provider in providers:
         assert verify_token(provider.token(at=NOW), keys, rules(), NOW)
     with pytest.raises(TokenRejected, match="RS256, ES256"):
-        keys.of({"alg": "PS256", "kid": "k1"})
+        keys.find_key({"alg": "PS256", "kid": "k1"})
 
 
 def test_a_key_that_cannot_be_used_costs_nobody_the_rest(provider: Provider) -> None:
@@ -412,7 +412,7 @@ def test_a_key_that_cannot_be_used_costs_nobody_the_rest(provider: Provider) -> 
     assert verify_token(provider.token(at=NOW), keys, rules(), NOW)
     assert "multiple ES256 keys have the kid 'k2'" in keys.skipped[-1]
     with pytest.raises(TokenRejected):
-        keys.of({"alg": "ES256", "kid": "k2"})
+        keys.find_key({"alg": "ES256", "kid": "k2"})
 
 
 def test_a_replaced_file_is_read_again_and_a_torn_one_is_not_used(

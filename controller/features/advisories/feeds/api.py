@@ -44,14 +44,14 @@ class FeedMethods(ServicePart):
     ) -> None:
         super().__init__(replica)
         self._feeds = feeds
-        self._copied = wait_for_replicas
+        self._wait_for_replicas = wait_for_replicas
         #: Allows only one upload at a time, because concurrent uploads could fill the disk.
-        self._uploading = asyncio.Lock()
+        self._upload_lock = asyncio.Lock()
 
     async def list_feeds(self, request: ListFeedsRequest, caller: Caller) -> ListFeedsResponse:
         """Returns the feeds and the latest update error of each failing source."""
         return ListFeedsResponse(
-            feeds=self._feeds.listed(), problems=self._feeds.problems | self._feeds.waits
+            feeds=self._feeds.list_feeds(), problems=self._feeds.problems | self._feeds.postponed
         )
 
     async def import_advisories(
@@ -59,7 +59,7 @@ class FeedMethods(ServicePart):
     ) -> ImportAdvisoriesResponse:
         """Imports an uploaded file and writes an audit record. Raises `ServiceError`."""
         self._replica.require_leader()  # Only the leader can write the audit record.
-        if self._uploading.locked():
+        if self._upload_lock.locked():
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "ADVISORIES_BUSY",
@@ -67,7 +67,7 @@ class FeedMethods(ServicePart):
                 retry_after_ms=5_000,
             )
         try:
-            async with self._uploading:
+            async with self._upload_lock:
                 reply = await self._import(requests, caller)
         except InvalidFeedFile as error:
             raise ServiceError(
@@ -87,7 +87,7 @@ class FeedMethods(ServicePart):
                 "ADVISORIES_STORAGE_FAILED",
                 f"failed to store advisories in the controller's data_dir: {error}",
             ) from error
-        reply.pending_replicas.extend(await self._copied())
+        reply.pending_replicas.extend(await self._wait_for_replicas())
         return reply
 
     async def _import(
@@ -110,7 +110,7 @@ class FeedMethods(ServicePart):
             fields = audit_fields(hasher.hexdigest(), reply, before, self._feeds.current)
             await audit_call(self._replica, caller, options, **fields)
 
-        async with self._feeds.received("upload", read_chunks()) as path:
+        async with self._feeds.spool("upload", read_chunks()) as path:
             # Write the audit record even if the client disconnects.
             await run_uninterrupted(import_and_audit(path))
         return reply

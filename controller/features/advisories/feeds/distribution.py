@@ -58,16 +58,18 @@ class FeedDistributor:
         #: Changes the announced stamp on restart, so that children resend their requests, which are not persisted.
         self._salt = os.urandom(8)
         self._notices = 0
-        self._from_parent: FeedFetcher | None = None
+        self._parent_fetcher: FeedFetcher | None = None
         if (section := host.config.parent) is not None:
-            find = partial(self._find_above, ParentPayloadClient(host.replica, host.links, section))
-            peer = FeedPeer(f"parent {section.controller}", find, self._bring_from_above)
-            self._from_parent = FeedFetcher(peer, feeds, host.payloads)
+            find = partial(
+                self._find_parent_packs, ParentPayloadClient(host.replica, host.links, section)
+            )
+            peer = FeedPeer(f"parent {section.controller}", find, self._fetch_parent_pack)
+            self._parent_fetcher = FeedFetcher(peer, feeds, host.payloads)
 
     @property
-    def needed(self) -> set[str]:
+    def needed_ecosystems(self) -> set[str]:
         """The ecosystems known to be in use at this controller or its descendants."""
-        return self._presence.known.union(*self._offers.asked.values())
+        return self._presence.known.union(*self._offers.child_requests.values())
 
     async def run(self) -> None:
         """Fetches feed updates from the parent and the other replicas until cancelled."""
@@ -75,8 +77,8 @@ class FeedDistributor:
             self._announce()
             await self._exchange.in_use.wait()
             await self._feeds.loaded.wait()
-            await self._host.replica.replayed()
-            await self._recall()
+            await self._host.replica.wait_until_replayed()
+            await self._load_child_requests()
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._follow_replicas())
                 while True:
@@ -84,7 +86,7 @@ class FeedDistributor:
                     await self._update_from_parent()
                     await asyncio.sleep(INTERVAL_S)
 
-    async def copied(self) -> list[str]:
+    async def wait_for_replicas(self) -> list[str]:
         """Waits for the running replicas to catch up, and returns the IDs of replicas that are still behind."""
         exchange, deadline_s = self._exchange, time.monotonic() + WAIT_S
         while True:
@@ -95,29 +97,30 @@ class FeedDistributor:
             }
             now_s = time.monotonic()
             if now_s > deadline_s or all(
-                now_s - latest.heard_s > additions.FOLLOWER_TIMEOUT_S for latest in behind.values()
+                now_s - latest.received_s > additions.FOLLOWER_TIMEOUT_S
+                for latest in behind.values()
             ):
                 return sorted(behind)
             await asyncio.sleep(INTERVAL_S)
 
-    async def fetch_for(self, sboms: Collection[DeclaredSbom]) -> None:
+    async def prefetch(self, sboms: Collection[DeclaredSbom]) -> None:
         """Tries to fetch a release's SBOMs and any missing feeds for their packages. Raises `OSError`."""
         if self._exchange.in_use.is_set():
             await self._host.get(LiveSboms).fetch_releases(sboms)
             complete_feeds = {
                 name for name, state in self._feeds.states.items() if state.HasField("archive")
             }
-            if await self._presence.anywhere() - complete_feeds:
+            if await self._presence.refresh() - complete_feeds:
                 await self._update_from_parent()
 
     async def wanted(self) -> WantedFeeds:
         """Returns the feed request to include in a bundle for the parent."""
-        await self._recall()
-        return (await self._request_above()).wanted
+        await self._load_child_requests()
+        return (await self._build_parent_request()).wanted
 
-    def heard(self, child: str, wanted: WantedFeeds) -> None:
+    def record_child_request(self, child: str, wanted: WantedFeeds) -> None:
         """Records the feed request from a child's newest bundle."""
-        self._offers.heard(child, wanted)
+        self._offers.record_child_request(child, wanted)
 
     async def packs_for(
         self, child: str, domain: str, sboms: Collection[DeclaredSbom], *, full: bool
@@ -136,9 +139,11 @@ class FeedDistributor:
         """
         if not self._exchange.in_use.is_set():
             return []
-        await self._recall()
-        requested = self._offers.asked.setdefault(child, {})
-        for ecosystem in await self._presence.below(domain, sboms, ECOSYSTEMS.keys() - requested):
+        await self._load_child_requests()
+        requested = self._offers.child_requests.setdefault(child, {})
+        for ecosystem in await self._presence.find_in_subtree(
+            domain, sboms, ECOSYSTEMS.keys() - requested
+        ):
             requested[ecosystem] = FeedState(ecosystem=ecosystem)
         with suppress(TimeoutError):
             await asyncio.wait_for(self._update_from_parent(), WAIT_S)
@@ -146,7 +151,7 @@ class FeedDistributor:
             FeedState(ecosystem=name) if full else requested[name] for name in sorted(requested)
         ]
         try:
-            return await self._offers.packs(child_states)
+            return await self._offers.build_packs(child_states)
         except PayloadError as error:
             advice = "export with --without-payload all to omit them"
             raise PayloadUnavailable(
@@ -160,7 +165,7 @@ class FeedDistributor:
         except InvalidFeedFile as error:
             await run_disk_io(self._host.payloads.store.delete, digest)
             raise PayloadCorrupt(str(error)) from error
-        await self._offers.keep(digest)
+        await self._offers.mark_used(digest)
 
     def _announce(self) -> None:
         exchange = self._exchange
@@ -170,15 +175,15 @@ class FeedDistributor:
             exchange.announce(hashlib.sha256(self._salt + exchange.own_stamp).digest()[:16])
             exchange.in_use.set()
 
-    async def _recall(self) -> None:
+    async def _load_child_requests(self) -> None:
         """Loads the feed requests that children sent in bundles before this replica started."""
         ledger = BundleLedger(self._host.config.controller.data_dir / BUNDLES_DIRECTORY)
         with suppress(OSError):  # The next export reports the error.
             for child, wanted in (await asyncio.to_thread(ledger.wanted_feeds)).items():
-                if child not in self._offers.asked:
-                    self._offers.heard(child, wanted)
+                if child not in self._offers.child_requests:
+                    self._offers.record_child_request(child, wanted)
 
-    def _request(self, ecosystems: Iterable[str]) -> Request:
+    def _build_request(self, ecosystems: Iterable[str]) -> Request:
         request = Request(controller=self._host.config.controller.id)
         for ecosystem in sorted(ecosystems):
             wanted = request.wanted.feeds.add(ecosystem=ecosystem)
@@ -186,23 +191,23 @@ class FeedDistributor:
             wanted.ClearField("archive")
         return request
 
-    async def _request_above(self) -> Request:
-        await self._presence.anywhere()
-        return self._request(self.needed | self._feeds.states.keys())
+    async def _build_parent_request(self) -> Request:
+        await self._presence.refresh()
+        return self._build_request(self.needed_ecosystems | self._feeds.states.keys())
 
     async def _update_from_parent(self) -> None:
-        request, exchange = await self._request_above(), self._exchange
-        if self._from_parent is None or not exchange.parent_stamp or not request.wanted.feeds:
+        request, exchange = await self._build_parent_request(), self._exchange
+        if self._parent_fetcher is None or not exchange.parent_stamp or not request.wanted.feeds:
             return
         session = self._host.links.parent
         if self._notices != exchange.parent_notices:
             self._notices = exchange.parent_notices
-            self._from_parent.hurry()
+            self._parent_fetcher.skip_backoff()
         elif session is None or not session.live.is_set():
             return  # With scheduled sync, do not connect outside the schedule.
-        await self._from_parent.update(exchange.parent_stamp, request)
+        await self._parent_fetcher.update(exchange.parent_stamp, request)
 
-    async def _find_above(self, parent: ParentPayloadClient, request: Request) -> list[str]:
+    async def _find_parent_packs(self, parent: ParentPayloadClient, request: Request) -> list[str]:
         if effective_sync_strategy(self._host.replica).mode == SYNC_MODE_MANUAL:
             raise PayloadUnavailable("feeds are updated only by bundles in manual sync mode")
         await self._host.carry(0)  # Skip the request while the link does not allow payloads.
@@ -210,7 +215,7 @@ class FeedDistributor:
             await parent.addresses(), tls_to_parent(self._host.replica), request
         )
 
-    async def _bring_from_above(self, digest: str) -> None:
+    async def _fetch_parent_pack(self, digest: str) -> None:
         await self._host.payloads.fetch(digest)
         await self.merge(digest)
 
@@ -221,24 +226,26 @@ class FeedDistributor:
             changed_stamps = {
                 (f"replica {replica}", latest.address): latest.stamp
                 for replica, latest in exchange.replicas.items()
-                if latest.stamp not in (b"", exchange.own_stamp) and latest.heard_s > cutoff_s
+                if latest.stamp not in (b"", exchange.own_stamp) and latest.received_s > cutoff_s
             }
             for key in fetchers.keys() - changed_stamps.keys():
                 del fetchers[key]
-                self._feeds.note(key[0], "")
+                self._feeds.set_problem(key[0], "")
             for key, stamp in changed_stamps.items():
                 if key not in fetchers:
                     fetchers[key] = FeedFetcher(
-                        self._replica_at(*key), self._feeds, self._host.payloads
+                        self._create_replica_peer(*key), self._feeds, self._host.payloads
                     )
-                await fetchers[key].update(stamp, self._request(ECOSYSTEMS))
+                await fetchers[key].update(stamp, self._build_request(ECOSYSTEMS))
             await asyncio.sleep(INTERVAL_S)
 
-    def _replica_at(self, name: str, address: str) -> FeedPeer:
+    def _create_replica_peer(self, name: str, address: str) -> FeedPeer:
         def tls() -> ClientTls | None:
             credentials = self._host.replica.credentials
             return (
-                ClientTls.of(credentials.current, credentials.current.controller_name())
+                ClientTls.from_credentials(
+                    credentials.current, credentials.current.controller_name()
+                )
                 if credentials
                 else None
             )

@@ -34,7 +34,7 @@ class FeedPeer(NamedTuple):
     #: Returns the digests of the packs that satisfy a request.
     find: Callable[[Request], Awaitable[Sequence[str]]]
     #: Downloads a pack and merges it into the feeds.
-    bring: Callable[[str], Awaitable[None]]
+    fetch: Callable[[str], Awaitable[None]]
 
 
 async def find_packs(
@@ -56,59 +56,61 @@ class FeedFetcher:
         self._peer = peer
         self._feeds = feeds
         self._payloads = payloads
-        self._answered: tuple[bytes, Request] | None = None
+        self._last_completed: tuple[bytes, Request] | None = None
         #: The digest of the pack whose download was interrupted, if any.
-        self._pending = ""
-        self._pause_s = self._next_s = 0.0
-        self._updating = asyncio.Lock()
+        self._pending_digest = ""
+        self._backoff_s = self._next_attempt_s = 0.0
+        self._lock = asyncio.Lock()
 
-    def hurry(self) -> None:
+    def skip_backoff(self) -> None:
         """Allows the next attempt immediately."""
-        self._next_s = 0.0
+        self._next_attempt_s = 0.0
 
     async def update(self, stamp: bytes, request: Request) -> None:
         """Fetches missing packs if the peer's stamp or the request has changed. Records errors in `LiveFeeds`."""
-        async with self._updating:
-            if (stamp, request) == self._answered or time.monotonic() < self._next_s:
+        async with self._lock:
+            if (stamp, request) == self._last_completed or time.monotonic() < self._next_attempt_s:
                 return
             try:
-                if not await self._continue():
+                if not await self._resume_download():
                     for digest in await self._peer.find(request):
-                        await self._bring(digest)
-                    self._answered, self._pending = (stamp, request), ""
+                        await self._fetch_pack(digest)
+                    self._last_completed, self._pending_digest = (stamp, request), ""
             except (PayloadError, OSError) as error:
-                self._pause_s = min(2 * self._pause_s or FIRST_RETRY_S, MAX_RETRY_S)
-                self._next_s = time.monotonic() + self._pause_s
+                self._backoff_s = min(2 * self._backoff_s or FIRST_RETRY_S, MAX_RETRY_S)
+                self._next_attempt_s = time.monotonic() + self._backoff_s
                 is_postponed = isinstance(error, PayloadUnavailable)
-                self._feeds.note(self._peer.name, str(error), is_postponed=is_postponed)
+                self._feeds.set_problem(self._peer.name, str(error), is_postponed=is_postponed)
             else:
-                self._pause_s = 0.0
-                self._feeds.note(self._peer.name, "")
+                self._backoff_s = 0.0
+                self._feeds.set_problem(self._peer.name, "")
 
-    async def _continue(self) -> bool:
+    async def _resume_download(self) -> bool:
         """Tries to finish an interrupted pack download, and returns whether it completed.
 
         On a slow link, the feed can change faster than a full pack downloads. Restarting with the newest pack every
         time would never finish.
         """
-        digest = self._pending
+        digest = self._pending_digest
         if not digest or not (stored_bytes := (await self._payloads.stat(digest)).stored_bytes):
             return False
         try:
-            await self._bring(digest)
+            await self._fetch_pack(digest)
         except PayloadPostponed:
             raise
         except PayloadError:
             if (await self._payloads.stat(digest)).stored_bytes <= stored_bytes:
                 return False
-            self._pause_s = 0.0
+            self._backoff_s = 0.0
             raise
         return True
 
-    async def _bring(self, digest: str) -> None:
-        self._pending = digest
+    async def _fetch_pack(self, digest: str) -> None:
+        self._pending_digest = digest
         try:
-            await self._peer.bring(digest)
+            await self._peer.fetch(digest)
         finally:
-            self._payloads.remember(digest, None)  # Clear any error: no node needs this payload.
-        self._pending = ""
+            self._payloads.record_result(
+                digest, None
+            )  # Clear any error: no node needs this payload.
+        self._pending_digest = ""

@@ -54,13 +54,13 @@ def import_into(
         OSError: If disk I/O fails.
         sqlite3.Error: If the store fails.
     """
-    with store.changing() as transaction:
+    with store.transaction() as transaction:
         importer = _Importer(transaction, now_ms)
         for name, content in read_records(path):
             importer.add(name, content)
-        importer.check_useful()
+        importer.require_usable_records()
         if is_archive(path):
-            importer.note_archive(complete)
+            importer.record_archive(complete)
             importer.add_withdrawals(path)
         importer.reply.feeds.extend(
             feed_message(transaction.state(ecosystem)) for ecosystem in sorted(importer.tallies)
@@ -76,14 +76,14 @@ class _Tally:
     content_ms: int = 0
     releases: set[str] = field(default_factory=set)
     #: Whether at least one record refers to no other ecosystem.
-    has_own: bool = False
+    has_exclusive_record: bool = False
 
 
 class _Importer:
     def __init__(self, transaction: FeedTransaction, now_ms: int) -> None:
         self.reply = ImportAdvisoriesResponse()
         self.tallies: defaultdict[str, _Tally] = defaultdict(_Tally)
-        self._change = transaction
+        self._transaction = transaction
         self._now_ms = now_ms
         # Derive the import number from the clock, so that a store restored from a snapshot does not reuse numbers.
         next_numbers = (
@@ -91,7 +91,7 @@ class _Importer:
         )
         self._number = max([now_ms, *next_numbers])
         #: The number of records that refer to at least one ecosystem.
-        self._named_count = 0
+        self._with_ecosystem_count = 0
         #: File names of withdrawn advisories that specify no ecosystem and are not in any feed.
         self._withdrawals: set[str] = set()
 
@@ -104,13 +104,13 @@ class _Importer:
                 self.reply.unreadable.add(file=_sanitize(name), reason=_sanitize(str(error)))
             return
         ecosystems = advisory.ecosystems
-        self._named_count += bool(ecosystems)
+        self._with_ecosystem_count += bool(ecosystems)
         supported = ecosystems & ECOSYSTEMS.keys()
         for ecosystem in supported:
             tally = self.tallies[ecosystem]
             tally.count += 1
             tally.content_ms = max(tally.content_ms, advisory.modified_ms)
-            tally.has_own |= len(ecosystems) == 1
+            tally.has_exclusive_record |= len(ecosystems) == 1
         for key, entries in advisory.entries.items():
             if key.ecosystem in supported and not advisory.is_withdrawn:
                 self.tallies[key.ecosystem].releases.update(e.stream.release for e in entries)
@@ -119,7 +119,7 @@ class _Importer:
             if advisory.is_withdrawn and not ecosystems:
                 self._withdrawals.add(name)
 
-    def check_useful(self) -> None:
+    def require_usable_records(self) -> None:
         if self.reply.changed_count or self.reply.known_count:
             return
         if self.reply.skipped_count:
@@ -137,9 +137,9 @@ class _Importer:
             f"the file is neither a zip archive nor an OSV record: {first.reason}"
         )
 
-    def note_archive(self, complete: bool) -> None:
-        for ecosystem in self._own_ecosystems():
-            state, tally = self._change.state(ecosystem), self.tallies[ecosystem]
+    def record_archive(self, complete: bool) -> None:
+        for ecosystem in self._archive_ecosystems():
+            state, tally = self._transaction.state(ecosystem), self.tallies[ecosystem]
             before = state.archive.SerializeToString()
             archive = WholeArchive(
                 content_ms=tally.content_ms,
@@ -152,7 +152,7 @@ class _Importer:
             if state.archive.content_ms < tally.content_ms:
                 self.reply.partial_ecosystems.append(ecosystem)
             if state.archive.SerializeToString() != before:
-                state.imports[self._change.origin] = self._number
+                state.imports[self._transaction.origin] = self._number
 
     def add_withdrawals(self, path: Path) -> None:
         """Adds withdrawn advisories that specify no ecosystem to the archive's feeds.
@@ -160,14 +160,14 @@ class _Importer:
         Otherwise, importing an older archive would reinstate them. This needs a second pass, because the archive's
         ecosystems are known only after all records have been read.
         """
-        ecosystems = self._own_ecosystems()
+        ecosystems = self._archive_ecosystems()
         for name, content in read_records(path) if self._withdrawals and ecosystems else ():
             if name in self._withdrawals:
                 self._withdrawals.remove(name)
                 with suppress(InvalidAdvisory):  # Zip entries can have duplicate names.
                     self.reply.skipped_count -= self._put(self._read(content), content, ecosystems)
 
-    def _own_ecosystems(self) -> list[str]:
+    def _archive_ecosystems(self) -> list[str]:
         """Returns the ecosystems that the archive was published for.
 
         For example, some records in the PyPI archive also list Maven packages, but it is not a Maven archive.
@@ -175,7 +175,7 @@ class _Importer:
         return sorted(
             ecosystem
             for ecosystem, tally in self.tallies.items()
-            if tally.has_own or tally.count == self._named_count
+            if tally.has_exclusive_record or tally.count == self._with_ecosystem_count
         )
 
     def _read(self, content: bytes) -> Advisory:
@@ -191,7 +191,7 @@ class _Importer:
 
         Returns False if there are no such feeds.
         """
-        transaction = self._change
+        transaction = self._transaction
         stored_times_ms = transaction.modified_ms(advisory.id)
         feeds = {*ecosystems, *stored_times_ms}
         if max(stored_times_ms.values(), default=0) > advisory.modified_ms:

@@ -32,10 +32,12 @@ def install(host: Host) -> LiveFeeds:
         await feeds.loaded.wait()
 
     def stale_feeds() -> Iterator[StaleFeedSignal]:
-        for feed in feeds.listed():
+        for feed in feeds.list_feeds():
             if feed.stale:
                 day = feed.content_time.ToJsonString()[:10] if feed.HasField("content_time") else ""
-                yield StaleFeedSignal(feed.ecosystem, day, feed.ecosystem in distribution.needed)
+                yield StaleFeedSignal(
+                    feed.ecosystem, day, feed.ecosystem in distribution.needed_ecosystems
+                )
 
     def age_gauges() -> Iterator[catalogue.GaugeValue]:
         for ecosystem, state in feeds.states.items():
@@ -46,7 +48,7 @@ def install(host: Host) -> LiveFeeds:
     host.run_always(feeds)
     host.run_always(distribution)
     host.before_serving(wait_until_loaded)
-    host.serve(advisory_feed_pb2, FeedMethods(host.replica, feeds, distribution.copied))
+    host.serve(advisory_feed_pb2, FeedMethods(host.replica, feeds, distribution.wait_for_replicas))
     host.serve(feeds_pb2, offers, machines_only=True)
     host.signals.provide(StaleFeedSignal, stale_feeds)
     host.signals.provide(

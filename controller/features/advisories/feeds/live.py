@@ -41,11 +41,11 @@ class LiveFeeds:
         self._problems: dict[str, str] = {}
         #: Why updates are postponed, by source: for example, a link is down. Unlike `problems`, these do not raise an
         #: attention item.
-        self.waits: dict[str, str] = {}
+        self.postponed: dict[str, str] = {}
         self._directory = directory
         self._max_age_ms = max_age_days * 86_400_000
         self._listeners: list[Listener] = []
-        self._changing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
 
     async def run(self) -> None:
         """Loads the feeds, and closes the store on cancellation."""
@@ -53,23 +53,23 @@ class LiveFeeds:
             try:
                 self._publish(await asyncio.to_thread(self._load), frozenset())
             except (sqlite3.Error, OSError) as error:
-                self.note(
+                self.set_problem(
                     self.store.path.name, f"{error}; fix the disk problem and restart the replica"
                 )
             self.loaded.set()
             await asyncio.Future()
         finally:
             self.store.close()
-            async with self._changing:
+            async with self._write_lock:
                 pass  # Wait for a running change to abort at its next record.
 
     @property
     def problems(self) -> dict[str, str]:
         """The latest update error of each failing source. A corrupt store is reported under its file name."""
-        damage = self.store.damage
+        damage = self.store.corruption
         return self._problems | ({self.store.path.name: damage} if damage else {})
 
-    def listed(self) -> list[Feed]:
+    def list_feeds(self) -> list[Feed]:
         """Returns the feeds sorted by ecosystem, with the `stale` field set."""
         feeds = [feed_message(state) for state in self.states.values()]
         for feed in feeds:
@@ -85,19 +85,19 @@ class LiveFeeds:
         finally:
             self._listeners.remove(listener)
 
-    def note(self, source: str, problem: str, *, is_postponed: bool = False) -> None:
+    def set_problem(self, source: str, problem: str, *, is_postponed: bool = False) -> None:
         """Records why an update from `source` failed, or clears the record if `problem` is empty.
 
         Set `is_postponed` for expected delays, which should not raise an attention item.
         """
-        before = self._problems.pop(source, ""), self.waits.pop(source, "")
+        before = self._problems.pop(source, ""), self.postponed.pop(source, "")
         if problem:
-            (self.waits if is_postponed else self._problems)[source] = problem
+            (self.postponed if is_postponed else self._problems)[source] = problem
             if problem not in before:
                 _log.warning("failed to update feeds", extra={"source": source, "error": problem})
 
     @asynccontextmanager
-    async def received(self, name: str, chunks: AsyncIterable[bytes]) -> AsyncIterator[Path]:
+    async def spool(self, name: str, chunks: AsyncIterable[bytes]) -> AsyncIterator[Path]:
         """Writes `chunks` to a temporary file and yields its path.
 
         Concurrent callers must use different names. Raises `InvalidFeedFile` if the file is too large, or `OSError`.
@@ -119,8 +119,10 @@ class LiveFeeds:
     async def import_file(self, path: Path, *, complete: bool = False) -> ImportAdvisoriesResponse:
         """Runs `import_into` in a worker thread and notifies listeners. Raises `InvalidFeedFile` or `OSError`."""
         now_ms = wall_clock_ms()
-        reply = await self._change(lambda: import_into(self.store, path, now_ms, complete=complete))
-        stale_ecosystems = {feed.ecosystem for feed in self.listed() if feed.stale}
+        reply = await self._apply_change(
+            lambda: import_into(self.store, path, now_ms, complete=complete)
+        )
+        stale_ecosystems = {feed.ecosystem for feed in self.list_feeds() if feed.stale}
         for feed in reply.feeds:
             feed.stale = feed.ecosystem in stale_ecosystems
         return reply
@@ -133,16 +135,16 @@ class LiveFeeds:
                 merged = merge_pack(self.store, file)
             return merged, merged.changed
 
-        ecosystem, has_base, _ = await self._change(work)
+        ecosystem, has_base, _ = await self._apply_change(work)
         problem = (
             "received an incremental update, but earlier updates are missing; export the parent's next "
             "bundle with --full"
         )
-        self.note(f"feed {ecosystem}", "" if has_base else problem, is_postponed=True)
+        self.set_problem(f"feed {ecosystem}", "" if has_base else problem, is_postponed=True)
 
-    async def _change(self, work: Callable[[], tuple[T, frozenset[str]]]) -> T:
+    async def _apply_change(self, work: Callable[[], tuple[T, frozenset[str]]]) -> T:
         async def run() -> T:
-            async with self._changing:
+            async with self._write_lock:
                 try:
                     result, changed = await asyncio.to_thread(work)
                     self._publish(await asyncio.to_thread(self.store.states), changed)

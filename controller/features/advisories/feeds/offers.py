@@ -40,7 +40,7 @@ class FeedPackService(ServicePart):
     def __init__(self, host: Host, feeds: LiveFeeds) -> None:
         super().__init__(host.replica)
         #: Each child's latest request, keyed by controller ID and then by ecosystem.
-        self.asked: dict[str, dict[str, FeedState]] = {}
+        self.child_requests: dict[str, dict[str, FeedState]] = {}
         self._feeds = feeds
         self._payloads = host.payloads
         self._public = host.payload_rights.public
@@ -49,25 +49,25 @@ class FeedPackService(ServicePart):
         #: Pack digests, keyed by serialized pack header.
         self._digests: dict[bytes, str] = {}
         #: Packs are built one at a time. The per-caller locks keep a single caller from filling the queue.
-        self._making = asyncio.Lock()
-        self._callers: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._build_lock = asyncio.Lock()
+        self._caller_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def find_feed_packs(
         self, request: feeds_pb2.FindFeedPacksRequest, caller: Caller
     ) -> feeds_pb2.FindFeedPacksResponse:
         """Returns the digests of the packs that bring the caller up to date. Raises `AccessDenied`."""
-        self._admit(request.controller, caller)
+        self._authorize(request.controller, caller)
         if request.controller != self._state.controller:
-            self.heard(request.controller, request.wanted)
-        async with self._callers[request.controller]:
-            digests = await self.packs(_by_ecosystem(request.wanted).values())
+            self.record_child_request(request.controller, request.wanted)
+        async with self._caller_locks[request.controller]:
+            digests = await self.build_packs(_by_ecosystem(request.wanted).values())
         return feeds_pb2.FindFeedPacksResponse(digests=digests)
 
-    def heard(self, child: str, wanted: feeds_pb2.WantedFeeds) -> None:
+    def record_child_request(self, child: str, wanted: feeds_pb2.WantedFeeds) -> None:
         """Records which feeds a child wants, and its current state of each feed."""
-        self.asked[child] = _by_ecosystem(wanted)
+        self.child_requests[child] = _by_ecosystem(wanted)
 
-    async def packs(self, peer_states: Iterable[FeedState]) -> list[str]:
+    async def build_packs(self, peer_states: Iterable[FeedState]) -> list[str]:
         """Builds the packs that a peer with the given feed states is missing. Returns their digests, smallest first."""
         digests = []
         for remote in peer_states:
@@ -81,11 +81,11 @@ class FeedPackService(ServicePart):
                     origin: min(local.imports[origin], remote.imports[origin])
                     for origin in shared_origins
                 }
-                async with self._making:
-                    digests.append(await self._pack(local, base))
+                async with self._build_lock:
+                    digests.append(await self._get_or_build_pack(local, base))
         return sorted(digests, key=lambda digest: self._sizes.get(digest, 0))
 
-    async def keep(self, digest: str) -> None:
+    async def mark_used(self, digest: str) -> None:
         """Marks a stored pack as recently used, and evicts the oldest packs if the cache is full."""
         sizes = self._sizes
         sizes[digest] = (await self._payloads.stat(digest)).stored_bytes
@@ -99,7 +99,7 @@ class FeedPackService(ServicePart):
             if not (await self._payloads.stat(oldest)).uploaded:
                 await run_disk_io(self._payloads.store.delete, oldest)
 
-    async def _pack(self, state: FeedState, base: dict[str, int]) -> str:
+    async def _get_or_build_pack(self, state: FeedState, base: dict[str, int]) -> str:
         key = feeds_pb2.FeedPackHeader(base=base, state=state).SerializeToString(deterministic=True)
         digest, store = self._digests.get(key), self._feeds.store
         if digest is None or await run_disk_io(self._payloads.store.file, digest) is None:
@@ -111,10 +111,10 @@ class FeedPackService(ServicePart):
                 digest = await self._payloads.cache_file(file)
         self._digests[key] = digest
         self._public.add(digest)
-        await self.keep(digest)
+        await self.mark_used(digest)
         return digest
 
-    def _admit(self, controller: str, caller: Caller) -> None:
+    def _authorize(self, controller: str, caller: Caller) -> None:
         """Raises `AccessDenied` unless the caller is a child or replica. Without TLS, the claimed ID is trusted."""
         domain = self._own_domain if controller == self._state.controller else None
         with suppress(NotFound):

@@ -51,7 +51,7 @@ def write_pack(store: FeedStore, ecosystem: str, base: Mapping[str, int], file: 
     compressor = zstandard.ZstdCompressor(write_checksum=True)
     with store.snapshot() as view, compressor.stream_writer(file, closefd=False) as writer:
         header = FeedPackHeader(base=base, state=view.state(ecosystem))
-        for message in chain[Message]([header], view.beyond(ecosystem, base)):
+        for message in chain[Message]([header], view.advisories_since(ecosystem, base)):
             data = message.SerializeToString(deterministic=True)
             writer.write(len(data).to_bytes(_LENGTH_BYTES, "big") + data)
         writer.write(bytes(_LENGTH_BYTES))
@@ -64,7 +64,7 @@ def merge_pack(store: FeedStore, file: IO[bytes]) -> PackMergeResult:
         header = FeedPackHeader.FromString(next(messages, b""))
         if (ecosystem := header.state.ecosystem) not in ECOSYSTEMS:
             return PackMergeResult(ecosystem, True, frozenset())  # The sender runs a newer version.
-        with store.changing() as transaction:
+        with store.transaction() as transaction:
             for data in messages:
                 try:
                     _merge_advisory(transaction, ecosystem, PackedAdvisory.FromString(data))

@@ -60,7 +60,7 @@ class ScheduledSource:
         self._feeds = feeds
         self._name = f"source {settings.name}"
         #: Conditional request headers that skip the download if the file is unchanged since the last import.
-        self._conditions: dict[bytes, bytes] = {}
+        self._conditional_headers: dict[bytes, bytes] = {}
         try:
             self._tls = ssl.create_default_context(cafile=settings.ca or None)
         except (OSError, ValueError) as error:
@@ -73,14 +73,14 @@ class ScheduledSource:
         interval_s, retry_s = self._settings.interval_hours * 3600, 0.0
         try:
             while True:
-                problem = await self.attempt(journal)
-                self._feeds.note(self._name, problem)
+                problem = await self.try_import(journal)
+                self._feeds.set_problem(self._name, problem)
                 retry_s = min(2 * retry_s or FIRST_RETRY_S, interval_s) if problem else 0.0
                 await asyncio.sleep(retry_s or interval_s)
         finally:
-            self._feeds.note(self._name, "")  # The next leader reports its own errors.
+            self._feeds.set_problem(self._name, "")  # The next leader reports its own errors.
 
-    async def attempt(self, journal: Journal) -> str:
+    async def try_import(self, journal: Journal) -> str:
         """Imports the file if it has changed. Returns an error message, or an empty string on success."""
         try:
             await asyncio.wait_for(self._import(journal), DOWNLOAD_TIMEOUT_S)
@@ -95,21 +95,24 @@ class ScheduledSource:
         return ""
 
     async def _import(self, journal: Journal) -> None:
-        url, headers = self._settings.url, {b"Accept-Encoding": b"identity", **self._conditions}
+        url, headers = (
+            self._settings.url,
+            {b"Accept-Encoding": b"identity", **self._conditional_headers},
+        )
         proxy = httpx_options(url, os.environ)
         async with httpx.AsyncClient(verify=self._tls, timeout=IDLE_TIMEOUT_S, **proxy) as http:
             request = http.build_request("GET", url, headers=headers)
             for _ in range(MAX_REDIRECTS + 1):
                 async with aclosing(await http.send(request, stream=True)) as response:
                     if response.next_request is None:
-                        return await self._take(response, journal)
+                        return await self._import_response(response, journal)
                 scheme, request = request.url.scheme, response.next_request
                 if request.url.scheme not in (scheme, "https") or not is_safe_url(str(request.url)):
                     raise _DownloadError("the server redirected to a non-TLS URL")
         raise _DownloadError(f"too many redirects (limit {MAX_REDIRECTS})")
 
-    async def _take(self, response: httpx.Response, journal: Journal) -> None:
-        if response.status_code == httpx.codes.NOT_MODIFIED and self._conditions:
+    async def _import_response(self, response: httpx.Response, journal: Journal) -> None:
+        if response.status_code == httpx.codes.NOT_MODIFIED and self._conditional_headers:
             return
         if response.status_code != httpx.codes.OK:
             raise _DownloadError(f"the server returned HTTP {response.status_code}")
@@ -120,7 +123,7 @@ class ScheduledSource:
                 hasher.update(chunk)
                 yield chunk
 
-        async with self._feeds.received(f"source-{source}", read_chunks()) as path:
+        async with self._feeds.spool(f"source-{source}", read_chunks()) as path:
             before = self._feeds.current
             reply = await self._feeds.import_file(path)
         record = audit_pb2.AuditRecord(
@@ -141,7 +144,7 @@ class ScheduledSource:
                 "advisories FILE --complete`"
             )
         headers = ((name.lower(), value) for name, value in response.headers.raw)
-        self._conditions = {
+        self._conditional_headers = {
             _CONDITIONAL_HEADERS[n]: value for n, value in headers if n in _CONDITIONAL_HEADERS
         }
 

@@ -116,7 +116,9 @@ class FeedTransaction:
         self.state(ecosystem).advisory_count += is_new
         self.changed.add(id_)
 
-    def beyond(self, ecosystem: str, imports: Mapping[str, int]) -> Iterator[PackedAdvisory]:
+    def advisories_since(
+        self, ecosystem: str, imports: Mapping[str, int]
+    ) -> Iterator[PackedAdvisory]:
         """Yields a feed's advisories that are newer than the version vector `imports`, in a deterministic order."""
         decompressor = zstandard.ZstdDecompressor()
         query = "SELECT DISTINCT origin FROM advisory WHERE ecosystem = ? ORDER BY origin"
@@ -145,22 +147,22 @@ class FeedStore:
     def __init__(self, path: Path) -> None:
         self.path = path
         #: An error message with recovery steps, set once corruption is detected. Intact data is still served.
-        self.damage = ""
-        self._reading = threading.Lock()
-        self._writing = threading.Lock()
+        self.corruption = ""
+        self._read_lock = threading.Lock()
+        self._write_lock = threading.Lock()
         self._closed = threading.Event()
         self._db: sqlite3.Connection | None = None
 
     def close(self) -> None:
         """Closes the file. A change in progress is rolled back."""
         self._closed.set()
-        with self._reading:
+        with self._read_lock:
             if self._db is not None:
                 self._db.close()
 
     def states(self) -> dict[str, FeedState]:
         """Returns the state of each feed, keyed by ecosystem."""
-        return _parse_states(self._rows("SELECT state FROM feed")) if self.path.exists() else {}
+        return _parse_states(self._query("SELECT state FROM feed")) if self.path.exists() else {}
 
     def feeds(self) -> dict[str, Feed]:
         """Returns the feeds keyed by ecosystem, leaving `stale` unset."""
@@ -168,20 +170,22 @@ class FeedStore:
 
     def get(self, ids: Iterable[str]) -> list[Advisory]:
         """Returns the advisories with the given IDs. Aliases are not matched."""
-        return list(self._advisories(_SELECT_JSON_VALUES, json.dumps(list(ids))))
+        return list(self._query_advisories(_SELECT_JSON_VALUES, json.dumps(list(ids))))
 
-    def of_packages(self, ecosystem: str, names: Iterable[str]) -> list[Advisory]:
+    def find_by_packages(self, ecosystem: str, names: Iterable[str]) -> list[Advisory]:
         """Returns the distinct advisories for the given packages. Names must be normalized as in `PackageKey`."""
         keys = {(ecosystem, name) for name in names}
         id_query = f"SELECT id FROM package WHERE ecosystem = ? AND name IN ({_SELECT_JSON_VALUES})"  # noqa: S608 constants
-        candidates = self._advisories(id_query, ecosystem, json.dumps([name for _, name in keys]))
+        candidates = self._query_advisories(
+            id_query, ecosystem, json.dumps([name for _, name in keys])
+        )
         return [advisory for advisory in candidates if not keys.isdisjoint(advisory.entries)]
 
-    def named(self, ids: Iterable[str]) -> list[Advisory]:
+    def find_by_any_id(self, ids: Iterable[str]) -> list[Advisory]:
         """Returns the advisories whose ID, aliases or upstream IDs match any of `ids`, ignoring case."""
         names = {id_.upper() for id_ in ids}
         query = f"SELECT id FROM alias WHERE name IN ({_SELECT_JSON_VALUES})"  # noqa: S608 constants
-        candidates = self._advisories(query, json.dumps(list(names)))
+        candidates = self._query_advisories(query, json.dumps(list(names)))
         return [
             advisory
             for advisory in candidates
@@ -191,49 +195,53 @@ class FeedStore:
     @contextmanager
     def snapshot(self) -> Iterator[FeedTransaction]:
         """Yields a read transaction that is isolated from concurrent writes."""
-        with self._noting_damage(), closing(self._begin("BEGIN")) as db:
+        with self._detect_corruption(), closing(self._begin("BEGIN")) as db:
             yield FeedTransaction(db, self._closed, self.path.parent)
 
     @contextmanager
-    def changing(self) -> Iterator[FeedTransaction]:
+    def transaction(self) -> Iterator[FeedTransaction]:
         """Yields a write transaction, which commits durably on exit and rolls back on an exception."""
-        with self._writing, self._noting_damage(), closing(self._begin("BEGIN IMMEDIATE")) as db:
+        with (
+            self._write_lock,
+            self._detect_corruption(),
+            closing(self._begin("BEGIN IMMEDIATE")) as db,
+        ):
             transaction = FeedTransaction(db, self._closed, self.path.parent)
             yield transaction
             rows = [(name, state.SerializeToString()) for name, state in transaction.states.items()]
             db.executemany("INSERT OR REPLACE INTO feed VALUES (?, ?)", rows)
             db.commit()
 
-    def _advisories(self, id_query: str, *values: str) -> Iterator[Advisory]:
+    def _query_advisories(self, id_query: str, *values: str) -> Iterator[Advisory]:
         """Yields the newest version of each advisory selected by `id_query`, which must be trusted SQL."""
         query = (
             f"SELECT content, max(modified_ms) FROM advisory WHERE id IN ({id_query}) GROUP BY id"  # noqa: S608
         )
         decompressor = zstandard.ZstdDecompressor()
-        with self._noting_damage():
-            for content, _ in self._rows(query, *values):
+        with self._detect_corruption():
+            for content, _ in self._query(query, *values):
                 yield read_advisory(_decompress(decompressor, content))
 
     @contextmanager
-    def _noting_damage(self) -> Iterator[None]:
+    def _detect_corruption(self) -> Iterator[None]:
         try:
             yield
         except sqlite3.DatabaseError as error:
             # Subclasses of `DatabaseError` indicate other failures, such as a full disk.
             if type(error) is sqlite3.DatabaseError:
-                self.damage = (
+                self.corruption = (
                     f"the database is corrupt ({error}); stop this replica, delete {self.path.name}* "
                     "from its data_dir, restart it, and repeat any manual imports"
                 )
             raise
 
-    def _rows(self, query: str, *values: str) -> list[Any]:
-        with self._reading:
-            return self._opened().execute(query, values).fetchall()
+    def _query(self, query: str, *values: str) -> list[Any]:
+        with self._read_lock:
+            return self._get_connection().execute(query, values).fetchall()
 
     def _begin(self, statement: str) -> sqlite3.Connection:
-        with self._reading:
-            self._opened()
+        with self._read_lock:
+            self._get_connection()
         with close_on_error(sqlite3.connect(self.path)) as db:
             db.execute("PRAGMA synchronous = FULL")
             db.execute(f"PRAGMA cache_size = -{CACHE_KIB}")
@@ -241,7 +249,7 @@ class FeedStore:
             db.execute(statement)
         return db
 
-    def _opened(self) -> sqlite3.Connection:
+    def _get_connection(self) -> sqlite3.Connection:
         if self._closed.is_set():
             raise sqlite3.OperationalError("the replica is shutting down")
         if self._db is None:

@@ -62,7 +62,7 @@ class FixCommands:
 
     def __init__(self, state: FederationState, supply_policy: AdmissionPolicy, home: str) -> None:
         self._state, self._supply_policy, self._home = state, supply_policy, home
-        self._along = functools.cache(functools.partial(policies_on_path, state))
+        self._policies_on_path = functools.cache(functools.partial(policies_on_path, state))
         self._effective = functools.cache(self._effective_state)
 
     def command_for(self, fix: Fix, nodes: Iterable[str]) -> Command:
@@ -76,7 +76,11 @@ class FixCommands:
 
     def _effective_state(self, domain: str, node: str) -> EffectiveState:
         return effective_state(
-            self._state, domain, f"nodes/{node}", self._along(domain), self._supply_policy
+            self._state,
+            domain,
+            f"nodes/{node}",
+            self._policies_on_path(domain),
+            self._supply_policy,
         )
 
     def _command_for_node(self, fix: Fix, node: str) -> Command:
@@ -89,12 +93,12 @@ class FixCommands:
         if is_desired and not (policy and policy.spec.HasField("strategy")):
             return "command", "apply-desired", node
         if policy and (is_desired or policy.spec.enforced or self._can_edit(fix, policy)):
-            return self._edit(fix, policy)
+            return self._edit_command(fix, policy)
         override = ("set", "desired-state", node, *fix.option)
         # A zone patch has no effect on a node that overrides the version or names its policy.
         if (source and not policy) or effective.desired.policy:
             return override
-        return self._zone_patch(fix, set(policy.spec.tags if policy else ())) or override
+        return self._zone_patch_command(fix, set(policy.spec.tags if policy else ())) or override
 
     def _can_edit(self, fix: Fix, policy: PolicyAtRevision) -> bool:
         """Returns whether the policy is in this controller's subtree, and all of its nodes can get the release."""
@@ -102,7 +106,7 @@ class FixCommands:
             self._supply_policy.artifact(policy.domain, fix.version, fix.component)
         )
 
-    def _edit(self, fix: Fix, policy: PolicyAtRevision) -> Command:
+    def _edit_command(self, fix: Fix, policy: PolicyAtRevision) -> Command:
         name = f"{policy.domain}/{policy.policy}"
         # The latest edit differs from `policy.spec` while it awaits approval.
         latest = read_policy_history(self._state, policy.domain, policy.policy).spec
@@ -113,7 +117,10 @@ class FixCommands:
 
     def _could_downgrade(self, fix: Fix, tags: set[str]) -> bool:
         """Returns whether a zone patch for `tags` could replace a later version that a node inherits."""
-        policies, field = self._along(fix.domain), GovernedField("target_version", fix.component)
+        policies, field = (
+            self._policies_on_path(fix.domain),
+            GovernedField("target_version", fix.component),
+        )
         for policy in policies:
             is_weaker = policy.domain != fix.domain and not policy.spec.enforced
             if is_weaker and is_downgrade(fix.version_in(policy.spec), fix.version):
@@ -123,7 +130,7 @@ class FixCommands:
                     return True
         return False
 
-    def _zone_patch(self, fix: Fix, tags: set[str]) -> Command | None:
+    def _zone_patch_command(self, fix: Fix, tags: set[str]) -> Command | None:
         """Returns the command that creates or follows a zone patch, or None if a new patch would be unsafe."""
         priority = 0
         for history in histories_in(self._state, fix.domain):

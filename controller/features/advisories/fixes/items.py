@@ -71,8 +71,8 @@ class VulnerabilityItems:
         self._selection: VulnerabilitySelection | None = None
         #: The input revisions of the current selection and fix suggestions. `_commits` counts the commits that can
         #: affect suggestions.
-        self._selected: Hashable = None
-        self._offered: Hashable = None
+        self._selection_revision: Hashable = None
+        self._suggestion_revision: Hashable = None
         self._commits = 0
         self._signal = _WITHOUT_FEED._replace(items=None)
 
@@ -83,7 +83,7 @@ class VulnerabilityItems:
 
     async def run(self) -> None:
         """Refreshes the items periodically until cancelled."""
-        await self._replica.replayed()
+        await self._replica.wait_until_replayed()
         await self._feeds.loaded.wait()
         has_changed = asyncio.Event()
         with self._feeds.listen(lambda _: has_changed.set()):
@@ -92,7 +92,7 @@ class VulnerabilityItems:
         self._queue.add(_QUEUE_KEY)
         with self._replica.changes.listen(self._on_commit):
             while True:
-                for key in self._queue.due():
+                for key in self._queue.pop_due():
                     with self._queue.attempt(key):
                         start_s = time.monotonic()
                         await self._refresh()
@@ -101,34 +101,34 @@ class VulnerabilityItems:
                 await self._queue.wait()
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        self._commits += bool(applied.of(*_SUGGESTION_ASPECTS))
+        self._commits += bool(applied.keys_for(*_SUGGESTION_ASPECTS))
 
     async def _refresh(self) -> None:
         state, revision = self._replica.state, await self._matches.revision()
-        if self._selection is None or revision != self._selected:
-            survey = await self._matches.of_domains(state.authority.records)
+        if self._selection is None or revision != self._selection_revision:
+            survey = await self._matches.survey_domains(state.authority.records)
             if not survey.feeds:  # The first matching pass has not finished.
                 return
             self._selection = await asyncio.to_thread(
                 VulnerabilitySelection, survey, self._selection
             )
-            self._selected = revision
-        if (inputs := (revision, self._commits)) == self._offered:
+            self._selection_revision = revision
+        if (inputs := (revision, self._commits)) == self._suggestion_revision:
             return
         home, columns = self._replica.config.controller.domain, self._replica.nodes.columns
-        fix_finder = FixFinder(state, home, self._find, columns.ids.id_of, wall_clock_ms())
-        items = [_build_overflow_item(*entry) for entry in self._selection.others.items()]
+        fix_finder = FixFinder(state, home, self._find, columns.ids.id_at, wall_clock_ms())
+        items = [_build_overflow_item(*entry) for entry in self._selection.overflow.items()]
         for affected in self._selection.affected:
             can_suggest_fix = affected.component and affected.is_known
             items.append(
                 _build_item(
                     affected,
-                    await fix_finder.of(affected) if can_suggest_fix else FixSuggestion(""),
+                    await fix_finder.suggest(affected) if can_suggest_fix else FixSuggestion(""),
                 )
             )
             await asyncio.sleep(0)
         self._signal = VulnerabilitySignal(items, self._selection.may_exist)
-        self._offered = None if fix_finder.lacks_sboms else inputs
+        self._suggestion_revision = None if fix_finder.has_missing_sboms else inputs
 
 
 def _build_item(affected: AffectedNodes, suggestion: FixSuggestion) -> VulnerabilityItem:

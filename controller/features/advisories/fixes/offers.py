@@ -58,15 +58,15 @@ class FixFinder:
         now_ms: int,
     ) -> None:
         self._state, self._find, self._id_of = state, find, id_of
-        self._platform = functools.cache(self._platform_of)
+        self._platform = functools.cache(self._read_platform)
         self._supply_policy = AdmissionPolicy(state, now_ms)
         self._commands = FixCommands(state, self._supply_policy, home)
-        self._found: dict[ReviewedRelease, ReleaseFindings] = {}
-        self._later = functools.cache(self._later_releases)
+        self._findings_cache: dict[ReviewedRelease, ReleaseFindings] = {}
+        self._cached_later_releases = functools.cache(self._later_releases)
         #: Whether an SBOM was missing. Its arrival produces no event, so the caller must poll.
-        self.lacks_sboms = False
+        self.has_missing_sboms = False
 
-    async def of(self, affected: AffectedNodes) -> FixSuggestion:
+    async def suggest(self, affected: AffectedNodes) -> FixSuggestion:
         """Suggests the lowest release that fixes a vulnerability, preferring releases that raise no other items.
 
         A candidate must be verified, be newer than every affected version, support the nodes' platforms, and satisfy
@@ -74,24 +74,26 @@ class FixFinder:
         """
         domain, component = affected.domain, affected.component
         fallback, blocker = None, ""
-        for version, release, is_verified in self._later(domain, component, affected.versions):
-            findings, name = await self._findings(release), f"{component} {version}"
+        for version, release, is_verified in self._cached_later_releases(
+            domain, component, affected.versions
+        ):
+            findings, name = await self._get_findings(release), f"{component} {version}"
             exposure = await findings.exposure(affected.vulnerability)
             if exposure == artifact_pb2.EXPOSURE_AFFECTED:
                 continue
             if exposure not in _SAFE_EXPOSURES:
                 gaps = format_list(findings.gaps, MAX_IN_ITEM) or "its SBOM is inconclusive"
                 blocker = f"cannot determine whether {name} is affected: {gaps}"
-                if findings.is_unread:
+                if findings.has_pending_sbom:
                     blocker += (
                         " (for an air-gapped site, run `bundle export --with-payload` at the parent "
                         "to include the SBOM)"
                     )
             elif not is_verified:
                 blocker = f"{name} would fix it, but is not verified"
-            elif unsupported := await self._lacking_platforms(release.spec, affected):
+            elif unsupported := await self._unsupported_platforms(release.spec, affected):
                 blocker = f"{name} would fix it, but is not available for {format_list(unsupported, MAX_IN_ITEM)}"
-            elif reason := await find_severity_violation(self._state, release, self._findings):
+            elif reason := await find_severity_violation(self._state, release, self._get_findings):
                 blocker = reason
             else:
                 is_fixed = exposure == artifact_pb2.EXPOSURE_NOT_AFFECTED
@@ -134,11 +136,11 @@ class FixFinder:
         for version in sorted(newer_versions, key=functools.cmp_to_key(_compare_versions)):
             if (artifact := self._supply_policy.artifact(domain, version, component)) is not None:
                 coverage, spec, _ = artifact
-                release = ReviewedRelease.of(domain, coverage.artifact, spec)
+                release = ReviewedRelease.from_spec(domain, coverage.artifact, spec)
                 releases.append((version, release, coverage.is_verified))
         return releases
 
-    async def _lacking_platforms(
+    async def _unsupported_platforms(
         self, spec: artifact_pb2.ArtifactSpec, affected: AffectedNodes
     ) -> list[str]:
         """Returns the affected nodes' platforms that a release does not support. Unknown platforms are ignored."""
@@ -158,17 +160,17 @@ class FixFinder:
             if select_content(spec, platform) is None
         )
 
-    def _platform_of(self, domain: str, row: int) -> tuple[str, str]:
+    def _read_platform(self, domain: str, row: int) -> tuple[str, str]:
         platform = read_node_platform(self._state, domain, f"nodes/{self._id_of(row)}")
         return platform.architecture, platform.hardware_model
 
-    async def _findings(self, release: ReviewedRelease) -> ReleaseFindings:
+    async def _get_findings(self, release: ReviewedRelease) -> ReleaseFindings:
         shared_key = release._replace(domain="")
-        findings = self._found.get(shared_key) or self._found.get(release)
+        findings = self._findings_cache.get(shared_key) or self._findings_cache.get(release)
         if findings is None:
             findings = await self._find(release)
-            self._found[release if findings.depends_on_domain else shared_key] = findings
-            self.lacks_sboms |= findings.is_unread
+            self._findings_cache[release if findings.depends_on_domain else shared_key] = findings
+            self.has_missing_sboms |= findings.has_pending_sbom
         return findings
 
 

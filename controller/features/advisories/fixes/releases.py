@@ -55,7 +55,7 @@ class ReleaseFindings:
             matched.id for matched in vulnerabilities if matched.status is MatchStatus.UNKNOWN
         ]
         self.gaps = [gap.reason for gap in survey.gaps()]
-        self.is_unread = bool(survey.unread())
+        self.has_pending_sbom = bool(survey.locations_with_pending_sbom())
         #: Whether a suppression may apply. If not, the findings are the same in all domains.
         self.depends_on_domain = any(
             survey.suppressions.mentions(matched.ids) for matched in vulnerabilities
@@ -67,10 +67,10 @@ class ReleaseFindings:
         if id_ in self.affected:
             return artifact_pb2.EXPOSURE_AFFECTED
         if id_ not in self._exposures:
-            self._exposures[id_] = await asyncio.to_thread(self._exposure, id_)
+            self._exposures[id_] = await asyncio.to_thread(self._compute_exposure, id_)
         return self._exposures[id_]
 
-    def _exposure(self, id_: str) -> int:
+    def _compute_exposure(self, id_: str) -> int:
         """Computes the exposure, considering only the ecosystems in the vulnerability's advisories.
 
         An image has packages from several ecosystems, and a missing feed for an unrelated ecosystem must not hide a
@@ -131,38 +131,42 @@ class ReleaseReviewer:
     ) -> None:
         self._state, self._matches, self._distribution = state, matches, distribution
         #: The monotonic time until which reviews skip fetching from peers.
-        self._slow_until_s = 0.0
+        self._cooldown_until_s = 0.0
 
     async def findings(self, release: ReviewedRelease) -> ReleaseFindings:
         """Returns the vulnerabilities of a release. Raises `OSError`."""
-        survey = await self._matches.of_release(release.domain, release.artifact, release.spec)
+        survey = await self._matches.survey_release(release.domain, release.artifact, release.spec)
         return await asyncio.to_thread(ReleaseFindings, survey)
 
-    async def why_refused(self, release: ReviewedRelease) -> str:
+    async def rejection_reason(self, release: ReviewedRelease) -> str:
         """See `ReleaseReview.rejection_reason`. Raises `ServiceError` if the release has not been matched yet."""
         return await find_severity_violation(self._state, release, self._current_findings)
 
-    async def _fetch_for(self, release: ReviewedRelease) -> None:
+    async def _prefetch(self, release: ReviewedRelease) -> None:
         """Fetches a release's SBOMs and feeds, so that the limit also applies to releases that a zone has never run."""
         spec, owner = release.spec, release.artifact.split("/")[1]
         references = (spec.sbom, *(content.sbom for content in spec.platforms))
-        sboms = {DeclaredSbom.of(owner, reference) for reference in references if reference.digest}
+        sboms = {
+            DeclaredSbom.from_reference(owner, reference)
+            for reference in references
+            if reference.digest
+        }
         try:
-            await asyncio.wait_for(self._distribution.fetch_for(sboms), FETCH_TIMEOUT_S)
+            await asyncio.wait_for(self._distribution.prefetch(sboms), FETCH_TIMEOUT_S)
         except TimeoutError:
-            self._slow_until_s = time.monotonic() + FETCH_COOLDOWN_S
+            self._cooldown_until_s = time.monotonic() + FETCH_COOLDOWN_S
 
     async def _current_findings(self, release: ReviewedRelease) -> ReleaseFindings:
-        if time.monotonic() >= self._slow_until_s:
-            await self._fetch_for(release)
+        if time.monotonic() >= self._cooldown_until_s:
+            await self._prefetch(release)
         findings = await self.findings(release)
         if not findings.survey.is_current:
             stores, cause = (
                 findings.survey.stores,
                 "advisories are still being matched; retry later",
             )
-            if stores is not None and stores.feeds.damage:
-                cause = f"failed to read the advisory store: {stores.feeds.damage}"
+            if stores is not None and stores.feeds.corruption:
+                cause = f"failed to read the advisory store: {stores.feeds.corruption}"
             raise ServiceError(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "OVERLOADED",

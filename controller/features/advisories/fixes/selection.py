@@ -85,47 +85,55 @@ class VulnerabilitySelection:
 
     def __init__(self, survey: Survey, previous: VulnerabilitySelection | None) -> None:
         self._survey = survey
-        locations = survey.uses.places
-        self._codes = {name: n for n, name in enumerate(dict.fromkeys(e.domain for e in locations))}
-        domain_codes = np.array([self._codes[location.domain] for location in locations], np.int64)
-        self._domain_of_use = domain_codes[survey.uses.place_codes]
+        locations = survey.uses.locations
+        self._domain_codes = {
+            name: n for n, name in enumerate(dict.fromkeys(e.domain for e in locations))
+        }
+        domain_codes = np.array(
+            [self._domain_codes[location.domain] for location in locations], np.int64
+        )
+        self._domain_of_use = domain_codes[survey.uses.location_codes]
         #: Maps an item subject to its rank in each domain. Ranks vary because distributions rate differently.
         self._ranks: dict[str, npt.NDArray[np.int16]] = {}
-        self.others: dict[str, OverflowSummary] = {}
-        self.affected = list(self._worst())
+        self.overflow: dict[str, OverflowSummary] = {}
+        self.affected = list(self._select_most_severe())
         #: Rows of previously affected nodes whose status is now unknown, keyed by (domain, subject).
         self._unknown_rows: dict[tuple[str, str], IntArray] = {}
-        self.affected += self._unknown_now(previous) if previous else []
+        self.affected += self._carry_over_unknown(previous) if previous else []
         #: The (domain, component) pairs that have been waiting for an SBOM or feed ever since startup. `_once_shown`
         #: tracks the items raised for them in the meantime.
-        self._never_read: set[tuple[str, str]] = survey.unread() | survey.without_feed()
+        self._pending_since_startup: set[tuple[str, str]] = (
+            survey.locations_with_pending_sbom() | survey.locations_without_feed()
+        )
         self._shown = {(item.domain, item.subject) for item in self.affected}
-        self._shown |= {(domain, OVERFLOW_SUBJECT) for domain in self.others}
+        self._shown |= {(domain, OVERFLOW_SUBJECT) for domain in self.overflow}
         self._once_shown: set[tuple[str, str]] = set(self._shown)
         if previous is not None:
-            self._never_read &= previous._never_read
-            self._once_shown |= {key for key in previous._once_shown if self._is_unread(*key)}
+            self._pending_since_startup &= previous._pending_since_startup
+            self._once_shown |= {key for key in previous._once_shown if self._is_pending(*key)}
 
     def may_exist(self, domain: str, subject: str) -> bool:
         """Returns whether an item's cause may persist, even if the item was displaced or predates this process."""
         if self._is_present(domain, subject) or (domain, subject) in self._shown:
             return True
-        return (domain, subject) not in self._once_shown and self._is_unread(domain, subject)
+        return (domain, subject) not in self._once_shown and self._is_pending(domain, subject)
 
     def _is_present(self, domain: str, subject: str) -> bool:
-        ranks, code = self._ranks.get(subject), self._codes.get(domain)
+        ranks, code = self._ranks.get(subject), self._domain_codes.get(domain)
         return ranks is not None and code is not None and bool(ranks[code] < _ABSENT)
 
-    def _is_unread(self, domain: str, subject: str) -> bool:
+    def _is_pending(self, domain: str, subject: str) -> bool:
         if subject == OVERFLOW_SUBJECT:
-            return any(pending_domain == domain for pending_domain, _ in self._never_read)
-        return (domain, subject.partition("/components/")[2]) in self._never_read
+            return any(
+                pending_domain == domain for pending_domain, _ in self._pending_since_startup
+            )
+        return (domain, subject.partition("/components/")[2]) in self._pending_since_startup
 
-    def _worst(self) -> Iterator[AffectedNodes]:
+    def _select_most_severe(self) -> Iterator[AffectedNodes]:
         causes = []
         for matched in filter(needs_attention, self._survey.vulnerabilities()):
-            for component, findings in self._by_component(matched).items():
-                ranks = np.full(len(self._codes), _ABSENT, np.int16)
+            for component, findings in self._fixable_by_component(matched).items():
+                ranks = np.full(len(self._domain_codes), _ABSENT, np.int16)
                 for finding in sorted(findings, key=_finding_rank, reverse=True):
                     ranks[self._domain_of_use[finding.uses]] = _finding_rank(finding)
                 self._ranks[subject := item_subject(matched.id, component)] = ranks
@@ -134,20 +142,22 @@ class VulnerabilitySelection:
         causes.sort(key=lambda cause: cause[0], reverse=True)
         table = np.array([self._ranks[subject] for subject, _, _ in causes])
         domains_by_cause = defaultdict(list)
-        for domain, code in self._codes.items() if causes else ():
+        for domain, code in self._domain_codes.items() if causes else ():
             ranks = table[:, code]
             order = ranks.argsort(kind="stable")[: np.count_nonzero(ranks < _ABSENT)]
             for index in order[:MAX_ITEMS].tolist():
                 domains_by_cause[index].append(domain)
             if len(overflow := order[MAX_ITEMS:]):
-                self.others[domain] = OverflowSummary(
+                self.overflow[domain] = OverflowSummary(
                     len(overflow), WORST_FIRST[ranks[overflow[0]] // _RANKS_PER_LEVEL]
                 )
         for index, domains in domains_by_cause.items():
             _, matched, component = causes[index]
-            yield from self._affected(matched, component, domains)
+            yield from self._collect_affected_nodes(matched, component, domains)
 
-    def _by_component(self, matched: MatchedVulnerability) -> dict[str, list[VulnerabilityFinding]]:
+    def _fixable_by_component(
+        self, matched: MatchedVulnerability
+    ) -> dict[str, list[VulnerabilityFinding]]:
         by_component = defaultdict(list)
         for finding in self._survey.findings(matched):
             is_active = finding.is_affected and finding.suppression is None
@@ -159,18 +169,18 @@ class VulnerabilitySelection:
                 by_component[finding.component].append(finding)
         return by_component
 
-    def _affected(
+    def _collect_affected_nodes(
         self, matched: MatchedVulnerability, component: str, domains: Iterable[str]
     ) -> Iterator[AffectedNodes]:
         rows: dict[int, dict[VulnerabilityFinding, IntArray]] = defaultdict(dict)
-        for finding in self._by_component(matched)[component]:
+        for finding in self._fixable_by_component(matched)[component]:
             uses = finding.uses[self._domain_of_use[finding.uses].argsort()]
             codes, starts = np.unique(self._domain_of_use[uses], return_index=True)
             parts = np.split(self._survey.uses.rows[uses], starts[1:])
             for code, part in zip(codes.tolist(), parts, strict=True):
                 rows[code][finding] = part
         for domain in domains:
-            rows_by_finding = rows[self._codes[domain]]
+            rows_by_finding = rows[self._domain_codes[domain]]
             yield AffectedNodes(
                 domain,
                 matched.id,
@@ -181,17 +191,17 @@ class VulnerabilitySelection:
                 frozenset((match.package, match.fixed_version) for match in rows_by_finding),
             )
 
-    def _unknown_now(self, previous: VulnerabilitySelection) -> list[AffectedNodes]:
+    def _carry_over_unknown(self, previous: VulnerabilitySelection) -> list[AffectedNodes]:
         """Records the previously affected nodes whose status is now unknown.
 
         Returns the previous items that remain open only because of such nodes.
         """
         uses, matches = self._survey.uses, self._survey.matches
         is_sbom_missing = (uses.documents < 0) | (uses.documents >= matches.documents)
-        without_sbom = self._by_place([np.flatnonzero(is_sbom_missing)])
-        undecided = functools.cache(self._undecided)
+        without_sbom = self._group_by_location([np.flatnonzero(is_sbom_missing)])
+        undecided = functools.cache(self._find_undecided_uses)
         inconclusive = functools.cache(
-            lambda package: self._by_place([self._survey.silent_about(package)])
+            lambda package: self._group_by_location([self._survey.inconclusive_uses(package)])
         )
         retained: dict[str, list[AffectedNodes]] = defaultdict(list)
         for item in previous.affected:
@@ -211,7 +221,7 @@ class VulnerabilitySelection:
                     retained[item.domain].append(item._replace(rows=remaining_rows, is_known=False))
         return [retained_item for items in retained.values() for retained_item in items[:MAX_ITEMS]]
 
-    def _undecided(self, vulnerability: str) -> dict[tuple[str, str], list[IntArray]]:
+    def _find_undecided_uses(self, vulnerability: str) -> dict[tuple[str, str], list[IntArray]]:
         matched = self._survey.matches.vulnerabilities[vulnerability]
         verdicts = {
             id_: verdict
@@ -219,16 +229,20 @@ class VulnerabilitySelection:
             if verdict.status is MatchStatus.UNKNOWN
         }
         findings = self._survey.findings(matched._replace(verdicts=verdicts))
-        return self._by_place(finding.uses for finding in findings if finding.suppression is None)
+        return self._group_by_location(
+            finding.uses for finding in findings if finding.suppression is None
+        )
 
-    def _by_place(self, selections: Iterable[IntArray]) -> dict[tuple[str, str], list[IntArray]]:
+    def _group_by_location(
+        self, selections: Iterable[IntArray]
+    ) -> dict[tuple[str, str], list[IntArray]]:
         """Groups SBOM use indices by (domain, component), with a single location per array."""
         uses, groups = self._survey.uses, defaultdict(list)
         for selected in selections:
-            ordered = selected[uses.place_codes[selected].argsort()]
-            codes, starts = np.unique(uses.place_codes[ordered], return_index=True)
+            ordered = selected[uses.location_codes[selected].argsort()]
+            codes, starts = np.unique(uses.location_codes[ordered], return_index=True)
             for code, part in zip(codes.tolist(), np.split(ordered, starts)[1:], strict=True):
-                groups[uses.places[code].domain, uses.places[code].component].append(part)
+                groups[uses.locations[code].domain, uses.locations[code].component].append(part)
         return groups
 
     def _is_suppressed(
@@ -236,9 +250,9 @@ class VulnerabilitySelection:
     ) -> bool:
         """Returns whether the vulnerability is suppressed for all of an item's packages at the given SBOM use."""
         uses, suppressions = self._survey.uses, self._survey.suppressions
-        product = uses.places[uses.place_codes[use]].product
+        product = uses.locations[uses.location_codes[use]].product
         return all(
-            suppressions.of(affected.domain, matched.ids, package, product) is not None
+            suppressions.find(affected.domain, matched.ids, package, product) is not None
             for package, _ in affected.packages
         )
 

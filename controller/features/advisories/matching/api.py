@@ -76,14 +76,14 @@ class VulnerabilityQueries(ServicePart):
         super().__init__(replica)
         self._sboms = sboms
         self._matches = matches
-        self._turn = asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
+        self._query_slots = asyncio.Semaphore(MAX_CONCURRENT_QUERIES)
 
     async def list_vulnerabilities(
         self, request: vulnerability_pb2.ListVulnerabilitiesRequest, caller: Caller
     ) -> vulnerability_pb2.ListVulnerabilitiesResponse:
         """Lists the vulnerabilities of the nodes in the requested domains."""
         domains = DomainScope(self._replica, request).domains()
-        async with self._turn:
+        async with self._query_slots:
             return await self._list(request, await self._survey(request, domains), domains)
 
     async def list_node_vulnerabilities(
@@ -93,18 +93,18 @@ class VulnerabilityQueries(ServicePart):
         subject = f"nodes/{check_id(request.node, 'node')}"
         domain = require_node(self._state, subject).home.domain
         row = self._replica.nodes.read_now(subject)
-        survey = await self._matches.of_rows(np.array([] if row is None else [row], np.int64))
-        async with self._turn:
+        survey = await self._matches.survey_rows(np.array([] if row is None else [row], np.int64))
+        async with self._query_slots:
             return await self._list(request, survey, [domain])
 
     async def list_artifact_vulnerabilities(
         self, request: vulnerability_pb2.ListArtifactVulnerabilitiesRequest, caller: Caller
     ) -> vulnerability_pb2.ListArtifactVulnerabilitiesResponse:
         """Lists the vulnerabilities of a release. Raises `NotFound`."""
-        domain, subject = ArtifactMethods.kind.named(request.name)
-        artifact = ArtifactMethods.kind.required(self._state, domain, subject)
-        survey = await self._matches.of_release(domain, artifact.name, artifact.spec)
-        async with self._turn:
+        domain, subject = ArtifactMethods.kind.parse_name(request.name)
+        artifact = ArtifactMethods.kind.require(self._state, domain, subject)
+        survey = await self._matches.survey_release(domain, artifact.name, artifact.spec)
+        async with self._query_slots:
             return await self._list(request, survey, [domain])
 
     async def find_vulnerable_nodes(
@@ -116,35 +116,35 @@ class VulnerabilityQueries(ServicePart):
                 "vulnerability", f"{id_[:80]!r} is not a valid ID, such as CVE-2021-44228"
             )
         page, domains = parse_page(request), DomainScope(self._replica, request).domains()
-        async with self._turn:
+        async with self._query_slots:
             survey = await self._survey(request, domains)
             result = await asyncio.to_thread(find_exposure, request, survey)
             ids = self._replica.nodes.columns.ids
             mask = np.zeros(len(ids), np.bool_)
             mask[result.listed_rows] = True
             rows = ids.next_rows(mask, page.after, page.size + 1).tolist()
-            page_ids = {row: ids.id_of(row) for row in rows[: page.size]}
+            page_ids = {row: ids.id_at(row) for row in rows[: page.size]}
             nodes = await asyncio.to_thread(_build_node_exposures, survey, result, page_ids)
         reply = result.reply
         reply.nodes.extend(takewhile(PageBudget().try_add, map(self._with_sbom, nodes)))
         if len(rows) > len(reply.nodes):
             reply.next_page_token = page.token(reply.nodes[-1].node)
-        return self._with_age(reply, domains)
+        return self._with_as_of_time(reply, domains)
 
     async def _survey(self, request: Any, domains: Sequence[str]) -> Survey:
         selection = await select_nodes(self._replica, request, domains)
-        return await self._matches.of_rows(np.flatnonzero(selection.mask))
+        return await self._matches.survey_rows(np.flatnonzero(selection.mask))
 
     async def _list(self, request: Any, survey: Survey, domains: Sequence[str]) -> Any:
-        return self._with_age(await asyncio.to_thread(list_page, request, survey), domains)
+        return self._with_as_of_time(await asyncio.to_thread(list_page, request, survey), domains)
 
-    def _with_age(self, reply: Any, domains: Sequence[str]) -> Any:
-        if (as_of_time := current_freshness(self._replica).oldest(domains)) is not None:
+    def _with_as_of_time(self, reply: Any, domains: Sequence[str]) -> Any:
+        if (as_of_time := current_freshness(self._replica).oldest_as_of(domains)) is not None:
             reply.as_of_time.CopyFrom(as_of_time)
         return reply
 
     def _with_sbom(self, node: artifact_pb2.NodeExposure) -> artifact_pb2.NodeExposure:
-        if (claim := self._sboms.sbom_of(f"nodes/{node.node}")) is not None:
+        if (claim := self._sboms.host_sbom(f"nodes/{node.node}")) is not None:
             node.sbom_digest = node.components[0].sbom_digest = claim.digest
             if claim.observed_ms != NEVER:
                 node.sbom_time.CopyFrom(timestamp(claim.observed_ms))
@@ -244,7 +244,7 @@ def _build_node_exposures(
         for row, id_ in ids.items()
     }
     for use in np.flatnonzero(is_on_page).tolist():
-        node, location = nodes[uses.rows.item(use)], uses.places[uses.place_codes.item(use)]
+        node, location = nodes[uses.rows.item(use)], uses.locations[uses.location_codes.item(use)]
         node.domain = location.domain
         node.purls[:] = sorted(purls[use].union(node.purls))[:MAX_PURLS]
         node.components.add(

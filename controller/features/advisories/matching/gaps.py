@@ -59,7 +59,9 @@ def vulnerability_gaps(
         if origin.ecosystem not in ecosystems:
             gap = _feed_gap(origin, feeds)
         else:
-            gap = _metadata_gap(origin) if origin.doubt is UnknownReason.NO_SOURCE else None
+            gap = (
+                _metadata_gap(origin) if origin.unknown_reason is UnknownReason.NO_SOURCE else None
+            )
         if gap := gap or _release_gap(origin, feeds):
             yield gap, documents
     for ecosystem in ecosystems & ECOSYSTEMS.keys():
@@ -105,7 +107,11 @@ def _release_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed])
 
 
 def _metadata_gap(origin: PackageOrigin) -> Gap | None:
-    return Gap(EXPOSURE_UNKNOWN_NOT_COVERED, origin.doubt.value) if origin.doubt else None
+    return (
+        Gap(EXPOSURE_UNKNOWN_NOT_COVERED, origin.unknown_reason.value)
+        if origin.unknown_reason
+        else None
+    )
 
 
 def _sboms_without_coverage(matches: Matches, types: Iterable[str]) -> _Documents:

@@ -37,10 +37,10 @@ class VulnerabilityGauges:
 
     async def run(self) -> None:
         """Performs scheduled recounts until cancelled."""
-        await self._replica.replayed()
+        await self._replica.wait_until_replayed()
         while True:
             await self._queue.wait()
-            for key in self._queue.due():
+            for key in self._queue.pop_due():
                 with self._queue.attempt(key):
                     await self._count()
                     self._queue.done(key)
@@ -50,7 +50,7 @@ class VulnerabilityGauges:
         if revision is None:
             self._values = ()
         elif revision != self._revision:
-            survey = await self._matches.of_domains(self._replica.state.authority.records)
+            survey = await self._matches.survey_domains(self._replica.state.authority.records)
             if survey.feeds:
                 self._values, spent_s = await asyncio.to_thread(_compute_gauges, survey)
                 await asyncio.sleep(PAUSE_FACTOR * spent_s)
@@ -65,5 +65,5 @@ def _compute_gauges(survey: Survey) -> tuple[list[GaugeValue], float]:
     values: list[GaugeValue] = [
         (catalogue.VULNERABILITIES, getattr(counts, name), name) for name in names
     ]
-    values.append((catalogue.VULNERABILITY_UNKNOWN_NODES, survey.unknown_nodes()))
+    values.append((catalogue.VULNERABILITY_UNKNOWN_NODES, survey.count_unknown_nodes()))
     return values, time.thread_time() - start_s

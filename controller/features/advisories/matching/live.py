@@ -63,11 +63,11 @@ class LiveMatches:
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._matcher: Matcher | None = None
         #: The IDs of advisories changed since the last pass. Bounded by the size of the feeds.
-        self._changed: set[str] = set()
+        self._changed_ids: set[str] = set()
         self._feed_revision = 0
         #: The monotonic time at which the pending or running pass was requested, or None if idle.
         self._due_since_s: float | None = None
-        self._passed = asyncio.Condition()
+        self._pass_finished = asyncio.Condition()
         #: The result and the inputs of the last pass.
         self._matches = Matches()
         self._matched_feeds: Sequence[advisory_feed_pb2.Feed] = ()
@@ -80,7 +80,7 @@ class LiveMatches:
             while True:
                 self._request_pass()
                 await self._queue.wait()
-                for key in self._queue.due():
+                for key in self._queue.pop_due():
                     with self._queue.attempt(key):
                         await self._match()
                         self._queue.done(key)
@@ -93,13 +93,13 @@ class LiveMatches:
         self._request_pass()
         return self._matched_revision, self._sboms.nodes.revision, await self._vex.current()
 
-    async def of_domains(self, domains: Iterable[str]) -> Survey:
+    async def survey_domains(self, domains: Iterable[str]) -> Survey:
         """Returns a survey of all nodes in the given domains."""
         nodes = self._replica.nodes
-        await nodes.caught_up()
-        return await self.of_rows(np.flatnonzero(nodes.columns.in_domains(set(domains))))
+        await nodes.catch_up()
+        return await self.survey_rows(np.flatnonzero(nodes.columns.in_domains(set(domains))))
 
-    async def of_rows(self, rows: IntArray) -> Survey:
+    async def survey_rows(self, rows: IntArray) -> Survey:
         """Returns a survey of the nodes in the given rows of the node table."""
         product = functools.cache(self._product)
 
@@ -107,7 +107,7 @@ class LiveMatches:
             domain: str, components: Sequence[InstalledComponent]
         ) -> Iterator[tuple[int, SbomLocation]]:
             for installed in components:
-                running = self._sboms.running(domain, installed)
+                running = self._sboms.resolve_component(domain, installed)
                 _, artifact, version, sbom = running.release
                 names = (installed.component, artifact, version, sbom.digest if sbom else "")
                 yield (
@@ -118,9 +118,9 @@ class LiveMatches:
         uses = await node_uses(
             self._replica.nodes.columns, self._sboms.nodes, rows, resolve_releases
         )
-        return await self._survey(uses, NODES_WAIT_S)
+        return await self._create_survey(uses, NODES_WAIT_S)
 
-    async def of_release(
+    async def survey_release(
         self, domain: str, artifact: str, spec: artifact_pb2.ArtifactSpec, declared_in: str = ""
     ) -> Survey:
         """Returns a survey of all platforms of a release. Raises `OSError`.
@@ -139,13 +139,15 @@ class LiveMatches:
             sbom = select_sbom(spec, content)
             document = NOT_READ if sbom.digest else NO_SBOM
             if sbom.digest and self._feeds.current:
-                document = await self._sboms.release_number(DeclaredSbom.of(owner, sbom))
+                document = await self._sboms.release_number(
+                    DeclaredSbom.from_reference(owner, sbom)
+                )
             product = release_product(spec, installed_digest(content))
             location = SbomLocation(
                 domain, product, spec.component, artifact, spec.version, sbom.digest
             )
             contents.append((document, location))
-        return await self._survey(release_uses(contents), RELEASE_WAIT_S)
+        return await self._create_survey(release_uses(contents), RELEASE_WAIT_S)
 
     @property
     def _input_revision(self) -> int:
@@ -156,7 +158,7 @@ class LiveMatches:
         spec = ARTIFACT.read(self._replica.state, *artifact.split("/", 2)[1:]) if artifact else None
         return release_product(spec or artifact_pb2.ArtifactSpec(), digest)
 
-    async def _survey(self, uses: SbomUses, wait_s: float) -> Survey:
+    async def _create_survey(self, uses: SbomUses, wait_s: float) -> Survey:
         await self._feeds.loaded.wait()
         if not self._feeds.current:
             return Survey(None, Matches(), (), await self._vex.current(), uses)
@@ -165,18 +167,20 @@ class LiveMatches:
         if self._due_since_s is not None:
             remaining_s = self._due_since_s + wait_s - time.monotonic()
             with suppress(TimeoutError):
-                async with asyncio.timeout(remaining_s), self._passed:
-                    await self._passed.wait_for(lambda: self._matched_revision >= target_revision)
+                async with asyncio.timeout(remaining_s), self._pass_finished:
+                    await self._pass_finished.wait_for(
+                        lambda: self._matched_revision >= target_revision
+                    )
         suppressions = await self._vex.current()
         # Recompute staleness, because a feed can become stale without changing.
         is_latest = self._matched_revision == self._input_revision
-        feeds = self._feeds.listed() if is_latest else self._matched_feeds
+        feeds = self._feeds.list_feeds() if is_latest else self._matched_feeds
         stores = MatchStores(self._feeds.store, self._sboms.store)
         is_current = self._matched_revision >= target_revision
         return Survey(stores, self._matches, feeds, suppressions, uses, is_current)
 
     def _on_feeds(self, ids: frozenset[str]) -> None:
-        self._changed |= ids
+        self._changed_ids |= ids
         self._feed_revision += 1
         self._request_pass()
 
@@ -187,12 +191,12 @@ class LiveMatches:
             self._queue.add(_PASS)
 
     async def _match(self) -> None:
-        revision, feeds = self._input_revision, self._feeds.listed()
-        changed, self._changed = self._changed, set()
+        revision, feeds = self._input_revision, self._feeds.list_feeds()
+        changed, self._changed_ids = self._changed_ids, set()
         matcher = self._matcher or Matcher(self._feeds.store, self._sboms.store)
         self._matcher = None  # Discard the matcher if the update fails partway.
         self._matches = await asyncio.to_thread(matcher.update, changed)
         self._matcher, self._matched_feeds, self._matched_revision = matcher, feeds, revision
         self._due_since_s = None
-        async with self._passed:
-            self._passed.notify_all()
+        async with self._pass_finished:
+            self._pass_finished.notify_all()

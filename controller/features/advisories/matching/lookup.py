@@ -34,7 +34,7 @@ def look_up(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryLookup:
     try:
         return _look_up_in_store(feeds, matches, id_)
     except sqlite3.DatabaseError:
-        if not feeds.damage:
+        if not feeds.corruption:
             raise
     vulnerabilities = matches.vulnerabilities.values()
     matched = sorted(
@@ -46,7 +46,7 @@ def look_up(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryLookup:
 
 
 def _look_up_in_store(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryLookup:
-    direct_hits, lowercase_id = list(feeds.named([id_])), id_.lower()
+    direct_hits, lowercase_id = list(feeds.find_by_any_id([id_])), id_.lower()
     spellings = {
         alias for advisory in direct_hits for alias in advisory.ids if alias.lower() == lowercase_id
     }
@@ -67,7 +67,9 @@ def _look_up_in_store(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryL
         } or spellings
     ids = names | spellings
     advisories = [
-        advisory for advisory in feeds.named(sorted(ids)) if not ids.isdisjoint(advisory.ids)
+        advisory
+        for advisory in feeds.find_by_any_id(sorted(ids))
+        if not ids.isdisjoint(advisory.ids)
     ]
     active = [advisory for advisory in advisories if not advisory.is_withdrawn]
     return AdvisoryLookup(

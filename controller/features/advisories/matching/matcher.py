@@ -71,7 +71,7 @@ class _AdvisoryResult(NamedTuple):
     #: Keyed by component ID. Unaffected components are omitted.
     verdicts: Mapping[int, MatchVerdict]
     #: The components, affected or not, whose update stream has an entry in the advisory.
-    of_update_stream: tuple[int, ...]
+    stream_components: tuple[int, ...]
 
 
 @dataclasses.dataclass(slots=True)
@@ -92,12 +92,12 @@ class Matcher:
         self._last_component = 0
         self._packages: dict[PackageKey, _Package] = {}
         #: Both dicts are keyed by advisory ID.
-        self._packages_of: dict[str, tuple[PackageKey, ...]] = {}
+        self._advisory_packages: dict[str, tuple[PackageKey, ...]] = {}
         self._modified_ms: dict[str, int] = {}
         #: Maps a vulnerability ID to its (advisory ID, package) pairs.
         self._sources: defaultdict[str, set[tuple[str, PackageKey]]] = defaultdict(set)
         self._by_origin: defaultdict[PackageOrigin, list[int]] = defaultdict(list)
-        self._coverage_notes: dict[str, list[int]] = {}
+        self._coverage_markers: dict[str, list[int]] = {}
         #: The advisories whose verdicts changed during the current update.
         self._touched: defaultdict[PackageKey, set[str]] = defaultdict(set)
 
@@ -116,19 +116,19 @@ class Matcher:
         if components:
             self._add_components(components)
         if self._touched:
-            self._name_vulnerabilities()
+            self._rebuild_vulnerabilities()
         if documents > (before := self._matches).documents:
             self._matches = dataclasses.replace(
                 before,
                 documents=documents,
-                origins=self._extended(before.origins, self._by_origin, documents),
-                covering=self._extended(before.covering, self._coverage_notes, documents),
+                origins=self._extend_masks(before.origins, self._by_origin, documents),
+                covering=self._extend_masks(before.covering, self._coverage_markers, documents),
             )
         return self._matches
 
     def _forget(self, id_: str) -> None:
         self._modified_ms.pop(id_, None)
-        for key in self._packages_of.pop(id_, ()):
+        for key in self._advisory_packages.pop(id_, ()):
             del self._packages[key].evaluated[id_]
             self._touched[key].add(id_)
 
@@ -155,14 +155,14 @@ class Matcher:
             package.evaluated[id_] = _AdvisoryResult(
                 advisory._replace(entries={}), verdicts, stream_components
             )
-            self._packages_of[id_] = (*self._packages_of.get(id_, ()), key)
+            self._advisory_packages[id_] = (*self._advisory_packages.get(id_, ()), key)
             self._modified_ms.setdefault(id_, advisory.modified_ms)
             self._touched[key].add(id_)
         elif verdicts or stream_components:
             package.evaluated[id_] = _AdvisoryResult(
                 previous.advisory,
                 {**previous.verdicts, **verdicts},
-                previous.of_update_stream + stream_components,
+                previous.stream_components + stream_components,
             )
             self._touched[key].add(id_)
 
@@ -173,7 +173,7 @@ class Matcher:
             package = component.package
             if not package.name:
                 if component.version == COVERED and package.type in _TYPES | DISTRIBUTION_TYPES:
-                    self._coverage_notes[package.type] = [id_]
+                    self._coverage_markers[package.type] = [id_]
             elif package.type not in _IMAGE_TYPES:
                 key = package_key(component)
                 origin = _package_origin(component, key)
@@ -184,7 +184,7 @@ class Matcher:
                 self._by_origin[origin if is_tracked else OTHER_ORIGINS].append(id_)
                 if key is not None:
                     added[key][id_] = component
-                if not origin.ecosystem or origin.doubt is UnknownReason.NO_NAMESPACE:
+                if not origin.ecosystem or origin.unknown_reason is UnknownReason.NO_NAMESPACE:
                     unidentified[package.name.lower()].append(id_)
         self._evaluate_added(added)
         self._last_component = max(components)
@@ -214,11 +214,11 @@ class Matcher:
         for ecosystem, all_names in by_ecosystem.items():
             for names in _batches(sorted(all_names)):
                 keys = {PackageKey(ecosystem, name) for name in names}
-                for advisory in self._feeds.of_packages(ecosystem, names):
+                for advisory in self._feeds.find_by_packages(ecosystem, names):
                     for key in keys.intersection(advisory.entries):
                         self._evaluate(advisory, key, added[key])
 
-    def _name_vulnerabilities(self) -> None:
+    def _rebuild_vulnerabilities(self) -> None:
         """Rebuilds the vulnerabilities of changed advisories, and of advisories that were regrouped as a result."""
         stale = set[str]()
         while self._touched:
@@ -235,7 +235,7 @@ class Matcher:
             package.names = names
         vulnerabilities = dict(self._matches.vulnerabilities)
         for name in stale:
-            if matched := self._vulnerability(name):
+            if matched := self._build_vulnerability(name):
                 vulnerabilities[name] = matched
             else:
                 vulnerabilities.pop(name, None)
@@ -247,14 +247,14 @@ class Matcher:
             modified_ms=self._modified_ms.copy(),
         )
 
-    def _vulnerability(self, name: str) -> MatchedVulnerability | None:
+    def _build_vulnerability(self, name: str) -> MatchedVulnerability | None:
         verdicts: Mapping[int, MatchVerdict] = {}
         ids, summaries = set[str](), []
         sources = sorted(self._sources[name])
         all_stream_components = {
             component
             for id_, key in sources
-            for component in self._packages[key].evaluated[id_].of_update_stream
+            for component in self._packages[key].evaluated[id_].stream_components
         }
         for id_, key in sources:
             package = self._packages[key]
@@ -291,7 +291,7 @@ class Matcher:
             (name, *sorted(ids - {name})), min(summaries)[-1], verdicts, verdicts.values()
         )
 
-    def _extended(
+    def _extend_masks(
         self, masks: Mapping[_K, BoolMask], components: Mapping[_K, Sequence[int]], documents: int
     ) -> dict[_K, BoolMask]:
         """Extends each component group's mask of containing SBOMs to cover newly indexed SBOMs."""

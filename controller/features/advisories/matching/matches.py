@@ -78,7 +78,9 @@ def merge_verdicts(first: MatchVerdict, second: MatchVerdict, scheme: str) -> Ma
     worse = max(first, second, key=lambda verdict: verdict.status)
     fixes = [verdict.fixed_version for verdict in (first, second) if verdict.fixed_version]
     fixed = max(fixes, key=lambda version: version_key(scheme, version), default="")
-    return MatchVerdict(worse.status, fixed, max(first.severity, second.severity), worse.doubt)
+    return MatchVerdict(
+        worse.status, fixed, max(first.severity, second.severity), worse.unknown_reason
+    )
 
 
 class PackageOrigin(NamedTuple):
@@ -87,7 +89,7 @@ class PackageOrigin(NamedTuple):
     #: The OSV ecosystem, or the name of an unsupported distribution. Empty for other unsupported packages.
     ecosystem: str
     release: str
-    doubt: UnknownReason | None
+    unknown_reason: UnknownReason | None
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,7 +47,7 @@ def coverage_message(survey: Survey) -> vulnerability_pb2.AdvisoryCoverage:
         feeds=survey.feeds,
         gaps=survey.gaps()[:MAX_GAPS],
         nodes=survey.uses.nodes,
-        unknown_nodes=survey.unknown_nodes(),
+        unknown_nodes=survey.count_unknown_nodes(),
         matching=not survey.is_current,
         oldest_sbom_time=optional_timestamp(survey.uses.oldest_sbom_ms),
     )
@@ -77,12 +77,12 @@ def vulnerability_message(
     message.exposure = max(
         (finding.exposure for finding in findings), key=lambda exposure: int(RANK[exposure])
     )
-    message.affected_nodes = survey.nodes(
+    message.affected_nodes = survey.count_nodes(
         finding for finding in unsuppressed if finding.is_affected
     )
-    unsuppressed_nodes = survey.nodes(unsuppressed)
+    unsuppressed_nodes = survey.count_nodes(unsuppressed)
     message.unknown_nodes = unsuppressed_nodes - message.affected_nodes
-    message.suppressed_nodes = survey.nodes(findings) - unsuppressed_nodes
+    message.suppressed_nodes = survey.count_nodes(findings) - unsuppressed_nodes
     sorted_findings = sorted(
         findings if include_suppressed else unsuppressed,
         key=lambda finding: (
@@ -99,10 +99,10 @@ def vulnerability_message(
             component=finding.component,
             artifact=finding.artifact,
             exposure=finding.exposure,
-            reason=finding.verdict.doubt,
+            reason=finding.verdict.unknown_reason,
             fixed_version=finding.fixed_version,
             severity=SEVERITIES[finding.severity.level],
-            nodes=survey.nodes([finding]),
+            nodes=survey.count_nodes([finding]),
             suppression=finding.suppression,
         )
     return message

@@ -136,7 +136,7 @@ class Survey:
         vulnerable_ids = set[int]()
         for matched in all_matches:
             vulnerable_ids.update(matched.verdicts)
-        present_ids, results = self._present(vulnerable_ids), []
+        present_ids, results = self._present_components(vulnerable_ids), []
         for matched in all_matches:
             if present_ids.isdisjoint(matched.verdicts):
                 continue
@@ -161,13 +161,13 @@ class Survey:
         findings, may_be_suppressed = [], self.suppressions.mentions(matched.ids)
         for id_, verdict in matched.verdicts.items():
             package, uses = self.matches.components[id_], self._uses_with([id_])
-            codes = self.uses.place_codes[uses]
+            codes = self.uses.location_codes[uses]
             groups, suppressions = defaultdict(list), {}
             for code in np.flatnonzero(np.bincount(codes)).tolist():
-                domain, product, component, artifact, version, _ = self.uses.places[code]
+                domain, product, component, artifact, version, _ = self.uses.locations[code]
                 suppression = None
                 if may_be_suppressed:
-                    suppression = self.suppressions.of(domain, matched.ids, package, product)
+                    suppression = self.suppressions.find(domain, matched.ids, package, product)
                 key = (component, artifact, version, suppression.source if suppression else "")
                 groups[key].append(code)
                 suppressions[key] = suppression
@@ -178,21 +178,21 @@ class Survey:
                 )
         return findings
 
-    def nodes(self, findings: Iterable[VulnerabilityFinding]) -> int:
+    def count_nodes(self, findings: Iterable[VulnerabilityFinding]) -> int:
         """Returns the number of nodes that have any of the findings."""
         return self._count_nodes(finding.uses for finding in findings)
 
-    def nodes_by_domain(self, findings: Iterable[VulnerabilityFinding]) -> dict[str, int]:
+    def count_nodes_by_domain(self, findings: Iterable[VulnerabilityFinding]) -> dict[str, int]:
         """Returns the number of nodes per domain that have any of the findings."""
         location_by_row = np.full(self._row_count, -1)
         for finding in findings if self.uses.nodes else ():
-            location_by_row[self.uses.rows[finding.uses]] = self.uses.place_codes[finding.uses]
+            location_by_row[self.uses.rows[finding.uses]] = self.uses.location_codes[finding.uses]
         location_counts, counts = (
             np.bincount(location_by_row[location_by_row >= 0]),
             defaultdict[str, int](int),
         )
         for code in np.flatnonzero(location_counts).tolist():
-            counts[self.uses.places[code].domain] += location_counts.item(code)
+            counts[self.uses.locations[code].domain] += location_counts.item(code)
         return dict(counts)
 
     def gaps(self) -> list[vulnerability_pb2.CoverageGap]:
@@ -203,23 +203,25 @@ class Survey:
         ]
         return sorted(gaps, key=lambda gap: (-gap.nodes, gap.reason))
 
-    def unknown_nodes(self) -> int:
+    def count_unknown_nodes(self) -> int:
         """Returns the number of nodes with at least one coverage gap."""
         return self._count_nodes(self._gaps.values())
 
-    def unread(self) -> set[tuple[str, str]]:
+    def locations_with_pending_sbom(self) -> set[tuple[str, str]]:
         """Returns the (domain, component) pairs whose SBOM has not been indexed or matched yet."""
         documents = self.uses.documents
-        return self._places_of((documents == NOT_READ) | (documents >= self.matches.documents))
+        return self._distinct_locations(
+            (documents == NOT_READ) | (documents >= self.matches.documents)
+        )
 
-    def without_feed(self) -> set[tuple[str, str]]:
+    def locations_without_feed(self) -> set[tuple[str, str]]:
         """Returns the (domain, component) pairs that use a supported ecosystem without a complete feed."""
         complete_feeds = {feed.ecosystem for feed in self.feeds if feed.HasField("content_time")}
         missing = ECOSYSTEMS.keys() - complete_feeds
         uncovered_uses = (uses for gap, uses in self._gaps.items() if gap.ecosystem in missing)
-        return {location for uses in uncovered_uses for location in self._places_of(uses)}
+        return {location for uses in uncovered_uses for location in self._distinct_locations(uses)}
 
-    def silent_about(self, package: Package) -> IntArray:
+    def inconclusive_uses(self, package: Package) -> IntArray:
         """Returns the SBOM uses that do not list `package`, but are too incomplete to rule it out."""
         uses = self._matched_uses
         uses = uses[incomplete_sboms(self.matches, package.type)[self.uses.documents[uses]]]
@@ -249,7 +251,9 @@ class Survey:
             ranks[uses] = np.maximum(ranks[uses], RANK[exposure])
 
         ecosystems = {key.ecosystem for key in lookup.packages}
-        for gap, uses in self._by_use(vulnerability_gaps(self.matches, self.feeds, ecosystems)):
+        for gap, uses in self._map_gaps_to_uses(
+            vulnerability_gaps(self.matches, self.feeds, ecosystems)
+        ):
             raise_to(gap.exposure, uses)
         # An unidentified component with the same name may be the vulnerable package.
         names = {n for _, name in lookup.packages for n in (name, re.split("[/:]", name)[-1])}
@@ -289,12 +293,14 @@ class Survey:
         if self.stores is None:
             return {NO_FEEDS: np.ones(len(self.uses.rows), np.bool_)}
         gaps: dict[Gap, BoolMask] = {}
-        for gap, uses in self._by_use(general_gaps(self.matches, self.feeds)):
+        for gap, uses in self._map_gaps_to_uses(general_gaps(self.matches, self.feeds)):
             if uses.any():
                 gaps[gap] = gaps.get(gap, uses) | uses
         return gaps
 
-    def _by_use(self, gaps: Iterable[tuple[Gap, BoolMask]]) -> Iterator[tuple[Gap, BoolMask]]:
+    def _map_gaps_to_uses(
+        self, gaps: Iterable[tuple[Gap, BoolMask]]
+    ) -> Iterator[tuple[Gap, BoolMask]]:
         """Converts per-document gap masks to per-use masks, and adds gaps for uses without a matched SBOM."""
         documents, count = self.uses.documents, self.matches.documents
         for value, gap in _WITHOUT_DOCUMENT.items():
@@ -304,11 +310,11 @@ class Survey:
         for gap, document_mask in gaps:
             yield gap, np.append(document_mask, False)[clipped]
 
-    def _places_of(self, uses: BoolMask) -> set[tuple[str, str]]:
-        locations, codes = self.uses.places, np.unique(self.uses.place_codes[uses]).tolist()
+    def _distinct_locations(self, uses: BoolMask) -> set[tuple[str, str]]:
+        locations, codes = self.uses.locations, np.unique(self.uses.location_codes[uses]).tolist()
         return {(locations[code].domain, locations[code].component) for code in codes}
 
-    def _present(self, components: set[int]) -> set[int]:
+    def _present_components(self, components: set[int]) -> set[int]:
         documents = self.uses.documents[self._matched_uses]
         return components_in(self.stores.sboms, components, documents) if self.stores else set()
 

@@ -38,8 +38,8 @@ class SbomUses(NamedTuple):
     #: The nodes' rows in the node table.
     rows: IntArray
     #: Indices into `locations`.
-    place_codes: IntArray
-    places: Sequence[SbomLocation]
+    location_codes: IntArray
+    locations: Sequence[SbomLocation]
     #: The number of nodes. In a release survey, this count and all `rows` are 0.
     nodes: int = 0
     #: When the oldest host SBOM was collected, or None if no host has an SBOM.

@@ -72,7 +72,7 @@ class ReleaseStream(NamedTuple):
     #: Whether SBOMs cannot show that a package belongs to this stream, as with layered products like OpenShift.
     is_uncertain: bool = False
 
-    def has_built(self, version: str) -> bool:
+    def owns_version(self, version: str) -> bool:
         """Returns whether `version` has this update stream's marker. Always False for the main stream."""
         return bool(self.marker) and self.marker in version.lower()
 

@@ -66,7 +66,7 @@ class MatchVerdict(NamedTuple):
     #: Set if the status is affected or unknown.
     severity: SeverityRating = SeverityRating()
     #: Set if the status is unknown.
-    doubt: UnknownReason | None = None
+    unknown_reason: UnknownReason | None = None
 
 
 NOT_AFFECTED: Final = MatchVerdict(MatchStatus.NOT_AFFECTED)
@@ -93,14 +93,14 @@ def evaluate(advisory: Advisory, component: SbomComponent) -> MatchVerdict:
         return verdicts[0]  # With a single range, the fixed version cannot be affected.
     worst = max(verdicts, key=lambda verdict: (verdict.status, verdict.severity))
     fixed = _lowest_fix(entries, scheme, release, verdicts)
-    return MatchVerdict(worst.status, fixed, worst.severity, worst.doubt)
+    return MatchVerdict(worst.status, fixed, worst.severity, worst.unknown_reason)
 
 
 def covers_update_stream(advisory: Advisory, component: SbomComponent) -> bool:
     """Returns whether an advisory has an entry for the component's update stream, such as Red Hat EUS."""
     key, version = _key_and_version(component)
     return key is not None and any(
-        entry.stream.has_built(version)
+        entry.stream.owns_version(version)
         and matches_release(component.distro_release, entry.stream.release)
         for entry in advisory.entries.get(key, ())
     )
@@ -132,7 +132,7 @@ def _evaluate_entries(
     general_entries, stream_entries = [], []
     for entry in entries:
         stream = entry.stream
-        if stream.has_built(version):
+        if stream.owns_version(version):
             stream_entries.append(entry)
         elif not stream.is_separate:
             general_entries.append(entry)

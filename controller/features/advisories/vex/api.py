@@ -104,11 +104,11 @@ class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):
 
     async def create(self, request: Any, caller: Caller) -> Any:
         """Creates an exemption. IDs that are in no local feed are accepted, because a child may have other feeds."""
-        return await self._looked_up(await super().create(request, caller))
+        return await self._flag_unknown_id(await super().create(request, caller))
 
     async def update(self, request: Any, caller: Caller) -> Any:
         """Updates an exemption, and sets `not_in_feeds` if its vulnerability ID is unknown."""
-        return await self._looked_up(await super().update(request, caller))
+        return await self._flag_unknown_id(await super().update(request, caller))
 
     def check(self, spec: vex_pb2.ExemptionSpec) -> None:
         """Validates an exemption spec. Raises `InvalidField`."""
@@ -131,19 +131,21 @@ class ExemptionMethods(ResourceMethods[vex_pb2.Exemption]):
                 "cannot be combined with a component; create two exemptions instead",
             )
         purl = read_purl(spec.purl)
-        if spec.purl and (not purl or purl.package.is_anywhere or missing_namespace(purl.package)):
+        if spec.purl and (
+            not purl or purl.package.matches_any_distribution or missing_namespace(purl.package)
+        ):
             raise InvalidField(
                 "spec.purl", "must be a complete package URL, such as pkg:deb/debian/libssl3"
             )
 
-    def complete(self, resource: vex_pb2.Exemption, facts: Facts, subject: str) -> None:
+    def fill_computed_fields(self, resource: vex_pb2.Exemption, facts: Facts, subject: str) -> None:
         """Sets the `expired` field."""
         resource.expired = resource.spec.expire_time.ToMilliseconds() <= wall_clock_ms()
 
-    async def _looked_up(self, reply: Any) -> Any:
+    async def _flag_unknown_id(self, reply: Any) -> Any:
         if self._feeds.current and (id_ := reply.exemption.spec.vulnerability):
             # The write has already succeeded, and a corrupt store raises its own attention item.
             with suppress(sqlite3.Error):
-                advisories = await asyncio.to_thread(self._feeds.store.named, [id_])
+                advisories = await asyncio.to_thread(self._feeds.store.find_by_any_id, [id_])
                 reply.exemption.not_in_feeds = not advisories
         return reply

@@ -46,39 +46,50 @@ class LiveSuppressions:
     def __init__(self, state: FederationState) -> None:
         self._state = state
         self._lock = asyncio.Lock()
-        self._declared: tuple[list[_Declaration], list[_Declaration]] = ([], [])
-        self._verified: dict[str, _CachedVerdict] = {}
+        self._declarations: tuple[list[_Declaration], list[_Declaration]] = ([], [])
+        self._verdict_cache: dict[str, _CachedVerdict] = {}
         self._current = Suppressions()
-        self._made_ms = 0
+        self._computed_ms = 0
 
     @staticmethod
     def is_changed_by(applied: AppliedCommit) -> bool:
         """Returns whether a commit may change the suppressions."""
         return bool(
-            applied.of(DOCUMENT.aspect, EXEMPTION.aspect, aspects.SUPPLY_POLICY, aspects.AUTHORITY)
-        ) or any(key.subject.startswith(_SUBJECTS) for key in applied.of(aspects.EXISTENCE))
+            applied.keys_for(
+                DOCUMENT.aspect, EXEMPTION.aspect, aspects.SUPPLY_POLICY, aspects.AUTHORITY
+            )
+        ) or any(key.subject.startswith(_SUBJECTS) for key in applied.keys_for(aspects.EXISTENCE))
 
     async def current(self) -> Suppressions:
         """Returns the active suppressions. The same object is returned until its inputs change or it expires."""
         async with self._lock:
-            if wall_clock_ms() < self._made_ms:  # The clock moved backwards.
-                self._declared, self._verified, self._current = ([], []), {}, Suppressions()
-                self._made_ms = 0
-            documents, exemptions = declared = self._read(DOCUMENT), self._read(EXEMPTION)
-            if declared != self._declared or _has_passed(self._current.expire_ms):
+            if wall_clock_ms() < self._computed_ms:  # The clock moved backwards.
+                self._declarations, self._verdict_cache, self._current = (
+                    ([], []),
+                    {},
+                    Suppressions(),
+                )
+                self._computed_ms = 0
+            documents, exemptions = declared = (
+                self._read_declarations(DOCUMENT),
+                self._read_declarations(EXEMPTION),
+            )
+            if declared != self._declarations or _has_passed(self._current.expire_ms):
                 verdicts = []
                 for source, domain, write, _ in documents:
-                    verified = await self._verify(source.name, domain, write.body())
-                    self._verified[source.name] = verified  # Keep progress if cancelled.
+                    verified = await self._verify(source.name, domain, write.iter_body())
+                    self._verdict_cache[source.name] = verified  # Keep progress if cancelled.
                     verdicts.append((source, verified.verdict))
-                self._verified = {
-                    source.name: self._verified[source.name] for source, _ in verdicts
+                self._verdict_cache = {
+                    source.name: self._verdict_cache[source.name] for source, _ in verdicts
                 }
-                specs = [(exemption.source, exemption.write.body()) for exemption in exemptions]
+                specs = [
+                    (exemption.source, exemption.write.iter_body()) for exemption in exemptions
+                ]
                 self._current = await asyncio.to_thread(
                     Suppressions, verdicts, specs, wall_clock_ms()
                 )
-                self._declared, self._made_ms = declared, wall_clock_ms()
+                self._declarations, self._computed_ms = declared, wall_clock_ms()
             return self._current
 
     async def fill_status(self, document: vex_pb2.VexDocument) -> None:
@@ -89,17 +100,17 @@ class LiveSuppressions:
     async def _verify(
         self, name: str, domain: str, spec: vex_pb2.VexDocumentSpec
     ) -> _CachedVerdict:
-        policies, cached = policy_events_on_path(self._state, domain), self._verified.get(name)
+        policies, cached = policy_events_on_path(self._state, domain), self._verdict_cache.get(name)
         if cached and cached[:2] == (spec, policies) and not _has_passed(cached.verdict.expire_ms):
             return cached
         trust = load_supply_trust(self._state, domain)
         verdict = await asyncio.to_thread(verify_document, spec, trust, wall_clock_ms())
         return _CachedVerdict(spec, policies, verdict)
 
-    def _read(self, kind: ResourceKind[Any]) -> list[_Declaration]:
+    def _read_declarations(self, kind: ResourceKind[Any]) -> list[_Declaration]:
         state, declared = self._state, []
         by_domain: dict[str, tuple[frozenset[str], tuple[bytes, ...]]] = {}
-        for domain, subject in sorted(state.subjects_everywhere(kind.collection)):
+        for domain, subject in sorted(state.subjects_in_all_domains(kind.collection)):
             write = state.winner(Key(domain, subject, kind.aspect))
             if write is None or not kind.exists(state, domain, subject):
                 continue

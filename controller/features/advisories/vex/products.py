@@ -73,17 +73,19 @@ class ProductIdentity(NamedTuple):
         digest = version if _DIGEST.fullmatch(version) else self.digest
         return self._replace(digest=digest, purl=self.purl._replace(version=version))
 
-    def is_product(self, product: Product) -> bool | None:
+    def matches_product(self, product: Product) -> bool | None:
         """Returns whether the identity matches a release, or None if unknown."""
         if self.digest:
             return self.digest in product.digests
-        result = any_of(self._is(*package_version) for package_version in product.packages)
+        result = any_of(
+            self._matches_purl(*package_version) for package_version in product.packages
+        )
         if not self.repository:
             return result
         is_same_repository = self.repository == product.repository if product.repository else None
         return all_of((result, is_same_repository))
 
-    def is_package(self, component: SbomComponent) -> bool | None:
+    def matches_package(self, component: SbomComponent) -> bool | None:
         """Returns whether the identity matches a component, its source package or its distribution. None if unknown."""
         package, version = component.package, component.version
         if self.system is not None:
@@ -97,7 +99,7 @@ class ProductIdentity(NamedTuple):
         if purl.is_source:
             package = package._replace(name=component.source or package.name)
             version = component.source_version or version
-        result = self._is(package, version)
+        result = self._matches_purl(package, version)
         if result is False:
             return False
         # The SBOM index stores no hashes, repositories or module streams, so matching these requires a version.
@@ -106,7 +108,7 @@ class ProductIdentity(NamedTuple):
             return None
         return all_of((result, matches_release(component.distro_release, purl.distro_release)))
 
-    def _is(self, package: Package, version: str) -> bool | None:
+    def _matches_purl(self, package: Package, version: str) -> bool | None:
         if self.purl is None or self.purl.package != package:
             return False
         if not self.versions and self.purl.version in ("", version):

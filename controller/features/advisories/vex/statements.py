@@ -43,9 +43,11 @@ class VexStatement(NamedTuple):
 
         If the match is uncertain, only non-suppressing statements apply, so that no finding is hidden by mistake.
         """
-        result = any_of((self.product.is_product(product), self.product.is_package(component)))
+        result = any_of(
+            (self.product.matches_product(product), self.product.matches_package(component))
+        )
         if self.package is not None and result is not False:
-            result = all_of((result, self.package.is_package(component)))
+            result = all_of((result, self.package.matches_package(component)))
         return not self.suppresses if result is None else result
 
 

@@ -50,7 +50,7 @@ class Suppressions:
         """Returns whether any statement or exemption, in any domain, refers to one of these vulnerability IDs."""
         return any(id_ in self._documents or id_ in self._exemptions for id_ in map(str.upper, ids))
 
-    def of(
+    def find(
         self, domain: str, ids: Iterable[str], component: SbomComponent, product: Product
     ) -> vex_pb2.Suppression | None:
         """Returns the suppression that applies to a finding, or None.
@@ -65,7 +65,7 @@ class Suppressions:
             product: The release or host that contains the package.
         """
         names = sorted(map(str.upper, ids))
-        if statements := list(self._statements(domain, names, component, product)):
+        if statements := list(self._matching_statements(domain, names, component, product)):
             latest, source, signature = max(
                 statements, key=lambda entry: (entry[0].time_ms, not entry[0].suppresses)
             )
@@ -89,7 +89,7 @@ class Suppressions:
         )
         return max(exemptions, key=lambda exemption: exemption.expire_time.seconds, default=None)
 
-    def _statements(
+    def _matching_statements(
         self, domain: str, names: Iterable[str], component: SbomComponent, product: Product
     ) -> Iterator[tuple[VexStatement, SuppressionSource, VerifiedSigner]]:
         for name in names:
@@ -100,7 +100,7 @@ class Suppressions:
                 signers = [
                     signature
                     for signature in verdict.signers
-                    if signature.signer.speaks_for(product.component, self._now_ms)
+                    if signature.signer.is_trusted_for(product.component, self._now_ms)
                 ]
                 for statement in verdict.statements[name] if signers else ():
                     if statement.applies_to(component, product):
@@ -112,4 +112,4 @@ def _exemption_covers(
 ) -> bool:
     if spec.component not in ("", product.component) or (spec.hosts_only and product != HOST):
         return False
-    return not spec.purl or parse_identity(spec.purl).is_package(component) is True
+    return not spec.purl or parse_identity(spec.purl).matches_package(component) is True

@@ -21,9 +21,9 @@ NODE_BATTERY_LOW = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_BATTERY_LOW,
     weight=8,
     title="{id} has a low battery",
-    group="{count} nodes in {domain} have a low battery",
-    group_step=f"get nodes --domain {{domain}} --filter 'battery < {LOW_PCT}' -o wide",
-    dated=False,
+    group_title="{count} nodes in {domain} have a low battery",
+    group_next_step=f"get nodes --domain {{domain}} --filter 'battery < {LOW_PCT}' -o wide",
+    has_start_time=False,
 )
 
 

@@ -30,8 +30,8 @@ COMMAND_UNSUCCESSFUL = AttentionKind(
     attention_pb2.ATTENTION_KIND_COMMAND_UNSUCCESSFUL,
     weight=10,
     title="A command did not succeed in {domain}",
-    group="{count} commands did not succeed in {domain}",
-    group_step="get commands",
+    group_title="{count} commands did not succeed in {domain}",
+    group_next_step="get commands",
 )
 
 #: Severity by final delivery state. INDETERMINATE is the most severe, because the node may or may not have run the
@@ -76,26 +76,26 @@ class CommandFailureTracker(Tracker):
         super().__init__(facts)
         self._failures: dict[str, _FailedDeliveries] = {}
 
-    def touched(self, applied: AppliedCommit) -> Iterable[str]:
+    def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """See `Tracker.touched`."""
-        return [f"{key.domain}/{key.subject}" for key in applied.of(DELIVERY)]
+        return [f"{key.domain}/{key.subject}" for key in applied.keys_for(DELIVERY)]
 
-    def everything(self) -> Iterator[str]:
+    def all_sources(self) -> Iterator[str]:
         """See `Tracker.everything`."""
         for domain in list(get_authority_table(self.facts).records):
             for subject in committed_state(self.facts).subjects_of(domain, "commands"):
                 if subject.count("/") == 2:
                     yield f"{domain}/{subject}"
 
-    def owner_of(self, source: str) -> str:
+    def owning_source(self, source: str) -> str:
         """Returns the command that a delivery belongs to."""
         return "/".join(source.split("/")[:3])
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """Checks a command. The item disappears after a fixed time, unless late results resolve it first."""
-        command = self.owner_of(source)
+        command = self.owning_source(source)
         if source != command:
-            self._note_delivery(command, source)
+            self._record_delivery(command, source)
         failures = self._failures.get(command)
         if failures is None:
             return CheckResult()
@@ -121,12 +121,12 @@ class CommandFailureTracker(Tracker):
         )
         return CheckResult((condition,), end_ms)
 
-    def _note_delivery(self, command: str, source: str) -> None:
+    def _record_delivery(self, command: str, source: str) -> None:
         domain, _, subject = source.partition("/")
         write = delivery_record(self.facts, Key(domain, subject, DELIVERY))
         if write is None:
             return
-        node, delivery = source.removeprefix(f"{command}/"), write.body()
+        node, delivery = source.removeprefix(f"{command}/"), write.iter_body()
         if delivery.state in SEVERITIES:
             ended_ms = optional_ms(delivery, "update_time") or hlc_to_ms(write.stamp)
             failures = self._failures.setdefault(command, _FailedDeliveries(ended_ms, ended_ms))

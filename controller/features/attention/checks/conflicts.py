@@ -37,15 +37,15 @@ CONFLICT_OPEN = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONFLICT_OPEN,
     weight=12,
     title="Changes to {id} are in conflict",
-    group="{count} conflicts are open in {domain}",
-    group_step="get conflicts --domain {domain} --open",
+    group_title="{count} conflicts are open in {domain}",
+    group_next_step="get conflicts --domain {domain} --open",
 )
 AUTHORITY_MISMATCH = AttentionKind(
     attention_pb2.ATTENTION_KIND_AUTHORITY_MISMATCH,
     weight=30,
     title="Controllers disagreed on the master-of-record for {domain}",
-    group="{count} authority mismatches exist in {domain}",
-    group_step="describe domain {domain}",
+    group_title="{count} authority mismatches exist in {domain}",
+    group_next_step="describe domain {domain}",
 )
 
 #: Conflict severity by aspect. These aspects have a wide impact, such as a node's placement or the state of many nodes.
@@ -125,10 +125,10 @@ class ConflictTracker(Tracker):
         super().__init__(facts)
         self._open_keys: set[Key] = set()
 
-    def touched(self, applied: AppliedCommit) -> Iterator[str]:
+    def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """See `Tracker.touched`."""
         conflicts = get_conflict_ledger(self.facts)
-        for key in applied.of(CONFLICT):
+        for key in applied.keys_for(CONFLICT):
             recorded = conflicts.recorded.get(key.subject.partition("/")[2])
             if recorded is not None:
                 yield "\0".join(recorded[0])
@@ -137,7 +137,7 @@ class ConflictTracker(Tracker):
                 if key in conflicts.open_keys or key in self._open_keys:
                     yield "\0".join(key)
 
-    def everything(self) -> Iterable[str]:
+    def all_sources(self) -> Iterable[str]:
         """See `Tracker.everything`."""
         return map("\0".join, list(get_conflict_ledger(self.facts).open_keys))
 
@@ -164,7 +164,7 @@ def check_late_write(context: CheckContext, domain: str, write: Write) -> CheckR
 
     The resulting item expires after a fixed time.
     """
-    record: audit_pb2.AuditRecord = write.body()
+    record: audit_pb2.AuditRecord = write.iter_body()
     since_ms = hlc_to_ms(write.stamp)
     end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
     controller = record.details["controller"]
@@ -193,13 +193,13 @@ class LateWriteTracker(Tracker):
         super().__init__(facts)
         self._entries: dict[str, AuditItem] = {}
 
-    def touched(self, applied: AppliedCommit) -> Iterable[str]:
+    def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """See `Tracker.touched`."""
-        return self._note(applied.audits)
+        return self._record_entries(applied.audits)
 
-    def everything(self) -> Iterable[str]:
+    def all_sources(self) -> Iterable[str]:
         """See `Tracker.everything`."""
-        return self._note(list(committed_state(self.facts).audits))
+        return self._record_entries(list(committed_state(self.facts).audits))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
         """See `Tracker.evaluate`."""
@@ -211,10 +211,10 @@ class LateWriteTracker(Tracker):
             del self._entries[source]
         return result
 
-    def _note(self, entries: Iterable[AuditItem]) -> Iterator[str]:
+    def _record_entries(self, entries: Iterable[AuditItem]) -> Iterator[str]:
         for entry in entries:
             if _SUPERSEDED in entry.raw:
-                details = entry.write.body().details
+                details = entry.write.iter_body().details
                 source = f"{details['domain'] or entry.stream.domain}/{details['controller']}"
                 if source in self._entries or len(self._entries) < MAX_LATE_WRITERS:
                     self._entries[source] = entry
@@ -225,8 +225,8 @@ AUTHORITY_TRANSFER_PENDING = AttentionKind(
     attention_pb2.ATTENTION_KIND_AUTHORITY_TRANSFER_PENDING,
     weight=8,
     title="Authority transfer for {domain} is still pending",
-    group="{count} authority transfers are pending in {domain}",
-    group_step="federation topology",
+    group_title="{count} authority transfers are pending in {domain}",
+    group_next_step="federation topology",
 )
 
 

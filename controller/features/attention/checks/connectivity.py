@@ -29,39 +29,39 @@ NODE_AUTONOMOUS = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_AUTONOMOUS,
     weight=5,
     title="{id} is offline and running autonomously",
-    group="{count} nodes in {domain} are offline and running autonomously",
-    group_step="get nodes --domain {domain} --filter mode=AUTONOMOUS",
+    group_title="{count} nodes in {domain} are offline and running autonomously",
+    group_next_step="get nodes --domain {domain} --filter mode=AUTONOMOUS",
     needs_link=True,
 )
 NODE_DISCONNECTED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_DISCONNECTED,
     weight=10,
     title="{id} is disconnected",
-    group="{count} nodes in {domain} are disconnected",
-    group_step="get nodes --domain {domain} --filter mode=DISCONNECTED",
+    group_title="{count} nodes in {domain} are disconnected",
+    group_next_step="get nodes --domain {domain} --filter mode=DISCONNECTED",
     needs_link=True,
 )
 NODE_RECONNECT_STUCK = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_RECONNECT_STUCK,
     weight=10,
     title="{id} is stuck reconnecting",
-    group="{count} nodes in {domain} are stuck reconnecting",
+    group_title="{count} nodes in {domain} are stuck reconnecting",
     needs_link=True,
-    by_timeout=True,
+    is_timeout_based=True,
 )
 
 
 def _members_by_mode(fleet: NodeBatch) -> Iterator[GroupMembers]:
     since_ms, limit_s = fleet.column("mode_since_ms"), fleet.limits.return_stuck_after_s
     yield GroupMembers(
-        NODE_AUTONOMOUS, fleet.any_of("mode", Mode.AUTONOMOUS), since_ms, names_relay=True
+        NODE_AUTONOMOUS, fleet.any_of("mode", Mode.AUTONOMOUS), since_ms, includes_relay=True
     )
     yield GroupMembers(
         NODE_DISCONNECTED,
         fleet.any_of("mode", Mode.DISCONNECTED),
         since_ms,
         Severity.HIGH,
-        names_relay=True,
+        includes_relay=True,
     )
     is_reconnecting = fleet.any_of("mode", Mode.RETURNING, Mode.REPLAYING)
     yield GroupMembers(
@@ -79,7 +79,7 @@ def _members_by_mode(fleet: NodeBatch) -> Iterator[GroupMembers]:
 )
 def check_mode(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether a node is offline or is taking too long to reconnect."""
-    link, since_ms = node.dated_value(LINK_STATE, "since")
+    link, since_ms = node.value_with_time(LINK_STATE, "since")
     backlog, limit_s = link.backlog_messages, node.limits.return_stuck_after_s
     backlog_note = (
         f"; {backlog} report{'' if backlog == 1 else 's'} queued on the node" if backlog else ""
@@ -109,8 +109,8 @@ NODE_FLAPPING = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_FLAPPING,
     weight=8,
     title="{id} has a flapping link",
-    group="{count} nodes in {domain} have flapping links",
-    dated=False,
+    group_title="{count} nodes in {domain} have flapping links",
+    has_start_time=False,
     needs_link=True,
 )
 
@@ -129,14 +129,14 @@ def check_flapping(node: CheckedNode) -> Iterator[Condition]:
     """
     flap_threshold, window_s = node.limits.flaps, node.limits.flap_window_s
     window_ms = int(window_s * 1000)
-    _, since_ms = node.dated_value(LINK_STATE, "since")
+    _, since_ms = node.value_with_time(LINK_STATE, "since")
     if since_ms <= node.now_ms - window_ms:
         return
     changes = node.history(node.subject, LINK_STATE)[-MAX_RECENT_CHANGES:]
     times_ms = (
         effective_ms(node.facts, node.key(LINK_STATE), write)
         for write in changes
-        if not is_scheduled_connection(write.body())
+        if not is_scheduled_connection(write.iter_body())
     )
     recent_ms = [time_ms for time_ms in times_ms if time_ms > node.now_ms - window_ms]
     if len(recent_ms) >= flap_threshold:

@@ -34,8 +34,8 @@ CONTROLLER_DISCONNECTED = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_DISCONNECTED,
     weight=20,
     title="The link to {id} is down",
-    group="{count} controllers in {domain} are disconnected",
-    group_step="get peers",
+    group_title="{count} controllers in {domain} are disconnected",
+    group_next_step="get peers",
 )
 
 
@@ -104,8 +104,8 @@ LOG_ROLLED_BACK = AttentionKind(
     attention_pb2.ATTENTION_KIND_LOG_ROLLED_BACK,
     weight=20,
     title="The event log of {id} was rolled back",
-    group="{count} controllers in {domain} had their event log rolled back",
-    group_step="get conflicts --domain {domain} --open",
+    group_title="{count} controllers in {domain} had their event log rolled back",
+    group_next_step="get conflicts --domain {domain} --open",
 )
 
 
@@ -121,7 +121,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     write = context.facts.winner(rollback_record_key(domain, controller))
     if write is None:
         return CheckResult()
-    rollback = write.body()
+    rollback = write.iter_body()
     since_ms = rollback.time.ToMilliseconds()
     end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
     if context.now_ms >= end_ms:
@@ -147,8 +147,8 @@ RECOVERY_MODE = AttentionKind(
     attention_pb2.ATTENTION_KIND_RECOVERY_MODE,
     weight=25,
     title="{id} is in recovery mode",
-    group="{count} controllers are in recovery mode in {domain}",
-    group_step="get attention --kind recovery-mode --domain {domain}",
+    group_title="{count} controllers are in recovery mode in {domain}",
+    group_next_step="get attention --kind recovery-mode --domain {domain}",
 )
 
 
@@ -179,8 +179,8 @@ EVENTS_DROPPED = AttentionKind(
     attention_pb2.ATTENTION_KIND_EVENTS_DROPPED,
     weight=25,
     title="Events are missing in {domain} after a restore",
-    group="{count} controllers in {domain} dropped events that have not been recovered",
-    group_step="get attention --kind events-dropped --domain {domain}",
+    group_title="{count} controllers in {domain} dropped events that have not been recovered",
+    group_next_step="get attention --kind events-dropped --domain {domain}",
 )
 
 #: How long dropped events are reported: 30 days, so that the loss is still visible after a long absence.
@@ -194,7 +194,7 @@ MAX_LISTED_DROPS = 3
 def check_dropped_events(context: CheckContext, domain: str, subject: str) -> CheckResult:
     """Checks a controller's record of dropped events. The item ends when they are recovered, or after 30 days."""
     write = context.facts.winner(Key(domain, subject, aspects.DROPPED_EVENTS))
-    if write is None or not (dropped := write.body()).events:
+    if write is None or not (dropped := write.iter_body()).events:
         return CheckResult()
     since_ms = hlc_to_ms(write.stamp)
     if context.now_ms >= (end_ms := since_ms + DROPS_SHOWN_FOR_MS):

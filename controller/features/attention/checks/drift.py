@@ -36,8 +36,8 @@ NODE_DRIFT = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_DRIFT,
     weight=10,
     title="{id} differs from its desired state",
-    group="{count} nodes in {domain} have drifted",
-    group_step="get drift domains/{domain}",
+    group_title="{count} nodes in {domain} have drifted",
+    group_next_step="get drift domains/{domain}",
 )
 
 
@@ -91,8 +91,8 @@ def _drift_since_ms(node: CheckedNode) -> int:
     applied_ms = optional_ms(node.report, "last_applied_time")
     times_ms = (
         onset.policies_ms,
-        node.written_ms(DESIRED_STATE) if onset.is_own else None,
-        *(step_times_ms(node.drift.node.record) if onset.is_own else ()),
+        node.written_ms(DESIRED_STATE) if onset.is_per_node else None,
+        *(step_times_ms(node.drift.node.record) if onset.is_per_node else ()),
         # The node's clock may be wrong, so cap this at the time the report took effect.
         None if applied_ms is None else min(report_ms, applied_ms),
     )
@@ -112,8 +112,8 @@ COMPONENT_GUARDED = AttentionKind(
     attention_pb2.ATTENTION_KIND_COMPONENT_GUARDED,
     weight=12,
     title="A component on {id} cannot be changed safely",
-    group="{count} nodes in {domain} have a component that cannot be changed safely",
-    dated=False,
+    group_title="{count} nodes in {domain} have a component that cannot be changed safely",
+    has_start_time=False,
 )
 
 
@@ -134,7 +134,7 @@ UPDATE_FAILED = AttentionKind(
     attention_pb2.ATTENTION_KIND_UPDATE_FAILED,
     weight=12,
     title="An update failed on {id}",
-    group="{count} nodes in {domain} have a component that could not be updated",
+    group_title="{count} nodes in {domain} have a component that could not be updated",
 )
 
 
@@ -189,7 +189,7 @@ WAIVER_EXPIRING = AttentionKind(
     attention_pb2.ATTENTION_KIND_WAIVER_EXPIRING,
     weight=3,
     title="A drift waiver for {id} expires soon",
-    group="{count} nodes in {domain} have a drift waiver that expires soon",
+    group_title="{count} nodes in {domain} have a drift waiver that expires soon",
 )
 
 

@@ -14,29 +14,29 @@ ENROLLMENT_PENDING = AttentionKind(
     attention_pb2.ATTENTION_KIND_ENROLLMENT_PENDING,
     weight=8,
     title="{id} is awaiting enrollment approval",
-    group="{count} machines in {domain} are awaiting enrollment approval",
-    group_step="get enrollments --domain {domain} --pending",
+    group_title="{count} machines in {domain} are awaiting enrollment approval",
+    group_next_step="get enrollments --domain {domain} --pending",
 )
 TPM_CLEARED = AttentionKind(
     attention_pb2.ATTENTION_KIND_TPM_CLEARED,
     weight=4,
     title="A node in {domain} has new TPM keys",
-    group="{count} nodes in {domain} have new TPM keys",
-    group_step="get enrollments --domain {domain}",
+    group_title="{count} nodes in {domain} have new TPM keys",
+    group_next_step="get enrollments --domain {domain}",
 )
 TPM_REPLACED = AttentionKind(
     attention_pb2.ATTENTION_KIND_TPM_REPLACED,
     weight=10,
     title="A node in {domain} presented a different TPM",
-    group="{count} machines in {domain} presented a different TPM",
-    group_step="get enrollments --domain {domain} --pending",
+    group_title="{count} machines in {domain} presented a different TPM",
+    group_next_step="get enrollments --domain {domain} --pending",
 )
 NODE_CLONED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_CLONED,
     weight=12,
     title="A cloned node was detected in {domain}",
-    group="{count} cloned nodes were rejected in {domain}",
-    group_step="get enrollments --domain {domain} --pending",
+    group_title="{count} cloned nodes were rejected in {domain}",
+    group_next_step="get enrollments --domain {domain} --pending",
 )
 
 #: How long new TPM keys are reported: long enough to span a weekend. The node keeps working, and the audit log retains

@@ -31,9 +31,9 @@ NODE_UNHEALTHY = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_UNHEALTHY,
     weight=12,
     title="{id} is unhealthy",
-    group="{count} nodes in {domain} are unhealthy",
-    group_step="get nodes --domain {domain} --filter 'health = FAILED OR health = DEGRADED OR phase = DEGRADED'",
-    dated=False,
+    group_title="{count} nodes in {domain} are unhealthy",
+    group_next_step="get nodes --domain {domain} --filter 'health = FAILED OR health = DEGRADED OR phase = DEGRADED'",
+    has_start_time=False,
 )
 
 
@@ -88,8 +88,8 @@ NODE_CLOCK_SKEW = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_CLOCK_SKEW,
     weight=6,
     title="Clock skew detected on {id}",
-    group="{count} nodes in {domain} have clock skew",
-    dated=False,
+    group_title="{count} nodes in {domain} have clock skew",
+    has_start_time=False,
 )
 
 
@@ -132,7 +132,7 @@ NODE_REPORTS_DROPPED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_REPORTS_DROPPED,
     weight=15,
     title="{id} is sending excessive or invalid reports",
-    group="{count} nodes in {domain} are sending excessive or invalid reports",
+    group_title="{count} nodes in {domain} are sending excessive or invalid reports",
 )
 
 

@@ -21,8 +21,8 @@ NODE_QUARANTINED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_QUARANTINED,
     weight=15,
     title="{id} is in quarantine",
-    group="{count} nodes in {domain} are in quarantine",
-    group_step="get nodes --domain {domain} --filter phase=QUARANTINED",
+    group_title="{count} nodes in {domain} are in quarantine",
+    group_next_step="get nodes --domain {domain} --filter phase=QUARANTINED",
 )
 
 
@@ -44,8 +44,8 @@ MAINTENANCE_OVERDUE = AttentionKind(
     attention_pb2.ATTENTION_KIND_MAINTENANCE_OVERDUE,
     weight=8,
     title="{id} has overrun its maintenance period",
-    group="{count} nodes in {domain} have overrun their maintenance period",
-    group_step="get nodes --domain {domain} --filter phase=UPDATING",
+    group_title="{count} nodes in {domain} have overrun their maintenance period",
+    group_next_step="get nodes --domain {domain} --filter phase=UPDATING",
 )
 
 
@@ -69,8 +69,8 @@ UPDATE_STUCK = AttentionKind(
     attention_pb2.ATTENTION_KIND_UPDATE_STUCK,
     weight=10,
     title="{id} is stuck in an update",
-    group="{count} nodes in {domain} are stuck in an update",
-    group_step="get nodes --domain {domain} --filter phase=UPDATING",
+    group_title="{count} nodes in {domain} are stuck in an update",
+    group_next_step="get nodes --domain {domain} --filter phase=UPDATING",
 )
 
 
@@ -91,15 +91,15 @@ WIPE_NOT_CONFIRMED = AttentionKind(
     attention_pb2.ATTENTION_KIND_WIPE_NOT_CONFIRMED,
     weight=15,
     title="{id} has not confirmed its wipe",
-    group="{count} nodes in {domain} have not confirmed their wipe",
-    group_step="get nodes --domain {domain} --filter phase=DECOMMISSIONING",
+    group_title="{count} nodes in {domain} have not confirmed their wipe",
+    group_next_step="get nodes --domain {domain} --filter phase=DECOMMISSIONING",
 )
 DECOMMISSION_STUCK = AttentionKind(
     attention_pb2.ATTENTION_KIND_DECOMMISSION_STUCK,
     weight=4,
     title="{id} has been decommissioning for too long",
-    group="{count} nodes in {domain} have been decommissioning for too long",
-    group_step="get nodes --domain {domain} --filter phase=DECOMMISSIONING",
+    group_title="{count} nodes in {domain} have been decommissioning for too long",
+    group_next_step="get nodes --domain {domain} --filter phase=DECOMMISSIONING",
 )
 
 

@@ -25,22 +25,22 @@ NAME_COLLISION = AttentionKind(
     attention_pb2.ATTENTION_KIND_NAME_COLLISION,
     weight=15,
     title="{id} has an ID collision",
-    group="{count} IDs in {domain} are already in use elsewhere",
-    group_step="get attention --kind name-collision --domain {domain}",
+    group_title="{count} IDs in {domain} are already in use elsewhere",
+    group_next_step="get attention --kind name-collision --domain {domain}",
 )
 
 
 class NameCollisionTracker(Tracker):
     """Tracks ID collisions. A source is "{domain}/{subject}": the recording domain and the losing subject."""
 
-    def touched(self, applied: AppliedCommit) -> Iterator[str]:
+    def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """See `Tracker.touched`."""
-        for key in applied.of(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT):
+        for key in applied.keys_for(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
             for domain in domains_with_collision(committed_state(self.facts), subject):
                 yield f"{domain}/{subject}"
 
-    def everything(self) -> Iterator[str]:
+    def all_sources(self) -> Iterator[str]:
         """See `Tracker.everything`."""
         for domain in list(get_authority_table(self.facts).records):
             for subject in committed_state(self.facts).subjects_of(domain, COLLECTION):
@@ -73,7 +73,7 @@ def _node_collision_condition(
         return None
     node = subject.partition("/")[2]
     table = committed_state(facts).authority
-    controller = next(iter(table.controllers_above(home.domain)), "its controller")
+    controller = next(iter(table.controllers_on_path(home.domain)), "its controller")
     return Condition(
         NAME_COLLISION,
         home.domain,
@@ -100,7 +100,7 @@ def _domain_collision_condition(
         return None
     is_downstream = table.is_within(own_domain, link_domain)
     exists_in_subtree = table.is_within(domain, link_domain) and exists(facts, domain, subject)
-    controller = next(iter(table.controllers_above(link_domain)), link_domain)
+    controller = next(iter(table.controllers_on_path(link_domain)), link_domain)
     remedy = "create a domain with a new ID, move the nodes there, and delete this domain"
     if exists_in_subtree and not is_downstream and not collision.controller:
         message = (

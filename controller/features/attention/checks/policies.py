@@ -43,41 +43,41 @@ POLICY_DEGRADED = AttentionKind(
     attention_pb2.ATTENTION_KIND_POLICY_DEGRADED,
     weight=12,
     title="The rollout of policy {id} was aborted",
-    group="{count} policies in {domain} have an aborted rollout",
-    group_step="get rollouts --domain {domain}",
+    group_title="{count} policies in {domain} have an aborted rollout",
+    group_next_step="get rollouts --domain {domain}",
 )
 SECRET_RESTORED = AttentionKind(
     attention_pb2.ATTENTION_KIND_SECRET_RESTORED,
     weight=15,
     title="Policy {id} reverted a secret to an earlier value",
-    group="{count} policies in {domain} reverted a secret to an earlier value",
-    group_step="get policies --domain {domain}",
+    group_title="{count} policies in {domain} reverted a secret to an earlier value",
+    group_next_step="get policies --domain {domain}",
 )
 ZONE_PATCH_OBSOLETE = AttentionKind(
     attention_pb2.ATTENTION_KIND_ZONE_PATCH_OBSOLETE,
     weight=3,
     title="The version override in policy {id} is no longer needed",
-    group="{count} policies in {domain} have version overrides that are no longer needed",
-    group_step="get policies --domain {domain}",
+    group_title="{count} policies in {domain} have version overrides that are no longer needed",
+    group_next_step="get policies --domain {domain}",
 )
 
 
 class PolicyTracker(Tracker):
     """Checks all policies, including deleted policies. A source is "{domain}/{policy}"."""
 
-    def touched(self, applied: AppliedCommit) -> Iterable[str]:
+    def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """Returns the policies in each changed domain and in its ancestors and descendants.
 
         A zone can abort an ancestor's policy, and a zone patch depends on the policies that it inherits.
         """
         if applied.authority_changed:
-            return self.everything()
-        changed = {key.domain for key in applied.of(*REVISION_ASPECTS, DOMAIN_SPEC)}
+            return self.all_sources()
+        changed = {key.domain for key in applied.keys_for(*REVISION_ASPECTS, DOMAIN_SPEC)}
         tree = get_authority_table(self.facts)
         related = ((*path_to(self.facts, domain), *tree.subtree_of(domain)) for domain in changed)
         return self._policies_in(set[str]().union(*related))
 
-    def everything(self) -> Iterable[str]:
+    def all_sources(self) -> Iterable[str]:
         """See `Tracker.everything`."""
         return self._policies_in(get_authority_table(self.facts).records)
 

@@ -27,7 +27,7 @@ RELEASE_REJECTED = AttentionKind(
     attention_pb2.ATTENTION_KIND_RELEASE_REJECTED,
     weight=20,
     title="{id} rejected a release",
-    group="{count} nodes in {domain} rejected a release",
+    group_title="{count} nodes in {domain} rejected a release",
 )
 
 
@@ -61,25 +61,25 @@ ARTIFACT_HELD_BACK = AttentionKind(
     attention_pb2.ATTENTION_KIND_ARTIFACT_HELD_BACK,
     weight=12,
     title="An artifact in {domain} is held back",
-    group="{count} artifacts in {domain} are held back",
-    group_step="get artifacts --domain {domain}",
-    dated=False,
+    group_title="{count} artifacts in {domain} are held back",
+    group_next_step="get artifacts --domain {domain}",
+    has_start_time=False,
 )
 
 
 class HeldBackArtifactTracker(Tracker):
     """Tracks artifacts that are held back. A source is a domain that has artifacts."""
 
-    def touched(self, applied: AppliedCommit) -> Iterable[str]:
+    def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
         """See `Tracker.touched`."""
         if applied.authority_changed:
-            return self.everything()
-        keys = applied.of(ARTIFACT, EXISTENCE, RELEASE_CLAIM)
+            return self.all_sources()
+        keys = applied.keys_for(ARTIFACT, EXISTENCE, RELEASE_CLAIM)
         changed_domains = {
             key.domain for key in keys if key.subject.startswith(("artifacts/", "releases/"))
         }
         table = get_authority_table(self.facts)
-        return self._with_artifacts(
+        return self._domains_with_artifacts(
             {
                 subdomain
                 for domain in changed_domains
@@ -87,11 +87,11 @@ class HeldBackArtifactTracker(Tracker):
             }
         )
 
-    def everything(self) -> Iterable[str]:
+    def all_sources(self) -> Iterable[str]:
         """See `Tracker.everything`."""
-        return self._with_artifacts(get_authority_table(self.facts).records)
+        return self._domains_with_artifacts(get_authority_table(self.facts).records)
 
-    def _with_artifacts(self, domains: Iterable[str]) -> list[str]:
+    def _domains_with_artifacts(self, domains: Iterable[str]) -> list[str]:
         state = committed_state(self.facts)
         return [domain for domain in domains if any(state.subjects_of(domain, "artifacts"))]
 
@@ -111,7 +111,7 @@ class HeldBackArtifactTracker(Tracker):
                 f"souverixctl describe artifact {source}/{artifact.subject.partition('/')[2]}",
             )
             for artifact in index.all_artifacts(source)
-            if artifact.exists and (reason := index.why_held_back(artifact.claim))
+            if artifact.exists and (reason := index.claim_conflict_reason(artifact.claim))
         )
         return CheckResult(tuple(conditions))
 
@@ -120,9 +120,9 @@ ARTIFACT_CONTENT_MISSING = AttentionKind(
     attention_pb2.ATTENTION_KIND_ARTIFACT_CONTENT_MISSING,
     weight=15,
     title="Content of artifact {id} is missing",
-    group="{count} artifacts in {domain} have missing content",
-    group_step="get artifacts --domain {domain}",
-    dated=False,
+    group_title="{count} artifacts in {domain} have missing content",
+    group_next_step="get artifacts --domain {domain}",
+    has_start_time=False,
 )
 
 

@@ -16,17 +16,17 @@ ROLLOUT_BLOCKED = AttentionKind(
     attention_pb2.ATTENTION_KIND_ROLLOUT_BLOCKED,
     weight=12,
     title="Rollout {id} is blocked",
-    group="{count} rollouts in {domain} are blocked",
-    group_step="get rollouts --domain {domain}",
+    group_title="{count} rollouts in {domain} are blocked",
+    group_next_step="get rollouts --domain {domain}",
 )
 
 
 class BlockedRolloutTracker(Tracker):
     """Tracks rollouts that need user action to proceed. A source is a policy or job name."""
 
-    def touched(self, applied: AppliedCommit) -> Iterator[str]:
+    def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
         """See `Tracker.touched`."""
-        for domain, subject, _ in applied.except_nodes():
+        for domain, subject, _ in applied.non_node_keys():
             run = (
                 DomainRun(domain, domain, subject)
                 if subject.startswith("jobs/")
@@ -35,7 +35,7 @@ class BlockedRolloutTracker(Tracker):
             if run is not None and run.is_owner:
                 yield run.name
 
-    def everything(self) -> list[str]:
+    def all_sources(self) -> list[str]:
         """See `Tracker.everything`."""
         state = committed_state(self.facts)
         return [

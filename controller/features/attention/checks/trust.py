@@ -49,14 +49,14 @@ NODE_CLAIMED_TWICE = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_CLAIMED_TWICE,
     weight=15,
     title="{id} is claimed by two domains",
-    group="{count} nodes in {domain} are claimed by two domains",
+    group_title="{count} nodes in {domain} are claimed by two domains",
 )
 
 
 @node_check(candidates=lambda fleet: fleet.column("conflicted"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_placement(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether two domains claim a node. The item's start time is the time of the later claim."""
-    if not node.at.home.disputed:
+    if not node.node_at.home.disputed:
         return
     keys = (
         Key(domain, node.subject, PLACEMENT) for domain in subject_domains(node.facts, node.subject)
@@ -75,14 +75,14 @@ NODE_AGENT_REJECTED = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_AGENT_REJECTED,
     weight=15,
     title="An agent claiming to be {id} was rejected",
-    group="{count} nodes in {domain} had an agent rejected",
+    group_title="{count} nodes in {domain} had an agent rejected",
 )
 
 
 @node_check(candidates=lambda fleet: fleet.column("incident"), ignores=MEASUREMENTS_AND_POLICIES)
 def check_incident(node: CheckedNode) -> Iterator[Condition]:
     """Checks for an unresolved incident in which an agent using this node's identity was rejected."""
-    incident, since_ms = node.dated_value(RECONNECT_INCIDENT, "time")
+    incident, since_ms = node.value_with_time(RECONNECT_INCIDENT, "time")
     if since_ms and not incident.HasField("resolve_time"):
         kind = enum_name(reconnect_pb2.IncidentKind.DESCRIPTOR, incident.kind)
         message = f"an agent claiming to be this node was rejected: {kind}, {incident.evidence}"
@@ -93,8 +93,8 @@ HARDWARE_MISMATCH = AttentionKind(
     attention_pb2.ATTENTION_KIND_HARDWARE_MISMATCH,
     weight=12,
     title="{id} reports unexpected hardware",
-    group="{count} nodes in {domain} report unexpected hardware",
-    dated=False,
+    group_title="{count} nodes in {domain} report unexpected hardware",
+    has_start_time=False,
 )
 
 
@@ -120,8 +120,8 @@ SUPPLY_CHAIN_VIOLATION = AttentionKind(
     attention_pb2.ATTENTION_KIND_SUPPLY_CHAIN_VIOLATION,
     weight=12,
     title="{id} is running or has been assigned unverified software",
-    group="{count} nodes in {domain} are running or have been assigned unverified software",
-    dated=False,
+    group_title="{count} nodes in {domain} are running or have been assigned unverified software",
+    has_start_time=False,
 )
 
 
@@ -138,7 +138,7 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
     supply_policy, domain = node.supply_policy, node.domain
     if supply_policy.mode(domain) <= artifact_pb2.ENFORCEMENT_MODE_OFF:
         return
-    effective = node.analyzer.assignments(domain).of(node.subject).desired
+    effective = node.analyzer.assignments(domain).read_node(node.subject).desired
     held_back = (
         (version, governed_field.component)
         for (_, governed_field), version in effective.held_back.items()
@@ -187,13 +187,13 @@ ATTESTATION_FAILED = AttentionKind(
     attention_pb2.ATTENTION_KIND_ATTESTATION_FAILED,
     weight=15,
     title="{id} failed attestation",
-    group="{count} nodes in {domain} failed attestation",
+    group_title="{count} nodes in {domain} failed attestation",
 )
 ATTESTATION_MISSING = AttentionKind(
     attention_pb2.ATTENTION_KIND_ATTESTATION_MISSING,
     weight=8,
     title="{id} has no valid attestation",
-    group="{count} nodes in {domain} have no valid attestation",
+    group_title="{count} nodes in {domain} have no valid attestation",
 )
 
 

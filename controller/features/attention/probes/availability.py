@@ -15,9 +15,9 @@ REPLICA_DOWN = AttentionKind(
     attention_pb2.ATTENTION_KIND_REPLICA_DOWN,
     weight=20,
     title="Replica {id} is down",
-    group="{count} replicas are down in {domain}",
-    group_step="get replicas",
-    dated=False,
+    group_title="{count} replicas are down in {domain}",
+    group_next_step="get replicas",
+    has_start_time=False,
     from_log=False,
 )
 
@@ -25,9 +25,9 @@ ETCD_MEMBER_DOWN = AttentionKind(
     attention_pb2.ATTENTION_KIND_ETCD_MEMBER_DOWN,
     weight=20,
     title="An etcd member of {id} is down",
-    group="{count} controllers have an etcd member down in {domain}",
-    group_step="get replicas",
-    dated=False,
+    group_title="{count} controllers have an etcd member down in {domain}",
+    group_next_step="get replicas",
+    has_start_time=False,
     from_log=False,
 )
 

@@ -25,8 +25,8 @@ CERTIFICATE_EXPIRING = AttentionKind(
     # An expired certificate locks the machine out, and this item is the only advance warning.
     weight=15,
     title="A certificate for {id} needs renewal",
-    group="{count} certificates in {domain} are expiring or failing to renew",
-    group_step="get attention --kind certificate-expiring --domain {domain}",
+    group_title="{count} certificates in {domain} are expiring or failing to renew",
+    group_next_step="get attention --kind certificate-expiring --domain {domain}",
     from_log=False,
 )
 
@@ -80,9 +80,9 @@ CA_KEY_FAILING = AttentionKind(
     # Node certificates expire within hours if they cannot be renewed.
     weight=15,
     title="{id} has a problem with its CA key",
-    group="{count} controllers in {domain} have a problem with their CA key",
-    group_step="get attention --kind ca-key-failing --domain {domain}",
-    dated=False,
+    group_title="{count} controllers in {domain} have a problem with their CA key",
+    group_next_step="get attention --kind ca-key-failing --domain {domain}",
+    has_start_time=False,
     from_log=False,
 )
 
@@ -110,9 +110,9 @@ REVOKED_CALLER = AttentionKind(
     attention_pb2.ATTENTION_KIND_REVOKED_CALLER,
     weight=15,
     title="{id} is using a certificate that is no longer valid",
-    group="{count} clients in {domain} are using revoked certificates",
-    group_step="get attention --kind revoked-caller --domain {domain}",
-    dated=False,
+    group_title="{count} clients in {domain} are using revoked certificates",
+    group_next_step="get attention --kind revoked-caller --domain {domain}",
+    has_start_time=False,
     from_log=False,
 )
 
@@ -146,9 +146,9 @@ PROVIDER_KEYS_STALE = AttentionKind(
     attention_pb2.ATTENTION_KIND_PROVIDER_KEYS_STALE,
     weight=10,
     title="{id} may have outdated OIDC provider keys",
-    group="{count} controllers in {domain} may have outdated OIDC provider keys",
-    group_step="get attention --kind provider-keys-stale --domain {domain}",
-    dated=False,
+    group_title="{count} controllers in {domain} may have outdated OIDC provider keys",
+    group_next_step="get attention --kind provider-keys-stale --domain {domain}",
+    has_start_time=False,
     from_log=False,
 )
 
@@ -175,10 +175,12 @@ def check_provider_keys(
     """
     if keys.problem:
         verb = "fetched" if keys.is_fetched else "read"
-        effect = "tokens are being rejected" if keys.refuses else "the cached keys remain in use"
+        effect = (
+            "tokens are being rejected" if keys.rejects_tokens else "the cached keys remain in use"
+        )
         message = f"the OIDC provider keys cannot be {verb}, and {effect}: {keys.problem}"
-        severity = Severity.HIGH if keys.refuses else Severity.LOW
-    elif keys.refuses and not keys.is_fetched:
+        severity = Severity.HIGH if keys.rejects_tokens else Severity.LOW
+    elif keys.rejects_tokens and not keys.is_fetched:
         message = (
             "received tokens signed with a key that is not in access.oidc.jwks; if the provider has "
             "rotated its keys, update the file, or remove the setting to fetch the keys automatically"
@@ -195,9 +197,9 @@ ROOT_SUPERSEDED = AttentionKind(
     attention_pb2.ATTENTION_KIND_ROOT_SUPERSEDED,
     weight=10,
     title="{id} trusts a superseded root key",
-    group="{count} controllers trust a superseded root key in {domain}",
-    group_step="pki root chain",
-    dated=False,
+    group_title="{count} controllers trust a superseded root key in {domain}",
+    group_next_step="pki root chain",
+    has_start_time=False,
     from_log=False,
 )
 

@@ -14,9 +14,9 @@ FEED_STALE = AttentionKind(
     attention_pb2.ATTENTION_KIND_FEED_STALE,
     weight=10,
     title="{id} has stale advisory feeds",
-    group="{count} controllers in {domain} have stale advisory feeds",
-    group_step="get feeds",
-    dated=False,
+    group_title="{count} controllers in {domain} have stale advisory feeds",
+    group_next_step="get feeds",
+    has_start_time=False,
     from_log=False,
 )
 
@@ -24,9 +24,9 @@ FEED_UPDATE_FAILED = AttentionKind(
     attention_pb2.ATTENTION_KIND_FEED_UPDATE_FAILED,
     weight=10,
     title="{id} cannot update its advisories",
-    group="{count} controllers cannot update their advisories in {domain}",
-    group_step="get feeds",
-    dated=False,
+    group_title="{count} controllers cannot update their advisories in {domain}",
+    group_next_step="get feeds",
+    has_start_time=False,
     from_log=False,
 )
 

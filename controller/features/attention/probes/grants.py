@@ -17,17 +17,17 @@ CHILD_UNKNOWN = AttentionKind(
     attention_pb2.ATTENTION_KIND_CHILD_UNKNOWN,
     weight=20,
     title="{id} is locked out until its membership is confirmed",
-    group="{count} children of {domain} are locked out until their membership is confirmed",
-    group_step="get attention --kind child-unknown --domain {domain}",
-    dated=False,
+    group_title="{count} children of {domain} are locked out until their membership is confirmed",
+    group_next_step="get attention --kind child-unknown --domain {domain}",
+    has_start_time=False,
     from_log=False,
 )
 UNKNOWN_TO_PARENT = AttentionKind(
     attention_pb2.ATTENTION_KIND_UNKNOWN_TO_PARENT,
     weight=20,
     title="The parent does not recognize {id}",
-    group="{count} controllers in {domain} are not recognized by their parent",
-    dated=False,
+    group_title="{count} controllers in {domain} are not recognized by their parent",
+    has_start_time=False,
     from_log=False,
 )
 

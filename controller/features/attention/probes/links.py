@@ -19,18 +19,18 @@ CONTROLLER_SYNC_DEBT = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_SYNC_DEBT,
     weight=10,
     title="Replication to {id} is lagging",
-    group="{count} controllers in {domain} have high replication lag",
-    group_step="get peers",
-    dated=False,
+    group_title="{count} controllers in {domain} have high replication lag",
+    group_next_step="get peers",
+    has_start_time=False,
     from_log=False,
 )
 CONTROLLER_CLOCK_SKEW = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONTROLLER_CLOCK_SKEW,
     weight=10,
     title="Clock skew detected on {id}",
-    group="{count} controllers in {domain} have clock skew",
-    group_step="get peers",
-    dated=False,
+    group_title="{count} controllers in {domain} have clock skew",
+    group_next_step="get peers",
+    has_start_time=False,
     from_log=False,
 )
 
@@ -95,9 +95,9 @@ CHILD_LIMIT = AttentionKind(
     attention_pb2.ATTENTION_KIND_CHILD_LIMIT,
     weight=10,
     title="{id} is at or near its sync limit",
-    group="{count} child domains of {domain} are at or near their sync limits",
-    group_step="get peers",
-    dated=False,
+    group_title="{count} child domains of {domain} are at or near their sync limits",
+    group_next_step="get peers",
+    has_start_time=False,
     from_log=False,
 )
 
@@ -110,9 +110,9 @@ class LimitSignal(NamedTuple):
 
     child: str
     #: The highest usage of any limit, as a fraction.
-    share: float
+    used_fraction: float
     #: The throttling reason for each exhausted limit.
-    waits: tuple[str, ...] = ()
+    throttle_reasons: tuple[str, ...] = ()
 
 
 @probe(leader_only=True)
@@ -129,10 +129,10 @@ def probe_child_limits(context: ProbeContext) -> Iterator[Condition]:
 
 def check_limits(signal: LimitSignal, domain: str, now_ms: int) -> Iterator[Condition]:
     """Yields a condition if a child of `domain` is near a limit or is being throttled."""
-    if signal.waits:
+    if signal.throttle_reasons:
         severity = Severity.HIGH
-        message = f"the child is being throttled and is queueing its remaining data: {'; '.join(signal.waits)}"
-    elif signal.share >= NEAR_LIMIT:
+        message = f"the child is being throttled and is queueing its remaining data: {'; '.join(signal.throttle_reasons)}"
+    elif signal.used_fraction >= NEAR_LIMIT:
         severity = Severity.MEDIUM
         message = f"the child has used more than {NEAR_LIMIT:.0%} of its daily sync limit"
     else:
@@ -145,8 +145,8 @@ NODE_SYNC_DEBT = AttentionKind(
     attention_pb2.ATTENTION_KIND_NODE_SYNC_DEBT,
     weight=8,
     title="{id} has a large report backlog",
-    group="{count} nodes in {domain} have a large report backlog",
-    dated=False,
+    group_title="{count} nodes in {domain} have a large report backlog",
+    has_start_time=False,
     from_log=False,
 )
 

@@ -20,17 +20,17 @@ MOVE_NOT_CLOSED = AttentionKind(
     attention_pb2.ATTENTION_KIND_MOVE_NOT_CLOSED,
     weight=15,
     title="The move of {id} to {domain} is not closed",
-    group="{count} moves in {domain} are not closed",
-    group_step="get attention --kind move-not-closed --domain {domain}",
+    group_title="{count} moves in {domain} are not closed",
+    group_next_step="get attention --kind move-not-closed --domain {domain}",
     from_log=False,
 )
 WRITES_NOT_MOVED = AttentionKind(
     attention_pb2.ATTENTION_KIND_WRITES_NOT_MOVED,
     weight=15,
     title="Late changes in {id} were not copied to {domain}",
-    group="{count} moved sites in {domain} have late changes that were not copied",
-    group_step="get attention --kind writes-not-moved --domain {domain}",
-    dated=False,
+    group_title="{count} moved sites in {domain} have late changes that were not copied",
+    group_next_step="get attention --kind writes-not-moved --domain {domain}",
+    has_start_time=False,
     from_log=False,
 )
 
@@ -69,7 +69,7 @@ def _check_late_writes(context: ProbeContext, move: DomainMove) -> Iterator[Cond
         if stream.domain == move.source
         and stream.lane is not Lane.AUDIT
         and is_after_cutoff(move, stream.origin, stream.lane, progress.applied)
-        and (progress.index.time_ms_of(progress.applied) or 0) > window_start_ms
+        and (progress.index.commit_time_ms(progress.applied) or 0) > window_start_ms
     ]
     if late_writers:
         yield Condition(

@@ -17,9 +17,9 @@ CONFIG_MISMATCH = AttentionKind(
     attention_pb2.ATTENTION_KIND_CONFIG_MISMATCH,
     weight=5,
     title="Setting {id} differs from the effective value in {domain}",
-    group="{count} controller settings in {domain} differ from their effective values",
-    group_step="get attention --kind config-mismatch --domain {domain}",
-    dated=False,
+    group_title="{count} controller settings in {domain} differ from their effective values",
+    group_next_step="get attention --kind config-mismatch --domain {domain}",
+    has_start_time=False,
     from_log=False,
 )
 
@@ -44,8 +44,8 @@ DOMAIN_RETIRED = AttentionKind(
     attention_pb2.ATTENTION_KIND_DOMAIN_RETIRED,
     weight=25,
     title="{id} serves a retired domain",
-    group="{count} controllers in {domain} are retired",
-    dated=False,
+    group_title="{count} controllers in {domain} are retired",
+    has_start_time=False,
     from_log=False,
 )
 

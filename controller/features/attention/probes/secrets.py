@@ -14,9 +14,9 @@ SECRET_KEY_LOST = AttentionKind(
     attention_pb2.ATTENTION_KIND_SECRET_KEY_LOST,
     weight=20,
     title="A secret in {id} cannot be decrypted",
-    group="{count} policies and rollouts in {domain} have secrets that cannot be decrypted",
-    group_step="get secrets --domain {domain}",
-    dated=False,
+    group_title="{count} policies and rollouts in {domain} have secrets that cannot be decrypted",
+    group_next_step="get secrets --domain {domain}",
+    has_start_time=False,
     from_log=False,
 )
 

@@ -19,9 +19,9 @@ DISK_FULL = AttentionKind(
     attention_pb2.ATTENTION_KIND_DISK_FULL,
     weight=20,
     title="{id} is running out of storage",
-    group="{count} controller disks or data stores in {domain} are running out of space",
-    group_step="federation status",
-    dated=False,
+    group_title="{count} controller disks or data stores in {domain} are running out of space",
+    group_next_step="federation status",
+    has_start_time=False,
     from_log=False,
 )
 
@@ -40,10 +40,10 @@ class DiskSignal(NamedTuple):
 
     free_bytes: int
     total_bytes: int
-    disk_refusal: str = ""
-    log_refusal: str = ""
+    disk_error: str = ""
+    log_error: str = ""
     #: Fraction of the event log's size limit in use, or 0 if there is no limit.
-    log_share: float = 0.0
+    log_used_fraction: float = 0.0
 
 
 @probe()
@@ -51,7 +51,7 @@ def probe_disk(context: ProbeContext) -> Iterator[Condition]:
     """Checks the free space in the data directory and in the event log's store."""
     storage = context.replica.log_storage
     store = storage.store if storage else None
-    log = (store.refusal if store else "", storage.used_share if storage else 0.0)
+    log = (store.unwritable_reason if store else "", storage.used_fraction if storage else 0.0)
     if store is not None:
         assumed_gib = context.replica.config.log.assumed_quota_gib
         yield from check_quota(
@@ -59,7 +59,7 @@ def probe_disk(context: ProbeContext) -> Iterator[Condition]:
         )
     with contextlib.suppress(OSError):
         space = get_disk_space(context.replica.config.controller.data_dir)
-        disk = DiskSignal(space.free_bytes, space.total_bytes, space.refusal(), *log)
+        disk = DiskSignal(space.free_bytes, space.total_bytes, space.unwritable_reason(), *log)
         yield from check_disk(context.controller, context.domain, disk, context.now_ms)
 
 
@@ -71,7 +71,7 @@ def check_quota(
     `assumed_gib` is used as the quota if etcd does not report one.
     """
     quota_bytes = assumed_gib * 1024**3 if store.is_quota_unknown else store.quota_bytes
-    if store.refusal or quota_bytes is None:
+    if store.unwritable_reason or quota_bytes is None:
         return
     if (used_fraction := store.file_bytes / quota_bytes) >= LOG_WARNING_FRACTION:
         quota = (
@@ -97,23 +97,23 @@ def check_disk(controller: str, domain: str, disk: DiskSignal, now_ms: int) -> I
         now_ms: The current time, in milliseconds since the epoch.
     """
     kind, subject, severity = DISK_FULL, f"controllers/{controller}", Severity.CRITICAL
-    if disk.disk_refusal:
-        message = f"cannot write to the data directory: {disk.disk_refusal}"
+    if disk.disk_error:
+        message = f"cannot write to the data directory: {disk.disk_error}"
         yield Condition(kind, domain, subject, severity, now_ms, message, _STATUS_COMMAND)
     elif disk.free_bytes < min(LOW_FREE_FRACTION * disk.total_bytes, AMPLE_BYTES):
         # Round to a whole percentage, so that small changes do not update the item.
         free_text = f"{100 * disk.free_bytes // max(1, disk.total_bytes) + 1}% free space"
         message = f"the data directory has less than {free_text}; free up disk space before writes start to fail"
         yield Condition(kind, domain, subject, Severity.HIGH, now_ms, message, _STATUS_COMMAND)
-    if disk.log_refusal:
-        message = f"cannot write to the event log: {disk.log_refusal}"
+    if disk.log_error:
+        message = f"cannot write to the event log: {disk.log_error}"
         yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, _STATUS_COMMAND)
-    elif disk.log_share >= LOG_WARNING_FRACTION:
+    elif disk.log_used_fraction >= LOG_WARNING_FRACTION:
         message = (
-            f"the event log uses at least {10 * int(10 * disk.log_share)}% of history.max_gib, so "
+            f"the event log uses at least {10 * int(10 * disk.log_used_fraction)}% of history.max_gib, so "
             "history retention is reduced; reports are rejected at 95%, and all writes at 100%"
         )
-        severity = Severity.CRITICAL if disk.log_share >= 1 else Severity.HIGH
+        severity = Severity.CRITICAL if disk.log_used_fraction >= 1 else Severity.HIGH
         yield Condition(kind, domain, f"{subject}/log", severity, now_ms, message, _STATUS_COMMAND)
 
 
@@ -121,9 +121,9 @@ BACKUP_OVERDUE = AttentionKind(
     attention_pb2.ATTENTION_KIND_BACKUP_OVERDUE,
     weight=15,
     title="A backup of {id} has failed or is overdue",
-    group="{count} controllers have no recent backup in {domain}",
-    group_step="get attention --kind backup-overdue --domain {domain}",
-    dated=False,
+    group_title="{count} controllers have no recent backup in {domain}",
+    group_next_step="get attention --kind backup-overdue --domain {domain}",
+    has_start_time=False,
     from_log=False,
 )
 
@@ -164,9 +164,9 @@ COPIES_MISSING = AttentionKind(
     attention_pb2.ATTENTION_KIND_COPIES_MISSING,
     weight=15,
     title="A replica of {id} may be missing data",
-    group="{count} replicas in {domain} may be missing blobs or payloads",
-    group_step="get replicas",
-    dated=False,
+    group_title="{count} replicas in {domain} may be missing blobs or payloads",
+    group_next_step="get replicas",
+    has_start_time=False,
     from_log=False,
 )
 

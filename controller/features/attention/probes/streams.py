@@ -16,17 +16,17 @@ STREAM_QUARANTINED = AttentionKind(
     attention_pb2.ATTENTION_KIND_STREAM_QUARANTINED,
     weight=25,
     title="Events from {id} are quarantined",
-    group="{count} event streams in {domain} have quarantined events",
-    group_step="get streams",
-    dated=False,
+    group_title="{count} event streams in {domain} have quarantined events",
+    group_next_step="get streams",
+    has_start_time=False,
     from_log=False,
 )
 STREAM_WAITING = AttentionKind(
     attention_pb2.ATTENTION_KIND_STREAM_WAITING,
     weight=10,
     title="Events from {id} cannot be applied yet",
-    group="{count} event streams in {domain} cannot be applied yet",
-    group_step="get streams",
+    group_title="{count} event streams in {domain} cannot be applied yet",
+    group_next_step="get streams",
     from_log=False,
 )
 
@@ -50,7 +50,7 @@ def check_streams(
     """
     grace_period_ms = limits.stream_waits_after_s * 1000
     for stream, progress in state.streams.items():
-        rejected_count = state.evidence.undecided(stream)
+        rejected_count = state.evidence.count_undecided(stream)
         is_quarantined = progress.quarantine_reason not in ("", STREAM_SEALED) or rejected_count > 0
         if not (progress.waiting or is_quarantined) or is_stranded(state, stream):
             continue
@@ -61,9 +61,9 @@ def check_streams(
         subject = f"streams/{stream.domain}/{controller}/{incarnation}/{lane}"
         description = f"events from {controller} for domain {stream.domain}"
         step = f"souverixctl get unapplied-batches --domain {stream.domain}"
-        first_ms = progress.index.time_ms_of(progress.applied + 1)
+        first_ms = progress.index.commit_time_ms(progress.applied + 1)
         if is_quarantined:
-            last_ms = progress.index.time_ms_of(progress.received)
+            last_ms = progress.index.commit_time_ms(progress.received)
             reason = (
                 progress.quarantine_reason or "batches were rejected and are retained as evidence"
             )

@@ -10,8 +10,8 @@ VULNERABILITY = AttentionKind(
     attention_pb2.ATTENTION_KIND_VULNERABILITY,
     weight=10,
     title="{domain} has {id}",
-    group="",
-    dated=False,
+    group_title="",
+    has_start_time=False,
     from_log=False,
 )
 

@@ -80,10 +80,11 @@ class SbomQueries(ServicePart):
             counts=exposure_counts(result),
             version_scheme=query.scheme,
             oldest_sbom_time=optional_timestamp(self._sboms.nodes.oldest_ms(result)),
-            as_of_time=current_freshness(self._replica).oldest(domains),
+            as_of_time=current_freshness(self._replica).oldest_as_of(domains),
         )
         exposures = (
-            self._exposure(row, EXPOSURES_BY_RANK[result.item(row)], matches, ranks) for row in rows
+            self._build_node_exposure(row, EXPOSURES_BY_RANK[result.item(row)], matches, ranks)
+            for row in rows
         )
         reply.nodes.extend(takewhile(PageBudget().try_add, islice(exposures, page.size)))
         if len(rows) > len(reply.nodes):
@@ -97,7 +98,7 @@ class SbomQueries(ServicePart):
         subject = f"nodes/{check_id(request.node, 'node')}"
         if request.compare_with:
             check_digest(request.compare_with, "compare_with")
-        await self._replica.nodes.caught_up()
+        await self._replica.nodes.catch_up()
         node_at = require_node(self._state, subject)
         lineage = NODE_SBOM.read(self._state, node_at.home.domain, subject) or facts_pb2.NodeSbom()
         reply = artifact_pb2.GetSbomLineageResponse(
@@ -120,14 +121,14 @@ class SbomQueries(ServicePart):
                 subject=subject,
             )
         if baselines := requested or versions[1:]:
-            new = await self._document(node_at, versions[0])
-            old = await self._document(node_at, baselines[0])
+            new = await self._load_sbom(node_at, versions[0])
+            old = await self._load_sbom(node_at, baselines[0])
             if new is not None and old is not None:
                 reply.compared = True
                 reply.changes.extend(_diff_sboms(old, new))
         return reply
 
-    def _exposure(
+    def _build_node_exposure(
         self,
         row: int,
         exposure: artifact_pb2.Exposure,
@@ -137,7 +138,7 @@ class SbomQueries(ServicePart):
         columns, sboms = self._replica.nodes.columns, self._sboms
         domain = columns.values["domain"].values[int(columns.column("domain")[row])]
         node = artifact_pb2.NodeExposure(
-            node=columns.ids.id_of(row), domain=domain, exposure=exposure
+            node=columns.ids.id_at(row), domain=domain, exposure=exposure
         )
 
         def add_component(
@@ -155,12 +156,12 @@ class SbomQueries(ServicePart):
                 artifact=artifact,
             )
 
-        if (claim := sboms.sbom_of(f"nodes/{node.node}")) is not None:
+        if (claim := sboms.host_sbom(f"nodes/{node.node}")) is not None:
             node.sbom_digest = claim.digest
             if claim.observed_ms != NEVER:
                 node.sbom_time.CopyFrom(timestamp(claim.observed_ms))
         add_component(sboms.nodes.host_document(row), node.sbom_digest)
-        for running in sboms.running_on(row):
+        for running in sboms.running_components(row):
             sbom = running.release.sbom
             add_component(
                 running.number,
@@ -174,13 +175,13 @@ class SbomQueries(ServicePart):
         return node
 
     def _unknown_components(self, subject: str, lineage: facts_pb2.NodeSbom) -> Iterator[str]:
-        row = self._replica.nodes.columns.ids.row_of(subject.partition("/")[2])
-        for component, release, _ in self._sboms.running_on(row) if row is not None else ():
+        row = self._replica.nodes.columns.ids.find_row(subject.partition("/")[2])
+        for component, release, _ in self._sboms.running_components(row) if row is not None else ():
             newest = [version.digest for version in sbom_history(lineage, component)[:1]]
             if release.sbom is None or newest != [release.sbom.digest]:
                 yield component
 
-    async def _document(self, node_at: NodeAt, version: artifact_pb2.SbomVersion) -> Sbom | None:
+    async def _load_sbom(self, node_at: NodeAt, version: artifact_pb2.SbomVersion) -> Sbom | None:
         """Loads an SBOM from a node's history, or returns None if it is unavailable.
 
         A release SBOM is available while an artifact references it. A previous host SBOM is available only if it
@@ -197,11 +198,11 @@ class SbomQueries(ServicePart):
                 ),
                 None,
             )
-            return await self._sboms.release_document(sbom) if sbom is not None else None
-        claim = self._sboms.sbom_of(node_at.subject)
+            return await self._sboms.load_release_sbom(sbom) if sbom is not None else None
+        claim = self._sboms.host_sbom(node_at.subject)
         if claim is None or claim.digest != digest:
             claim = SbomClaim(SbomReference(digest, (digest,)), NEVER)
-        return await self._sboms.document(domain, claim)
+        return await self._sboms.load_host_sbom(domain, claim)
 
 
 def exposure_counts(result: Ranks) -> artifact_pb2.ExposureCounts:

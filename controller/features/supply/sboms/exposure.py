@@ -72,7 +72,7 @@ class DocumentRanks:
             [ranks, [RANK[exposure] for exposure in fallbacks]], dtype=np.int8
         )
 
-    def of_all(self, documents: npt.NDArray[np.int32]) -> Ranks:
+    def lookup(self, documents: npt.NDArray[np.int32]) -> Ranks:
         """Returns the ranks for an array of document numbers or sentinels."""
         return self._ranks.take(np.minimum(documents, self._count))
 
@@ -96,8 +96,8 @@ class _DocumentSets:
             self._members.extend(documents)
         return code
 
-    def highest(self, ranks: DocumentRanks) -> Ranks:
-        members = ranks.of_all(np.array(self._members, np.int32))
+    def max_ranks(self, ranks: DocumentRanks) -> Ranks:
+        members = ranks.lookup(np.array(self._members, np.int32))
         return np.maximum.reduceat(members, np.array(self._starts))
 
 
@@ -152,8 +152,8 @@ class NodeDocuments:
         """Returns each row's exposure rank, or `UNSELECTED` for rows that are not selected."""
         rows = len(self._columns)
         self._reserve(rows)
-        release_ranks = self._sets.highest(ranks).take(self._releases[:rows])
-        highest = np.maximum(ranks.of_all(self._host[:rows]), release_ranks)
+        release_ranks = self._sets.max_ranks(ranks).take(self._releases[:rows])
+        highest = np.maximum(ranks.lookup(self._host[:rows]), release_ranks)
         # Arithmetic is several times faster than masked assignment.
         result: Ranks = (highest - UNSELECTED) * selected + UNSELECTED
         return result

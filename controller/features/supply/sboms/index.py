@@ -115,8 +115,8 @@ class LiveSboms:
         self._exchange = exchange
         self._releases = ReleaseSbomCache(replica.state)
         self._path = path
-        self._opened: SbomStore | None = None
-        self._opening = threading.Lock()
+        self._store: SbomStore | None = None
+        self._open_lock = threading.Lock()
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         #: Keys are node subjects, release SBOMs to index, changed artifacts, and `HOST_SBOMS_KEY`.
         self._queue: WorkQueue[str | DeclaredSbom | Key] = WorkQueue(type(self).__name__, errors)
@@ -127,57 +127,57 @@ class LiveSboms:
         #: Maps each missing release SBOM to the domains whose nodes need it.
         self._waiting_releases: dict[DeclaredSbom, set[str]] = {}
         #: Each row's code in the "installed" column at the time when the node was last indexed.
-        self._checked = np.zeros(0, np.int32)
+        self._indexed_codes = np.zeros(0, np.int32)
         #: Domains in which all nodes with components must be reindexed.
         self._stale_domains: set[str] = set()
 
     @property
     def store(self) -> SbomStore:
         """The SBOM store, opened on first access."""
-        with self._opening:
-            if self._opened is None:
-                self._opened = SbomStore(self._path)
-            return self._opened
+        with self._open_lock:
+            if self._store is None:
+                self._store = SbomStore(self._path)
+            return self._store
 
     @property
     def added_count(self) -> int:
         """The number of documents added since the store was opened. Does not block."""
-        return self._opened.added_count if self._opened is not None else 0
+        return self._store.added_count if self._store is not None else 0
 
     def close(self) -> None:
         """Closes the index."""
-        if self._opened is not None:
-            self._opened.close()
-            self._opened = None
+        if self._store is not None:
+            self._store.close()
+            self._store = None
 
     async def run(self) -> None:
         """Indexes all nodes, and then applies changes from the log until cancelled."""
-        await self._replica.replayed()
+        await self._replica.wait_until_replayed()
         self._requeue_all()
         replica = self._replica
         try:
             with replica.changes.listen(self._on_commit), replica.nodes.listen(self._on_rows):
                 while True:
-                    for key in self._queue.due():
+                    for key in self._queue.pop_due():
                         with self._queue.attempt(key):
                             self._queue.done(key, None if await self._process(key) else RETRY_S)
                     await self._queue.wait()
         finally:
             self.close()
 
-    def sbom_of(self, subject: str) -> SbomClaim | None:
+    def host_sbom(self, subject: str) -> SbomClaim | None:
         """Returns a node's host SBOM reference, or None. Does not load a cold node into the state cache."""
-        return self.claim_of(subject)[1]
+        return self.read_host_claim(subject)[1]
 
-    async def document(self, domain: str, claim: SbomClaim) -> Sbom | None:
+    async def load_host_sbom(self, domain: str, claim: SbomClaim) -> Sbom | None:
         """Loads and parses a host SBOM. Returns None if it is invalid, or is not stored locally for `domain`."""
-        content = await self._content((domain, claim.reference))
+        content = await self._read_content((domain, claim.reference))
         parsed = (
             await asyncio.to_thread(verify_and_parse, content, claim.digest) if content else None
         )
         return parsed if isinstance(parsed, Sbom) else None
 
-    async def release_document(self, sbom: DeclaredSbom) -> Sbom | None:
+    async def load_release_sbom(self, sbom: DeclaredSbom) -> Sbom | None:
         """Loads and parses a release SBOM. Returns None if it is invalid or is not stored locally."""
         content = await self._exchange.read(sbom)
         parsed = (
@@ -198,21 +198,24 @@ class LiveSboms:
     async def fetch_releases(self, sboms: Iterable[DeclaredSbom]) -> None:
         """Indexes release SBOMs, waiting briefly for peers to send missing documents. Raises `OSError`."""
         missing = [sbom for sbom in sboms if sbom not in self._release_documents]
-        for sbom in await self._exchange.stored_soon(missing):
+        for sbom in await self._exchange.wait_for_available(missing):
             await self.release_number(sbom)
 
-    def running_on(self, row: int) -> list[RunningComponent]:
+    def running_components(self, row: int) -> list[RunningComponent]:
         """Returns the release and SBOM of each component on the node in `row`."""
-        domain = self._value_of("domain", row)
-        return [self.running(domain, installed) for installed in self._value_of("installed", row)]
+        domain = self._column_value("domain", row)
+        return [
+            self.resolve_component(domain, installed)
+            for installed in self._column_value("installed", row)
+        ]
 
-    def running(self, domain: str, installed: InstalledComponent) -> RunningComponent:
+    def resolve_component(self, domain: str, installed: InstalledComponent) -> RunningComponent:
         """Resolves an installed component to its release and SBOM, as seen from `domain`."""
-        release = self._releases.of(domain, installed)
+        release = self._releases.get(domain, installed)
         document = self._release_documents.get(release.sbom) if release.sbom else None
         return RunningComponent(installed.component, release, document)
 
-    def claim_of(self, subject: str) -> tuple[str, SbomClaim | None]:
+    def read_host_claim(self, subject: str) -> tuple[str, SbomClaim | None]:
         """Returns a node's domain and host SBOM reference. The domain may be empty if there is no SBOM."""
         state = self._replica.state
         if not any(
@@ -224,7 +227,7 @@ class LiveSboms:
         home = find_node_home(facts, subject)
         winner = facts.winner(Key(home.domain, subject, INVENTORY)) if home else None
         return (
-            (home.domain, find_sbom_claim(winner.body()))
+            (home.domain, find_sbom_claim(winner.iter_body()))
             if home and winner is not None
             else ("", None)
         )
@@ -233,30 +236,31 @@ class LiveSboms:
         self._queue.scan(self._subjects)
 
     def _subjects(self) -> Iterator[str]:
-        return (subject for _, subject in self._replica.state.subjects_everywhere("nodes"))
+        return (subject for _, subject in self._replica.state.subjects_in_all_domains("nodes"))
 
     def _on_commit(self, applied: AppliedCommit) -> None:
-        keys = applied.of(INVENTORY, PLACEMENT, EXISTENCE)
+        keys = applied.keys_for(INVENTORY, PLACEMENT, EXISTENCE)
         self._queue.add_all(subject for _, subject, _ in keys if subject.startswith("nodes/"))
-        artifacts = applied.of(ARTIFACT, EXISTENCE)
+        artifacts = applied.keys_for(ARTIFACT, EXISTENCE)
         self._queue.add_all(key for key in artifacts if key.subject.startswith("artifacts/"))
         if applied.authority_changed:
-            self._requeue_domains(self._releases.forget_all())
+            self._requeue_domains(self._releases.invalidate_all())
 
     def _on_rows(self, rows: npt.NDArray[np.int64], change: NodeChange) -> None:
         """Requeues the nodes whose installed components changed. Most reports leave them unchanged."""
         columns = self._replica.nodes.columns
         if NodeChange.FACTS in change:
-            changed = rows[self._checked_codes()[rows] != columns.column("installed", rows)]
+            changed = rows[self._get_indexed_codes()[rows] != columns.column("installed", rows)]
             self._queue.add_all(columns.subjects(changed))
 
-    def _checked_codes(self) -> npt.NDArray[np.int32]:
+    def _get_indexed_codes(self) -> npt.NDArray[np.int32]:
         rows = len(self._replica.nodes.columns)
-        if rows > len(self._checked):
-            self._checked = np.pad(
-                self._checked, (0, int(rows * (1 + GROWTH_FRACTION)) - len(self._checked))
+        if rows > len(self._indexed_codes):
+            self._indexed_codes = np.pad(
+                self._indexed_codes,
+                (0, int(rows * (1 + GROWTH_FRACTION)) - len(self._indexed_codes)),
             )
-        return self._checked
+        return self._indexed_codes
 
     def _requeue_domains(self, domains: set[str]) -> None:
         if domains:
@@ -269,12 +273,12 @@ class LiveSboms:
         is_stale = columns.in_domains(domains) & (columns.column("installed") != 0)
         return columns.subjects(np.flatnonzero(is_stale))
 
-    def _value_of(self, column: str, row: int) -> Any:
+    def _column_value(self, column: str, row: int) -> Any:
         columns = self._replica.nodes.columns
         return columns.values[column].values[columns.column(column).item(row)]
 
-    def _row_of(self, subject: str) -> int | None:
-        row = self._replica.nodes.columns.ids.row_of(subject.partition("/")[2])
+    def _find_row(self, subject: str) -> int | None:
+        row = self._replica.nodes.columns.ids.find_row(subject.partition("/")[2])
         return row if row is not None else self._replica.nodes.read_now(subject)
 
     async def _process(self, key: str | DeclaredSbom | Key) -> bool:
@@ -282,25 +286,25 @@ class LiveSboms:
         if isinstance(key, DeclaredSbom):
             return await self._read_release(key)
         if not isinstance(key, str):
-            self._requeue_domains(self._releases.forget(key.domain, key.subject))
+            self._requeue_domains(self._releases.invalidate(key.domain, key.subject))
         elif key == HOST_SBOMS_KEY:
-            await self._read_some()
+            await self._index_pending()
             return not self._waiting
         else:
             await self._index_node(key)
         return True
 
     async def _index_node(self, subject: str) -> None:
-        domain, host_sbom = self.claim_of(subject)
+        domain, host_sbom = self.read_host_claim(subject)
         document = (
-            await self._indexed(ContentClaim(domain, host_sbom.digest))
+            await self._lookup_document(ContentClaim(domain, host_sbom.digest))
             if host_sbom is not None
             else None
         )
-        row = self._row_of(subject)
+        row = self._find_row(subject)
         if row is None:
             return
-        if self._replica.nodes.is_touched(subject) and self._value_of("installed", row):
+        if self._replica.nodes.is_dirty(subject) and self._column_value("installed", row):
             self._replica.nodes.read_now(
                 subject
             )  # The node may have moved to a domain with different releases.
@@ -321,8 +325,8 @@ class LiveSboms:
 
     def _index_releases(self, row: int) -> list[SbomObservation]:
         """Records the SBOMs of a node's components, queues missing SBOMs, and returns the indexed SBOMs."""
-        self._checked_codes()[row] = self._replica.nodes.columns.column("installed")[row]
-        running, observations = self.running_on(row), []
+        self._get_indexed_codes()[row] = self._replica.nodes.columns.column("installed")[row]
+        running, observations = self.running_components(row), []
         self.nodes.put_releases(row, (entry.number for entry in running))
         for component, (_, artifact, version, sbom), document in running:
             if sbom is not None and document is not None:
@@ -332,7 +336,9 @@ class LiveSboms:
             elif sbom is not None:
                 if sbom not in self._waiting_releases:
                     self._queue.add(sbom)
-                self._waiting_releases.setdefault(sbom, set()).add(self._value_of("domain", row))
+                self._waiting_releases.setdefault(sbom, set()).add(
+                    self._column_value("domain", row)
+                )
         return observations
 
     async def _read_release(self, sbom: DeclaredSbom) -> bool:
@@ -363,40 +369,40 @@ class LiveSboms:
             self._release_documents.popitem(last=False)
         return document
 
-    async def _indexed(self, claim: ContentClaim) -> IndexedSbom | None:
+    async def _lookup_document(self, claim: ContentClaim) -> IndexedSbom | None:
         """Returns a host SBOM's index entry, or None if it is not indexed or the domain has not supplied it."""
         if claim not in self._documents and not await self._blobs.owners.reported.unproven([claim]):
             entries = await asyncio.to_thread(self.store.lookup, {claim.digest})
             if claim.digest in entries:
-                self._remember(claim, entries[claim.digest])
+                self._cache_document(claim, entries[claim.digest])
         return self._documents.get(claim)
 
-    def _remember(self, claim: ContentClaim, document: IndexedSbom) -> None:
+    def _cache_document(self, claim: ContentClaim, document: IndexedSbom) -> None:
         self._documents[claim] = document
         if len(self._documents) > DOCUMENT_CACHE_SIZE:
             self._documents.popitem(last=False)
 
-    async def _read_some(self) -> None:
+    async def _index_pending(self) -> None:
         """Indexes the pending host SBOMs whose chunks have arrived."""
         batch: dict[_Claim, Sbom | str] = {}
         for claim in list(islice(self._waiting, MAX_CHECKS_PER_ATTEMPT)):
-            content = await self._content(claim)
+            content = await self._read_content(claim)
             if content is None:
                 # Move it to the back, so that other documents are tried first next time.
                 self._waiting[claim] = self._waiting.pop(claim)
                 continue
             parsed = await asyncio.to_thread(verify_and_parse, content, claim[1].digest)
             if parsed is None:
-                self._refuse(claim)
+                self._mark_invalid(claim)
                 continue
             batch[claim] = parsed
             if len(batch) >= BATCH_SIZE:
-                await self._index(batch)
+                await self._index_batch(batch)
                 batch = {}
         if batch:
-            await self._index(batch)
+            await self._index_batch(batch)
 
-    async def _content(self, claim: _Claim) -> bytes | None:
+    async def _read_content(self, claim: _Claim) -> bytes | None:
         """Returns a document's bytes, None if the domain has not supplied all chunks, or b"" on a read error."""
         domain, reference = claim
         try:
@@ -408,24 +414,24 @@ class LiveSboms:
         except (BlobStoreError, OSError):
             return b""
 
-    def _refuse(self, claim: _Claim) -> None:
+    def _mark_invalid(self, claim: _Claim) -> None:
         """Marks the waiting nodes' SBOM as invalid because its chunks do not match the digest.
 
         The digest is not recorded as invalid, because the genuine document may be valid.
         """
         for subject in self._waiting.pop(claim, ()):
-            row = self._row_of(subject)
+            row = self._find_row(subject)
             if row is not None:
                 self.nodes.put_host(row, INVALID, 0)
 
-    async def _index(self, batch: dict[_Claim, Sbom | str]) -> None:
+    async def _index_batch(self, batch: dict[_Claim, Sbom | str]) -> None:
         content_claims = {claim: ContentClaim(claim[0], claim[1].digest) for claim in batch}
         await self._blobs.owners.reported.add(content_claims.values())
         documents = [(content_claims[claim].digest, parsed) for claim, parsed in batch.items()]
         entries = await self._add(documents)
         for claim, content_claim in content_claims.items():
             if content_claim.digest in entries:
-                self._remember(content_claim, entries[content_claim.digest])
+                self._cache_document(content_claim, entries[content_claim.digest])
                 self._queue.add_all(self._waiting.pop(claim, ()))
 
     async def _add(self, documents: list[tuple[str, Sbom | str]]) -> dict[str, IndexedSbom]:

@@ -56,7 +56,7 @@ class LineageRecorder(Reconciler[str]):
         self._requeue_all = requeue_all
         self._pending: dict[str, Sequence[SbomObservation]] = {}
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         """Requeues all nodes, to record changes that the previous leader missed."""
         self._pending.clear()
         self._requeue_all()
@@ -70,23 +70,27 @@ class LineageRecorder(Reconciler[str]):
     async def reconcile(self, key: str) -> ReconcileResult:
         """See `Reconciler.reconcile`."""
         observed = self._pending.get(key, ())
-        if observed and self._due(self.state, key, observed)[1]:
+        if observed and self._find_unrecorded(self.state, key, observed)[1]:
             return partial(self._write, subject=key, observed=observed)
         self._pending.pop(key, None)
         return None
 
-    def _due(
+    def _find_unrecorded(
         self, facts: Facts, subject: str, observed: Sequence[SbomObservation]
     ) -> tuple[str, list[SbomObservation]]:
         """Returns the node's domain, and the SBOMs that this controller still has to add to the node's history."""
         home = find_node_home(facts, subject)
-        if home is None or not self.decides(home.domain) or not exists(facts, home.domain, subject):
+        if (
+            home is None
+            or not self.has_authority(home.domain)
+            or not exists(facts, home.domain, subject)
+        ):
             return "", []
         lineage = NODE_SBOM.read(facts, home.domain, subject) or facts_pb2.NodeSbom()
         return home.domain, [sbom for sbom in observed if not _is_newest(lineage, sbom)]
 
     def _write(self, proposal: Proposal, subject: str, observed: Sequence[SbomObservation]) -> None:
-        domain, unrecorded = self._due(proposal, subject, observed)
+        domain, unrecorded = self._find_unrecorded(proposal, subject, observed)
         if not unrecorded:
             return
         previous = NODE_SBOM.read(proposal, domain, subject) or facts_pb2.NodeSbom()

@@ -60,7 +60,7 @@ class Package(NamedTuple):
     name: str
 
     @property
-    def is_anywhere(self) -> bool:
+    def matches_any_distribution(self) -> bool:
         """Whether this is an OS package without a namespace, which matches the package in any distribution."""
         return self.type in DISTRIBUTION_TYPES and not self.namespace
 
@@ -82,7 +82,7 @@ class Purl(NamedTuple):
     #: The source package, from the `upstream` qualifier.
     upstream: str = ""
     #: Alternative interpretations of the URL, which may or may not be the same package.
-    maybe: tuple[Package, ...] = ()
+    alternatives: tuple[Package, ...] = ()
     #: The raw `distro` qualifier of an OS package.
     distro: str = ""
 

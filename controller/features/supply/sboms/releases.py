@@ -35,20 +35,20 @@ class ReleaseSbomCache:
         self._state = state
         self._cache: dict[tuple[str, InstalledComponent], ReleaseSbom] = {}
         #: Domains whose results were evicted from the cache, and may therefore be affected by any change.
-        self._uncached: set[str] = set()
+        self._evicted_domains: set[str] = set()
 
-    def of(self, domain: str, installed: InstalledComponent) -> ReleaseSbom:
+    def get(self, domain: str, installed: InstalledComponent) -> ReleaseSbom:
         """Returns the release and SBOM of an installed component, as seen from `domain`."""
         if installed.digest in ("", CORRUPT_DIGEST):
             return ReleaseSbom(is_measured=False)
         release = self._cache.get((domain, installed))
         if release is None:
             if len(self._cache) >= CACHE_SIZE:
-                self._uncached = self.forget_all()
+                self._evicted_domains = self.invalidate_all()
             release = self._cache[domain, installed] = self._find(domain, installed)
         return release
 
-    def forget(self, domain: str, subject: str) -> set[str]:
+    def invalidate(self, domain: str, subject: str) -> set[str]:
         """Invalidates the entries for a changed artifact. Returns the domains whose nodes must be reindexed."""
         write = self._state.winner(Key(domain, subject, ARTIFACT))
         name, event = resource_name(domain, subject), write.raw if write is not None else b""
@@ -60,13 +60,16 @@ class ReleaseSbomCache:
         ]
         for key in stale_keys:
             del self._cache[key]
-        domains, self._uncached = self._uncached | {key[0] for key in stale_keys}, set()
+        domains, self._evicted_domains = (
+            self._evicted_domains | {key[0] for key in stale_keys},
+            set(),
+        )
         return domains
 
-    def forget_all(self) -> set[str]:
+    def invalidate_all(self) -> set[str]:
         """Clears the cache. Returns the domains whose nodes must be reindexed."""
-        domains = self._uncached | {domain for domain, _ in self._cache}
-        self._cache, self._uncached = {}, set()
+        domains = self._evicted_domains | {domain for domain, _ in self._cache}
+        self._cache, self._evicted_domains = {}, set()
         return domains
 
     def _find(self, domain: str, installed: InstalledComponent) -> ReleaseSbom:
@@ -76,5 +79,7 @@ class ReleaseSbomCache:
         if release is None:
             return ReleaseSbom()
         declared_in, reference = release.artifact.split("/")[1], release.sbom
-        sbom = DeclaredSbom.of(declared_in, reference) if reference is not None else None
+        sbom = (
+            DeclaredSbom.from_reference(declared_in, reference) if reference is not None else None
+        )
         return ReleaseSbom(artifact=release.artifact, version=release.spec.version, sbom=sbom)

@@ -96,7 +96,7 @@ class Sbom:
     #: Number of components without a package URL or a version. Queries by version range do not find them.
     unidentified_count: int
     #: The components that are missing a package URL or a version, sorted.
-    doubtful: tuple[SbomComponent, ...] = ()
+    incomplete: tuple[SbomComponent, ...] = ()
     #: The package types that the SBOM lists completely. May contain the `ALL_TYPES` wildcard.
     covers: frozenset[str] = frozenset()
     #: The package types for which the SBOM does not specify source packages.

@@ -194,13 +194,13 @@ class SbomStore:
                 if digest in existing or digest in added:
                     continue
                 if number % SEGMENT_SIZE == 0:
-                    self._write(number - 1, open_bitmaps)
+                    self._write_bitmaps(number - 1, open_bitmaps)
                     open_bitmaps = {}
                 added[digest] = self._insert(number, digest, sbom)
                 if isinstance(sbom, Sbom):
-                    self._note(number, _components_and_markers(sbom), open_bitmaps)
+                    self._add_to_bitmaps(number, _components_and_markers(sbom), open_bitmaps)
                 number += 1
-            self._write(number - 1, open_bitmaps)
+            self._write_bitmaps(number - 1, open_bitmaps)
             self.added_count += len(added)
         return existing | added
 
@@ -224,12 +224,14 @@ class SbomStore:
                     is_affected = result is InRange.YES and is_certain and in_release
                     (affected if is_affected else unknown)[row.id] = VersionMatch(
                         Package(*row[:3]).purl(row.version, row.distro_release),
-                        self._members(row.id),
+                        self._load_postings(row.id),
                     )
-            covered = [self._noted(kind, COVERED, count) for kind in (type_, ALL_TYPES)]
+            covered = [
+                self._documents_with_marker(kind, COVERED, count) for kind in (type_, ALL_TYPES)
+            ]
             uncovered = ~(covered[0] | covered[1])
             if purl.is_source:
-                uncovered |= self._noted(type_, _SOURCELESS, count)
+                uncovered |= self._documents_with_marker(type_, _SOURCELESS, count)
         affected_mask = _union_postings((match.members for match in affected.values()), count)
         unknown_mask = _union_postings((match.members for match in unknown.values()), count)
         matches = (*affected.values(), *unknown.values())
@@ -240,21 +242,23 @@ class SbomStore:
     def _candidates(self, query: PackageQuery) -> Iterator[tuple[_Row, str, bool]]:
         """Yields matching components, each with the version to compare and whether the match is certain."""
         purl = query.purl
-        for package in self._named(purl.package) if query.is_plain else [purl.package]:
-            any_namespace = package.is_anywhere and not query.is_plain
-            for row in self._rows(package, "package", any_namespace=any_namespace):
+        for package in (
+            self._find_packages_by_name(purl.package) if query.is_plain else [purl.package]
+        ):
+            any_namespace = package.matches_any_distribution and not query.is_plain
+            for row in self._query_components(package, "package", any_namespace=any_namespace):
                 if not purl.is_source or row.source == NO_SOURCE:
                     is_certain = not purl.is_source and bool(
                         package.namespace or not purl.package.namespace
                     )
                     yield row, row.version, is_certain
-            for row in self._rows(package, "source", any_namespace=any_namespace):
+            for row in self._query_components(package, "source", any_namespace=any_namespace):
                 yield row, row.source_version, True
-        for alternative in purl.maybe:
-            for row in self._rows(alternative, "package"):
+        for alternative in purl.alternatives:
+            for row in self._query_components(alternative, "package"):
                 yield row, row.version, False
 
-    def _named(self, plain: Package) -> list[Package]:
+    def _find_packages_by_name(self, plain: Package) -> list[Package]:
         """Returns the packages of any type that match a plain name and its optional namespace."""
         rows = self._db.execute(
             "SELECT type, namespace, name FROM package WHERE name = ? COLLATE NOCASE"
@@ -268,7 +272,7 @@ class SbomStore:
             or not (package.type or package.namespace)
         ]
 
-    def components(self) -> int:
+    def count_components(self) -> int:
         """Returns the number of component versions in the index."""
         with self._lock:
             count: int = self._db.execute("SELECT count(*) FROM component").fetchone()[0]
@@ -368,7 +372,7 @@ class SbomStore:
         )
         return document
 
-    def _note(
+    def _add_to_bitmaps(
         self, number: int, components: Iterable[SbomComponent], open_bitmaps: dict[int, bytearray]
     ) -> None:
         """Sets a document's bit in the open segment bitmap of each of its components."""
@@ -378,7 +382,7 @@ class SbomStore:
             id_ = self._component_id(component)
             bits = open_bitmaps.get(id_)
             if bits is None:
-                bits = open_bitmaps[id_] = self._map_of(id_, segment)
+                bits = open_bitmaps[id_] = self._load_bitmap(id_, segment)
             bits[byte] |= bit
 
     def _component_id(self, component: SbomComponent) -> int:
@@ -397,7 +401,7 @@ class SbomStore:
         )
         id_ = self._components.get(key)
         if id_ is None:
-            id_ = self._components[key] = self._id(
+            id_ = self._components[key] = self._get_or_insert(
                 "component (package, version, source, source_version, distro_release)",
                 "package = ? AND version = ? AND source = ? AND source_version = ? AND distro_release = ?",
                 key,
@@ -407,14 +411,16 @@ class SbomStore:
     def _package_id(self, package: Package) -> int:
         id_ = self._packages.get(package)
         if id_ is None:
-            id_ = self._packages[package] = self._id(
+            id_ = self._packages[package] = self._get_or_insert(
                 "package (type, namespace, name)",
                 "type = ? AND namespace = ? AND name = ?",
                 package,
             )
         return id_
 
-    def _rows(self, package: Package, column: str, *, any_namespace: bool = False) -> list[_Row]:
+    def _query_components(
+        self, package: Package, column: str, *, any_namespace: bool = False
+    ) -> list[_Row]:
         """Returns a package's components or, if `column` is "source", the components built from the package."""
         condition = "" if any_namespace else " AND named.namespace = ?"
         rows = self._db.execute(
@@ -426,7 +432,7 @@ class SbomStore:
         )
         return [_Row(*row) for row in rows]
 
-    def _id(self, table: str, condition: str, values: Sequence[object]) -> int:
+    def _get_or_insert(self, table: str, condition: str, values: Sequence[object]) -> int:
         """Returns a row's ID, inserting the row if necessary. `table` and `condition` must be trusted SQL."""
         name = table.partition(" ")[0]
         row = self._db.execute(f"SELECT id FROM {name} WHERE {condition}", values).fetchone()  # noqa: S608
@@ -436,7 +442,7 @@ class SbomStore:
         cursor = self._db.execute(f"INSERT INTO {table} VALUES ({placeholders})", values)  # noqa: S608
         return int(cursor.lastrowid or 0)
 
-    def _map_of(self, component: int, segment: int) -> bytearray:
+    def _load_bitmap(self, component: int, segment: int) -> bytearray:
         stored = self._db.execute(
             "SELECT members FROM posting WHERE component = ? AND segment = ?", (component, segment)
         ).fetchone()
@@ -444,7 +450,7 @@ class SbomStore:
             return bytearray(BITMAP_BYTES)
         return bytearray(np.packbits(_decode_segment(stored[0]), bitorder="little").tobytes())
 
-    def _write(self, last: int, open_bitmaps: Mapping[int, bytearray]) -> None:
+    def _write_bitmaps(self, last: int, open_bitmaps: Mapping[int, bytearray]) -> None:
         """Writes the bitmaps of the segment that contains the document `last`."""
         segment = last // SEGMENT_SIZE
         self._db.executemany(
@@ -455,25 +461,25 @@ class SbomStore:
             ),
         )
 
-    def _members(self, component: int) -> dict[int, bytes]:
+    def _load_postings(self, component: int) -> dict[int, bytes]:
         """Returns a component's encoded posting list, keyed by segment."""
         rows = self._db.execute(
             "SELECT segment, members FROM posting WHERE component = ?", (component,)
         )
         return dict(rows.fetchall())
 
-    def _noted(self, type_: str, marker: str, count: int) -> BoolMask:
+    def _documents_with_marker(self, type_: str, marker: str, count: int) -> BoolMask:
         """Returns a mask of the documents that have `marker` for a package type."""
-        rows = self._rows(Package(type_, "", ""), "package")
+        rows = self._query_components(Package(type_, "", ""), "package")
         return _union_postings(
-            (self._members(row.id) for row in rows if row.version == marker), count
+            (self._load_postings(row.id) for row in rows if row.version == marker), count
         )
 
 
 def _components_and_markers(sbom: Sbom) -> Iterator[SbomComponent]:
     """Yields an SBOM's components, followed by its coverage markers."""
     yield from sbom.components
-    yield from sbom.doubtful
+    yield from sbom.incomplete
     for type_ in sbom.covers:
         yield SbomComponent(Package(type_, "", ""), COVERED)
     for type_ in sbom.without_sources:

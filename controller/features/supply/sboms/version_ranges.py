@@ -166,9 +166,9 @@ def parse_range(text: str, scheme: VersionScheme) -> VersionRange:
     if wrapped is not None:
         text = wrapped[1] or wrapped[2]
     elif _INTERVAL.match(text):
-        return VersionRange(scheme, tuple(parser.intervals(text)))
+        return VersionRange(scheme, tuple(parser.parse_intervals(text)))
     return VersionRange(
-        scheme, tuple(parser.alternative(part.strip()) for part in text.split("||"))
+        scheme, tuple(parser.parse_conjunction(part.strip()) for part in text.split("||"))
     )
 
 
@@ -178,7 +178,7 @@ def parse_constraints(text: str, scheme: VersionScheme) -> VersionRange:
     if len(parts) > MAX_CONSTRAINTS:
         raise InvalidRange(f"too many constraints (limit {MAX_CONSTRAINTS})")
     parser = _RangeParser(scheme)
-    constraints = sorted(map(parser.vers, parts), key=_BY_VERSION)
+    constraints = sorted(map(parser.parse_vers_constraint, parts), key=_BY_VERSION)
     for first, second in pairwise(constraints):
         if _COMPARISONS["="](first.key, second.key):
             raise InvalidRange(
@@ -216,7 +216,7 @@ class _RangeParser:
         self._scheme = scheme
         self._notation = scheme.notation
 
-    def vers(self, text: str) -> Constraint:
+    def parse_vers_constraint(self, text: str) -> Constraint:
         """Parses one VERS constraint: an optional comparator, and a version that may be percent-encoded."""
         match = _CONSTRAINT.fullmatch(text)
         if match is None or (match[1] or "=") not in _COMPARISONS:
@@ -224,9 +224,9 @@ class _RangeParser:
         comparator, version = match[1] or "=", unquote(match[2])
         if self._notation.partial and _is_partial(version) and comparator in ("<", ">="):
             version = _format_version(_parse_numbers(version))
-        return self._bound(comparator, version)
+        return self._parse_bound(comparator, version)
 
-    def intervals(self, text: str) -> Iterator[Conjunction]:
+    def parse_intervals(self, text: str) -> Iterator[Conjunction]:
         """Parses intervals, separated by commas: "[1.0,2.0)", "(,1.5]", "[1.2]"."""
         position = 0
         while match := _INTERVAL.match(text, position):
@@ -236,13 +236,13 @@ class _RangeParser:
                     raise InvalidRange(
                         f"{match[0][:80]!r} is not a valid interval, such as '[1.0,2.0)' or '[1.5]'"
                     )
-                yield (self._bound("=", low),)
+                yield (self._parse_bound("=", low),)
             else:
                 bounds = []
                 if low:
-                    bounds.append(self._bound(">=" if opening == "[" else ">", low))
+                    bounds.append(self._parse_bound(">=" if opening == "[" else ">", low))
                 if high:
-                    bounds.append(self._bound("<=" if closing == "]" else "<", high))
+                    bounds.append(self._parse_bound("<=" if closing == "]" else "<", high))
                 yield _require_satisfiable(tuple(bounds))
             position = match.end()
             separator = re.compile(r"\s*(,|\|\|)\s*(?=[\[(])").match(text, position)
@@ -254,12 +254,14 @@ class _RangeParser:
                 f"{text[position:].strip()[:80]!r} is not a valid interval, such as '[1.0,2.0)'"
             )
 
-    def alternative(self, text: str) -> Conjunction:
+    def parse_conjunction(self, text: str) -> Conjunction:
         """Parses comparators that must all hold, separated by spaces or commas."""
         hyphens = _HYPHENS.fullmatch(text)
         if hyphens and self._notation.hyphens:
             low, high = hyphens.groups()
-            return _require_satisfiable((*self._comparator(">=", low), *self._up_to(high)))
+            return _require_satisfiable(
+                (*self._expand_operator(">=", low), *self._inclusive_upper_bound(high))
+            )
         bounds: list[Constraint] = []
         position = 0
         while True:
@@ -268,7 +270,7 @@ class _RangeParser:
                 raise InvalidRange(
                     f"{text[position:][:80]!r} is not a valid constraint, such as '<1.2.3'"
                 )
-            bounds.extend(self._comparator(match[1] or "", match[2]))
+            bounds.extend(self._expand_operator(match[1] or "", match[2]))
             position = match.end()
             if position == len(text):
                 break
@@ -283,7 +285,7 @@ class _RangeParser:
             )
         return _require_satisfiable(tuple(bounds))
 
-    def _comparator(self, operator: str, text: str) -> Conjunction:
+    def _expand_operator(self, operator: str, text: str) -> Conjunction:
         notation = self._notation
         comparator = "=" if operator in ("", "==") else notation.comparators.get(operator, operator)
         if comparator == _STRING_EQUALITY and operator in notation.comparators:
@@ -295,45 +297,45 @@ class _RangeParser:
                     f"{(operator + text)[:80]!r} combines an operator with a wildcard; specify a full version"
                 )
             low = series[1] + ("" if notation.partial else notation.lowest)
-            return self._series(low, len(series[1].split(".")))
+            return self._series_bounds(low, len(series[1].split(".")))
         numbers = _parse_numbers(text)
         if comparator in notation.series and numbers:
-            return self._series(text, notation.series[comparator](numbers))
+            return self._series_bounds(text, notation.series[comparator](numbers))
         if comparator not in _COMPARISONS:
             raise InvalidRange(
                 f"operator {comparator!r} is not supported for {self._scheme.name} versions"
             )
         if notation.partial and _is_partial(text):
             if comparator == "=":
-                return self._series(text, len(numbers))
+                return self._series_bounds(text, len(numbers))
             if comparator == "!=":
                 raise InvalidRange(
                     f"{(operator + text)[:80]!r} excludes a partial version; specify a full version"
                 )
             if comparator == "<=":
-                return self._up_to(text)
+                return self._inclusive_upper_bound(text)
             if comparator == ">":
-                return (self._bound(">=", _format_version(_bump(numbers, len(numbers)))),)
+                return (self._parse_bound(">=", _format_version(_bump(numbers, len(numbers)))),)
             text = _format_version(numbers) + (notation.lowest if comparator == "<" else "")
-        return (self._bound(comparator, text),)
+        return (self._parse_bound(comparator, text),)
 
-    def _series(self, text: str, length: int) -> Conjunction:
+    def _series_bounds(self, text: str, length: int) -> Conjunction:
         """Returns bounds for the versions from `text` onward that share its first `length` numbers."""
         numbers = _parse_numbers(text)
         low = _format_version(numbers) if self._notation.partial and _is_partial(text) else text
-        return (self._bound(">=", low), self._below(_bump(numbers, length)))
+        return (self._parse_bound(">=", low), self._exclusive_upper_bound(_bump(numbers, length)))
 
-    def _up_to(self, text: str) -> Conjunction:
+    def _inclusive_upper_bound(self, text: str) -> Conjunction:
         """Returns an inclusive upper bound. A partial version such as "1.2" includes all of 1.2.x."""
         if _is_partial(text):
             numbers = _parse_numbers(text)
-            return (self._below(_bump(numbers, len(numbers))),)
-        return (self._bound("<=", text),)
+            return (self._exclusive_upper_bound(_bump(numbers, len(numbers))),)
+        return (self._parse_bound("<=", text),)
 
-    def _below(self, numbers: list[int]) -> Constraint:
-        return self._bound("<", _format_version(numbers) + self._notation.lowest)
+    def _exclusive_upper_bound(self, numbers: list[int]) -> Constraint:
+        return self._parse_bound("<", _format_version(numbers) + self._notation.lowest)
 
-    def _bound(self, comparator: str, version: str) -> Constraint:
+    def _parse_bound(self, comparator: str, version: str) -> Constraint:
         try:
             return Constraint(comparator, self._scheme.key(version), version)
         except ValueError as error:

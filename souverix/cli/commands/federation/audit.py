@@ -393,7 +393,7 @@ def _verify_file(
         _show_export_report(session, path, report)
     else:
         session.output.document(_report_to_document(report))
-    failure = report.first_fault
+    failure = report.first_failure
     if failure is not None:
         stream = failure.stream
         raise IntegrityError(
@@ -434,7 +434,7 @@ def _report_to_document(report: AuditReport) -> dict[str, object]:
                 "lane": stream_report.stream.lane.name.lower(),
                 "status": stream_report.status.value,
                 "firstSequence": 1,
-                "provedSequence": stream_report.proved,
+                "provedSequence": stream_report.verified_events,
                 "events": stream_report.events,
                 "seals": stream_report.seals,
                 "reason": stream_report.reason,

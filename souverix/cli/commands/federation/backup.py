@@ -175,7 +175,7 @@ def verify(session: Session, files: Sequence[Path], key_file: Path | None) -> No
         with _open_backup(path, key_file) as reader, session.output.progress() as progress:
             task = progress.add_task(path.name, total=path.stat().st_size)
             for member in reader.members():
-                for chunk in member.pieces:
+                for chunk in member.chunks:
                     progress.advance(task, len(chunk))
         _show_manifest(session, path, reader.manifest)
         session.output.note(f"{path} is intact")

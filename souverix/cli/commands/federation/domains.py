@@ -301,7 +301,7 @@ def get_domains(session: Session, name: str, **option_values: Any) -> None:
     souverixctl get domains --domain region-a
     souverixctl get domain edge-zone-a3 -o yaml
     """
-    if name and not DOMAINS.watches_one(option_values):
+    if name and not DOMAINS.is_single_watch(option_values):
         reply, domain = DOMAINS.fetch(session, name)
         columns = RETIRED_COLUMNS if domain.HasField("retirement") else DOMAINS.columns
         present_rows(session, reply, columns, [domain])

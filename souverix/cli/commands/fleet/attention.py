@@ -108,7 +108,7 @@ def get_attention(session: Session, name: str, **option_values: Any) -> None:
     souverixctl get attention --domain edge-zone-a1 --as-of 2h
     souverixctl get attention --watch -o json
     """
-    if name and not ATTENTION_ITEMS.watches_one(option_values):
+    if name and not ATTENTION_ITEMS.is_single_watch(option_values):
         if option_values["as_of_time"]:
             raise BadInput("--until cannot be combined with an item name")
         get_reply, item = ATTENTION_ITEMS.fetch(session, name)

@@ -491,7 +491,7 @@ def get_commands(session: Session, name: str, only_open: bool, **option_values: 
     souverixctl get commands --open
     souverixctl get command 6f3c… -w
     """
-    if name and COMMANDS.watches_one(option_values):
+    if name and COMMANDS.is_single_watch(option_values):
         _watch_command(session, name)
     elif name:
         _present_command(session, name)

@@ -294,7 +294,7 @@ def _qualify_vertex_name(name: str) -> str:
 def watch_graph(session: Session, request: graph_pb2.WatchGraphRequest) -> None:
     """Prints the graph for `request`, then prints each change until interrupted. Raises ApiError."""
     view = _GraphView()
-    replies = session.connection.watch(request, opened=view.opened)
+    replies = session.connection.watch(request, opened=view.on_stream_opened)
     for reply in replies:
         if not session.output.is_table:
             session.output.stream_message(reply)
@@ -323,7 +323,7 @@ class _GraphView:
         self.is_first_bookmark = False
         self.warned = False
 
-    def opened(self) -> None:
+    def on_stream_opened(self) -> None:
         """Handles the start of a new stream, which either resumes the previous stream or resends the whole graph."""
         self._unconfirmed = None
 

@@ -186,7 +186,7 @@ def get_nodes(session: Session, name: str, **option_values: Any) -> None:
     souverixctl get nodes --domain edge-zone-a1 --as-of 2h
     souverixctl get node a1-gw-1 -o yaml
     """
-    if name and not NODES.watches_one(option_values, "as_of_time"):
+    if name and not NODES.is_single_watch(option_values, "as_of_time"):
         get_request = node_pb2.GetNodeRequest(name=name, as_of_time=option_values["as_of_time"])
         reply = _fetch_without_stale_policies(
             session, get_request, lambda: session.connection.call(get_request)

@@ -152,7 +152,7 @@ def _upload_with_retries(
             yield payload_pb2.UploadPayloadRequest(
                 digest=digest, size_bytes=size_bytes, offset=offset, domain=domain
             )
-            for position, data in upload.pieces(offset):
+            for position, data in upload.iter_chunks(offset):
                 yield payload_pb2.UploadPayloadRequest(data=data)
                 progress.update(task, completed=position)
 
@@ -183,7 +183,7 @@ class _PacedUpload:
         self._file = file
         self._round_bytes = 0
 
-    def pieces(self, offset: int) -> Iterator[tuple[int, bytes]]:
+    def iter_chunks(self, offset: int) -> Iterator[tuple[int, bytes]]:
         """Yields (end offset, data) for each chunk, starting at `offset`. Stops early if the link fails."""
         handshake_s = self._session.connection.handshake_s
         size_bytes = chunk_bytes(handshake_s, CHUNK_BYTES)
@@ -229,7 +229,9 @@ def _stream_payload(session: Session, request: payload_pb2.DownloadPayloadReques
 
     try:
         for chunk in client.stream(iter_grants):
-            if window.arrived(chunk.offset + len(chunk.data), chunk.size_bytes, time.monotonic()):
+            if window.record_progress(
+                chunk.offset + len(chunk.data), chunk.size_bytes, time.monotonic()
+            ):
                 queues[-1].put(window.grant())
             yield chunk
     finally:

@@ -123,7 +123,7 @@ def create_binding(session: Session, name: str, **option_values: Any) -> None:
         name=options.full_name(BINDINGS.names, name, BINDINGS.listed_by)
     )
     fill(binding.spec, option_values)
-    reply = send(session, BINDINGS.creation(binding), option_values)
+    reply = send(session, BINDINGS.build_create_request(binding), option_values)
     BINDINGS.present_write(session, reply, binding.name, "created", option_values)
 
 

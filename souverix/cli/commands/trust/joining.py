@@ -64,7 +64,7 @@ def join(session: Session, token: str, from_file: str) -> None:
     """
     with _open_input(from_file) if from_file else nullcontext() as file:
         join_token = read_token_options(token, file)
-    join_token.require(enrollment_pb2.ENROLLMENT_KIND_USER)
+    join_token.require_kind(enrollment_pb2.ENROLLMENT_KIND_USER)
     name, contexts = session.context_name or join_token.domain, ContextsFile.read()
     check_identity_name(name)
     directory = contexts.path.resolve().parent / name

@@ -297,7 +297,7 @@ def issue_ca(
         raise BadInput("--key-uri and --csr are mutually exclusive")
     issuer = load_ca(ca_dir, passphrase)
     key = _create_key(key_uri, new_passphrase)
-    certificate = issuer.issue_authority(
+    certificate = issuer.issue_ca(
         public_key or key.public_key(),
         domain,
         _now(),

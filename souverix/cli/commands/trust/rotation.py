@@ -312,7 +312,7 @@ def _find_federation_contexts(current: Context) -> list[Context]:
     file, contexts_by_tls_dir = ContextsFile.read(), {current.tls: current}
     with suppress(TrustError):
         trust_domain = TrustFiles.in_directory(Path(current.tls)).read().identity.trust_domain
-        for fields in map(file.fields_of, file.contexts):
+        for fields in map(file.get_fields, file.contexts):
             if fields.get("tls") and fields.get("server_name", "").endswith(f".{trust_domain}"):
                 contexts_by_tls_dir.setdefault(
                     fields["tls"], Context(**{"retry_for_s": current.retry_for_s, **fields})

@@ -210,11 +210,11 @@ def sign_pins(
         if not is_envelope_signed_by(replace(envelope, signatures=(signature,)), key.public_key())
     ]
     document = sign_envelope(SUCCESSION_TYPE, text, key, other_signatures)
-    signers = old_pins.signers_of(read_envelope(document))
-    if len(signers) > len(old_pins.signers_of(envelope)):
+    signers = old_pins.find_valid_signers(read_envelope(document))
+    if len(signers) > len(old_pins.find_valid_signers(envelope)):
         write_file(out, document, private=False)
     else:
-        signers = old_pins.signers_of(envelope)
+        signers = old_pins.find_valid_signers(envelope)
     missing_count = old_pins.threshold - len(signers)
     state = (
         f"{counted(missing_count, 'more signature')} required"

@@ -33,7 +33,7 @@ class Tunnel:
         self._has_capacity = asyncio.Event()
 
     @asynccontextmanager
-    async def opened(self) -> AsyncIterator[None]:
+    async def connect(self) -> AsyncIterator[None]:
         """Opens the tunnel and waits for the node's first response. Closes the tunnel on exit. Raises `ApiError`."""
         self._loop = asyncio.get_running_loop()
         self._next_reply = self._read_next_reply()
@@ -49,7 +49,7 @@ class Tunnel:
         """Relays data until the node confirms the transfer. Raises `ClientError`, and propagates errors from
         `local`.
         """
-        async with self.opened():
+        async with self.connect():
             try:
                 await Endpoint(self, local).run()
             except TunnelError as error:

@@ -131,7 +131,7 @@ async def _listen(
         except OSError as error:
             session.output.note(f"local connection closed: {error.strerror}")
 
-    async with Tunnel(client, request).opened():
+    async with Tunnel(client, request).connect():
         listener = socket.create_server(("127.0.0.1", port))
     with listener:
         listener.setblocking(False)

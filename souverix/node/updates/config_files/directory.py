@@ -43,7 +43,7 @@ class Directory:
 
     def read(self, path: str) -> File | None:
         """Reads a file, or returns None if it does not exist. Raises OSError."""
-        with contextlib.suppress(FileNotFoundError), self._parent_of(path) as (parent_fd, name):
+        with contextlib.suppress(FileNotFoundError), self._open_parent(path) as (parent_fd, name):
             if self.on_tmpfs and _read_link(parent_fd, name) == str(self.on_tmpfs / path):
                 linked = Directory(self.on_tmpfs).read(path)
                 if linked is not None:
@@ -63,7 +63,7 @@ class Directory:
             return File(content=content, mode=mode, uid=status.st_uid, gid=status.st_gid)
         return None
 
-    def differing(self, files: Mapping[str, File | None]) -> dict[str, File | None]:
+    def find_changed(self, files: Mapping[str, File | None]) -> dict[str, File | None]:
         """Returns the entries of `files` that differ on disk or are unreadable. A None entry expects no file."""
         changed_files = dict(files)
         for path, file in files.items():
@@ -74,19 +74,19 @@ class Directory:
 
     def write(self, files: Mapping[str, File | None]) -> None:
         """Durably replaces files, and deletes entries that are None. If the disk is full, no file is changed."""
-        changed_files = self.differing(files)
-        self._remove_drafts(files)
+        changed_files = self.find_changed(files)
+        self._remove_temporaries(files)
         try:
             for path, file in changed_files.items():
                 if file is not None:
-                    self._write_draft(path, file)
+                    self._write_temporary(path, file)
             secret_files = {p: f for p, f in changed_files.items() if isinstance(f, SecretFile)}
             if self.on_tmpfs:
                 Directory(self.on_tmpfs).write(
                     {path: secret_files.get(path) for path in changed_files}
                 )
             for path, file in changed_files.items():
-                with self._parent_of(path) as (parent_fd, name), contextlib.ExitStack() as stack:
+                with self._open_parent(path) as (parent_fd, name), contextlib.ExitStack() as stack:
                     if path in secret_files:
                         stack.enter_context(
                             overwrite_if_unlinked(Path(f"/proc/self/fd/{parent_fd}", name))
@@ -99,7 +99,7 @@ class Directory:
                         )
                     os.fsync(parent_fd)
         finally:
-            self._remove_drafts(changed_files)
+            self._remove_temporaries(changed_files)
 
     def copy_to(self, copy: Path) -> None:
         """Copies subdirectories, symlinks and readable files, redirecting internal links to the copy. Raises
@@ -112,7 +112,7 @@ class Directory:
                 problem = "Directory is too large to copy for validation"
                 raise OSError(errno.EFBIG, problem, str(self.path))
             path = str(entry.relative_to(self.path))
-            with Directory(copy)._parent_of(path, create=True) as (parent_fd, name):
+            with Directory(copy)._open_parent(path, create=True) as (parent_fd, name):
                 if entry.is_symlink():
                     link_target = Path(os.path.normpath(entry.parent / entry.readlink()))
                     link_target = (
@@ -123,31 +123,31 @@ class Directory:
                     os.symlink(link_target, name, dir_fd=parent_fd)
                 elif entry.is_dir():
                     os.mkdir(name, dir_fd=parent_fd)
-                elif file := self.readable(path):
+                elif file := self.try_read(path):
                     size_bytes += len(file.content)
                     file_copy = replace(file, mode=file.mode & 0o777, uid=-1, gid=-1)
                     _create_file(parent_fd, name, file_copy, is_durable=False)
 
-    def readable(self, path: str) -> File | None:
+    def try_read(self, path: str) -> File | None:
         """Reads a file, or returns None if it is missing or unreadable."""
         with contextlib.suppress(OSError):
             return self.read(path)
         return None
 
-    def _write_draft(self, path: str, file: File) -> None:
-        with self._parent_of(path, create=True) as (parent_fd, name):
+    def _write_temporary(self, path: str, file: File) -> None:
+        with self._open_parent(path, create=True) as (parent_fd, name):
             if self.on_tmpfs and isinstance(file, SecretFile):
                 os.symlink(self.on_tmpfs / path, _temporary_name(name), dir_fd=parent_fd)
             else:
                 _create_file(parent_fd, _temporary_name(name), file, is_durable=True)
 
-    def _remove_drafts(self, files: Mapping[str, object]) -> None:
+    def _remove_temporaries(self, files: Mapping[str, object]) -> None:
         for path in files:
-            with contextlib.suppress(OSError), self._parent_of(path) as (parent_fd, name):
+            with contextlib.suppress(OSError), self._open_parent(path) as (parent_fd, name):
                 os.unlink(_temporary_name(name), dir_fd=parent_fd)
 
     @contextlib.contextmanager
-    def _parent_of(self, path: str, *, create: bool = False) -> Iterator[tuple[int, str]]:
+    def _open_parent(self, path: str, *, create: bool = False) -> Iterator[tuple[int, str]]:
         """Yields a file descriptor for the parent directory of `path`, and the file's base name."""
         *names, base_name = self.path.name, *path.split("/")
         flags = os.O_RDONLY | os.O_DIRECTORY

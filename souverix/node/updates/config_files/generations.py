@@ -86,21 +86,22 @@ class ConfigFiles:
         self, settings: ComponentSettings, work: Path, secret: SecretDirectory | None = None
     ) -> None:
         self._settings, self._work, self._file = settings, work, work / "journal.json"
-        self._secret = secret
+        self._secret_directory = secret
         self._directory = Directory(
             Path(settings.config_directory), secret.rendered if secret else None
         )
-        self._has_secrets_in_clear = False
+        self._has_plaintext_secrets = False
         work.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._journal = _Journal(directory=settings.config_directory)
         if self._file.exists():
             try:
                 stored_journal = from_table(
-                    _Journal, _map_generations(json.loads(self._file.read_bytes()), self._decrypted)
+                    _Journal,
+                    _map_generations(json.loads(self._file.read_bytes()), self._decrypt_generation),
                 )
             except (ValueError, TypeError, KeyError):  # The error message could contain a secret.
                 raise ValueError(f"{self._file} is corrupt; delete it") from None
-            if secret is not None and self._has_secrets_in_clear:
+            if secret is not None and self._has_plaintext_secrets:
                 with overwrite_if_unlinked(self._file):
                     self._store(stored_journal)
                 shutil.rmtree(work / "candidate", ignore_errors=True)
@@ -112,9 +113,11 @@ class ConfigFiles:
 
     def move_secrets(self, *, needs_restart: bool) -> None:
         """Moves files that contain secrets from disk to tmpfs."""
-        if self._secret is not None and self.is_private:
+        if self._secret_directory is not None and self.is_private:
             for path in self._journal.current.files:
-                self._secret.take(self._directory, path, needs_restart=needs_restart)
+                self._secret_directory.move_to_tmpfs(
+                    self._directory, path, needs_restart=needs_restart
+                )
 
     def measure(
         self, measured: Measurement, release: Path | None, record: ComponentRecord
@@ -137,7 +140,9 @@ class ConfigFiles:
             paths, is_stale = [MANIFEST_FILE], True
         files = MeasuredFiles(
             paths=tuple(sorted({*paths, *journal.written})),
-            changed_paths=tuple(sorted(self._directory.differing(self._files_of(current)))),
+            changed_paths=tuple(
+                sorted(self._directory.find_changed(self._expected_files(current)))
+            ),
             label_names=current.label_names,
             labels=current.labels,
             generation=current.id,
@@ -172,7 +177,7 @@ class ConfigFiles:
                 return CallResult(0, "")
             self._check_directory(release)
             is_private = PREFIX in (desired.config or update.previous.config)
-            generation = self._rendered(
+            generation = self._render_generation(
                 sources, desired, is_pinned=is_pinned, is_private=is_private
             )
             result = self._validate(sources, generation, run)
@@ -185,8 +190,8 @@ class ConfigFiles:
             return CallResult(code, f"configuration validation failed: {result.reason}")
         if not desired.version and not update.was_unwell:
             is_unchanged = generation.sources == self._journal.current.sources
-            is_unchanged = is_unchanged and not self._directory.differing(
-                self._files_of(generation)
+            is_unchanged = is_unchanged and not self._directory.find_changed(
+                self._expected_files(generation)
             )
             reload = {"SOUVERIX_RELOAD": ":" if is_unchanged else sources.manifest.reload}
             generation = replace(
@@ -200,14 +205,14 @@ class ConfigFiles:
         staged = self._journal.staged
         if staged is None or staged.version not in ("", desired.version) or desired.is_restart:
             return {}
-        self._put_in_force(staged)
+        self._activate(staged)
         return staged.variables
 
     def restore(self, generation: str) -> None:
         """Restores an earlier generation. If that generation is lost, the current files remain and become stale."""
         for candidate in (_Generation(), self._journal.current, *self._journal.earlier):
             if candidate.id == generation:
-                self._put_in_force(candidate)
+                self._activate(candidate)
                 return
 
     @property
@@ -215,9 +220,9 @@ class ConfigFiles:
         """Whether the active files were rendered from a configuration that contains secrets."""
         return self._journal.current.is_private
 
-    def _files_of(self, generation: _Generation) -> dict[str, File | None]:
+    def _expected_files(self, generation: _Generation) -> dict[str, File | None]:
         files, journal = generation.files, self._journal
-        if self._secret is not None and generation.is_private:
+        if self._secret_directory is not None and generation.is_private:
             files = {path: SecretFile(**asdict(file)) for path, file in files.items()}
         return {path: journal.originals.get(path) for path in journal.written} | files
 
@@ -237,7 +242,7 @@ class ConfigFiles:
                 f"{directory} is not writable; create it and give the updater service write access"
             )
 
-    def _rendered(
+    def _render_generation(
         self, sources: TemplateSources, desired: Target, *, is_pinned: bool, is_private: bool
     ) -> _Generation:
         templates = sources.templates(is_pinned=is_pinned)
@@ -246,7 +251,7 @@ class ConfigFiles:
         rendered = render(templates, sources.values, labels)
         self.label_names = rendered.labels
         files = {
-            path: sources.file(path, text, self._original(path), is_private=is_private)
+            path: sources.build_file(path, text, self._read_original(path), is_private=is_private)
             for path, text in rendered.files.items()
         }
         return _Generation(
@@ -263,13 +268,13 @@ class ConfigFiles:
         self, sources: TemplateSources, generation: _Generation, run: RunScript
     ) -> CallResult:
         """Validates the new files in a scratch copy. Without a validation command, only checks ownership can be set."""
-        scratch = self._secret.scratch if self._secret else self._work
+        scratch = self._secret_directory.scratch if self._secret_directory else self._work
         copy, script = scratch / "candidate", self._work / "validate"
         shutil.rmtree(copy, ignore_errors=True)
         try:
             if sources.manifest.validate:
                 self._directory.copy_to(copy)
-            Directory(copy).write(self._files_of(generation))
+            Directory(copy).write(self._expected_files(generation))
             if not sources.manifest.validate:
                 return CallResult(0, "")
             script.write_text(sources.manifest.validate, "utf-8")
@@ -278,15 +283,17 @@ class ConfigFiles:
             shutil.rmtree(copy, ignore_errors=True)
         return replace(result, output=result.output.replace(f"{copy}/", ""))
 
-    def _original(self, path: str) -> File | None:
+    def _read_original(self, path: str) -> File | None:
         if path in self._journal.written:
             return self._journal.originals.get(path)
         file = self._directory.read(path)
         return None if isinstance(file, SecretFile) else file
 
-    def _put_in_force(self, new_generation: _Generation) -> None:
+    def _activate(self, new_generation: _Generation) -> None:
         old_journal = self._journal
-        originals = {path: file for path in new_generation.files if (file := self._original(path))}
+        originals = {
+            path: file for path in new_generation.files if (file := self._read_original(path))
+        }
         earlier = tuple(
             generation
             for generation in (*old_journal.earlier, old_journal.current)
@@ -303,7 +310,7 @@ class ConfigFiles:
         self._write(
             replace(new_journal, written=written, originals=old_journal.originals | originals)
         )
-        self._directory.write(self._files_of(new_generation))
+        self._directory.write(self._expected_files(new_generation))
         self._write(new_journal)
 
     def _write(self, journal: _Journal) -> None:
@@ -314,20 +321,24 @@ class ConfigFiles:
     def _store(self, journal: _Journal) -> None:
         for temporary_file in list_temporary_files(self._work):
             temporary_file.unlink()
-        table = _map_generations(asdict(journal), self._encrypted)
+        table = _map_generations(asdict(journal), self._encrypt_generation)
         write_durably(self._file, json.dumps(table).encode(), private=True)
 
-    def _encrypted(self, generation: Any) -> Any:
-        if self._secret is None or not generation["is_private"]:
+    def _encrypt_generation(self, generation: Any) -> Any:
+        if self._secret_directory is None or not generation["is_private"]:
             return generation
-        return self._secret.secrets.for_disk(generation)
+        return self._secret_directory.secrets.encrypt_local(generation)
 
-    def _decrypted(self, generation: Any) -> Any:
+    def _decrypt_generation(self, generation: Any) -> Any:
         if not isinstance(generation, str):
-            self._has_secrets_in_clear |= generation["is_private"]
+            self._has_plaintext_secrets |= generation["is_private"]
             return generation
         try:
-            return self._secret.secrets.from_disk(generation) if self._secret else _LOST
+            return (
+                self._secret_directory.secrets.decrypt_local(generation)
+                if self._secret_directory
+                else _LOST
+            )
         except SecretNotDelivered:
             raise
         except SecretUnreadable:

@@ -59,7 +59,7 @@ class SecretDirectory:
         for directory in (self.path, self.rendered):
             directory.mkdir(exist_ok=True)
             directory.chmod(0o755)
-        Directory(self.path).write(self._copied())
+        Directory(self.path).write(self._load_saved_files())
         self.save()
         self.scratch.mkdir(mode=0o700)
 
@@ -79,22 +79,24 @@ class SecretDirectory:
             copy = {
                 "name": self._name,
                 "files": {path: asdict(replace(file, content="")) for path, file in files.items()},
-                "contents": self.secrets.for_disk({path: f.content for path, f in files.items()}),
+                "contents": self.secrets.encrypt_local(
+                    {path: f.content for path, f in files.items()}
+                ),
             }
             self._copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_durably(self._copy, json.dumps(copy).encode(), private=True)
             self._saved = files
 
-    def take(self, directory: Directory, path: str, *, needs_restart: bool) -> None:
+    def move_to_tmpfs(self, directory: Directory, path: str, *, needs_restart: bool) -> None:
         """Moves a file from disk to tmpfs and leaves a symlink in its place. Skips unreadable files."""
-        file = directory.readable(path)
+        file = directory.try_read(path)
         if file is None or isinstance(file, SecretFile) or directory.on_tmpfs is None:
             return
         Directory(directory.on_tmpfs).write({path: file})
         self.save()
         # Record this first, so that a crash after linking cannot lose the restart.
         if needs_restart:
-            self.ask_for_restart()
+            self.request_restart()
         directory.write({path: SecretFile(**asdict(file))})
 
     @property
@@ -102,16 +104,16 @@ class SecretDirectory:
         """The remaining restart attempts, or 0 if no restart is due. Persists across restarts of this process."""
         return self._restarts.stat().st_size if self._restarts.exists() else 0
 
-    def ask_for_restart(self, tries: int = MAX_RESTARTS) -> None:
+    def request_restart(self, tries: int = MAX_RESTARTS) -> None:
         """Sets `restarts_left`."""
         write_durably(self._restarts, bytes(tries), private=True)
 
-    def _copied(self) -> dict[str, File]:
+    def _load_saved_files(self) -> dict[str, File]:
         files: dict[str, File] = {}
         try:
             copy = json.loads(self._copy.read_bytes())
             files = {path: File(**metadata) for path, metadata in copy["files"].items()}
-            contents = self.secrets.from_disk(copy["contents"])
+            contents = self.secrets.decrypt_local(copy["contents"])
             files = {path: replace(file, content=contents[path]) for path, file in files.items()}
         except FileNotFoundError:
             return {}
@@ -123,5 +125,5 @@ class SecretDirectory:
             # files, because an application that starts with an empty file might not require a password.
             return {path: file for path, file in files.items() if path == "config.json"}
         if any(not path.startswith(".") for path in files):
-            self.ask_for_restart()
+            self.request_restart()
         return files

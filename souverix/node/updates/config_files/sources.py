@@ -29,22 +29,22 @@ class TemplateSources:
     def __init__(self, settings: ComponentSettings, release: Path | None, config: str) -> None:
         """`release` is the directory of an unpacked release. `config` is canonical JSON with secrets in plaintext."""
         self.release = release
-        manifest, self._of_release = Manifest(), {}
+        manifest, self._release_templates = Manifest(), {}
         if release is not None and os.path.lexists(release / MANIFEST_FILE):
             manifest = parse_manifest(_read_release_file(release, MANIFEST_FILE))
             for path, spec in manifest.files.items():
                 if spec.template:
-                    self._of_release[path] = _read_release_file(release, spec.template)
+                    self._release_templates[path] = _read_release_file(release, spec.template)
         self.manifest = replace(
             manifest,
             validate=settings.validate or manifest.validate,
             reload=settings.reload or manifest.reload,
             policy_files=settings.policy_files or manifest.policy_files,
         )
-        self._of_policy, self.values = split_configuration(json.loads(config or "{}"))
-        self.paths = sorted({*self._of_release, *self._of_policy})
+        self._policy_templates, self.values = split_configuration(json.loads(config or "{}"))
+        self.paths = sorted({*self._release_templates, *self._policy_templates})
         modes = [(path, spec.mode, spec.owner, spec.group) for path, spec in manifest.files.items()]
-        inputs = json.dumps([self._of_release, modes, config]).encode()
+        inputs = json.dumps([self._release_templates, modes, config]).encode()
         #: A digest of the rendering inputs, or empty if there are no templates. It covers plaintext secrets, so it must
         #: not leave the work directory.
         self.digest = hashlib.sha256(inputs).hexdigest() if self.paths else ""
@@ -53,10 +53,12 @@ class TemplateSources:
         """Returns all templates by path. Raises ValueError if a policy template is not allowed."""
         allowed = self.manifest.policy_files
         return merge_templates(
-            self._of_release, self._of_policy, allowed if allowed or is_pinned else None
+            self._release_templates,
+            self._policy_templates,
+            allowed if allowed or is_pinned else None,
         )
 
-    def file(self, path: str, text: str, original: File | None, *, is_private: bool) -> File:
+    def build_file(self, path: str, text: str, original: File | None, *, is_private: bool) -> File:
         """Builds a file with the mode and owner from the manifest, defaulting to `original`'s. Raises ValueError."""
         spec = self.manifest.files.get(path, FileDeclaration())
         defaults = original or File(content="", mode=0o644, uid=os.geteuid(), gid=os.getegid())

@@ -213,7 +213,7 @@ def test_a_refresh_token_is_exchanged_and_no_login_follows_a_redirect(
         store.blobs = scripted.blobs
         scripted.answers["/token"] = lambda request: (
             Answer(200, b'{"access_token":"t"}')
-            if b"refresh_token=refresh" in request.body
+            if b"refresh_token=refresh" in request.iter_body
             else Answer(401)
         )
         scripted.answers[f"/v2/app/blobs/{digest}"] = lambda request: (

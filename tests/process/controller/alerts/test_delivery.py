@@ -132,14 +132,14 @@ async def test_a_message_is_repeated_with_its_id_until_it_is_accepted(
     await link(root, "n1", DISCONNECTED)
     async with posting(root, hook) as webhook:
         await until(lambda: len(hook.bodies) > 2)
-        assert webhook.waits_s() > 0
+        assert webhook.delivery_delay_s() > 0
         hook.go_away()
         await root.clock.advance(seconds=0.1)
         hook.come_back()
     async with posting(root, hook) as webhook:
         hook.status = 200
         await until(lambda: types(hook) == ["started"])
-        await until(lambda: webhook.waits_s() == 0)
+        await until(lambda: webhook.delivery_delay_s() == 0)
     assert len({str(body) for body in hook.bodies}) == 1
 
 
@@ -155,11 +155,11 @@ async def test_a_refused_message_does_not_stop_others(
     monkeypatch.setattr(hook, "take", refuse_n1)
     async with posting(root, hook) as webhook:
         await link(root, "n1", DISCONNECTED)
-        await until(lambda: webhook.waits_s() > 0)
+        await until(lambda: webhook.delivery_delay_s() > 0)
         await link(root, "n2", DISCONNECTED)
         await until(lambda: types(hook) == ["started"])
         monkeypatch.setattr(webhooks, "MAX_REJECTED_AGE_MS", 0)
-        await until(lambda: webhook.waits_s() == 0)
+        await until(lambda: webhook.delivery_delay_s() == 0)
 
 
 async def test_items_that_do_not_matter_to_a_receiver_are_not_posted(
@@ -230,13 +230,13 @@ async def test_no_entry_is_missing_after_an_outage_and_a_change_of_leaders(
         await audit(root, 5)
         export = exporting(root, siem)
         async with running(root, export):
-            await until(lambda: export.waits_s() > 0)
+            await until(lambda: export.delivery_delay_s() > 0)
             await audit(root, 6)
             siem.come_back()
             await until(lambda: numbers(siem) == [1, 2, 3, 4, 5, 6])
             while await position(root) < root.replica.state.next_offset:  # noqa: ASYNC110 nobody tells
                 await asyncio.sleep(0.01)
-            assert export.waits_s() == 0
+            assert export.delivery_delay_s() == 0
         seen = len(siem.entries())
         async with running(root, exporting(root, siem)):
             await audit(root, 7)
@@ -263,7 +263,7 @@ async def test_entries_go_by_tls_to_a_receiver_that_proves_its_name(
     with SyslogReceiver(tls) as siem:
         stranger = exporting(root, siem, tls=True)
         async with running(root, stranger):
-            await until(lambda: stranger.waits_s() > 0.1)
+            await until(lambda: stranger.delivery_delay_s() > 0.1)
         assert siem.messages == []
         async with running(root, exporting(root, siem, tls=True, ca=str(files.roots))):
             await until(lambda: numbers(siem) == [1])

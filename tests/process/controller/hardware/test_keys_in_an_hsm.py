@@ -20,7 +20,7 @@ async def test_a_key_moves_in_and_a_rotation_waits_for_the_hsm(
 ) -> None:
     monkeypatch.setattr("controller.features.rotation.reconciler.KEY_RETRY_S", 0.5)
     async with tree_in(tmp_path / "tree", monkeypatch) as tree:
-        before, settings = tree.credentials(REGION).authorities, tree.federation.config_path(REGION)
+        before, settings = tree.credentials(REGION).ca_chain, tree.federation.config_path(REGION)
         await tree.stop(REGION)
         setting = f'[ca]\nkey = "{hsm.uri("region")}"'
         settings.write_text(settings.read_text().replace("[ca]", setting))
@@ -37,7 +37,7 @@ async def test_a_key_moves_in_and_a_rotation_waits_for_the_hsm(
 
         await until(lambda: "ca-key.pem still contains a CA key" in signals(), "the move")
         assert issuer.uses_pkcs11
-        assert issuer.authority().certificates == before
+        assert issuer.current_ca().certificates == before
 
         with hsm.removed():
             await asyncio.to_thread(tree.operator.start, REGION)
@@ -49,8 +49,8 @@ async def test_a_key_moves_in_and_a_rotation_waits_for_the_hsm(
             await asyncio.to_thread(tree.operator.advance, REGION, step)
             assert not any(b"PRIVATE KEY" in entry for entry in stored())
 
-        key: object = issuer.authority().key
+        key: object = issuer.current_ca().key
         assert isinstance(key, Pkcs11Key)
         assert key.uri.label.startswith("region@")
         assert key.public_key() != before[0].public_key()
-        assert tree.credentials(ZONE).authorities[1].public_key() == key.public_key()
+        assert tree.credentials(ZONE).ca_chain[1].public_key() == key.public_key()

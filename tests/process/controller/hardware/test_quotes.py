@@ -416,11 +416,11 @@ async def test_a_lower_domain_cannot_release_a_kernel_for_a_rule_above(served: C
     await write(served, "domains/site", "site", attestation_policy=policy)
     await write(served, "artifacts/own", "site", **released_kernel(served.state, "site", KERNEL))
     released = ReleasedPrograms(AdmissionPolicy(served.state, 0))
-    assert released.of(
+    assert released.get_programs(
         "site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"]
     )
     await expect(served, rules=RULES)
-    assert not released.of(
+    assert not released.get_programs(
         "site", resolve_attestation_policy(served.state, "site").boot_rules["tpm.kernel"]
     )
 

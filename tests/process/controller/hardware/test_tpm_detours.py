@@ -127,12 +127,10 @@ async def test_a_rotation_knows_the_enrollment_of_a_tpm_by_its_node(
     assert not await unseen.enroll()
     await until(lambda: TRUST_CHAIN.read(site.state, DOMAIN, "nodes/n1"))
     demand = PhaseRequirements(await until(lambda: read_domain_trust(site.state, DOMAIN)))
-    monkeypatch.setitem(
-        vars(demand), "outgoing_keys", {certificate_key_hash(node.own.authorities[0])}
-    )
+    monkeypatch.setitem(vars(demand), "outgoing_keys", {certificate_key_hash(node.own.ca_chain[0])})
     others = MagicMock(recovery=timedelta(days=1))
     search = StragglerSearch(site.zone.replica, others, others, others, others)
-    found = [each.straggler.principal async for each in search._machines(demand)]  # noqa: SLF001
+    found = [each.straggler.principal async for each in search._check_nodes(demand)]  # noqa: SLF001
     assert found == ["node:n1", "node:n2"]
 
 

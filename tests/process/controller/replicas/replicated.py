@@ -76,7 +76,7 @@ class Replicas:
             assemble(config, config_file=path)
         )
         host.start()
-        await host.serving()
+        await host.wait_until_serving()
         address, tls = f"127.0.0.1:{host.listeners.port}", self.federation.client_tls(DOMAIN)
         self.stubs[name] = Stub(await stack.enter_async_context(open_channel(address, (), tls)))
         await until(lambda: DOMAIN in host.replica.state.authority.records, "the genesis")
@@ -100,7 +100,7 @@ class Replicas:
     def _are_in_step(self, name: str, added: additions.ContentFeed) -> bool:
         known = added._followers.keys()  # noqa: SLF001
         others = self.hosts.keys() - {name}
-        return others <= known and not others & added.lacking().keys()
+        return others <= known and not others & added.lagging_replicas().keys()
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ async def test_what_was_acknowledged_outlasts_the_disk_of_the_leader(replicas: R
     await replicas.in_step("r1")
     stub = replicas.stubs["r1"]
     assert not (await upload(stub, payload)).pending_replicas
-    assert second.payloads.store.kept() == {sha256_digest(payload): len(payload)}
+    assert second.payloads.store.list_retained() == {sha256_digest(payload): len(payload)}
     await stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))
     assert second.blobs.digests() == [sha256_digest(SBOM)]
 
@@ -51,7 +51,7 @@ async def test_what_was_acknowledged_outlasts_the_disk_of_the_leader(replicas: R
     blob = node_pb2.DownloadBlobRequest(digest=sha256_digest(SBOM))
     assert await joined(stub.DownloadBlob(blob)) == SBOM
     for data in (payload, SBOM):
-        assert await second.blobs.owners.uploaded.of(sha256_digest(data)) == {DOMAIN}
+        assert await second.blobs.owners.uploaded.owning_domains(sha256_digest(data)) == {DOMAIN}
 
 
 async def test_a_replica_that_was_away_catches_up_and_brings_no_deleted_payload_back(
@@ -77,7 +77,7 @@ async def test_a_replica_that_was_away_catches_up_and_brings_no_deleted_payload_
     for name in ("r1", "r2"):
         await replicas.in_step(name)
     for host in replicas.hosts.values():
-        assert set(host.payloads.store.kept()) == set(
+        assert set(host.payloads.store.list_retained()) == set(
             map(sha256_digest, (b"uploaded again", b"new"))
         )
         assert await host.blobs.get_owned(ContentClaim("zone", sha256_digest(b"chunk"))) == b"chunk"
@@ -105,7 +105,7 @@ async def test_a_full_replica_stops_no_upload_and_is_named(
             "replica r2 may be missing blobs or payloads that are stored on r1: the disk is full"
         ]
     await until(lambda: not messages(), "the copy")
-    assert list(second.payloads.store.kept()) == [sha256_digest(b"large")]
+    assert list(second.payloads.store.list_retained()) == [sha256_digest(b"large")]
 
 
 async def test_a_deletion_makes_room_at_a_replica_that_is_full(
@@ -117,7 +117,7 @@ async def test_a_deletion_makes_room_at_a_replica_that_is_full(
     assert not (await upload(stub, b"old")).pending_replicas
     assert (await upload(stub, b"new")).pending_replicas
     await stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=sha256_digest(b"old")))
-    await until(lambda: list(store.kept()) == [sha256_digest(b"new")], "the copy")
+    await until(lambda: list(store.list_retained()) == [sha256_digest(b"new")], "the copy")
 
 
 async def test_blobs_do_not_wait_for_a_replica_that_hangs_and_only_asks_for_payloads(
@@ -151,7 +151,7 @@ async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
     for _ in range(30):
         record = audit_pb2.AuditRecord(principal="user:alice", message=random.randbytes(1000).hex())
         await first.journal().submit(lambda p, r=record: write_audit(p, r, domain=DOMAIN))  # type: ignore[misc]
-    await until(lambda: len(log.only_archived()) > 1, "the compaction")
+    await until(lambda: len(log.trimmed_segments()) > 1, "the compaction")
     second = (await replicas.start("r2")).replica
     assert isinstance(second.log, ArchivedLog)
     copy = second.log
@@ -164,7 +164,7 @@ async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
     await until(is_complete, "a complete copy of the archive")
     await replicas.lose("r1")
     await until(lambda: second.is_leader, "the fail-over")
-    assert sum(len(each.write.body().message) == 2000 for each in second.state.audits) == 30
+    assert sum(len(each.write.iter_body().message) == 2000 for each in second.state.audits) == 30
     assert (await second.log.read(0, 1))[0][0] == 0
 
 
@@ -174,7 +174,7 @@ async def test_only_the_controller_itself_gets_content(replicas: Replicas) -> No
     replicas.hosts["r1"].replica.authorizer.enforced = False
     for kind, name in ((Kind.CONTROLLER, "other"), (Kind.USER, "operator"), (Kind.NODE, "n1")):
         own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, kind, name)).read()
-        tls = ClientTls.of(own, own.controller_name())
+        tls = ClientTls.from_credentials(own, own.controller_name())
         async with open_channel(federation.address(DOMAIN), (), tls) as channel:
             stub: Any = content_pb2_grpc.ContentServiceStub(channel)
             for call in (
@@ -193,7 +193,7 @@ async def test_copying_switches_to_a_renewed_certificate_without_a_warning(
     assert second.issuer is not None
     for name in replicas.hosts:
         await replicas.in_step(name)
-    expiries, authenticate = deque[object](maxlen=4), authenticator.of_call
+    expiries, authenticate = deque[object](maxlen=4), authenticator.authenticate
 
     def record_expiry(context: Any) -> Any:
         client = authenticate(context)
@@ -204,7 +204,7 @@ async def test_copying_switches_to_a_renewed_certificate_without_a_warning(
     await until(lambda: expiries, "a call with the old certificate")
     caplog.clear()
     key = new_tls_key()
-    second.issuer.controller_life += timedelta(hours=1)
+    second.issuer.controller_lifetime += timedelta(hours=1)
     chain = second.issuer.issue_own(key.public_key())
 
     second.replica.keys.store.write_identity(to_pem(key), chain)

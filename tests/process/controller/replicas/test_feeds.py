@@ -25,6 +25,6 @@ async def test_an_import_outlives_its_replica(replicas: Replicas) -> None:
     assert not (await import_at(replicas.stubs["r1"], archive(1, 3, GO))).pending_replicas
     await replicas.lose("r1")
     expected = {"PyPI": (3, 1), "Go": (1, 2)}
-    assert summary(second.get(LiveFeeds).listed()) == expected
+    assert summary(second.get(LiveFeeds).list_feeds()) == expected
     third = (await replicas.start("r3")).get(LiveFeeds)
-    await until(lambda: summary(third.listed()) == expected, "the copy at a new replica")
+    await until(lambda: summary(third.list_feeds()) == expected, "the copy at a new replica")

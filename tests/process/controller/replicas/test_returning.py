@@ -61,8 +61,8 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
     assert own is not None
     await until(
         lambda: (
-            (own.current.authorities, own.current.roots)
-            == (wanted.current.authorities, wanted.current.roots)
+            (own.current.ca_chain, own.current.roots)
+            == (wanted.current.ca_chain, wanted.current.roots)
         ),
         "the new chain and root",
     )
@@ -88,7 +88,7 @@ async def test_content_is_not_called_absent_before_the_stores_are_compared(
         request = payload_pb2.GetPayloadOwnersRequest(digest=sha256_digest(b"image"))
         own = replicas.federation.certificates.leaf(DOMAIN, Kind.CONTROLLER, f"{DOMAIN}-control")
         credentials = TrustFiles.in_directory(own).read()
-        tls = ClientTls.of(credentials, credentials.controller_name())
+        tls = ClientTls.from_credentials(credentials, credentials.controller_name())
         async with open_channel(f"127.0.0.1:{second.listeners.port}", (), tls) as channel:
             return str((await Stub(channel).GetPayloadOwners(request)).problem)
 

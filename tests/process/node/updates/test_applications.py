@@ -232,9 +232,11 @@ def test_a_version_alone_adds_nothing_and_a_wrong_updater_keeps_no_version_off(n
     node.follow(node.release("1"))
     agent = Components(node.state_dir, {"own": ComponentSettings(updater="apt")}, ["files"])
     for name in ("own", "web"):
-        assert agent.followed(name, Target(version="2", updater="systemd")) == Target(version="2")
+        assert agent.accepted_target(name, Target(version="2", updater="systemd")) == Target(
+            version="2"
+        )
     node.follow(Target(updater=REMOVED))
-    assert agent.followed("web", Target(version="2")) is None
+    assert agent.accepted_target("web", Target(version="2")) is None
 
 
 def test_a_directory_that_others_can_write_is_warned_of_and_not_used(node: Node) -> None:

@@ -111,7 +111,7 @@ class Program:
 
     def secret(self, **values: str) -> str:
         """A configuration of secret values."""
-        key = self.secrets.read_or_make_key().public_key()
+        key = self.secrets.load_or_create_key().public_key()
         config = {name: encrypt_secret(value, key, (name,)) for name, value in values.items()}
         return json.dumps(config, sort_keys=True, separators=(",", ":"))
 
@@ -427,7 +427,7 @@ def test_the_way_back_has_the_previous_secrets(program: Program) -> None:
 def test_a_secret_for_another_key_changes_nothing(program: Program, tmp_path: Path) -> None:
     config = program.secret(password="correct horse")
     (tmp_path / "secrets.key").unlink()
-    program.secrets.read_or_make_key()
+    program.secrets.load_or_create_key()
     assert program.set_target(Target(version="1", config=config)) == [UpdateState.FAILED]
     reason = program.record.history[0].reason
     assert reason.startswith("stage: the secret password was encrypted for key ")

@@ -105,7 +105,7 @@ def test_a_release_that_failed_its_soak_is_not_repeated_for_a_later_target(tmp_p
     target = node.release("2")
     node.want(target)
     node.reach(UpdateState.SOAKING)
-    node.want(replace(target.without_terms(), config=GOOD))
+    node.want(replace(target.without_rollout(), config=GOOD))
     node.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED)
     node.kill()
     node.reach(UpdateState.ROLLED_BACK, UpdateState.SUCCEEDED)

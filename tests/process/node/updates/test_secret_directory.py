@@ -54,8 +54,8 @@ class Box(Host):
         """Returns why the agent cannot take a configuration. `value` is that of the domain's secret."""
         agent, request = self.agent(), configuring(json.loads(declared))
         request.secrets[compute_secret_id(OF_DOMAIN)] = self.encrypted(value)
-        asyncio.run(agent.take(request))
-        return agent.why_missing(declared)
+        asyncio.run(agent.receive(request))
+        return agent.find_missing_reason(declared)
 
     def encrypted(self, value: str) -> str:
         return encrypt_secret(value, self.tpm_keys.secrets.public_key(), ("port",))
@@ -100,7 +100,7 @@ def test_a_soak_waits_for_the_tpm_after_a_boot_and_keeps_its_way_back(box: Box) 
     box.run_for(2 * SOAK_S)
     assert (box.files(), box.states()) == ({}, states)
     assert "waiting for the TPM" in box.measured.reason
-    assert box.store.secrets.masked(SECRET) == WITHHELD
+    assert box.store.secrets.mask(SECRET) == WITHHELD
 
     box.swtpm.start()
     asyncio.run(box.agent().restore())
@@ -184,7 +184,7 @@ def test_a_directory_that_is_not_on_tmpfs_or_is_shared_gets_no_secret(box: Box) 
     for path, why in (("/proc/secrets", "not on tmpfs"), (shared, "writable by other users")):
         box.secrets_directory = str(path)
         assert why in box.send(config(port=box.encrypted("new")))
-    assert SECRET in box.store.secrets.decrypted(earlier)
+    assert SECRET in box.store.secrets.decrypt_config(earlier)
 
 
 @pytest.mark.parametrize("boots", [False, True])
@@ -201,11 +201,11 @@ def test_a_time_with_keys_in_files_loses_no_secret(box: Box, *, boots: bool) -> 
         box.run_for(31)
         meanwhile = config(port=box.secret("meanwhile"))
         box.store.apply("default", json.loads(meanwhile), 1)
-        assert boots or secrets.masked(SECRET) == "[secret]"
+        assert boots or secrets.mask(SECRET) == "[secret]"
 
     box.boot()
     box.run_until(lambda: box.files() == {"app.conf": f"port {SECRET}\n"}, 90)
-    assert "meanwhile" in secrets.decrypted(meanwhile)
+    assert "meanwhile" in secrets.decrypt_config(meanwhile)
     assert not (box.path / KEY_FILE).exists()
     assert not files_with(box.path, SECRET)
     assert not files_with(box.path, "meanwhile")
@@ -224,7 +224,7 @@ def test_what_others_have_put_on_tmpfs_is_not_used(box: Box, tmp_path: Path) -> 
     [keys] = theirs.glob("*/*.keys")
     keys.write_bytes(bytes(range(32)))
     with pytest.raises(SecretNotDelivered):
-        box.store.secrets.for_disk(SECRET)
+        box.store.secrets.encrypt_local(SECRET)
 
 
 def test_a_silent_tpm_does_not_delay_the_end_of_the_agent(box: Box) -> None:
@@ -237,7 +237,7 @@ def test_a_silent_tpm_does_not_delay_the_end_of_the_agent(box: Box) -> None:
 
     async def run() -> None:
         running = asyncio.create_task(agent.run(stop := asyncio.Event(), print))
-        command = asyncio.create_task(agent.wait_for(request))
+        command = asyncio.create_task(agent.receive_with_retries(request))
         await asyncio.to_thread(asked.wait)
         stop.set()
         await running

@@ -28,10 +28,10 @@ async def test_a_command_with_terms_ends_when_its_group_soaks_and_the_process_ta
             file.write(f"[components.{name}]\nupdater = 'files'\nhealthy_s = 0.1\n")
             file.write(f"inspect_interval_s = 0.5\n[components.{name}.environment]\n")
             file.writelines(f"{key} = {json.dumps(text)}\n" for key, text in variables.items())
-    request = wanted("2", store_archive(node.components.payloads("gateway"), "new"))
+    request = wanted("2", store_archive(node.components.payload_directory("gateway"), "new"))
     modem = request.components["modem"]
     modem.target_version = "2"
-    modem.payload_digest = store_archive(node.components.payloads("modem"), "new")
+    modem.payload_digest = store_archive(node.components.payload_directory("modem"), "new")
     request.terms.attempt, request.terms.soak_time.seconds = "a", 600
     request.terms.components.extend(["modem", "absent", "gateway"])
 

@@ -95,7 +95,7 @@ def test_a_next_revision_with_the_same_release_keeps_the_way_back(soaking: Node)
 def test_what_failed_is_tried_again_only_when_asked_for(tmp_path: Path) -> None:
     node = Node(tmp_path)
     target = node.release("2", "bad")
-    plain = target.without_terms()
+    plain = target.without_rollout()
     node.want(replace(target, command="1"))
     node.reach(UpdateState.VERIFYING)
     node.want(replace(target, command="2"))

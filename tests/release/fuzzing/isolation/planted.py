@@ -68,7 +68,7 @@ def _digests_give_rights() -> AbstractContextManager[Any]:
 
 
 def _refusals_name_domains() -> AbstractContextManager[Any]:
-    denial = Authorizer.denial
+    denial = Authorizer.find_denial
 
     def naming(
         authorizer: Any, action: str, role: Role, principal: Any, domains: Any, stated: Any

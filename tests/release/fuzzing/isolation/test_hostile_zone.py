@@ -329,7 +329,7 @@ class HostileZone(RuleBasedStateMachine):
         for at in CALLED:
             grants = self._fleet.tree[at].replica.authorizer.grants()
             for who in (*ROLES, "friend"):
-                held = grants.of(Principal(f"user:{who}"))
+                held = grants.for_principal(Principal(f"user:{who}"))
                 highest = self._highest.get(who, Role.DOMAIN_ADMIN)
                 assert all(each.role <= highest for each in held), f"{who}'s rights have grown"
                 # Zone A does not know the domains of zone B, so it may have its own with their names.
@@ -337,7 +337,7 @@ class HostileZone(RuleBasedStateMachine):
                     ("global", "region") if at == "zone-a" else (*FOREIGN_DOMAINS, SECRET_DOMAIN)
                 )
                 for domain in foreign:
-                    assert not grants.covers(Principal(f"user:{who}"), Role.VIEWER, domain)
+                    assert not grants.has_role(Principal(f"user:{who}"), Role.VIEWER, domain)
 
     def _check_rules_from_above(self) -> None:
         def ask(method: str, **fields: Any) -> Any:

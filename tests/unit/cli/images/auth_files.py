@@ -12,7 +12,7 @@ ALICE = RegistryCredentials("alice", "secret")
 
 
 def entry(login: RegistryCredentials) -> dict[str, str]:
-    return {"auth": login.basic.removeprefix("Basic ")}
+    return {"auth": login.basic_auth_header.removeprefix("Basic ")}
 
 
 def written(path: Path, document: Any) -> Path:

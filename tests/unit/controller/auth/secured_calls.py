@@ -71,11 +71,11 @@ class Region:
             )
         )
         if writer.last_applied is not None:
-            self.authenticator.note(writer.last_applied)
+            self.authenticator.on_commit(writer.last_applied)
 
     def refusal(self, shown: Credentials | None) -> str:
         with pytest.raises(ClientRejected) as refused:
-            self.authenticator.of_call(SecuredCall(shown))
+            self.authenticator.authenticate(SecuredCall(shown))
         return refused.value.reason
 
 

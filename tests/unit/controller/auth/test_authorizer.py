@@ -100,7 +100,7 @@ def fill(request: Any, rule: AccessRule, domain: str) -> None:
 
 def allowed(authorizer: Authorizer, method: str, request: Any, caller: Caller) -> bool:
     try:
-        authorizer.admit(method, request, caller)
+        authorizer.authorize(method, request, caller)
     except AccessDenied:
         return False
     return True
@@ -159,7 +159,7 @@ def test_a_denial_names_role_scope_and_next_step(federation: Federation) -> None
     federation.bind("user:alice", Role.VIEWER, REGION)
     method = "/souverix.v1.PolicyService/CreatePolicy"
     with pytest.raises(AccessDenied) as caught:
-        federation.authorizer.admit(method, request_of(method, ZONE), alice())
+        federation.authorizer.authorize(method, request_of(method, ZONE), alice())
     assert caught.value.metadata == {
         "principal": "user:alice",
         "method": "souverix.v1.PolicyService/CreatePolicy",
@@ -185,7 +185,7 @@ def test_a_list_of_everything_is_narrowed_to_the_callers_part(federation: Federa
     federation.bind("user:alice", Role.VIEWER, REGION)
     request = request_of(LIST, "")
 
-    federation.authorizer.admit(LIST, request, alice())
+    federation.authorizer.authorize(LIST, request, alice())
 
     assert (request.domain, request.include_subtree) == (REGION, True)
 
@@ -194,19 +194,19 @@ def test_who_sees_two_parts_must_name_one(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, ZONE)
     federation.bind("user:alice", Role.OPERATOR, OTHER)
     with pytest.raises(AccessDenied, match=r"one of these domains: edge-a1, region-b$"):
-        federation.authorizer.admit(LIST, request_of(LIST, ""), alice())
+        federation.authorizer.authorize(LIST, request_of(LIST, ""), alice())
 
 
 def test_a_list_without_subtrees_is_not_narrowed_but_refused(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, REGION)
     method = "/souverix.v1.NodeService/ListReconnects"
     with pytest.raises(AccessDenied, match="specify one of these domains: region-a"):
-        federation.authorizer.admit(method, request_of(method, ""), alice())
+        federation.authorizer.authorize(method, request_of(method, ""), alice())
 
 
 def test_who_sees_all_is_shown_all(federation: Federation) -> None:
     request = request_of(LIST, "")
-    federation.authorizer.admit(LIST, request, Caller("user:configured", "test"))
+    federation.authorizer.authorize(LIST, request, Caller("user:configured", "test"))
     assert request.domain == ""
 
 

@@ -36,7 +36,7 @@ def region(certificate_tree: CertificateTree) -> Region:
 
 def test_members_of_the_own_domain_and_of_those_above_are_known(region: Region) -> None:
     for domain in ("region-a", "global"):
-        client = region.authenticator.of_call(SecuredCall(leaf(region, domain)))
+        client = region.authenticator.authenticate(SecuredCall(leaf(region, domain)))
         assert (client.identity.domain, client.identity.principal) == (domain, "user:alice")
 
 
@@ -56,7 +56,7 @@ def test_successors_of_the_own_authority_and_of_those_above_are_known_beside_the
             for authority in (old[domain], new[domain]):
                 shown = tree.leaf(domain, Kind.USER, "alice", authority=authority).read()
                 try:
-                    found.append(bool(region.authenticator.of_call(SecuredCall(shown))))
+                    found.append(bool(region.authenticator.authenticate(SecuredCall(shown))))
                 except ClientRejected as refusal:
                     found.append(refusal.reason != "CERTIFICATE_ISSUER_UNKNOWN")
         return found
@@ -91,7 +91,7 @@ def test_members_of_a_domain_below_are_known_once_its_authority_was_stated(regio
     assert region.refusal(node) == "CERTIFICATE_ISSUER_UNKNOWN"
     controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     region.state_authority("edge-zone-a1", zone.certificate)
-    assert region.authenticator.of_call(SecuredCall(node)).identity.name == "n1"
+    assert region.authenticator.authenticate(SecuredCall(node)).identity.name == "n1"
     region.state_authority("edge-zone-a1")
     assert region.refusal(node) == "CERTIFICATE_ISSUER_UNKNOWN"
 
@@ -100,7 +100,7 @@ def test_certificates_of_a_retired_domain_count_no_more(region: Region) -> None:
     controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
     node = leaf(region, "edge-zone-a1", Kind.NODE, "n1")
-    assert region.authenticator.of_call(SecuredCall(node))
+    assert region.authenticator.authenticate(SecuredCall(node))
     retirement = authority_pb2.Retirement(domain="edge-zone-a1")
     key = retirement_key(retirement.domain)
     region.controller.submit(lambda proposal: proposal.write(*key, retirement, principal="user:a"))
@@ -119,13 +119,13 @@ def test_an_authority_that_names_another_domain_is_not_taken_for_its(region: Reg
     region.state_authority("edge-zone-a2", region.tree.authorities["edge-zone-a2"].certificate)
     false = authority_below(zone, "edge-zone-a2", region.now)
     files = region.tree.leaf("edge-zone-a2", Kind.NODE, "n1", authority=false)
-    assert files.read().verified(region.now)
+    assert files.read().verify(region.now)
     assert region.refusal(files.read()) == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
 def test_times_are_those_of_the_clock_that_is_given(region: Region) -> None:
     shown = leaf(region, "region-a", life=timedelta(hours=1))
-    assert region.authenticator.of_call(SecuredCall(shown))
+    assert region.authenticator.authenticate(SecuredCall(shown))
     region.now += timedelta(hours=2)
     assert region.refusal(shown) == "CERTIFICATE_EXPIRED"
     region.now -= timedelta(days=30)
@@ -137,7 +137,7 @@ def test_no_certificate_is_refused(region: Region) -> None:
 
 
 async def test_a_call_that_goes_on_ends_with_its_certificate(region: Region) -> None:
-    client = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
+    client = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
     region.now = client.not_after - timedelta(seconds=0.05)
     with pytest.raises(ClientRejected) as refused:
         async with region.authenticator.track(client):
@@ -148,8 +148,10 @@ async def test_a_call_that_goes_on_ends_with_its_certificate(region: Region) -> 
 async def test_a_call_that_goes_on_ends_when_its_authority_is_withdrawn(region: Region) -> None:
     controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
-    zone = region.authenticator.of_call(SecuredCall(leaf(region, "edge-zone-a1", Kind.NODE, "n1")))
-    own = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
+    zone = region.authenticator.authenticate(
+        SecuredCall(leaf(region, "edge-zone-a1", Kind.NODE, "n1"))
+    )
+    own = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
     with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
         async with region.authenticator.track(own), region.authenticator.track(zone):
             region.state_authority("edge-zone-a1")
@@ -158,7 +160,7 @@ async def test_a_call_that_goes_on_ends_when_its_authority_is_withdrawn(region: 
 
 
 async def test_a_call_that_goes_on_ends_when_a_further_check_refuses_it(region: Region) -> None:
-    client = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
+    client = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
     refused_names: set[str] = set()
 
     def check(found: Any) -> None:
@@ -174,7 +176,7 @@ async def test_a_call_that_goes_on_ends_when_a_further_check_refuses_it(region: 
 
 
 async def test_another_timeout_within_a_call_stays_one(region: Region) -> None:
-    client = region.authenticator.of_call(SecuredCall(leaf(region, "region-a")))
+    client = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
     with pytest.raises(TimeoutError):
         async with region.authenticator.track(client), asyncio.timeout(0):
             await asyncio.Event().wait()
@@ -185,7 +187,7 @@ def test_the_caller_is_whom_the_certificate_names_and_metadata_counts_for_nothin
 ) -> None:
     call: Any = SecuredCall(leaf(region, "region-a"))
     assert uses_tls(call)
-    with identity_scope(region.authenticator.of_call(call)):
+    with identity_scope(region.authenticator.authenticate(call)):
         caller = get_caller(call)
     assert (caller.principal, caller.issued_by) == ("user:alice", "region-a")
     assert current_client() is None
@@ -195,7 +197,7 @@ def test_the_caller_is_whom_the_certificate_names_and_metadata_counts_for_nothin
 def test_a_name_that_is_claimed_must_be_the_certificates(region: Region) -> None:
     check_client(Kind.RELAY, "r1", "region-a")
     shown = leaf(region, "region-a", Kind.RELAY, "r1")
-    with identity_scope(region.authenticator.of_call(SecuredCall(shown))):
+    with identity_scope(region.authenticator.authenticate(SecuredCall(shown))):
         check_client(Kind.RELAY, "r1", "region-a")
         for claim in (
             (Kind.RELAY, "r2", "region-a"),
@@ -212,18 +214,18 @@ def test_a_name_that_is_claimed_must_be_the_certificates(region: Region) -> None
 
 def refusal_of(region: Region, shown: Credentials, within: timedelta = timedelta(0)) -> str:
     with pytest.raises(ClientRejected) as refused:
-        region.authenticator.of_presented(to_der(shown.leaf), within)
+        region.authenticator.authenticate_der(to_der(shown.leaf), within)
     return refused.value.reason
 
 
 def test_a_certificate_that_ended_counts_for_as_long_as_it_is_let(region: Region) -> None:
     node = leaf(region, "region-a", Kind.NODE, "n1", life=timedelta(hours=1))
-    assert region.authenticator.of_presented(to_der(node.leaf)).identity.name == "n1"
+    assert region.authenticator.authenticate_der(to_der(node.leaf)).identity.name == "n1"
     region.now += timedelta(days=30)
     assert refusal_of(region, node) == "CERTIFICATE_EXPIRED"
     assert refusal_of(region, node, timedelta(days=29)) == "CERTIFICATE_EXPIRED"
     assert (
-        region.authenticator.of_presented(to_der(node.leaf), timedelta(days=31)).identity.name
+        region.authenticator.authenticate_der(to_der(node.leaf), timedelta(days=31)).identity.name
         == "n1"
     )
 
@@ -236,7 +238,7 @@ def test_a_certificate_made_by_a_clock_that_ran_ahead_counts_for_as_long_as_it_i
     assert refusal_of(region, node) == "CERTIFICATE_NOT_YET_VALID"
     assert refusal_of(region, node, timedelta(days=5)) == "CERTIFICATE_NOT_YET_VALID"
     assert (
-        region.authenticator.of_presented(to_der(node.leaf), timedelta(days=7)).identity.name
+        region.authenticator.authenticate_der(to_der(node.leaf), timedelta(days=7)).identity.name
         == "n1"
     )
 

@@ -21,7 +21,7 @@ from tests.federation_fixture import ROOT, root_controller
 NOW = datetime.now(UTC)
 GLOBAL = authority_below(new_root(new_tls_key(), "fleet.example", ROOT, NOW), ROOT, NOW)
 REPLACED, ZONE = (authority_below(GLOBAL, "zone", NOW) for _ in range(2))
-SUCCESSOR = GLOBAL.issue_authority(ZONE.key.public_key(), "zone-b", NOW)
+SUCCESSOR = GLOBAL.issue_ca(ZONE.key.public_key(), "zone-b", NOW)
 
 
 def fact(domain: str, in_use: x509.Certificate, *former: x509.Certificate) -> CertificateAuthority:
@@ -45,20 +45,20 @@ def leaf(authority: IssuingCa, kind: Kind = Kind.NODE) -> x509.Certificate:
 
 def test_only_machines_of_the_authority_that_has_moved_count() -> None:
     former = former_domains(fact("zone-b", SUCCESSOR))
-    assert former.issuer_of(leaf(ZONE)) == ZONE.certificate
-    assert former.issuer_of(leaf(ZONE, Kind.USER)) is None
-    assert former.issuer_of(leaf(REPLACED)) is None
-    assert [each.certificate for each in former.withdrawn("zone")] == [REPLACED.certificate]
+    assert former.find_issuer(leaf(ZONE)) == ZONE.certificate
+    assert former.find_issuer(leaf(ZONE, Kind.USER)) is None
+    assert former.find_issuer(leaf(REPLACED)) is None
+    assert [each.certificate for each in former.withdrawn_cas("zone")] == [REPLACED.certificate]
 
 
 def test_a_rotation_after_the_move_withdraws_the_former_authority_too() -> None:
     other = authority_below(GLOBAL, "zone-b", NOW).certificate
     former = former_domains(fact("zone-b", other, SUCCESSOR))
-    assert former.issuer_of(leaf(ZONE)) is None
-    assert ZONE.certificate in [each.certificate for each in former.withdrawn("zone")]
+    assert former.find_issuer(leaf(ZONE)) is None
+    assert ZONE.certificate in [each.certificate for each in former.withdrawn_cas("zone")]
 
 
 def test_a_key_that_was_pinned_before_the_move_is_that_of_the_same_machine() -> None:
     moved = certificate_identity(leaf(IssuingCa(ZONE.key, (SUCCESSOR, *GLOBAL.certificates))))
-    identities = former_domains(fact("zone-b", SUCCESSOR)).identities_of(moved)
+    identities = former_domains(fact("zone-b", SUCCESSOR)).all_identities(moved)
     assert identities == {str(moved), str(certificate_identity(leaf(ZONE)))}

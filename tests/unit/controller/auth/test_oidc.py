@@ -63,7 +63,7 @@ class Listener:
 
     def refusal(self, *metadata: tuple[str, str | bytes]) -> str:
         with pytest.raises(ClientRejected) as refused:
-            self.people.of_call(Call(*metadata))
+            self.people.authenticate(Call(*metadata))
         return refused.value.reason
 
 
@@ -80,7 +80,7 @@ def test_the_caller_is_whom_the_token_names_bounded_by_the_domain_that_took_it(
     listener: Listener,
 ) -> None:
     call: Any = Call(shown(listener.token()))
-    with identity_scope(listener.people.of_call(call)):
+    with identity_scope(listener.people.authenticate(call)):
         caller = get_caller(call)
     assert (caller.principal, caller.issued_by, caller.groups) == (
         "oidc:alice@corp",
@@ -92,7 +92,7 @@ def test_the_caller_is_whom_the_token_names_bounded_by_the_domain_that_took_it(
 
 @pytest.mark.parametrize("scheme", ["bearer", "BEARER"])
 def test_the_scheme_is_not_told_by_case(listener: Listener, scheme: str) -> None:
-    assert listener.people.of_call(Call(shown(listener.token(), scheme)))
+    assert listener.people.authenticate(Call(shown(listener.token(), scheme)))
 
 
 def test_what_is_not_one_token_is_refused(listener: Listener) -> None:
@@ -105,7 +105,7 @@ def test_what_is_not_one_token_is_refused(listener: Listener) -> None:
 
 def test_a_token_is_judged_anew_when_it_has_ended(listener: Listener) -> None:
     token = listener.token()
-    first, second = (listener.people.of_call(Call(shown(token))) for _ in range(2))
+    first, second = (listener.people.authenticate(Call(shown(token))) for _ in range(2))
     assert first.groups is second.groups
     listener.now += timedelta(minutes=10, seconds=6)
     assert listener.refusal(shown(token)) == "TOKEN_EXPIRED"
@@ -113,7 +113,7 @@ def test_a_token_is_judged_anew_when_it_has_ended(listener: Listener) -> None:
 
 def test_a_token_is_no_certificate(listener: Listener) -> None:
     """A name that fits does not make it one."""
-    with identity_scope(listener.people.of_call(Call(shown(listener.token("n1"))))):
+    with identity_scope(listener.people.authenticate(Call(shown(listener.token("n1"))))):
         for ask in (current_client, lambda: check_client(Kind.NODE, "n1", "region-a")):
             with pytest.raises(ClientRejected) as refused:
                 ask()
@@ -121,7 +121,7 @@ def test_a_token_is_no_certificate(listener: Listener) -> None:
 
 
 async def test_a_call_that_goes_on_ends_with_its_token(listener: Listener) -> None:
-    bearer = listener.people.of_call(Call(shown(listener.token())))
+    bearer = listener.people.authenticate(Call(shown(listener.token())))
     listener.now = bearer.not_after - timedelta(seconds=0.05)
     with pytest.raises(ClientRejected) as refused:
         async with listener.people.track(bearer):
@@ -134,14 +134,14 @@ async def test_a_key_that_is_taken_out_ends_the_calls_that_stand_on_it_and_no_ot
 ) -> None:
     monkeypatch.setattr(module, "RELOAD_INTERVAL_S", 0.01)
     caplog.set_level(logging.INFO)
-    old = listener.people.of_call(Call(shown(listener.token())))
+    old = listener.people.authenticate(Call(shown(listener.token())))
     listener.provider.add("k2", Provider().keys["k1"][0], "ES256")
     listener.provider.write(listener.keys)
     following = asyncio.create_task(listener.people.run())
     async with asyncio.timeout(60):
         while "reloaded the OIDC signing keys" not in caplog.text:  # noqa: ASYNC110 a log has no event
             await asyncio.sleep(0.01)
-    new = listener.people.of_call(Call(shown(listener.token(key_id="k2"))))
+    new = listener.people.authenticate(Call(shown(listener.token(key_id="k2"))))
     with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
         async with listener.people.track(new), listener.people.track(old):
             del listener.provider.keys["k1"]
@@ -167,4 +167,4 @@ async def test_a_broken_file_changes_nothing_and_is_told_once(
     following.cancel()
     await asyncio.gather(following, return_exceptions=True)
     assert caplog.text.count("failed to reload the OIDC signing keys") == 1
-    assert listener.people.of_call(Call(shown(listener.token())))
+    assert listener.people.authenticate(Call(shown(listener.token())))

@@ -49,7 +49,7 @@ class Region:
 
     def refusal(self, token: str) -> str:
         with pytest.raises(ClientRejected) as refused:
-            self.people.of_call(Call(token))
+            self.people.authenticate(Call(token))
         return refused.value.reason
 
 
@@ -60,7 +60,7 @@ def region(certificate_tree: CertificateTree) -> Region:
 
 def test_the_caller_is_the_owner_of_the_certificate_for_an_hour(region: Region) -> None:
     token = sign_token(region.leaf("global"), "region-a", region.now)
-    proof = region.people.of_call(Call(token))
+    proof = region.people.authenticate(Call(token))
     assert (proof.principal, proof.domain) == ("user:alice", "global")
     assert proof.not_after - region.now <= MAX_TOKEN_LIFETIME + timedelta(minutes=1)
     region.now += MAX_TOKEN_LIFETIME + timedelta(minutes=2)

@@ -47,7 +47,7 @@ class Watched:
         monitor = RevokedCallerMonitor(self.now_ms)
         self.revoked_callers = monitor.callers
         self.region.authenticator.checks.append(RevocationCheck(self.revocations).check)
-        self.region.authenticator.on_refusal.append(monitor.record)
+        self.region.authenticator.on_rejection.append(monitor.record)
 
     def now_ms(self) -> int:
         return int(self.region.now.timestamp() * 1000)
@@ -78,11 +78,11 @@ class Watched:
     def heard(self) -> None:
         applied = self.region.controller.last_applied
         assert applied is not None
-        self.revocations.note(applied)
-        self.region.authenticator.note(applied)
+        self.revocations.on_commit(applied)
+        self.region.authenticator.on_commit(applied)
 
     def call(self, shown: Credentials) -> Any:
-        return self.region.authenticator.of_call(SecuredCall(shown))
+        return self.region.authenticator.authenticate(SecuredCall(shown))
 
     def node(self, name: str = "n1", at: datetime | None = None) -> Credentials:
         return leaf(self.region, ZONE, Kind.NODE, name, at=at)
@@ -187,13 +187,13 @@ def test_who_goes_on_calling_is_remembered_until_it_gives_up(watched: Watched) -
 def test_a_certificate_that_was_shown_to_another_is_judged_the_same(watched: Watched) -> None:
     authenticator, shown = watched.region.authenticator, watched.node()
     pem = shown.chain_pem.split(b"-----END")[0] + b"-----END CERTIFICATE-----\n"
-    assert authenticator.of_certificate(b"words before it\n" + pem).identity.name == "n1"
+    assert authenticator.authenticate_pem(b"words before it\n" + pem).identity.name == "n1"
     for refused in (b"", b"none", shown.chain_pem):
         with pytest.raises(ClientRejected):
-            authenticator.of_certificate(refused)
+            authenticator.authenticate_pem(refused)
     watched.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
     with pytest.raises(ClientRejected) as found:
-        authenticator.of_certificate(pem)
+        authenticator.authenticate_pem(pem)
     assert found.value.reason == "CERTIFICATE_REVOKED"
 
 

@@ -18,8 +18,8 @@ from controller.eventlog.disk import MIN_FREE_DISK_BYTES, DiskSpace, get_disk_sp
     ],
 )
 def test_a_refusal_names_the_next_step(disk: DiskSpace, words: str) -> None:
-    assert words in disk.refusal()
-    assert bool(disk.refusal()) == bool(words)
+    assert words in disk.unwritable_reason()
+    assert bool(disk.unwritable_reason()) == bool(words)
 
 
 def test_the_room_of_a_directory_is_that_of_its_disk(tmp_path: Path) -> None:

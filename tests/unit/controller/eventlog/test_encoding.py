@@ -51,25 +51,25 @@ def test_a_chain_is_verified_from_any_offset_on(commits: list[bytes], first: int
         head = head.after(commit)
         assert hashlib.sha256(stored[-1]).digest() == head.hash
     chain = ChainVerifier(first)
-    taken = [chain.take(offset, stored[offset]) for offset in range(first, len(commits))]
+    taken = [chain.verify_next(offset, stored[offset]) for offset in range(first, len(commits))]
     assert taken == list(enumerate(commits))[first:]
 
 
 def test_a_commit_that_follows_another_past_is_refused() -> None:
     chain = ChainVerifier(0)
-    chain.take(0, encode_commit(EMPTY_HASH, b"one"))
+    chain.verify_next(0, encode_commit(EMPTY_HASH, b"one"))
     with pytest.raises(LogCorrupt, match="hash chain mismatch at commit 1"):
-        chain.take(1, encode_commit(EMPTY_HASH, b"two"))
+        chain.verify_next(1, encode_commit(EMPTY_HASH, b"two"))
 
 
 def test_a_gap_is_refused() -> None:
     with pytest.raises(LogCorrupt, match="commit 3 is missing: the next stored commit is 4"):
-        ChainVerifier(3).take(4, encode_commit(EMPTY_HASH, b"one"))
+        ChainVerifier(3).verify_next(4, encode_commit(EMPTY_HASH, b"one"))
 
 
 def test_a_truncated_commit_is_refused() -> None:
     with pytest.raises(LogCorrupt, match="commit 0 is truncated"):
-        ChainVerifier(0).take(0, b"short")
+        ChainVerifier(0).verify_next(0, b"short")
 
 
 def test_the_hash_before_a_commit_stands_with_it() -> None:

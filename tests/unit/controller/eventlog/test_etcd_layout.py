@@ -13,18 +13,18 @@ LAYOUT = KeyLayout("/souverix/global")
 
 @given(st.integers(0, 2**62), st.integers(0, 2**62))
 def test_keys_sort_as_offsets_do(one: int, other: int) -> None:
-    assert (one < other) == (LAYOUT.commit(one) < LAYOUT.commit(other))
-    assert LAYOUT.offset_of(LAYOUT.commit(one)) == one
+    assert (one < other) == (LAYOUT.commit_key(one) < LAYOUT.commit_key(other))
+    assert LAYOUT.parse_offset(LAYOUT.commit_key(one)) == one
 
 
 def test_an_offset_has_16_hex_digits() -> None:
-    assert LAYOUT.commit(255) == b"/souverix/global/log/00000000000000ff"
+    assert LAYOUT.commit_key(255) == b"/souverix/global/log/00000000000000ff"
 
 
 @pytest.mark.parametrize("name", [b"", b"1", b"00000000000000FF", b"-000000000000001", b"notes"])
 def test_a_foreign_key_among_the_commits_is_named(name: bytes) -> None:
     with pytest.raises(LogCorrupt, match="unexpected etcd key"):
-        LAYOUT.offset_of(LAYOUT.commits + name)
+        LAYOUT.parse_offset(LAYOUT.commits + name)
 
 
 def test_refusals_and_outages_are_told_apart() -> None:

@@ -71,16 +71,16 @@ def test_a_waiver_nobody_may_ask_for_is_refused(
 
 def test_a_waiver_of_an_object_covers_what_is_below_it_and_nothing_beside() -> None:
     waivers = Waivers(holding(waiver("components.app.configuration.a")), NOW_MS)
-    assert waivers.accepting("components.app.configuration.a", 1.0) is not None
-    assert waivers.accepting("components.app.configuration.a.b", 1.0) is not None
-    assert waivers.accepting("components.app.configuration.ab", 1.0) is None
-    assert waivers.accepting("components.app.target_version", "1") is None
+    assert waivers.find_matching("components.app.configuration.a", 1.0) is not None
+    assert waivers.find_matching("components.app.configuration.a.b", 1.0) is not None
+    assert waivers.find_matching("components.app.configuration.ab", 1.0) is None
+    assert waivers.find_matching("components.app.target_version", "1") is None
 
 
 def test_a_waiver_ends_when_it_says() -> None:
     held = holding(waiver("components.app.target_version", NOW_MS + 5))
-    assert Waivers(held, NOW_MS + 4).accepting("components.app.target_version", "1") is not None
-    assert Waivers(held, NOW_MS + 5).accepting("components.app.target_version", "1") is None
+    assert Waivers(held, NOW_MS + 4).find_matching("components.app.target_version", "1") is not None
+    assert Waivers(held, NOW_MS + 5).find_matching("components.app.target_version", "1") is None
     assert Waivers(None, NOW_MS).active() == []
 
 
@@ -95,9 +95,9 @@ def test_what_stands_is_what_is_accepted() -> None:
         held, waiver("components.app.configuration.gone", any_value=False), standing, NOW_MS
     )
     accepted = Waivers(held, NOW_MS)
-    assert accepted.accepting("components.app.configuration.gone", None) is not None
-    assert accepted.accepting("components.app.configuration.gone", 1.0) is None
-    assert accepted.accepting("components.app.configuration.a", "2") is not None
+    assert accepted.find_matching("components.app.configuration.gone", None) is not None
+    assert accepted.find_matching("components.app.configuration.gone", 1.0) is None
+    assert accepted.find_matching("components.app.configuration.a", "2") is not None
 
 
 def test_what_does_not_drift_cannot_be_accepted_but_for_any_value() -> None:

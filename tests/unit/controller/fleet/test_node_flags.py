@@ -26,7 +26,7 @@ class Shelf:
 
     def cool(self, subject: str, mark: int) -> None:
         self._held[ROOT, subject] = pack_aspects(self.state.table.peek(ROOT, subject))
-        assert self.state.table.cool(ROOT, subject, mark)
+        assert self.state.table.evict(ROOT, subject, mark)
 
     def load(self, domain: str, subject: str) -> Aspects:
         raise AssertionError(f"{subject} was made hot")

@@ -52,6 +52,6 @@ def test_what_is_untold_outlasts_a_restart() -> None:
     facts = PendingAudit(root_controller().state)
     facts.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
     again = PendingAudit(root_controller().state)
-    again.restore(facts.stored())
+    again.restore(facts.serialize())
     assert again.unaudited == facts.unaudited
     assert again.records(10) == facts.records(10)

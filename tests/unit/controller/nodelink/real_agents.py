@@ -13,13 +13,13 @@ from tools.lab.waiting import until
 
 
 def fact(controller: Controller, aspect: str) -> Any:
-    return controller.body(ROOT, f"nodes/{NODE}", ASPECTS[aspect])
+    return controller.iter_body(ROOT, f"nodes/{NODE}", ASPECTS[aspect])
 
 
 async def give_way(first: Controller, second: Controller) -> None:
     """Makes `second` the leader in place of `first`."""
     first.host.node_links.stop()
-    first.replica.lease_valid = lambda: False  # type: ignore[method-assign]
+    first.replica.is_lease_valid = lambda: False  # type: ignore[method-assign]
     first.replica.log.campaign = _never  # type: ignore[method-assign]
     await first.log.leases[-1].release()
     await until(lambda: second.host.node_links.link_manager.is_serving)

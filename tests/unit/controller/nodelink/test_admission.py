@@ -34,7 +34,7 @@ class Step:
         self.task = asyncio.create_task(self._run(places, stage, begun))
 
     async def _run(self, places: AdmissionSlots, stage: ReconnectStage, begun: list[Step]) -> None:
-        async with places.take(stage):
+        async with places.acquire(stage):
             begun.append(self)
             await self.end.wait()
 
@@ -108,7 +108,7 @@ async def test_steps_that_wait_for_their_nodes_lose_their_places() -> None:
 @pytest.mark.usefixtures("held_for_ever")
 async def test_callers_that_have_left_take_no_place() -> None:
     admission = admission_of()
-    holders = await occupy(admission.places)
+    holders = await occupy(admission.slots)
     *left, last = (hello(admission, f"n{number}") for number in range(300))
     await until(lambda: admission.waiting == 300)
     for task in left:
@@ -121,7 +121,7 @@ async def test_callers_that_have_left_take_no_place() -> None:
 @pytest.mark.usefixtures("held_for_ever")
 async def test_a_caller_replaces_its_own_hello_but_not_that_of_another() -> None:
     admission = admission_of()
-    holders = await occupy(admission.places)
+    holders = await occupy(admission.slots)
     own, first, second = (hello(admission, "n1", by) for by in ("node:n1", "relay:r", "relay:r"))
     with pytest.raises(ConnectionRejected):
         await first
@@ -133,7 +133,7 @@ async def test_a_caller_replaces_its_own_hello_but_not_that_of_another() -> None
 @pytest.mark.usefixtures("held_for_ever")
 async def test_an_agent_with_a_short_timeout_is_answered_before_it_gives_up() -> None:
     admission = admission_of(nodes=10_000)
-    holders = await occupy(admission.places)
+    holders = await occupy(admission.slots)
     patient = hello(admission, "patient")
     hasty = [hello(admission, f"n{number}", timeout_s=5) for number in range(100)]
     async with asyncio.timeout(5):

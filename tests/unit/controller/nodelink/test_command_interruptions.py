@@ -64,7 +64,9 @@ async def test_what_waits_survives_a_change_of_leader(directory: Directory) -> N
     async with directory.served() as first:
         await first.create_node("n1")
         command = await issue(first, "n1", semantics=AT_MOST_ONCE)
-        await until(lambda: first.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
+        await until(
+            lambda: first.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None
+        )
     async with directory.served() as second:
         agent = ScriptedAgent(second)
         await agent.greet()
@@ -90,7 +92,7 @@ async def test_a_command_is_sent_once_over_a_link_also_if_the_dispatcher_starts_
 
 async def test_commands_are_refused_at_a_standby(directory: Directory) -> None:
     async with directory.served("r1"), directory.served("r2", standby=True) as standby:
-        await standby.replica.replayed()
+        await standby.replica.wait_until_replayed()
         code, info, _ = await refusal(standby.stub.IssueCommand(asking("n1")))
         assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "NOT_LEADER")
 
@@ -106,7 +108,7 @@ async def known_key(served: Controller) -> None:
 async def test_nothing_leaves_before_its_commit_stands(served: Controller) -> None:
     await known_key(served)
     command = await issue(served, "n1", semantics=AT_MOST_ONCE)
-    await until(lambda: served.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
+    await until(lambda: served.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
     log, durable, append = served.replica.log, asyncio.Event(), served.replica.log.append
 
     async def held_append(*given: Any) -> Any:
@@ -121,11 +123,11 @@ async def test_nothing_leaves_before_its_commit_stands(served: Controller) -> No
         await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms))
         assert (await agent.hear()).WhichOneof("kind") == "heartbeat_ack"
         await served.clock.advance(seconds=0.02)
-    assert served.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == PENDING
+    assert served.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == PENDING
     durable.set()
     kinds = {(await agent.hear()).WhichOneof("kind") for _ in range(2)}
     assert kinds == {"command", "report_ack"}
-    assert served.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == DISPATCHED
+    assert served.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == DISPATCHED
 
 
 async def test_a_log_that_is_away_delays_reports_and_commands_and_loses_none(

@@ -53,7 +53,7 @@ async def test_each_action_that_changes_a_node_waits_for_a_freeze(
     ping = await issue(served, "n1")
     assert (await agent.hear("command")).command.command_id == ping.id
     for command_id in (waiting.id, "local"):
-        delivery = served.body(ROOT, f"commands/{command_id}/n1", DELIVERY)
+        delivery = served.iter_body(ROOT, f"commands/{command_id}/n1", DELIVERY)
         assert (delivery.state, delivery.reason) == (PENDING, "NODE_MUST_NOT_CHANGE")
 
 
@@ -71,7 +71,7 @@ async def test_a_restart_waits_for_no_window(served: Controller) -> None:
     apply = await issue(served, "n1", action=command_pb2.Action(apply_desired_state={}))
     restart = await issue(served, "n1", action=command_pb2.Action(restart={}))
     assert (await agent.hear("command")).command.command_id == restart.id
-    assert served.body(ROOT, f"commands/{apply.id}/n1", DELIVERY).state == PENDING
+    assert served.iter_body(ROOT, f"commands/{apply.id}/n1", DELIVERY).state == PENDING
 
 
 async def test_a_step_of_a_decommissioning_goes_on_when_the_freeze_ends(
@@ -88,6 +88,6 @@ async def test_a_step_of_a_decommissioning_goes_on_when_the_freeze_ends(
     await served.submit(lambda p: p.write(ROOT, subject, COMMAND, step, principal="user:alice"))
     ping = await issue(served, "n1")
     assert (await agent.hear("command")).command.command_id == ping.id
-    assert served.body(ROOT, f"{subject}/n1", DELIVERY).reason == "NODE_MUST_NOT_CHANGE"
+    assert served.iter_body(ROOT, f"{subject}/n1", DELIVERY).reason == "NODE_MUST_NOT_CHANGE"
     await set_root(served, constraints=closed)
     assert (await agent.hear("command")).command.command_id == step.command_id

@@ -63,8 +63,8 @@ def test_a_token_bucket_allows_a_burst_and_then_its_rate() -> None:
 def test_the_first_transitions_of_a_node_are_due_at_once() -> None:
     queue = ChangeQueue()
     for number in range(TRANSITIONS_BURST):
-        queue.note(change(number))
-        assert [t.change.evidence for t in queue.take_due(100.0, 10)] == [f"change {number}"]
+        queue.add(change(number))
+        assert [t.change.evidence for t in queue.pop_due(100.0, 10)] == [f"change {number}"]
     assert queue.wait_s(100.0) is None
 
 
@@ -73,12 +73,12 @@ def test_a_flapping_link_is_recorded_at_a_bounded_rate_and_its_last_change_alway
     recorded: list[PendingChange] = []
     for tenth in range(DAY_S * 10 // 100):
         now_s = tenth / 10
-        queue.note(change(tenth))
-        recorded += queue.take_due(now_s, 10)
+        queue.add(change(tenth))
+        recorded += queue.pop_due(now_s, 10)
     assert len(recorded) <= TRANSITIONS_BURST + DAY_S / 100 * TRANSITIONS_PER_S + 1
     wait_s = queue.wait_s(now_s)
     assert wait_s is not None
-    recorded += queue.take_due(now_s + wait_s + 0.001, 10)
+    recorded += queue.pop_due(now_s + wait_s + 0.001, 10)
     assert recorded[-1].change.at_s == tenth
     assert sum(t.coalesced for t in recorded) + len(recorded) == tenth + 1
 
@@ -86,18 +86,18 @@ def test_a_flapping_link_is_recorded_at_a_bounded_rate_and_its_last_change_alway
 def test_one_nodes_flapping_does_not_hold_up_another() -> None:
     queue = ChangeQueue()
     for number in range(TRANSITIONS_BURST * 2):
-        queue.note(change(number))
-        queue.take_due(100.0, 10)
-    queue.note(change(0, "n2"))
-    assert [t.change.node for t in queue.take_due(100.0, 10)] == ["n2"]
+        queue.add(change(number))
+        queue.pop_due(100.0, 10)
+    queue.add(change(0, "n2"))
+    assert [t.change.node for t in queue.pop_due(100.0, 10)] == ["n2"]
 
 
 def test_no_more_are_taken_than_asked_for() -> None:
     queue = ChangeQueue()
     for number in range(5):
-        queue.note(change(0, f"n{number}"))
-    assert len(queue.take_due(100.0, 3)) == 3
-    assert len(queue.take_due(100.0, 3)) == 2
+        queue.add(change(0, f"n{number}"))
+    assert len(queue.pop_due(100.0, 3)) == 3
+    assert len(queue.pop_due(100.0, 3)) == 2
 
 
 def test_a_sweep_ends_links_of_silent_nodes_only() -> None:
@@ -132,14 +132,14 @@ def test_a_fleet_that_changes_at_once_costs_each_node_a_few_looks(
     monkeypatch.setattr(connectivity_history, "TokenBucket", CountedBucket)
     queue = ChangeQueue()
     for number in range(1000):
-        queue.note(change(1, f"n{number}"))
-    assert len(queue.take_due(100.0, 1000)) == 1000
+        queue.add(change(1, f"n{number}"))
+    assert len(queue.pop_due(100.0, 1000)) == 1000
     assert looks <= 4 * 1000
-    queue.note(change(1, "n1000"))
-    queue.take_due(100.0 + DAY_S, 1)
+    queue.add(change(1, "n1000"))
+    queue.pop_due(100.0 + DAY_S, 1)
     for number in range(2000):
-        queue.note(change(1, f"m{number}"))
-    queue.take_due(100.0 + DAY_S, 2000)
+        queue.add(change(1, f"m{number}"))
+    queue.pop_due(100.0 + DAY_S, 2000)
     assert len(remembered) <= 2001
 
 
@@ -166,14 +166,14 @@ def test_a_link_is_removed_once_and_not_in_place_of_its_successor() -> None:
 
 def test_in_a_storm_only_replays_that_last_are_recorded() -> None:
     queue = ChangeQueue()
-    queue.note(replace(change(0, "alone"), mode=Mode.RETURNING))
-    assert len(queue.take_due(0.0, 100)) == 1
+    queue.add(replace(change(0, "alone"), mode=Mode.RETURNING))
+    assert len(queue.pop_due(0.0, 100)) == 1
     for number in range(STORM_NODES + 1):
-        queue.note(replace(change(0, f"n{number}"), mode=Mode.REPLAYING))
-    queue.note(change(0, "n0"))
-    assert [each.change.node for each in queue.take_due(0.0, 100)] == ["n0"]
+        queue.add(replace(change(0, f"n{number}"), mode=Mode.REPLAYING))
+    queue.add(change(0, "n0"))
+    assert [each.change.node for each in queue.pop_due(0.0, 100)] == ["n0"]
     assert queue.wait_s(0.0) == TRANSIENT_DELAY_S
-    assert len(queue.take_due(TRANSIENT_DELAY_S, 100)) == STORM_NODES
+    assert len(queue.pop_due(TRANSIENT_DELAY_S, 100)) == STORM_NODES
 
 
 def told_intervals(held: Link) -> list[int]:
@@ -184,15 +184,15 @@ def test_each_link_is_judged_by_the_interval_that_its_agent_was_told() -> None:
     links = Links(10_000, TIMING)
     present = link("present", 0.0)
     links.add(present)
-    links.expect(10_000)
+    links.set_node_count(10_000)
     assert not links.is_alive(present, 4.0), "it has not been told the new timing yet"
     for nodes in (10_000, 9_000):
-        links.expect(nodes)
-        links.retime(0.0)
+        links.set_node_count(nodes)
+        links.send_timing_updates(0.0)
     assert told_intervals(present) == [40]
     assert links.is_alive(present, 59.0)
-    links.expect(2)
-    links.retime(39.0)
+    links.set_node_count(2)
+    links.send_timing_updates(39.0)
     assert told_intervals(present) == [40, 1]
     assert links.is_alive(present, 45.0), "the new timing may still be under way"
     assert not links.is_alive(present, 100.0)
@@ -202,7 +202,7 @@ def test_no_more_agents_are_told_an_interval_than_may_answer() -> None:
     links = Links(10_000, TIMING)
     for number in range(600):
         links.add(link(f"n{number}", 0.0))
-    links.expect(600)
+    links.set_node_count(600)
     for told in (250, 500, 600, 600):
-        links.retime(0.0)
+        links.send_timing_updates(0.0)
         assert sum(len(told_intervals(held)) for held in links) == told

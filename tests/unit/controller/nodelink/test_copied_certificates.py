@@ -45,7 +45,7 @@ async def relay(served: Controller) -> ScriptedRelay:
 
 
 def incident(served: Controller, domain: str = ROOT) -> Any:
-    return served.body(domain, "nodes/n1", RECONNECT_INCIDENT)
+    return served.iter_body(domain, "nodes/n1", RECONNECT_INCIDENT)
 
 
 async def test_another_key_by_the_same_certificate_is_raised_while_the_first_is_linked(

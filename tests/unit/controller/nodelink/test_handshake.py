@@ -39,8 +39,8 @@ def test_nodes_enroll_after_a_start_from_the_store() -> None:
     )
     with pytest.raises(ConnectionRejected, match="until it has completed its first sync"):
         enrollment.check(journal, HELLO, 1.0)
-    state.take_over(known.state)
+    state.replace_with(known.state)
     assert enrollment.check(journal, HELLO, 1.0).domain == ROOT
-    enrollment.is_bound = lambda: True
+    enrollment.lacks_autonomy = lambda: True
     with pytest.raises(ConnectionRejected, match="autonomy does not include can_operate_isolated"):
         enrollment.check(journal, HELLO, 1.0)

@@ -32,7 +32,7 @@ REPLAYING = connectivity_pb2.CONNECTIVITY_MODE_REPLAYING
 
 
 def mode_of(controller: Controller, node: str = "n1") -> int:
-    body = controller.body(ROOT, f"nodes/{node}", LINK_STATE)
+    body = controller.iter_body(ROOT, f"nodes/{node}", LINK_STATE)
     return int(body.mode) if body is not None else 0
 
 
@@ -76,12 +76,12 @@ async def test_coming_and_going_are_recorded_with_their_reasons(served: Controll
     agent = ScriptedAgent(served)
     await agent.greet(backlog_reports=2)
     await until(lambda: mode_of(served) == LIVE)
-    live = served.body(ROOT, "nodes/n1", LINK_STATE)
+    live = served.iter_body(ROOT, "nodes/n1", LINK_STATE)
     assert (live.reason, live.backlog_messages) == ("first_contact", 2)
     assert live.evidence == "connected; 2 reports buffered on the node"
     await agent.say(goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
     await until(lambda: mode_of(served) == DISCONNECTED)
-    gone = served.body(ROOT, "nodes/n1", LINK_STATE)
+    gone = served.iter_body(ROOT, "nodes/n1", LINK_STATE)
     assert (gone.reason, gone.evidence) == ("agent_stopped", "the agent stops")
     assert gone.previous_mode == LIVE
 
@@ -89,7 +89,7 @@ async def test_coming_and_going_are_recorded_with_their_reasons(served: Controll
 async def test_a_node_is_live_only_when_it_has_answered_the_welcome(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet(answers=False)
-    assert served.replica.connectivity.measured("n1", time.monotonic()) is None
+    assert served.replica.connectivity.get_measurements("n1", time.monotonic()) is None
     await agent.say(heartbeat={})
     await until(lambda: mode_of(served) == LIVE)
 
@@ -110,11 +110,11 @@ async def test_a_broken_stream_frees_the_nodes_place_at_once(served: Controller)
     await agent.greet()
     agent.vanish()
     await until(lambda: mode_of(served) == AUTONOMOUS)
-    assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "connection_lost"
+    assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).reason == "connection_lost"
     again = await ScriptedAgent(served).greet()
     assert again.WhichOneof("kind") == "welcome"
     await until(lambda: mode_of(served) == LIVE)
-    assert served.body(ROOT, "nodes/n1", LINK_STATE).previous_mode == AUTONOMOUS
+    assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).previous_mode == AUTONOMOUS
 
 
 async def test_reports_whose_acknowledgement_was_lost_are_no_backlog(served: Controller) -> None:
@@ -128,7 +128,7 @@ async def test_reports_whose_acknowledgement_was_lost_are_no_backlog(served: Con
     await until(lambda: mode_of(served) == AUTONOMOUS)
     await ScriptedAgent(served).greet(backlog_reports=6, oldest_report=1)
     await until(lambda: mode_of(served) == LIVE)
-    assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "connection_detected"
+    assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).reason == "connection_detected"
 
 
 async def test_a_silent_agent_is_left(tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ async def test_a_silent_agent_is_left(tmp_path: Path) -> None:
         end = await agent.hear("goodbye")
         assert "heartbeat timed out" in end.goodbye.message
         await until(lambda: mode_of(served) == AUTONOMOUS)
-        assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "heartbeats_missed"
+        assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).reason == "heartbeats_missed"
 
 
 async def test_a_second_agent_of_a_node_is_refused_while_the_first_lives(
@@ -158,7 +158,7 @@ async def test_an_unknown_node_is_sent_away_with_the_next_step(served: Controlle
     refused = await ScriptedAgent(served, "stranger").greet()
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
     assert "enrollment is not open" in refused.goodbye.message
-    assert served.body(ROOT, "nodes/stranger", EXISTENCE) is None
+    assert served.iter_body(ROOT, "nodes/stranger", EXISTENCE) is None
 
 
 async def test_open_enrollment_creates_a_node_without_attributes(tmp_path: Path) -> None:
@@ -167,12 +167,12 @@ async def test_open_enrollment_creates_a_node_without_attributes(tmp_path: Path)
         spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE)
         welcome = await ScriptedAgent(served, "newcomer").greet()
         assert welcome.welcome.domain == ROOT
-        assert served.body(ROOT, "nodes/newcomer", EXISTENCE).exists
-        assert served.body(ROOT, "nodes/newcomer", PLACEMENT).epoch == 1
-        assert served.body(ROOT, "nodes/newcomer", NODE_SPEC) == spec
-        audit = served.replica.state.audits[-1].write.body()
+        assert served.iter_body(ROOT, "nodes/newcomer", EXISTENCE).exists
+        assert served.iter_body(ROOT, "nodes/newcomer", PLACEMENT).epoch == 1
+        assert served.iter_body(ROOT, "nodes/newcomer", NODE_SPEC) == spec
+        audit = served.replica.state.audits[-1].write.iter_body()
         assert (audit.action, audit.principal) == ("node.enrolled", "node:newcomer")
-        pinning = served.replica.state.audits[-2].write.body()
+        pinning = served.replica.state.audits[-2].write.iter_body()
         assert [each.field for each in pinning.changes] == ["agent_key.key_id"]
 
 
@@ -272,7 +272,7 @@ async def test_an_agent_that_does_not_read_is_dropped_and_its_place_freed(
     assert sent <= MAX_OUTBOX_FRAMES
     await until(lambda: served.host.node_links.links.get("n1") is None)
     await until(lambda: mode_of(served) == AUTONOMOUS)
-    assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "too_slow"
+    assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).reason == "too_slow"
 
 
 async def test_the_process_takes_leave_and_no_transition_is_recorded(served: Controller) -> None:
@@ -289,7 +289,7 @@ async def test_the_process_takes_leave_and_no_transition_is_recorded(served: Con
 
 async def test_a_standby_names_the_leader(directory: Directory) -> None:
     async with directory.served("r1"), directory.served("r2", standby=True) as standby:
-        await standby.replica.replayed()
+        await standby.replica.wait_until_replayed()
         refused = await ScriptedAgent(standby).greet()
         assert refused.goodbye.reason == nodelink_pb2.LINK_END_NOT_LEADER
         assert "r1@" in refused.goodbye.message
@@ -345,4 +345,4 @@ async def test_transitions_of_many_nodes_share_commits(served: Controller) -> No
     took_s = time.monotonic() - began_s
     assert len(commits) <= COMMITS_BURST + 1 + COMMITS_PER_S * took_s
     for node in nodes:
-        assert served.body(ROOT, f"nodes/{node}", LINK_STATE).mode == LIVE
+        assert served.iter_body(ROOT, f"nodes/{node}", LINK_STATE).mode == LIVE

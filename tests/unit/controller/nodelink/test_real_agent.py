@@ -93,7 +93,7 @@ async def test_a_new_link_repeats_nothing_that_the_agent_holds(tmp_path: Path) -
             return original(link, frame)
 
         with patch.object(Link, "send", send):
-            links.end_all(nodelink_pb2.LINK_END_UNSPECIFIED, "test", "a cut")
+            links.close_all(nodelink_pb2.LINK_END_UNSPECIFIED, "test", "a cut")
             assert (await reached(served, ping.name, SUCCEEDED, NODE)).attempts == 1
             await served.clock.advance(seconds=3)
         assert "welcome" in kinds

@@ -29,7 +29,7 @@ def link_of(number: int) -> Link:
 def linked_table() -> ConnectivityTable:
     table = ConnectivityTable()
     for number in range(NODES):
-        table.linked(f"n{number}", "zone", 0, 0.0)
+        table.record_connect(f"n{number}", "zone", 0, 0.0)
     return table
 
 
@@ -42,8 +42,8 @@ def table() -> ConnectivityTable:
 def heartbeats(table: ConnectivityTable) -> RelayHeartbeats:
     heartbeats = RelayHeartbeats(table)
     for number in range(NODES):
-        heartbeats.greeted(number)
-        heartbeats.opened(number, link_of(number))
+        heartbeats.reserve_index(number)
+        heartbeats.attach_link(number, link_of(number))
     return heartbeats
 
 
@@ -57,12 +57,12 @@ def test_batches_equal_single_heartbeats(
         rtts_us = [chance.choice((0, chance.randrange(1, 3_000_000))) for _ in heard]
         backlogs = [chance.choice((0, chance.randrange(1000))) for _ in heard]
         batch = relay_pb2.HeartbeatBatch(nodes=heard, rtts_us=rtts_us, backlogs=backlogs)
-        heartbeats.take(batch, float(round_number))
+        heartbeats.apply_batch(batch, float(round_number))
         for number, rtt_us, backlog in zip(heard, rtts_us, backlogs, strict=True):
             rtt_s = rtt_us / 1e6 if rtt_us else None
-            single.heard(f"n{number}", rtt_s, backlog, float(round_number))
+            single.record_heartbeat(f"n{number}", rtt_s, backlog, float(round_number))
     for number in range(NODES):
-        batched, alone = (t.measured(f"n{number}", 99.0) for t in (table, single))
+        batched, alone = (t.get_measurements(f"n{number}", 99.0) for t in (table, single))
         assert batched is not None
         assert alone is not None
         assert batched.rtt_s == pytest.approx(alone.rtt_s)
@@ -78,9 +78,9 @@ def test_batches_equal_single_heartbeats(
 def test_a_batch_without_columns_says_that_nothing_waits_and_nothing_was_measured(
     table: ConnectivityTable, heartbeats: RelayHeartbeats
 ) -> None:
-    heartbeats.take(relay_pb2.HeartbeatBatch(nodes=[3], backlogs=[5]), 1.0)
-    heartbeats.take(relay_pb2.HeartbeatBatch(nodes=[3]), 2.0)
-    measured = table.measured("n3", 2.0)
+    heartbeats.apply_batch(relay_pb2.HeartbeatBatch(nodes=[3], backlogs=[5]), 1.0)
+    heartbeats.apply_batch(relay_pb2.HeartbeatBatch(nodes=[3]), 2.0)
+    measured = table.get_measurements("n3", 2.0)
     assert measured is not None
     assert (measured.backlog, measured.rtt_s, measured.last_seen_s) == (0, None, 2.0)
 
@@ -90,9 +90,9 @@ def test_a_heartbeat_keeps_the_link_of_its_node_alive() -> None:
     heartbeats = RelayHeartbeats(table)
     links = [link_of(number) for number in range(2)]
     for number, link in enumerate(links):
-        heartbeats.greeted(number)
-        heartbeats.opened(number, link)
-    heartbeats.take(relay_pb2.HeartbeatBatch(nodes=[1]), 5.0)
+        heartbeats.reserve_index(number)
+        heartbeats.attach_link(number, link)
+    heartbeats.apply_batch(relay_pb2.HeartbeatBatch(nodes=[1]), 5.0)
     assert [link.heard_s for link in links] == [0.0, 5.0]
 
 
@@ -100,9 +100,9 @@ def test_rows_are_looked_up_anew_when_nodes_were_forgotten(
     table: ConnectivityTable, heartbeats: RelayHeartbeats
 ) -> None:
     table.forget("n1")
-    table.linked("stranger", "zone", 0, 0.5)
-    heartbeats.take(relay_pb2.HeartbeatBatch(nodes=[1, 2], backlogs=[9, 9]), 3.0)
-    stranger, other = table.measured("stranger", 3.0), table.measured("n2", 3.0)
+    table.record_connect("stranger", "zone", 0, 0.5)
+    heartbeats.apply_batch(relay_pb2.HeartbeatBatch(nodes=[1, 2], backlogs=[9, 9]), 3.0)
+    stranger, other = table.get_measurements("stranger", 3.0), table.get_measurements("n2", 3.0)
     assert stranger is not None
     assert other is not None
     assert (stranger.last_seen_s, stranger.backlog) == (0.5, 0)
@@ -112,9 +112,9 @@ def test_rows_are_looked_up_anew_when_nodes_were_forgotten(
 def test_heartbeats_of_an_ended_link_mean_nothing(
     table: ConnectivityTable, heartbeats: RelayHeartbeats
 ) -> None:
-    heartbeats.ended(4)
-    heartbeats.take(relay_pb2.HeartbeatBatch(nodes=[4]), 3.0)
-    measured = table.measured("n4", 3.0)
+    heartbeats.detach_link(4)
+    heartbeats.apply_batch(relay_pb2.HeartbeatBatch(nodes=[4]), 3.0)
+    measured = table.get_measurements("n4", 3.0)
     assert measured is not None
     assert measured.last_seen_s == 0.0
 
@@ -132,23 +132,23 @@ def test_what_no_relay_may_send_is_named(
     heartbeats: RelayHeartbeats, batch: dict[str, list[int]], complaint: str
 ) -> None:
     with pytest.raises(LinkProtocolError, match=complaint):
-        heartbeats.take(relay_pb2.HeartbeatBatch(**batch), 1.0)  # type: ignore[arg-type]
+        heartbeats.apply_batch(relay_pb2.HeartbeatBatch(**batch), 1.0)  # type: ignore[arg-type]
 
 
 def test_a_freed_index_is_unknown(heartbeats: RelayHeartbeats) -> None:
-    heartbeats.ended(1)
-    heartbeats.freed(1)
+    heartbeats.detach_link(1)
+    heartbeats.release_index(1)
     with pytest.raises(LinkProtocolError, match="unknown node index 1"):
-        heartbeats.take(relay_pb2.HeartbeatBatch(nodes=[1]), 1.0)
+        heartbeats.apply_batch(relay_pb2.HeartbeatBatch(nodes=[1]), 1.0)
 
 
 def test_absurd_numbers_are_taken_as_large(
     table: ConnectivityTable, heartbeats: RelayHeartbeats
 ) -> None:
-    heartbeats.take(
+    heartbeats.apply_batch(
         relay_pb2.HeartbeatBatch(nodes=[1], rtts_us=[2**32 - 1], backlogs=[2**64 - 1]), 1.0
     )
-    measured = table.measured("n1", 1.0)
+    measured = table.get_measurements("n1", 1.0)
     assert measured is not None
     assert measured.backlog == MAX_BACKLOG
     assert measured.rtt_s is not None

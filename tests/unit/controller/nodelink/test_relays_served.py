@@ -70,7 +70,7 @@ async def test_heartbeats_of_many_nodes_are_one_message_and_no_event(
     )
     await relay.say(heartbeats=batch)
     assert (await relay.hear_kind("heartbeats")).number == 1
-    measured = served.replica.connectivity.measured("n2", 0.0)
+    measured = served.replica.connectivity.get_measurements("n2", 0.0)
     assert measured is not None
     assert (measured.rtt_s, measured.backlog) == (0.03, 2)
     assert served.replica.state.next_offset == offset
@@ -86,7 +86,7 @@ async def test_reports_through_a_relay_are_durable_once(
     acknowledged = 0
     while acknowledged < 3:
         acknowledged = (await relay.hear_node(0)).response.report_ack.sequence
-    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
+    assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
     await relay.close(0)
     assert (await relay.hear_node(0)).HasField("closed")
     again = await relay.bring(0, "n1")
@@ -227,9 +227,9 @@ async def test_a_relay_that_reads_too_late_is_told_why_it_was_ended(served: Cont
     hello = relay_pb2.RelayHello(relay="relay-1", source="rs1")
     stream = RelayStream(served.host.node_links.link_manager, hello, "ipv4:127.0.0.1:1", 0.0)
     for number in range(MAX_ANSWERS + 1):
-        assert not stream.is_over
-        stream.take_heartbeats(relay_pb2.HeartbeatBatch(number=number), 0.0)
-    assert stream.is_over
+        assert not stream.is_closed
+        stream.handle_heartbeats(relay_pb2.HeartbeatBatch(number=number), 0.0)
+    assert stream.is_closed
     [told] = [message async for message in stream.frames()]
     assert "reading too slowly" in told.goodbye.message
     assert told.goodbye.HasField("retry_after")

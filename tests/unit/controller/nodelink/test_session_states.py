@@ -55,7 +55,7 @@ def test_every_state_by_every_step(state: SessionState) -> None:
         session = NodeSession(b"token")
         session.state = state
         led_to = EXPECTED[state].get(step)
-        assert session.move(step) is (led_to is not None), step
+        assert session.transition(step) is (led_to is not None), step
         assert session.state is (led_to or state), step
 
 
@@ -78,9 +78,9 @@ def test_a_locked_session_is_unlocked_by_nothing_but_the_effect_of_its_backlog()
 def test_reports_and_results_are_out_of_place_behind_the_lock(state: SessionState) -> None:
     session = NodeSession(b"token")
     session.state = state
-    assert session.takes("report") is (state is S.LIVE)
-    assert session.takes("result") is (state in UNLOCKED_STATES)
-    assert session.takes("replay_chunk") is (state in (S.REPLAYING, S.QUARANTINED))
+    assert session.allows_frame("report") is (state is S.LIVE)
+    assert session.allows_frame("result") is (state in UNLOCKED_STATES)
+    assert session.allows_frame("replay_chunk") is (state in (S.REPLAYING, S.QUARANTINED))
 
 
 def test_the_frames_in_place_and_the_states_are_the_contracts() -> None:

@@ -56,7 +56,7 @@ async def test_what_is_said_through_a_relay_takes_effect_when_the_agent_signed_i
     assert welcome.signed
     await relay.request(0, signed=signed(report_of("v1"), welcome.session_token))
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1
-    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
+    assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_a_statement_that_comes_through_a_relay_is_opened_as_what_it_is(
@@ -77,7 +77,7 @@ async def test_a_signed_frame_that_comes_again_is_passed_over(
         await relay.request(0, signed=signed(frame, token))
     await relay.request(0, signed=signed(report_of("v1"), token, number=2))
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1
-    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
+    assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_a_relay_that_opens_a_stream_for_a_node_cannot_report_for_it(
@@ -209,5 +209,5 @@ async def test_a_relay_cannot_change_or_make_up_what_a_node_says(
     await relay.requests((0, say(welcome.session_token)))
     end = (await relay.hear_node(0)).response.goodbye
     assert end.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
-    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
+    assert served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE) is None
     assert len(served.host.relay_links.streams) == 1

@@ -56,7 +56,7 @@ def is_signed(message: bytes, signature: bytes) -> bool:
 def staged(*chunks: nodelink_pb2.ReplayChunk, first: int = 1) -> StagedBacklog:
     staging = StagedBacklog("n1", "s1", first)
     for chunk in chunks:
-        staging.take(chunk)
+        staging.add_chunk(chunk)
     return staging
 
 
@@ -65,7 +65,7 @@ def refused(*chunks: nodelink_pb2.ReplayChunk) -> str:
     staging = staged(*chunks[:-1])
     before = (list(staging.reports), staging.head, staging.next_chunk)
     with pytest.raises(BacklogViolation) as violation:
-        staging.take(chunks[-1])
+        staging.add_chunk(chunks[-1])
     assert (staging.reports, staging.head, staging.next_chunk) == before
     assert violation.value.evidence
     return violation.value.reason
@@ -74,7 +74,7 @@ def refused(*chunks: nodelink_pb2.ReplayChunk) -> str:
 def test_an_honest_backlog_is_staged_in_order_and_its_end_is_verified() -> None:
     sender = Sender()
     staging = staged(*sender.chunks)
-    staging.check_end(sender.chunks[-1], TOKEN, is_signed)
+    staging.verify_final_signature(sender.chunks[-1], TOKEN, is_signed)
     sequences = [nodelink_pb2.Report.FromString(raw).sequence for raw in staging.reports]
     assert sequences == [1, 2, 3, 4, 5, 6]
     assert (staging.last, staging.next_chunk) == (6, 4)
@@ -102,7 +102,7 @@ def test_a_missing_chunk_and_a_reordered_one_are_seen() -> None:
 def test_a_repeated_chunk_counts_once_and_another_in_its_place_is_refused() -> None:
     first, second, _ = Sender().chunks
     staging = staged(first, second)
-    assert staging.take(first) is False
+    assert staging.add_chunk(first) is False
     assert staging.last == 4
     other = Sender(2).chunks[0]
     other.reports[0] = report(1, "forged")
@@ -179,9 +179,9 @@ def test_a_truncated_backlog_cannot_be_ended() -> None:
     staging = staged(*sender.chunks[:2])
     stolen = nodelink_pb2.ReplayChunk(number=3, signature=sender.chunks[-1].signature)
     stolen.chain_hash = staging.head
-    assert staging.take(stolen)
+    assert staging.add_chunk(stolen)
     with pytest.raises(BacklogViolation) as violation:
-        staging.check_end(stolen, TOKEN, is_signed)
+        staging.verify_final_signature(stolen, TOKEN, is_signed)
     assert violation.value.reason == "SIGNATURE_INVALID"
 
 
@@ -198,7 +198,7 @@ def test_an_end_signed_by_another_key_or_over_something_else_is_refused(what: st
     else:
         end.remaining_reports = 1
     with pytest.raises(BacklogViolation) as violation:
-        staging.check_end(end, token, is_signed)
+        staging.verify_final_signature(end, token, is_signed)
     assert violation.value.reason == "SIGNATURE_INVALID"
 
 

@@ -14,5 +14,5 @@ def test_the_fragments_of_the_peers_that_left_first_are_dropped_first() -> None:
         reassembler = suspended.resume(peer)
         reassembler.add(Fragment(bytes(16), MAX_FRAME_BYTES, 0, part))
         suspended.suspend(peer, reassembler)
-    assert [peer for peer in peers if not suspended.resume(peer).held] == ["n0"]
-    assert not suspended.resume("n1").held
+    assert [peer for peer in peers if not suspended.resume(peer).received_sizes] == ["n0"]
+    assert not suspended.resume("n1").received_sizes

@@ -38,7 +38,7 @@ def replayed(directory: Path) -> StagedBacklog:
         turn = nodelink_pb2.ReplayTurn(first_sequence=2, max_reports=100)
         replay = Replay(Backlog(state.database, identity), identity, b"token", turn)
         staging = StagedBacklog(NODE, identity.source, 2)
-        staging.take(replay.next_chunk(CHUNK_BYTES))
+        staging.add_chunk(replay.next_chunk(CHUNK_BYTES))
     finally:
         state.close()
     return staging

@@ -71,7 +71,7 @@ async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_ar
     person = certificate_tree.leaf(DOMAIN, Principal.USER, "alice")
     async with contextlib.AsyncExitStack() as calls:
         for files in (newer, older, person):
-            client = authenticator.of_certificate(to_pem([files.read().leaf]))
+            client = authenticator.authenticate_pem(to_pem([files.read().leaf]))
             await calls.enter_async_context(authenticator.track(client))
         found = {each.subject: each for each in held.current()}
     assert set(found) == {
@@ -111,7 +111,7 @@ async def test_a_certificate_that_ends_is_an_item_of_attention(
         try:
             async with asyncio.timeout(60):
                 while not list(feed.queue.items()):
-                    await feed.changed(1.0)
+                    await feed.wait_for_change(1.0)
         finally:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)

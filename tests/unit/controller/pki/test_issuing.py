@@ -105,17 +105,17 @@ def test_an_authority_that_has_ended_issues_nothing_and_says_so(region: Region) 
 def test_another_domains_authority_is_refused(region: Region) -> None:
     region.keep(region.tree.authorities["region-b"])
     with pytest.raises(CaUnavailable, match="this controller requires the CA of domain region-a"):
-        region.issuer.authority()
+        region.issuer.current_ca()
 
 
 def test_a_replaced_authority_issues_for_machines_once_the_controllers_own_is_of_it(
     region: Region,
 ) -> None:
     old = region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n1")
-    assert not region.issuer.has_replaced(old)
+    assert not region.issuer.has_ca_changed_since(old)
     region.keep(authority_below(region.tree.authorities["global"], REGION, region.now))
-    assert region.issuer.has_replaced(old)
-    assert region.issuer.has_replaced(region.held.current.leaf)
+    assert region.issuer.has_ca_changed_since(old)
+    assert region.issuer.has_ca_changed_since(region.held.current.leaf)
     with pytest.raises(CaUnavailable, match="is not trusted according to the event log"):
         region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n2")
     key = new_tls_key()
@@ -137,11 +137,11 @@ def test_a_successor_is_put_to_use_once_it_is_stated(region: Region) -> None:
     region.state_authorities(new, old)
     region.issuer.check_published()
     # Its own certificate is of the old one still, and machines have theirs of the new one.
-    assert region.issuer.has_replaced(region.held.current.leaf)
+    assert region.issuer.has_ca_changed_since(region.held.current.leaf)
     assert region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n2")
 
 
 def test_files_that_are_gone_are_told_with_their_place(region: Region) -> None:
     (region.directory / CA_KEY_FILE).unlink()
     with pytest.raises(CaUnavailable, match=CA_KEY_FILE):
-        region.issuer.authority()
+        region.issuer.current_ca()

@@ -36,7 +36,9 @@ def rotated(times: int) -> tuple[SharedKeys, list[Ed25519Signer]]:
     shared = SharedKeys()
     for _ in range(times):
         keys.append(Ed25519Signer.generate())
-        shared = shared.changed(keys[-2], {NEXT_SIGNING_KEY: keys[-1].pem}).changed(keys[-1], {})
+        shared = shared.with_changes(keys[-2], {NEXT_SIGNING_KEY: keys[-1].pem}).with_changes(
+            keys[-1], {}
+        )
     return shared, keys
 
 
@@ -44,9 +46,9 @@ def test_an_authority_is_there_after_a_restart_and_only_for_its_owner(
     tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
     authority = certificate_tree.authorities[REGION]
-    KeyStore(tmp_path).begin(Ed25519Signer.generate(), {CA_ENTRY: ca_to_pem(authority)})
+    KeyStore(tmp_path).initialize(Ed25519Signer.generate(), {CA_ENTRY: ca_to_pem(authority)})
 
-    found = KeyStore(tmp_path).authority(utc_now())
+    found = KeyStore(tmp_path).load_ca(utc_now())
 
     assert found is not None
     assert found.certificates == authority.certificates
@@ -56,7 +58,7 @@ def test_an_authority_is_there_after_a_restart_and_only_for_its_owner(
 
 
 def test_a_damaged_store_is_not_taken_for_an_empty_one(tmp_path: Path) -> None:
-    KeyStore(tmp_path).begin(Ed25519Signer.generate(), {})
+    KeyStore(tmp_path).initialize(Ed25519Signer.generate(), {})
     (tmp_path / "keys" / "shared.json").write_text("{}")
     with pytest.raises(FilesUnusable, match=r"shared\.json"):
         KeyStore(tmp_path)
@@ -76,7 +78,9 @@ def test_each_earlier_signing_key_opens_the_envelope_within_a_limit() -> None:
 def test_after_a_key_was_granted_from_above_no_earlier_key_opens_the_envelope() -> None:
     shared, keys = rotated(2)
     granted = Ed25519Signer.generate()
-    envelope = seal(shared.changed(keys[-1], {NEXT_SIGNING_KEY: keys[0].pem}).changed(granted, {}))
+    envelope = seal(
+        shared.with_changes(keys[-1], {NEXT_SIGNING_KEY: keys[0].pem}).with_changes(granted, {})
+    )
     assert unseal(envelope, [granted]).has_signed_with(granted)
     with pytest.raises(KeyUnreadable):
         unseal(envelope, keys)

@@ -31,16 +31,16 @@ def started(path: Path) -> SigningKeys:
 
 def prepare(keys: SigningKeys) -> Ed25519Signer:
     key = Ed25519Signer.generate()
-    keys.store.replace(keys.store.shared.changed(keys.current, {NEXT_SIGNING_KEY: key.pem}))
+    keys.store.replace(keys.store.shared.with_changes(keys.current, {NEXT_SIGNING_KEY: key.pem}))
     return key
 
 
 def follow(keys: SigningKeys, region: MemoryController) -> None:
-    keys.follow(region.state, region.identity.origin, "region-a")
+    keys.select_active_key(region.state, region.identity.origin, "region-a")
 
 
 def succeed(region: MemoryController, key: Ed25519Signer) -> None:
-    region.submit(lambda p: p.succeed(key.public_key, principal="x"))
+    region.submit(lambda p: p.rotate_signing_key(key.public_key, principal="x"))
 
 
 def test_the_next_key_seals_once_the_log_says_so_and_not_before(
@@ -76,7 +76,7 @@ def test_a_log_from_before_a_rotation_is_continued_with_the_key_before(
 ) -> None:
     keys = started(path)
     following = prepare(keys)
-    keys.store.replace(keys.store.shared.changed(following, {}))
+    keys.store.replace(keys.store.shared.with_changes(following, {}))
     path.unlink()
 
     keys = started(path)
@@ -88,10 +88,10 @@ def test_a_log_from_before_a_rotation_is_continued_with_the_key_before(
 
 def test_a_file_offers_its_key_until_it_was_in_force(path: Path, region: MemoryController) -> None:
     keys, following = started(path), Ed25519Signer.generate()
-    assert keys.offered(region.state, region.name) is None
+    assert keys.find_offered_key(region.state, region.name) is None
     following.save(path.with_name("key.pem.next"))
     keys.reload()
-    offered = keys.offered(region.state, region.name)
+    offered = keys.find_offered_key(region.state, region.name)
     assert offered is not None
     assert offered.key_id == following.key_id
 
@@ -99,24 +99,24 @@ def test_a_file_offers_its_key_until_it_was_in_force(path: Path, region: MemoryC
     follow(keys, region)
 
     assert keys.key_id == following.key_id
-    assert keys.offered(region.state, region.name) is None
+    assert keys.find_offered_key(region.state, region.name) is None
 
 
 def test_a_controller_that_lost_its_log_does_not_return_to_the_key_in_its_settings(
     path: Path,
 ) -> None:
-    KeyStore(path.parent).begin(Ed25519Signer.generate(), {})
+    KeyStore(path.parent).initialize(Ed25519Signer.generate(), {})
     Ed25519Signer.generate().save(path.with_name("key.pem.next"))
     empty = MemoryController("region-a-control", "region-a", Ed25519Signer.generate())
-    assert started(path).offered(empty.state, empty.name) is None
+    assert started(path).find_offered_key(empty.state, empty.name) is None
 
 
 def test_a_stored_key_does_not_lead_to_one_that_is_to_be_granted(
     path: Path, region: MemoryController
 ) -> None:
-    KeyStore(path.parent).begin(region.signer, {})
+    KeyStore(path.parent).initialize(region.signer, {})
     path.write_bytes(Ed25519Signer.generate().pem)
-    assert started(path).offered(region.state, region.name) is None
+    assert started(path).find_offered_key(region.state, region.name) is None
 
 
 def test_a_file_that_holds_no_key_is_no_key(path: Path) -> None:

@@ -17,7 +17,7 @@ from souverix.trust.keys import new_tls_key, sign_with_tls_key
 
 def test_nothing_signs_in_an_ordinary_decision() -> None:
     with pytest.raises(RuntimeError, match=r"Issuer\.submit"):
-        SigningQueue().result_of(bytes)
+        SigningQueue().get_signature(bytes)
 
 
 def test_a_uri_does_not_prove_where_an_answer_is_from() -> None:

@@ -24,7 +24,7 @@ class Follower:
         self.changes = Changes()
         self.histories = Histories(self.state)
         self.live = LiveColumns(self.state, self.changes, lambda: controller.now_ms)
-        self.live.begin()
+        self.live.start()
 
     def follow(self) -> None:
         """Applies the new commits."""
@@ -35,26 +35,26 @@ class Follower:
 
     def settle(self) -> None:
         """Brings all rows up to date."""
-        self.live.columns.mark_ended(self.controller.now_ms)
-        while self.live.work(50):
+        self.live.columns.mark_expired(self.controller.now_ms)
+        while self.live.refresh_slice(50):
             pass
 
 
 def contents(columns: NodeColumns) -> dict[str, NodeSummary | None]:
-    return {columns.ids.id_of(row): columns.summary(row) for row in columns.rows()}
+    return {columns.ids.id_at(row): columns.summary(row) for row in columns.rows()}
 
 
 def check_totals(columns: NodeColumns) -> None:
     """Sums kept in step are those counted from the rows."""
     for domains in (*((d,) for d in DOMAINS), DOMAINS):
         codes = [columns.values["domain"].existing_code(domain) for domain in domains]
-        sums = columns.totals.of([code for code in codes if code])
+        sums = columns.totals.aggregate([code for code in codes if code])
         held = [s for s in contents(columns).values() if s is not None and s.domain in domains]
         assert sums.nodes == len(held)
         assert sums.total("healthy") == sum(s.health == 1 and s.mode in (1, 2, 3) for s in held)
         for name in ENUMS:
             counts: Counter[Any] = Counter(getattr(summary, name) for summary in held)
-            assert {v: n for v, n in enumerate(sums.by(name)) if n} == counts
+            assert {v: n for v, n in enumerate(sums.counts_by(name)) if n} == counts
         for name in SUMMED:
             assert sums.total(name) == sum(getattr(summary, name) for summary in held)
         for name in DISTRIBUTIONS:

@@ -280,9 +280,9 @@ def twins(state: FederationState, now_ms: int, unknown: dict[str, int]) -> dict[
         at = find_node(state, subject) if subject.startswith("nodes/") else None
         if at is not None:
             node = compose_node(state, at, freshness)
-            drift = analyzer.drift_of(at)
+            drift = analyzer.compute_drift(at)
             until_ms = reported_until_ms(node, drift.report_ms or 0, freshness)
-            node.drift.CopyFrom(drift.message(details=True, until_ms=until_ms))
+            node.drift.CopyFrom(drift.to_message(details=True, until_ms=until_ms))
             effective = effective_state(state, at.home.domain, subject)
             node.effective_desired_state.desired_state.CopyFrom(effective.desired)
             versions = target_versions(

@@ -46,8 +46,8 @@ def fleet() -> tuple[Snapshot, dict[str, node_pb2.Node]]:
     made.add_hardware()
     now_ms = made.controller.now_ms + 1000
     live = LiveColumns(made.state, Changes(), lambda: now_ms)
-    live.begin()
-    while live.work(1000):
+    live.start()
+    while live.refresh_slice(1000):
         pass
     unknown = {CUT_OFF: now_ms - 5000}
     return Snapshot(live.columns, now_ms, unknown), twins(made.state, now_ms, unknown)
@@ -56,7 +56,7 @@ def fleet() -> tuple[Snapshot, dict[str, node_pb2.Node]]:
 def by_columns(text: str) -> set[str]:
     at, _ = fleet()
     found = compile_filter(text)(at, ALL_ROWS) & at.columns.column("present")
-    return {at.columns.ids.id_of(int(row)) for row in np.flatnonzero(found)}
+    return {at.columns.ids.id_at(int(row)) for row in np.flatnonzero(found)}
 
 
 def by_rows(text: str) -> set[str]:
@@ -64,7 +64,7 @@ def by_rows(text: str) -> set[str]:
     at, _ = fleet()
     wanted = compile_filter(text)
     return {
-        at.columns.ids.id_of(row) for row in at.columns.rows() if wanted(at, np.array([row]))[0]
+        at.columns.ids.id_at(row) for row in at.columns.rows() if wanted(at, np.array([row]))[0]
     }
 
 

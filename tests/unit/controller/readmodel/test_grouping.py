@@ -49,7 +49,7 @@ def everything(at: Snapshot) -> Mask:
 
 
 async def test_nodes_are_counted_by_value_the_largest_group_first(at: Snapshot) -> None:
-    sums = await Grouping("region").sums(at, everything(at), 10)
+    sums = await Grouping("region").count_groups(at, everything(at), 10)
     assert [(each.value, each.counts) for each in sums.groups] == [
         ("", GroupCounts(nodes=2, drifting=1, not_live=1)),
         ("north", GroupCounts(nodes=2, drifting=1, not_live=0)),
@@ -60,15 +60,15 @@ async def test_nodes_are_counted_by_value_the_largest_group_first(at: Snapshot) 
 
 
 async def test_groups_beyond_the_limit_are_counted_together(at: Snapshot) -> None:
-    sums = await Grouping("domain").sums(at, everything(at), 1)
+    sums = await Grouping("domain").count_groups(at, everything(at), 1)
     assert [each.value for each in sums.groups] == ["a"]
     assert sums.other == GroupCounts(nodes=2, drifting=1, not_live=1)
 
 
 async def test_only_fitting_nodes_are_counted(at: Snapshot) -> None:
-    sums = await Grouping("mode").sums(at, at.columns.in_domains({"b"}), 10)
+    sums = await Grouping("mode").count_groups(at, at.columns.in_domains({"b"}), 10)
     assert [(each.value, each.counts.nodes) for each in sums.groups] == [("", 1)]
-    nobody = await Grouping("mode").sums(at, at.columns.in_domains({"nowhere"}), 10)
+    nobody = await Grouping("mode").count_groups(at, at.columns.in_domains({"nowhere"}), 10)
     assert (nobody.groups, nobody.total) == ([], GroupCounts())
 
 
@@ -79,7 +79,7 @@ async def test_only_fitting_nodes_are_counted(at: Snapshot) -> None:
      "target_version.agent"],
 )  # fmt: skip
 async def test_the_filter_of_a_group_selects_its_nodes(at: Snapshot, field: str) -> None:
-    sums = await Grouping(field).sums(at, everything(at), 10)
+    sums = await Grouping(field).count_groups(at, everything(at), 10)
     assert sums.groups
     for each in sums.groups:
         found = compile_filter(each.condition)(at, ALL_ROWS) & everything(at)

@@ -9,6 +9,6 @@ def test_the_rows_of_many_ids_are_found_together() -> None:
     ids = IdIndex()
     rows = {node_id: ids.add(node_id) for node_id in ("n2", "n10", "n1")}
     asked = ["n1", "n10", "absent", "n2", "n2-with-a-longer-id-than-all-others"]
-    assert ids.rows_of(asked).tolist() == [rows["n1"], rows["n10"], rows["n2"]]
-    assert ids.rows_of([]).tolist() == []
-    assert IdIndex().rows_of(asked).tolist() == []
+    assert ids.find_rows(asked).tolist() == [rows["n1"], rows["n10"], rows["n2"]]
+    assert ids.find_rows([]).tolist() == []
+    assert IdIndex().find_rows(asked).tolist() == []

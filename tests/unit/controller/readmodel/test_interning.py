@@ -14,9 +14,9 @@ def test_each_value_is_judged_once_and_those_that_came_since_too() -> None:
 
     values, predicate = Interner(""), CachedPredicate(is_long)
     values.code("north")
-    assert predicate.where(values).tolist() == [False, True]
+    assert predicate.evaluate(values).tolist() == [False, True]
     values.code("up")
-    assert predicate.where(values).tolist() == [False, True, False]
+    assert predicate.evaluate(values).tolist() == [False, True, False]
     assert asked == ["", "north", "up"]
 
 
@@ -30,4 +30,4 @@ def test_other_columns_are_judged_anew() -> None:
         (others, [False, False]),
         (values, [False, True]),
     ):
-        assert predicate.where(held).tolist() == wanted
+        assert predicate.evaluate(held).tolist() == wanted

@@ -40,8 +40,8 @@ class Followed:
             self.changes.publish(controller.last_applied)
 
     def settle(self) -> None:
-        self.live.columns.mark_ended(self.fleet.controller.now_ms)
-        while self.live.work(1000):
+        self.live.columns.mark_expired(self.fleet.controller.now_ms)
+        while self.live.refresh_slice(1000):
             pass
 
 
@@ -53,17 +53,17 @@ def test_live_columns_are_those_rebuilt_from_the_log(
     followed = Followed(seed)
     for number in range(120):
         if number == begun_after:
-            followed.live.begin()
+            followed.live.start()
         followed.step()
         if number % pauses == 0 and number > begun_after:
-            followed.live.work(3)
+            followed.live.refresh_slice(3)
     followed.settle()
 
     rebuilt = LiveColumns(
         followed.fleet.controller.replayed(), Changes(), lambda: followed.fleet.controller.now_ms
     )
-    rebuilt.begin()
-    while rebuilt.work(1000):
+    rebuilt.start()
+    while rebuilt.refresh_slice(1000):
         pass
     assert contents(followed.live.columns) == contents(rebuilt.columns)
     assert followed.live.freshness().pending == 0
@@ -72,7 +72,7 @@ def test_live_columns_are_those_rebuilt_from_the_log(
 
 def test_a_policy_makes_nodes_below_be_read_again_and_tells_of_those_that_changed() -> None:
     followed = Followed(seed=3, nodes=20)
-    followed.live.begin()
+    followed.live.start()
     for _ in range(200):
         followed.step()
     followed.settle()
@@ -96,7 +96,7 @@ def test_only_a_step_that_goes_on_well_does_not_have_its_node_read_again() -> No
     controller, subject = followed.fleet.controller, "nodes/n000"
     while subject not in followed.fleet.homes:
         followed.step()
-    followed.live.begin()
+    followed.live.start()
     followed.settle()
     record = NODE_ASSIGNMENT.message(generation=1)
     step = record.steps.add(source="domains/global/policies/p", revision="1-a")
@@ -115,8 +115,8 @@ def test_only_a_step_that_goes_on_well_does_not_have_its_node_read_again() -> No
             followed.live.update_now([subject])
 
             rebuilt = LiveColumns(controller.state, Changes(), lambda: controller.now_ms)
-            rebuilt.begin()
-            rebuilt.work(1000)
+            rebuilt.start()
+            rebuilt.refresh_slice(1000)
             assert contents(followed.live.columns) == contents(rebuilt.columns)
     assert read == ["UPDATING", "STUCK", "SOAKING", "FAILED"]
 
@@ -133,8 +133,8 @@ def test_nodes_with_different_pins_do_not_share_a_comparison() -> None:
     )
 
     live = LiveColumns(tree.state, Changes(), lambda: tree.now_ms)
-    live.begin()
-    live.work(1000)
+    live.start()
+    live.refresh_slice(1000)
 
     rows = contents(live.columns).items()
     assert {name: row.drift_unassigned for name, row in rows if row} == {"n1": 0, "n2": 1}
@@ -142,7 +142,7 @@ def test_nodes_with_different_pins_do_not_share_a_comparison() -> None:
 
 def test_an_ended_waiver_counts_no_more() -> None:
     followed = Followed(seed=5, nodes=6)
-    followed.live.begin()
+    followed.live.start()
     while True:
         followed.step()
         followed.settle()
@@ -158,13 +158,13 @@ def test_an_ended_waiver_counts_no_more() -> None:
         at = find_node(controller.state, f"nodes/{node_id}")
         assert at is not None
         assert summary is not None
-        assert summary.drift_waived == len(analyzer.drift_of(at).waived) == 0
+        assert summary.drift_waived == len(analyzer.compute_drift(at).waived) == 0
 
 
 def test_a_date_that_leaves_its_limit_counts_without_a_report() -> None:
     followed = Followed(seed=7)
     controller = followed.fleet.controller
-    followed.live.begin()
+    followed.live.start()
     for _ in range(150):
         followed.step()
     followed.settle()
@@ -176,7 +176,7 @@ def test_a_date_that_leaves_its_limit_counts_without_a_report() -> None:
             at = find_node(controller.state, f"nodes/{node_id}")
             assert at is not None
             assert summary is not None
-            assert summary.drift_objects == len(analyzer.drift_of(at).objects)
+            assert summary.drift_objects == len(analyzer.compute_drift(at).objects)
 
 
 def test_a_million_rows_stay_within_their_memory() -> None:

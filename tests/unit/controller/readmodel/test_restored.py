@@ -55,7 +55,7 @@ class Life:
         self._histories = histories
         self.live = LiveColumns(self.state, self.changes, lambda: controller.now_ms)
         self.store = Store(path, self.state, histories, max_hot_subjects=3)
-        self.store.summarise(self.live)
+        self.store.register_summaries(self.live)
         self._hashes = [EMPTY_HASH]
 
     async def hash_before(self, offset: int) -> bytes:
@@ -71,7 +71,7 @@ class Life:
         if await self.store.open(b"n" * 16, self.hash_before) is not None:
             await self.live.restore(self.store.summaries())
         self.follow()
-        self.live.begin()
+        self.live.start()
 
     def follow(self) -> None:
         """Applies what the log has beyond this."""
@@ -84,8 +84,8 @@ class Life:
 
     def settle(self) -> None:
         """Reads all that is to be read."""
-        self.live.columns.mark_ended(self._controller.now_ms)
-        while self.live.work(50):
+        self.live.columns.mark_expired(self._controller.now_ms)
+        while self.live.refresh_slice(50):
             pass
 
     async def write(self) -> None:
@@ -111,8 +111,8 @@ class Life:
 def made_anew(controller: MemoryController) -> LiveColumns:
     """Columns read from the whole log."""
     rebuilt = LiveColumns(controller.replayed(), Changes(), lambda: controller.now_ms)
-    rebuilt.begin()
-    while rebuilt.work(1000):
+    rebuilt.start()
+    while rebuilt.refresh_slice(1000):
         pass
     return rebuilt
 
@@ -138,7 +138,7 @@ async def _live_and_die(fleet: RandomFleet, chance: Random, path: Path) -> None:
             fleet.step()
             life.follow()
             if chance.random() < 0.3:
-                life.live.work(chance.randrange(1, 8))
+                life.live.refresh_slice(chance.randrange(1, 8))
             if chance.random() < 0.1:
                 await life.write()
         path = await (life.break_off() if chance.random() < 0.7 else life.end())
@@ -236,8 +236,8 @@ def made_anew_with(controller: MemoryController, capped: facts_pb2.Admission) ->
     state = controller.replayed()
     assert state.timestamp_caps.put("edge-a1", capped).origin == Origin(controller.name, 1)
     rebuilt = LiveColumns(state, Changes(), lambda: controller.now_ms)
-    rebuilt.begin()
-    while rebuilt.work(1000):
+    rebuilt.start()
+    while rebuilt.refresh_slice(1000):
         pass
     return rebuilt
 

@@ -24,8 +24,8 @@ def test_sums_are_those_of_the_twins(seed: int, cut_off: tuple[str, ...]) -> Non
     now_ms = fleet.controller.now_ms + 5000
     unknown = {domain: now_ms - 1000 * number for number, domain in enumerate(cut_off, 1)}
     live = LiveColumns(fleet.state, Changes(), lambda: now_ms)
-    live.begin()
-    while live.work(1000):
+    live.start()
+    while live.refresh_slice(1000):
         pass
     freshness = CutOff(fleet.state, now_ms, unknown)
     everyone = twins(fleet.state, now_ms, unknown)
@@ -52,7 +52,7 @@ def test_sums_are_those_of_the_twins(seed: int, cut_off: tuple[str, ...]) -> Non
             n.drift.last_sync_time.ToMilliseconds() for n in nodes if n.HasField("actual_state")
         ]
         since_ms = {domain: at_ms for domain, at_ms in unknown.items() if domain in domains}
-        assert live.oldest_reports.of(domains, now_ms, since_ms) == min(oldest, default=None)
+        assert live.oldest_reports.oldest_ms(domains, now_ms, since_ms) == min(oldest, default=None)
         versions = Counter(
             n.actual_state.reported_version for n in nodes if n.actual_state.reported_version
         )
@@ -68,8 +68,8 @@ def test_a_domain_as_one_release_is_what_most_report_beside_what_all_should_run(
         fleet.step()
     now_ms = fleet.controller.now_ms
     live = LiveColumns(fleet.state, Changes(), lambda: now_ms)
-    live.begin()
-    while live.work(1000):
+    live.start()
+    while live.refresh_slice(1000):
         pass
     found = ScopeSums(live.columns, DOMAINS, CutOff(fleet.state, now_ms, {}))
     along = policies_on_path(fleet.state, "region-a")

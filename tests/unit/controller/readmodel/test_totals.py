@@ -31,15 +31,15 @@ def node(chance: random.Random, domain: int) -> NodeSummary:
 
 
 def shown(sums: NodeSums) -> Any:
-    return sums.nodes, sums.by("mode"), {n: sums.distributions[n] for n in DISTRIBUTIONS}
+    return sums.nodes, sums.counts_by("mode"), {n: sums.distributions[n] for n in DISTRIBUTIONS}
 
 
 def added_up(totals: Totals, group: list[int]) -> Any:
     """The sums of a group, from those of its domains one by one."""
-    alone = [totals.of([domain]) for domain in group]
+    alone = [totals.aggregate([domain]) for domain in group]
     return (
         sum(each.nodes for each in alone),
-        [sum(counts) for counts in zip(*(each.by("mode") for each in alone), strict=True)],
+        [sum(counts) for counts in zip(*(each.counts_by("mode") for each in alone), strict=True)],
         {n: sum((each.distributions[n] for each in alone), Counter()) for n in DISTRIBUTIONS},
     )
 
@@ -59,7 +59,7 @@ def test_a_group_is_what_its_domains_come_to_after_every_change(seed: int) -> No
             held.append((domain, node(chance, domain)))
             totals.count(*held[-1], 1)
         group = chance.choice(GROUPS)
-        assert shown(totals.of(group)) == added_up(totals, group)
+        assert shown(totals.aggregate(group)) == added_up(totals, group)
 
 
 def count_many(totals: Totals, held: list[tuple[int, NodeSummary]], chance: random.Random) -> None:
@@ -85,10 +85,10 @@ def test_groups_of_another_tree_are_forgotten() -> None:
     totals = Totals()
     group = list(DOMAINS)
     totals.count(2, NodeSummary("2", governing_policy="1.4.7"), 1)
-    assert totals.of(group).distributions["governing_policy"] == {"1.4.7": 1}
-    totals.forget_groups()
+    assert totals.aggregate(group).distributions["governing_policy"] == {"1.4.7": 1}
+    totals.clear_groups()
     totals.count(2, NodeSummary("2", governing_policy="1.5.0"), 1)
-    assert totals.of(group).distributions["governing_policy"] == {"1.4.7": 1, "1.5.0": 1}
+    assert totals.aggregate(group).distributions["governing_policy"] == {"1.4.7": 1, "1.5.0": 1}
 
 
 def test_groups_beyond_the_bound_are_counted_anew_when_they_are_asked_for() -> None:
@@ -96,19 +96,19 @@ def test_groups_beyond_the_bound_are_counted_anew_when_they_are_asked_for() -> N
     first = list(range(MIN_GROUP_SIZE))
     totals.count(MAX_GROUPS + 100, NodeSummary("far"), 1)
     totals.count(1, NodeSummary("1", governing_policy="1.4.7"), 1)
-    held = totals.of(first).distributions
+    held = totals.aggregate(first).distributions
     for number in range(MAX_GROUPS):
-        totals.of([1, 2, *range(10 + number, 10 + number + MIN_GROUP_SIZE)])
+        totals.aggregate([1, 2, *range(10 + number, 10 + number + MIN_GROUP_SIZE)])
     totals.count(1, NodeSummary("1", governing_policy="1.5.0"), 1)
     assert held["governing_policy"] == {"1.4.7": 1}
-    assert totals.of(first).distributions["governing_policy"] == {"1.4.7": 1, "1.5.0": 1}
+    assert totals.aggregate(first).distributions["governing_policy"] == {"1.4.7": 1, "1.5.0": 1}
 
 
 def test_numbers_alone_leave_no_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.readmodel.totals.MAX_GROUPS", 1)
     totals = Totals()
-    held = totals.of([1, 2, 3, 4]).distributions
+    held = totals.aggregate([1, 2, 3, 4]).distributions
     totals.count(3, NodeSummary("3", mode=2), 1)
-    found = totals.numbers_of(list(DOMAINS))
-    assert (found.nodes, found.by("mode")[2]) == (1, 1)
-    assert totals.of([1, 2, 3, 4]).distributions is held
+    found = totals.aggregate_numeric(list(DOMAINS))
+    assert (found.nodes, found.counts_by("mode")[2]) == (1, 1)
+    assert totals.aggregate([1, 2, 3, 4]).distributions is held

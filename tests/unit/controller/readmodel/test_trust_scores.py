@@ -85,7 +85,9 @@ class Scene:
         assert snapshot.column("trust").item() == trust.trust_score
         assert snapshot.column("key_storage").item() == trust.key_storage
         self.bases = {each.name: enum_field_name(each, "basis") for each in trust.steps}
-        assert build_trust_message(snapshot.doubts(ALL_ROWS).item()).reasons == trust.reasons
+        assert (
+            build_trust_message(snapshot.trust_concerns(ALL_ROWS).item()).reasons == trust.reasons
+        )
         return trust.trust_score, [each.reason for each in trust.reasons]
 
 

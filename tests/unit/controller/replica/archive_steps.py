@@ -42,7 +42,7 @@ async def archived(at: Compacting, count: int) -> list[Segment]:
     await report(at, count)
     await at.stored()
     await at.compaction.run_once()
-    return at.log.only_archived()
+    return at.log.trimmed_segments()
 
 
 def kept(at: Compacting, history: HistorySection | None = None) -> ArchivePruner:

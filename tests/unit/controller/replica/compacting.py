@@ -73,7 +73,7 @@ class Compacting:
         await self.log.close()
 
     def kept_bytes(self) -> int:
-        return sum(segment.commit_bytes for segment in self.log.in_both())
+        return sum(segment.commit_bytes for segment in self.log.untrimmed_segments())
 
     async def all_offsets(self) -> list[int]:
         read: list[int] = []
@@ -86,7 +86,7 @@ class Compacting:
 async def leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Compacting]:
     monkeypatch.setattr("controller.readmodel.store.store.WRITE_INTERVAL_S", 0.01)
     made = Compacting(tmp_path, "r1")
-    await asyncio.wait_for(made.replica.replayed(), DEADLINE_S)
+    await asyncio.wait_for(made.replica.wait_until_replayed(), DEADLINE_S)
     await until(lambda: made.replica.is_leader, "leadership")
     yield made
     await made.stop()

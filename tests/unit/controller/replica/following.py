@@ -12,11 +12,11 @@ class Following:
     def __init__(self, added: ContentFeed) -> None:
         self._added = added
         self._request = GetAdditionsRequest(replica="r2", has_index=True)
-        added.expect(["r2"])
+        added.set_followers(["r2"])
 
     async def ask(self) -> GetAdditionsResponse:
         """Confirms the last reply, and gets the next one."""
-        reply = await self._added.after(self._request)
+        reply = await self._added.poll(self._request)
         self._request.epoch, self._request.position = reply.epoch, reply.position
         return reply
 

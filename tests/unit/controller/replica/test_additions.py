@@ -36,11 +36,11 @@ async def test_a_replica_that_is_too_far_behind_learns_of_the_gap(
 async def test_one_copy_is_waited_for_and_the_slower_replica_is_named() -> None:
     added = ContentFeed()
     other = Following(added)
-    added.expect(["r2", "r3"])
+    added.set_followers(["r2", "r3"])
     added.add([Item()])
-    copied = asyncio.create_task(added.copied())
+    copied = asyncio.create_task(added.wait_until_replicated())
     await other.ask()
     assert not copied.done()
     await other.ask()
     await copied
-    assert added.lacking() == {"r3": "replication is in progress"}
+    assert added.lagging_replicas() == {"r3": "replication is in progress"}

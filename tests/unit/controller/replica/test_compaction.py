@@ -75,7 +75,7 @@ async def test_a_replica_that_is_behind_holds_the_log_up_to_a_bound(
 ) -> None:
     await leader.write(50)
     await leader.stored()
-    await leader.stored_log.note_archived("r2", 10)
+    await leader.stored_log.publish_archived_offset("r2", 10)
     await leader.compaction.run_once()
     assert leader.log.start <= 10
     held = leader.log.start
@@ -92,13 +92,13 @@ async def test_a_standby_archives_for_itself_and_never_trims(
 ) -> None:
     standby = Compacting(tmp_path, "r2")
     try:
-        await asyncio.wait_for(standby.replica.replayed(), DEADLINE_S)
+        await asyncio.wait_for(standby.replica.wait_until_replayed(), DEADLINE_S)
         await leader.write(120)
         end = leader.replica.state.next_offset
         await until(lambda: standby.replica.state.next_offset == end, "the standby's following")
         await standby.compaction.run_once()
         assert standby.log.start == 0
-        assert await leader.log.store.archived() == {"r2": standby.log.archived_to}
+        assert await leader.log.store.archived_offsets() == {"r2": standby.log.archived_to}
         await leader.stored()
         await leader.compaction.run_once()
         assert leader.log.start > 60
@@ -112,7 +112,7 @@ async def test_the_leader_keeps_commits_for_a_standby_that_has_no_segment_yet(
 ) -> None:
     standby = Compacting(tmp_path, "r2")
     try:
-        await standby.replica.replayed()
+        await standby.replica.wait_until_replayed()
         await standby.compaction.run_once()
         await leader.write(50)
         await leader.stored()
@@ -163,7 +163,7 @@ async def test_a_restart_without_the_read_model_replays_the_archive(
         (tmp_path / "r1" / f"store.sqlite{suffix}").unlink(missing_ok=True)
     again = Compacting(tmp_path, "r1")
     try:
-        await asyncio.wait_for(again.replica.replayed(), DEADLINE_S)
+        await asyncio.wait_for(again.replica.wait_until_replayed(), DEADLINE_S)
         assert again.replica.state.next_offset >= end
         assert again.replica.state.winner(Key("zone", "policies/p", POLICY)) is not None
     finally:

@@ -11,11 +11,11 @@ CONTROL = STATE._replace(lane=Lane.CONTROL)
 
 async def test_level_is_reached_up_to_the_highest_acknowledged_number() -> None:
     durability = DurabilityTracker()
-    assert durability.reached("global", STATE) == 0
+    assert durability.durable_sequence("global", STATE) == 0
     await durability.advance("global", {STATE: 5})
     await durability.advance("global", {STATE: 3, CONTROL: 1})
-    assert durability.reached("global", STATE) == 5
-    assert durability.reached("region-a", STATE) == 0
+    assert durability.durable_sequence("global", STATE) == 5
+    assert durability.durable_sequence("region-a", STATE) == 0
 
 
 async def test_domains_hold_a_write_only_with_all_its_positions() -> None:
@@ -23,8 +23,8 @@ async def test_domains_hold_a_write_only_with_all_its_positions() -> None:
     await durability.advance("region-a", {STATE: 5, CONTROL: 2})
     await durability.advance("global", {STATE: 5})
     positions = [(STATE, 5), (CONTROL, 1)]
-    assert durability.domains_holding(positions, ["region-a", "global"]) == ["region-a"]
-    assert durability.domains_holding([(STATE, 6)], ["region-a", "global"]) == []
+    assert durability.durable_domains(positions, ["region-a", "global"]) == ["region-a"]
+    assert durability.durable_domains([(STATE, 6)], ["region-a", "global"]) == []
 
 
 async def test_waiting_ends_when_all_positions_are_acknowledged() -> None:

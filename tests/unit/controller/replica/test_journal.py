@@ -85,7 +85,7 @@ class Bench:
 
     def version(self, number: int) -> str | None:
         held = self.state.winner(policy_key(number))
-        return str(held.body().version) if held is not None else None
+        return str(held.iter_body().version) if held is not None else None
 
     async def holding(self) -> None:
         """From now on appends wait; one is under way when this returns."""
@@ -196,7 +196,7 @@ async def test_nothing_is_written_if_the_leadership_ends_while_a_commit_is_draft
 
     writes = [asyncio.ensure_future(bench.journal.submit(draft)) for _ in range(5)]
     await drafted.wait()
-    bench.journal.give_up(RebuildRequired(None))
+    bench.journal.close_for_rebuild(RebuildRequired(None))
     answers = await gathered(*writes)
     assert [type(answer) for answer in answers] == [JournalClosed] * len(writes)
     assert not bench.log.appended
@@ -237,7 +237,7 @@ async def test_request_sees_the_drafts_gathered_before_it(bench: Bench) -> None:
 
     def see(proposal: Proposal) -> str:
         held = proposal.winner(policy_key(1))
-        return str(held.body().version) if held else "nothing"
+        return str(held.iter_body().version) if held else "nothing"
 
     seen = asyncio.ensure_future(bench.journal.submit(see))
     await asyncio.sleep(0)
@@ -248,7 +248,7 @@ async def test_request_sees_the_drafts_gathered_before_it(bench: Bench) -> None:
 
 
 async def test_request_that_needs_no_commit_makes_none(bench: Bench) -> None:
-    committed = await bench.journal.submit(lambda proposal: proposal.empty)
+    committed = await bench.journal.submit(lambda proposal: proposal.is_empty)
     assert (committed.value, committed.offset) == (True, None)
     assert bench.log.appended == []
 

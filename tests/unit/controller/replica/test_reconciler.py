@@ -35,7 +35,7 @@ async def controller(tmp_path: Path) -> AsyncIterator[Controller]:
 class Copier(Reconciler[str]):
     """Copies policies whose ids begin with "p". `versions` returns what to write for one, or raises."""
 
-    pause_s = 0.1
+    commit_interval_s = 0.1
 
     def __init__(
         self, replica: Replica, versions: Callable[[str], list[str]] = lambda subject: [subject]
@@ -43,14 +43,14 @@ class Copier(Reconciler[str]):
         super().__init__(replica)
         self._versions = versions
 
-    def begin(self) -> None:
+    def enqueue_initial(self) -> None:
         self.queue.scan(self._originals)
 
     def _originals(self) -> Iterator[str]:
         return (s for s in self.state.subjects_of(ROOT, "policies") if s.startswith("policies/p"))
 
-    def note(self, applied: AppliedCommit) -> None:
-        for key in applied.of(POLICY):
+    def on_commit(self, applied: AppliedCommit) -> None:
+        for key in applied.keys_for(POLICY):
             if key.subject.startswith("policies/p"):
                 self.queue.add(key.subject)
 

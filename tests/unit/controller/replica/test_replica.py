@@ -64,7 +64,7 @@ class Running:
         """Waits until it has read its log."""
         if self.life is None:
             self.start()
-        await asyncio.wait_for(self.replica.replayed(), DEADLINE_S)
+        await asyncio.wait_for(self.replica.wait_until_replayed(), DEADLINE_S)
         return self
 
     async def leader(self) -> Running:
@@ -90,7 +90,7 @@ class Running:
 
     def version(self) -> str | None:
         held = self.replica.state.winner(Key("edge-a1", "policies/p1", POLICY))
-        return str(held.body().version) if held is not None else None
+        return str(held.iter_body().version) if held is not None else None
 
 
 Make = Callable[[str], Running]

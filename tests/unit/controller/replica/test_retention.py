@@ -60,16 +60,16 @@ async def test_replaced_reports_leave_the_archive(leader: Compacting) -> None:
     before = await archived(leader, 150)
     assert len(before) >= 3
     held = leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE))
-    files = [leader.log.directory.file_of(segment) for segment in before]
+    files = [leader.log.directory.segment_path(segment) for segment in before]
     size = sum(file.stat().st_size for file in files)
 
-    assert not await kept(leader).shorten_next(wall_clock_ms())
-    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert not await kept(leader).prune_next(wall_clock_ms())
+    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
 
     [shortened] = [each for each in leader.log.segments if each.level]
     assert (shortened.first, shortened.end) == (before[0].first, before[2].end)
     assert not any(file.exists() for file in files[:3])
-    assert sum(leader.log.directory.size_of([each]) for each in leader.log.segments) < size
+    assert sum(leader.log.directory.disk_usage_bytes([each]) for each in leader.log.segments) < size
     assert await leader.all_offsets() == list(range(leader.replica.state.next_offset))
     assert leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE)) == held
 
@@ -78,7 +78,7 @@ async def test_a_replica_that_lost_its_store_replays_a_shortened_log(
     leader: Compacting, tmp_path: Path
 ) -> None:
     await archived(leader, 150)
-    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     state = leader.replica.state
     before = {key: [w.raw for w in held] for key, held in state.table.items()}
     await leader.stop()
@@ -86,10 +86,10 @@ async def test_a_replica_that_lost_its_store_replays_a_shortened_log(
         file.unlink()
     again = Compacting(tmp_path, "r1")
     try:
-        await asyncio.wait_for(again.replica.replayed(), DEADLINE_S)
+        await asyncio.wait_for(again.replica.wait_until_replayed(), DEADLINE_S)
         table = again.replica.state.table
         assert {key: [w.raw for w in held] for key, held in table.items()} == before
-        assert again.replica.continuity.applied == await again.log.head()
+        assert again.replica.continuity.applied_head == await again.log.head()
     finally:
         await again.stop()
 
@@ -108,8 +108,8 @@ async def test_a_hold_keeps_everything_of_its_domain_and_of_those_below(
     leader: Compacting, domain: str, removes: bool
 ) -> None:
     before = await archived(leader, 150)
-    assert await on_hold(leader, domain).shorten_next(wall_clock_ms() + 500 * DAY_MS) == removes
-    assert leader.log.directory.file_of(before[0]).exists() != removes
+    assert await on_hold(leader, domain).prune_next(wall_clock_ms() + 500 * DAY_MS) == removes
+    assert leader.log.directory.segment_path(before[0]).exists() != removes
 
 
 async def test_a_hold_for_an_unknown_domain_keeps_everything_and_is_told_again_and_again(
@@ -117,7 +117,7 @@ async def test_a_hold_for_an_unknown_domain_keeps_everything_and_is_told_again_a
 ) -> None:
     await archived(leader, 150)
     retained = on_hold(leader, "zone-typo")
-    assert not await retained.shorten_next(wall_clock_ms() + 500 * DAY_MS)
+    assert not await retained.prune_next(wall_clock_ms() + 500 * DAY_MS)
     for _ in range(2):
         await retained.run_once(wall_clock_ms(), 0)
     assert caplog.text.count("unknown domain in history.domains") == 2
@@ -131,7 +131,7 @@ async def test_a_replica_on_hold_keeps_the_files_that_others_have_shortened(
     run_job(PruningJob(str(directory.path), [file_name(before[0])], [], {}))
     await look(on_hold(leader, "other"), 500)
     assert leader.log.segments[0].level
-    assert directory.file_of(before[0]).exists()
+    assert directory.segment_path(before[0]).exists()
 
 
 async def test_a_witness_in_a_shortened_part_is_no_sign_of_another_past(
@@ -141,7 +141,7 @@ async def test_a_witness_in_a_shortened_part_is_no_sign_of_another_past(
     log = leader.log
     offset = first.first + 3
     seen = Witness(log.identity, Head(offset, await log.hash_before(offset), first.nonce))
-    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     with pytest.raises(HashUnknown):
         await log.hash_before(offset)
     assert await check_continuity(seen, log) is Continuity.SAME
@@ -149,9 +149,9 @@ async def test_a_witness_in_a_shortened_part_is_no_sign_of_another_past(
 
 async def test_a_damaged_shortened_segment_is_named(leader: Compacting) -> None:
     await archived(leader, 150)
-    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     [shortened] = [each for each in leader.log.segments if each.level]
-    path = leader.log.directory.file_of(shortened)
+    path = leader.log.directory.segment_path(shortened)
     data = bytearray(path.read_bytes())
     data[len(data) // 2] ^= 1
     path.write_bytes(data)
@@ -161,11 +161,11 @@ async def test_a_damaged_shortened_segment_is_named(leader: Compacting) -> None:
 
 async def test_what_a_crash_left_behind_is_deleted(leader: Compacting, tmp_path: Path) -> None:
     before = await archived(leader, 150)
-    file = leader.log.directory.file_of(before[0])
+    file = leader.log.directory.segment_path(before[0])
     copy = file.read_bytes()
-    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     file.write_bytes(copy)
-    assert await leader.log.drop_replaced() == 1
+    assert await leader.log.delete_replaced_segments() == 1
     assert not file.exists()
 
 
@@ -173,7 +173,7 @@ async def restarted(at: Compacting, directory: Path, limit_bytes: int) -> Compac
     """Starts a replica again, with a limit of its log's disk space."""
     await at.stop()
     again = Compacting(directory, "r1", limit_bytes)
-    await asyncio.wait_for(again.replica.replayed(), DEADLINE_S)
+    await asyncio.wait_for(again.replica.wait_until_replayed(), DEADLINE_S)
     await until(lambda: again.replica.is_leader, "leadership")
     return again
 
@@ -182,15 +182,15 @@ async def test_near_its_limit_a_log_keeps_less_history_than_configured(
     leader: Compacting, tmp_path: Path
 ) -> None:
     await archived(leader, 150)
-    used = await leader.log.storage()
+    used = await leader.log.measure_storage()
     assert used.store is not None
     used_bytes = used.archive_bytes + used.store.file_bytes - used.store.free_bytes
     tight = await restarted(leader, tmp_path, int(used_bytes / 0.9))
     try:
-        before = (await tight.log.storage()).used_share
+        before = (await tight.log.measure_storage()).used_fraction
         assert before > retention.DISK_PRESSURE_FRACTION
-        await kept(tight).make_room(wall_clock_ms())
-        assert (await tight.log.storage()).used_share < before
+        await kept(tight).relieve_disk_pressure(wall_clock_ms())
+        assert (await tight.log.measure_storage()).used_fraction < before
         assert tight.log.segments[0].level
     finally:
         await tight.stop()
@@ -202,7 +202,7 @@ async def test_at_its_limit_a_log_refuses_writes_and_says_what_to_do(
     await archived(leader, 60)
     full = await restarted(leader, tmp_path, 1024)
     try:
-        await full.log.storage()
+        await full.log.measure_storage()
         with pytest.raises(LogUnavailable, match=r"history\.max_gib"):
             await full.write(1)
     finally:
@@ -232,7 +232,7 @@ async def test_what_was_archived_since_the_last_copy_is_copied_before_it_is_shor
     retained = kept(leader, HistorySection(copies=str(tmp_path / "copies")))
     await retained.copy_all()
     first, *_ = await archived(leader, 150)
-    assert await retained.shorten_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await retained.prune_next(wall_clock_ms() + 31 * DAY_MS)
     assert (tmp_path / "copies" / file_name(first)).exists()
 
 
@@ -241,7 +241,7 @@ async def test_a_damaged_segment_is_copied_when_it_is_repaired(
 ) -> None:
     first, *_ = await archived(leader, 150)
     retained = kept(leader, HistorySection(copies=str(tmp_path / "copies")))
-    file = leader.log.directory.file_of(first)
+    file = leader.log.directory.segment_path(first)
     intact = file.read_bytes()
     file.write_bytes(intact[:-1])
     with pytest.raises(LogCorrupt, match=file.name):
@@ -259,7 +259,7 @@ async def test_a_segment_replaces_its_parts_however_often_they_were_shortened(
     for count in (1, 1, 2):
         names = [file_name(each) for each in log.segments[:count]]
         run_job(PruningJob(str(log.directory.path), names, [], {}))
-        await log.drop_replaced()
+        await log.delete_replaced_segments()
     assert {path.name for path in log.directory.path.iterdir()} == set(map(file_name, log.segments))
 
 
@@ -270,9 +270,9 @@ async def test_an_archive_that_cannot_get_smaller_is_not_rewritten_again_and_aga
     full = await restarted(leader, tmp_path, 1024)
     try:
         retained = kept(full)
-        await retained.make_room(wall_clock_ms())
+        await retained.relieve_disk_pressure(wall_clock_ms())
         before = list(full.log.segments)
-        await retained.make_room(wall_clock_ms())
+        await retained.relieve_disk_pressure(wall_clock_ms())
         assert full.log.segments == before
     finally:
         await full.stop()
@@ -284,8 +284,8 @@ async def test_a_full_log_on_hold_keeps_its_complete_segments(
     before = await archived(leader, 60)
     full = await restarted(leader, tmp_path, 1024)
     try:
-        await kept(full, HistorySection(hold=True)).make_room(wall_clock_ms())
-        assert full.log.only_archived() == before
+        await kept(full, HistorySection(hold=True)).relieve_disk_pressure(wall_clock_ms())
+        assert full.log.trimmed_segments() == before
     finally:
         await full.stop()
 
@@ -303,9 +303,9 @@ async def test_history_of_state_is_removed_although_its_segments_were_shortened_
     await archived(leader, 0)
     sizes = []
     for days in (31, 401):
-        while await kept(leader).shorten_next(wall_clock_ms() + days * DAY_MS):
+        while await kept(leader).prune_next(wall_clock_ms() + days * DAY_MS):
             pass
-        sizes.append((await leader.log.storage()).archived_commit_bytes)
+        sizes.append((await leader.log.measure_storage()).archived_commit_bytes)
     assert sizes[1] < sizes[0] - 2 * SEGMENT_BYTES
 
 
@@ -315,13 +315,13 @@ async def test_the_disk_usage_is_known_after_another_replica_has_shortened_the_a
     await archived(leader, 150)
     other = ArchivedLog(leader.stored_log, leader.log.directory)
     await other.open(leader.replica.log_nonce)
-    assert await kept(leader).shorten_next(wall_clock_ms() + 31 * DAY_MS)
-    assert await other.storage() == await leader.log.storage()
+    assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
+    assert await other.measure_storage() == await leader.log.measure_storage()
 
 
 async def test_replicas_that_share_an_archive_shorten_it_one_at_a_time(leader: Compacting) -> None:
     await archived(leader, 60)
-    other = leader.log.directory.lock()
+    other = leader.log.directory.try_lock()
     assert other is not None
     with other:
         await look(kept(leader), 31)
@@ -335,7 +335,7 @@ async def test_a_clock_that_is_years_ahead_for_a_week_removes_nothing(leader: Co
     retained = kept(leader)
     for day in range(8):
         await retained.run_once(wall_clock_ms() + (3650 + day) * DAY_MS, day * DAY_MS)
-    assert leader.log.only_archived() == before
+    assert leader.log.trimmed_segments() == before
 
 
 @pytest.mark.parametrize("days", [31, 500])
@@ -355,7 +355,7 @@ async def test_a_lifted_hold_frees_what_it_kept_in_shortened_segments(
     assert leader.log.segments[0].commit_bytes > before[0].commit_bytes / 2
 
     lifted = kept(leader)
-    with leader.log.directory.lock() or nullcontext():
+    with leader.log.directory.try_lock() or nullcontext():
         await look(lifted, 0)  # Only starts its clock.
     await lifted.run_once(wall_clock_ms() + days * DAY_MS, days * DAY_MS)
     freed = list(leader.log.segments)
@@ -371,7 +371,7 @@ async def test_the_draft_of_a_killed_writer_is_counted_and_later_deleted(
     leader: Compacting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, *_ = await archived(leader, 60)
-    directory, used_bytes = leader.log.directory, (await leader.log.storage()).archive_bytes
+    directory, used_bytes = leader.log.directory, (await leader.log.measure_storage()).archive_bytes
     files = set(directory.path.iterdir())
     with monkeypatch.context() as killed:
         for step in ("replace", "unlink"):
@@ -380,8 +380,8 @@ async def test_the_draft_of_a_killed_writer_is_counted_and_later_deleted(
     [draft] = set(directory.path.iterdir()) - files
 
     await look(kept(leader), 0)
-    assert (await leader.log.storage()).archive_bytes == used_bytes + draft.stat().st_size
+    assert (await leader.log.measure_storage()).archive_bytes == used_bytes + draft.stat().st_size
     os.utime(draft, (0, 0))
     await look(kept(leader), 0)
     assert not draft.exists()
-    assert (await leader.log.storage()).archive_bytes == used_bytes
+    assert (await leader.log.measure_storage()).archive_bytes == used_bytes

@@ -151,10 +151,10 @@ class Bench:
 
     def versions(self, domain: str = "region-a", policy: str = "p1") -> list[str]:
         key = Key(domain, f"policies/{policy}", POLICY)
-        return [write.body().version for write in self.state.siblings(key)]
+        return [write.iter_body().version for write in self.state.siblings(key)]
 
     def audited(self) -> list[audit_pb2.AuditRecord]:
-        return [item.write.body() for item in self.state.audits]
+        return [item.write.iter_body() for item in self.state.audits]
 
 
 @pytest.fixture
@@ -202,7 +202,7 @@ async def test_write_and_its_audit_stand_in_one_commit(bench: Bench) -> None:
     assert (record.resource, record.request_id) == ("domains/region-a/policies/p1", "r1")
     assert record.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED
     [item] = bench.state.audits
-    assert bench.state.streams[item.stream].index.offset_of(1) == receipt.commit_offset
+    assert bench.state.streams[item.stream].index.find_offset(1) == receipt.commit_offset
 
 
 async def test_audit_of_the_subtree_goes_into_the_domain_it_concerns(bench: Bench) -> None:

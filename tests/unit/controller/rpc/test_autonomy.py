@@ -277,7 +277,7 @@ async def test_a_new_bundle_makes_a_zone_on_time_and_an_old_one_does_not(tmp_pat
         ledger = BundleLedger(here.directory / BUNDLES_DIRECTORY)
         for made_ms, is_late in ((began_ms, True), (wall_clock_ms(), False)):
             manifest = bundle_pb2.Manifest(exporter=PARENT, create_time=timestamp(made_ms))
-            ledger.imported(manifest, {}, wall_clock_ms())
+            ledger.record_import(manifest, {}, wall_clock_ms())
             assert is_autonomy_restricted(here.replica) == is_late
 
 

@@ -93,7 +93,7 @@ class Calling:
         return call(REQUEST.SerializeToString(), timeout=DEADLINE_S)
 
     def audited(self) -> list[audit_pb2.AuditRecord]:
-        records = [item.write.body() for item in self.served.replica.state.audits]
+        records = [item.write.iter_body() for item in self.served.replica.state.audits]
         return [record for record in records if record.action.startswith("test.Service/")]
 
 
@@ -255,14 +255,14 @@ async def test_refusals_are_audited_at_a_bounded_rate_and_what_is_held_back_is_c
     audit = RejectionAudit(calling.served.replica)
     caller = Caller("user:mallory", "ipv4:127.0.0.1:1")
     for _ in range(REJECTIONS_BURST + 7):
-        await audit.note("/test.Service/UpdateThing", caller, NotFound("gone"))
+        await audit.record("/test.Service/UpdateThing", caller, NotFound("gone"))
     assert len(calling.audited()) == REJECTIONS_BURST
     now_s += 1 / calls.REJECTIONS_PER_S
-    await audit.note("/test.Service/UpdateThing", caller, NotFound("gone"))
+    await audit.record("/test.Service/UpdateThing", caller, NotFound("gone"))
     assert [r.suppressed_count for r in calling.audited()] == [0] * REJECTIONS_BURST + [7]
     now_s += 3600
     for _ in range(REJECTIONS_BURST + 1):
-        await audit.note("/test.Service/UpdateThing", caller, NotFound("gone"))
+        await audit.record("/test.Service/UpdateThing", caller, NotFound("gone"))
     assert len(calling.audited()) == 2 * REJECTIONS_BURST + 1
 
 
@@ -279,8 +279,8 @@ async def test_a_refusal_that_cannot_be_written_is_counted_in_the_next(
     with monkeypatch.context() as patch:
         patch.setattr(journal, "submit", full)
         for _ in range(3):
-            await audit.note("/test.Service/UpdateThing", caller, NotFound("gone"))
-    await audit.note("/test.Service/UpdateThing", caller, NotFound("gone"))
+            await audit.record("/test.Service/UpdateThing", caller, NotFound("gone"))
+    await audit.record("/test.Service/UpdateThing", caller, NotFound("gone"))
     [record] = calling.audited()
     assert record.suppressed_count == 3
 

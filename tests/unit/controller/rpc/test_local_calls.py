@@ -46,7 +46,9 @@ async def test_a_forwarded_write_is_made_by_the_same_handler_under_the_users_nam
     response = policy_pb2.CreatePolicyResponse.FromString(data)
     assert response.policy.id == "p"
     [record] = [
-        r for item in root.replica.state.audits if (r := item.write.body()).resource.endswith("/p")
+        r
+        for item in root.replica.state.audits
+        if (r := item.write.iter_body()).resource.endswith("/p")
     ]
     assert (record.principal, record.source) == ("user:alice", "controller:region-control")
 
@@ -81,6 +83,6 @@ async def test_a_refusal_is_raised_as_it_is_and_audited_where_it_was_decided(
     )
     with pytest.raises(EtagMismatch):
         await calls.execute(f"{METHOD}/UpdatePolicy", request.SerializeToString(), CALLER)
-    records = [item.write.body() for item in root.replica.state.audits]
+    records = [item.write.iter_body() for item in root.replica.state.audits]
     [refusal] = [r for r in records if r.reason == "ETAG_MISMATCH"]
     assert refusal.principal == "user:alice"

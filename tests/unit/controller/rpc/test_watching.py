@@ -36,7 +36,7 @@ class Specs:
 
     def show(self, item: str) -> str | None:
         winner = self._state.winner(Key("global", item, NODE_SPEC))
-        region = winner.body().region if winner is not None else "hidden"
+        region = winner.iter_body().region if winner is not None else "hidden"
         return None if region == "hidden" else region
 
 
@@ -56,7 +56,7 @@ def watch(controller: MemoryController, changes: Changes, log: bytes = LOG) -> W
 async def collect(
     watched: Watch[str], token: str = "", age_s: float = 0.0
 ) -> list[WatchEvent[str]]:
-    return [step async for step in watched.steps(token, age_s)]
+    return [step async for step in watched.events(token, age_s)]
 
 
 async def test_stream_ends_by_age_with_a_token_that_shows_nothing_twice() -> None:
@@ -74,7 +74,7 @@ async def test_commit_during_the_initial_state_is_not_missed() -> None:
     root, changes = root_controller(), Changes()
     put(root, changes, "a", "north")
     put(root, changes, "b", "north")
-    steps = watch(root, changes).steps("", 60.0)
+    steps = watch(root, changes).events("", 60.0)
 
     first = await anext(steps)
     put(root, changes, "a", "south")
@@ -91,7 +91,7 @@ async def test_commit_during_the_initial_state_is_not_missed() -> None:
 
 async def test_what_was_never_shown_is_not_removed() -> None:
     root, changes = root_controller(), Changes()
-    steps = watch(root, changes).steps("", 60.0)
+    steps = watch(root, changes).events("", 60.0)
     await anext(steps)
 
     put(root, changes, "a", "hidden")
@@ -128,7 +128,7 @@ async def test_token_of_another_log_is_out_of_range() -> None:
 
 async def test_slow_watcher_gets_a_token_before_it_is_dropped() -> None:
     root, changes = root_controller(), Changes()
-    steps = watch(root, changes).steps("", 60.0)
+    steps = watch(root, changes).events("", 60.0)
     await anext(steps)
     for number in range(MAX_LAG_COMMITS + 1):
         changes.publish(AppliedCommit(number))

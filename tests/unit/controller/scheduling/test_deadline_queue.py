@@ -9,7 +9,7 @@ from controller.scheduling.deadline_queue import MAX_STALE_ENTRIES, DeadlineQueu
 
 def taken(turns: DeadlineQueue[str], now_s: float) -> list[str]:
     found = []
-    while (node := turns.take(now_s)) is not None:
+    while (node := turns.pop_due(now_s)) is not None:
         found.append(node)
     return found
 
@@ -18,12 +18,12 @@ def test_turns_come_in_order_once_their_time_has_come() -> None:
     turns = DeadlineQueue[str]()
     for node, at_s in (("c", 3.0), ("a", 1.0), ("b", 2.0)):
         turns.put(node, at_s)
-    assert turns.next_at() == 1.0
+    assert turns.next_deadline() == 1.0
     assert taken(turns, 0.5) == []
     assert taken(turns, 2.0) == ["a", "b"]
     assert "b" not in turns
     assert "c" in turns
-    assert turns.next_at() == 3.0
+    assert turns.next_deadline() == 3.0
 
 
 def test_a_later_word_on_a_node_counts_and_one_that_left_has_no_turn() -> None:
@@ -37,7 +37,7 @@ def test_a_later_word_on_a_node_counts_and_one_that_left_has_no_turn() -> None:
     turns.drop("never-here")
     assert taken(turns, 4.0) == ["sooner"]
     assert taken(turns, 10.0) == ["later"]
-    assert turns.next_at() is None
+    assert turns.next_deadline() is None
 
 
 def test_nodes_that_come_and_go_leave_a_bounded_number_of_times_behind() -> None:
@@ -62,12 +62,12 @@ def test_after_a_clear_nobody_has_a_turn() -> None:
     turns.put("n1", 1.0)
     turns.clear()
     assert "n1" not in turns
-    assert turns.next_at() is None
-    assert turns.take(2.0) is None
+    assert turns.next_deadline() is None
+    assert turns.pop_due(2.0) is None
 
 
 def test_keys_of_different_types_may_have_the_same_deadline() -> None:
     queue = DeadlineQueue[str | tuple[str, str]]()
     queue.put("nodes/n1", 1.0)
     queue.put(("global", "policies/p1"), 1.0)
-    assert [queue.take(1.0), queue.take(1.0)] == ["nodes/n1", ("global", "policies/p1")]
+    assert [queue.pop_due(1.0), queue.pop_due(1.0)] == ["nodes/n1", ("global", "policies/p1")]

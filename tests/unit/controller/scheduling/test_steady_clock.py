@@ -78,6 +78,6 @@ def test_a_parents_clock_that_runs_ahead_ends_no_command() -> None:
 
 def test_a_paced_clock_catches_up_slowly_and_is_not_held_back_by_a_jump_back() -> None:
     clock = PacedClock(reached_ms=1000, boot_ms=0)
-    assert clock.follow(9000, 10) == 1020
-    assert clock.follow(5, 20) == 5
-    assert clock.follow(1030, 30) == 1030
+    assert clock.advance(9000, 10) == 1020
+    assert clock.advance(5, 20) == 5
+    assert clock.advance(1030, 30) == 1030

@@ -56,7 +56,7 @@ BUSY_PAUSE_S = 0.004 * (1 / BUSY_SHARE - 1)
 
 
 async def test_a_slice_that_stalled_does_not_stop_its_work_for_long(loop: Loop) -> None:
-    await TimeSlices(RpcCounter()).rest(30.0)
+    await TimeSlices(RpcCounter()).pause(30.0)
     assert loop.pauses == [MAX_PAUSE_S]
 
 
@@ -64,17 +64,17 @@ async def test_slices_keep_to_their_share_where_the_loop_has_time(loop: Loop) ->
     pace = TimeSlices()
     loop.load = BUSY_LOAD - 0.01
     for _ in range(2):
-        await pace.rest(0.004)
+        await pace.pause(0.004)
     assert loop.pauses == pytest.approx([IDLE_PAUSE_S, IDLE_PAUSE_S])
 
 
 async def test_work_gives_way_while_the_loop_is_busy_and_no_longer(loop: Loop) -> None:
     pace = TimeSlices()
     loop.load = BUSY_LOAD + 0.01
-    await pace.rest(0.004)
+    await pace.pause(0.004)
     loop.load = 0.0
-    await pace.rest(0.004)
-    await pace.rest(0.004)
+    await pace.pause(0.004)
+    await pace.pause(0.004)
     assert loop.pauses == pytest.approx([IDLE_PAUSE_S, BUSY_PAUSE_S, IDLE_PAUSE_S])
 
 
@@ -84,10 +84,10 @@ async def test_work_gives_way_to_calls_that_follow_one_another_though_each_takes
     calls = RpcCounter()
     pace = TimeSlices(calls)
     calls.count += 1
-    await pace.rest(0.004)
+    await pace.pause(0.004)
     loop.on_sleep = lambda pause_s: setattr(calls, "count", calls.count + 1)
-    await pace.rest(0.004)
+    await pace.pause(0.004)
     loop.on_sleep = lambda pause_s: None
-    await pace.rest(0.004)
-    await pace.rest(0.004)
+    await pace.pause(0.004)
+    await pace.pause(0.004)
     assert loop.pauses == pytest.approx([IDLE_PAUSE_S, IDLE_PAUSE_S, BUSY_PAUSE_S, IDLE_PAUSE_S])

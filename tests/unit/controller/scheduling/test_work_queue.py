@@ -55,7 +55,7 @@ def queue(errors: Counted) -> WorkQueue[str]:
 def taken(queue: WorkQueue[str]) -> list[str]:
     """All keys that are due, looked at without a failure."""
     found = []
-    for key in queue.due(math.inf):
+    for key in queue.pop_due(math.inf):
         found.append(key)
         queue.done(key)
     return found
@@ -98,7 +98,7 @@ def test_keys_of_scans_come_after_all_others_and_a_scan_asked_for_meanwhile_runs
     queue.scan(scan)
     queue.add("touched")
     found = []
-    for key in queue.due(math.inf):
+    for key in queue.pop_due(math.inf):
         found.append(key)
         if key == "first" and len(found) == 2:
             queue.scan(scan)
@@ -110,7 +110,7 @@ def test_a_slice_of_work_is_bounded(queue: WorkQueue[str], still_clock: Clock) -
     for number in range(10):
         queue.add(str(number))
     found = []
-    for key in queue.due(0.75):
+    for key in queue.pop_due(0.75):
         still_clock.now_s += 0.25
         found.append(key)
     assert found == ["0", "1", "2"]
@@ -127,7 +127,7 @@ def test_a_failure_is_repeated_at_growing_and_bounded_intervals(
         while not queue.has_due:
             still_clock.now_s += RETRY_S / 2
         pauses.append(still_clock.now_s - failed_s)
-        assert next(queue.due()) == "a"
+        assert next(queue.pop_due()) == "a"
     assert pauses[:4] == [RETRY_S, 2 * RETRY_S, 4 * RETRY_S, 8 * RETRY_S]
     assert max(pauses) == MAX_RETRY_S
     assert errors.counts == {"tested": 1100}
@@ -180,7 +180,7 @@ def test_keys_that_are_always_due_do_not_starve_a_scan() -> None:
     busy.add("old")
     busy.scan(lambda: ["new"])
     processed = []
-    for key in itertools.islice(busy.due(slice_s=math.inf), 100):
+    for key in itertools.islice(busy.pop_due(slice_s=math.inf), 100):
         processed.append(key)
         busy.add("old")
     assert "new" in processed

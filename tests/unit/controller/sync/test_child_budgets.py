@@ -24,7 +24,7 @@ async def limit(place: Controller, events: int) -> None:
 
 def used(budgets: ChildBudgets, child: str) -> dict[DataCategory, int]:
     """Returns how many events a child has used."""
-    uses = budgets.of(child).uses(monotonic_ms())
+    uses = budgets.for_child(child).usage(monotonic_ms())
     return {use.measure.data: round(use.used) for use in uses}
 
 
@@ -33,7 +33,7 @@ async def test_what_a_child_has_used_counts_after_a_restart(tree: Tree) -> None:
     top = tree["global"]
     await top.start()
     await limit(top, 1000)
-    top.links.budgets.of("zone-control").take(DataCategory.REPORTS, 700, 0)
+    top.links.budgets.for_child("zone-control").charge(DataCategory.REPORTS, 700, 0)
     await top.stop()
     await top.start()
     assert used(top.links.budgets, "zone-control") == {

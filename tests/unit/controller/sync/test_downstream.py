@@ -84,7 +84,7 @@ async def test_what_somebody_waits_for_takes_the_batch_along(tree: Tree, cause: 
 async def test_what_decides_about_trust_does_not_wait(tree: Tree, key: Key, body: Any) -> None:
     top, zone = await started(tree, DownstreamSection("batch", 300.0))
     await top.write(key, body)
-    await until(lambda: zone.body(*key) is not None, "the change")
+    await until(lambda: zone.iter_body(*key) is not None, "the change")
 
 
 async def test_what_the_child_writes_does_not_end_the_wait(tree: Tree) -> None:
@@ -92,7 +92,7 @@ async def test_what_the_child_writes_does_not_end_the_wait(tree: Tree) -> None:
     await top.create_policy("global", "p")
     key = Key("zone", "nodes/n1", LIFECYCLE)
     await zone.write(key, lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE"))
-    await until(lambda: top.body(*key), "the child's write")
+    await until(lambda: top.iter_body(*key), "the child's write")
     await child_of(top)
     assert not zone.knows("global", "p")
 
@@ -122,9 +122,9 @@ async def test_push_sends_policies_at_once_and_lets_other_changes_wait(tree: Tre
     key = Key("zone", "nodes/n1", DESIRED_STATE)
     await top.write(key, node_pb2.DesiredState(components=app("2")))
     assert (await child_of(top)).HasField("next_sync_time")
-    assert zone.body(*key) is None
+    assert zone.iter_body(*key) is None
     await top.create_policy("global", "p")
-    await until(lambda: zone.knows("global", "p") and zone.body(*key), "both changes")
+    await until(lambda: zone.knows("global", "p") and zone.iter_body(*key), "both changes")
 
 
 async def test_the_batch_size_of_a_child_limits_its_runs(tree: Tree) -> None:

@@ -166,7 +166,7 @@ async def test_a_child_may_not_speak_for_people_of_other_domains(
     refused = [
         record
         for item in top.replica.state.audits
-        if (record := item.write.body()).reason == "FORWARD_UNAUTHORIZED"
+        if (record := item.write.iter_body()).reason == "FORWARD_UNAUTHORIZED"
     ]
     assert bool(refused) is not good
     for record in refused:
@@ -308,7 +308,7 @@ async def test_a_restarted_child_is_told_at_once_what_is_durable_above(tree: Tre
     streams = [s for s in zone.replica.state.streams if s.origin.controller == "zone-control"]
     await until(
         lambda: all(
-            zone.replica.durability.reached("global", s) == zone.replica.state.received(s)
+            zone.replica.durability.durable_sequence("global", s) == zone.replica.state.received(s)
             for s in streams
         ),
         "what the top holds, known again",

@@ -286,7 +286,7 @@ async def test_a_forwarded_deletion_means_the_node_of_the_subtree_that_asks(sibl
         root, "TransferAuthority", domain="a", to_controller=root.name, force=True, reason="x"
     )
     table = a.replica.state.authority
-    await until(lambda: table.is_decided_by(root.name, "a"), "the transfer")
+    await until(lambda: table.is_master_of_record(root.name, "a"), "the transfer")
 
     await call(a, "DeleteNode", name="nodes/gw-1")
     await items(root, 0)

@@ -34,9 +34,9 @@ def test_a_place_taken_over_by_a_newer_session_is_not_freed_by_the_earlier_one()
     earlier, newer = ReplayLimiter(replaying), ReplayLimiter(replaying)
     for replay_limit in (earlier, newer):
         assert replay_limit.try_admit("c1", MANY) is None
-    earlier.replayed("c1")
+    earlier.release("c1")
     assert list(replaying) == ["c1"]
-    newer.replayed("c1")
+    newer.release("c1")
     assert not replaying
 
 

@@ -34,7 +34,7 @@ class RecordedSpan(Span):
     def set(self, name: str, value: str | int | float | bool) -> None:
         self.attributes[name] = value
 
-    def failed(self, error_type: str) -> None:
+    def set_error(self, error_type: str) -> None:
         self.error = error_type
 
     def end(self) -> None:

@@ -46,7 +46,7 @@ async def handler(request: str, context: Call) -> str:
 
 async def test_a_call_has_a_span_in_its_callers_trace_and_a_duration() -> None:
     telemetry, trace = RecordingTelemetry(), new_trace()
-    recorded = CallTelemetry(telemetry).recorded(f"/{METHOD}", handler)
+    recorded = CallTelemetry(telemetry).instrument(f"/{METHOD}", handler)
     assert await recorded("n1", Call(trace)) == "node"
     with pytest.raises(Refused):
         await recorded("unknown", Call(trace))
@@ -63,7 +63,7 @@ async def test_a_call_has_a_span_in_its_callers_trace_and_a_duration() -> None:
 
 async def test_a_stream_has_a_duration_only() -> None:
     telemetry = RecordingTelemetry()
-    recorded = CallTelemetry(telemetry).recorded(f"/{METHOD}", handler, spanned=False)
+    recorded = CallTelemetry(telemetry).instrument(f"/{METHOD}", handler, spanned=False)
     await recorded("n1", Call(new_trace()))
     assert not telemetry.spans
     assert len(telemetry.values[catalogue.RPC_DURATION.name]) == 1
@@ -71,4 +71,4 @@ async def test_a_stream_has_a_duration_only() -> None:
 
 def test_off_a_handler_is_not_wrapped() -> None:
     call: Any = handler
-    assert CallTelemetry(OFF).recorded(METHOD, call) is call
+    assert CallTelemetry(OFF).instrument(METHOD, call) is call

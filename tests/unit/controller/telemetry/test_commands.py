@@ -30,7 +30,7 @@ def deliver(at: MemoryController, domain: str, state: str, trace: str, by: str) 
 def tell(root: MemoryController, telemetry: RecordingTelemetry) -> None:
     """Tells the root's last commit."""
     assert root.last_applied is not None
-    CommandTraces(telemetry, root.state, root.name).note(root.last_applied)
+    CommandTraces(telemetry, root.state, root.name).on_commit(root.last_applied)
 
 
 @pytest.mark.parametrize(
@@ -54,14 +54,14 @@ def test_the_outcome_is_told_once_where_the_command_was_issued(
 def test_what_is_sent_carries_the_place_of_its_own_span() -> None:
     telemetry, trace = RecordingTelemetry(), new_trace()
     traces = CommandTraces(telemetry, root_controller().state, "global-control")
-    carried = traces.sent(TARGET, trace, 2)
+    carried = traces.record_send(TARGET, trace, 2)
     (span,) = telemetry.spans
     assert (span.parent, carried) == (trace, span.context)
     assert span.attributes["souverix.command.attempt"] == 2
     answer = nodelink_pb2.CommandResult(
         command_id="c1", state=command_pb2.DELIVERY_STATE_SUCCEEDED, traceparent=carried
     )
-    traces.answered(TARGET, answer)
+    traces.record_result(TARGET, answer)
     assert telemetry.spans[-1].parent == span.context
     assert telemetry.spans[-1].attributes["souverix.delivery.state"] == "SUCCEEDED"
 
@@ -69,11 +69,13 @@ def test_what_is_sent_carries_the_place_of_its_own_span() -> None:
 def test_without_a_trace_or_while_off_nothing_is_made_of_it() -> None:
     telemetry, trace = RecordingTelemetry(), new_trace()
     traces = CommandTraces(telemetry, root_controller().state, "global-control")
-    assert traces.sent(TARGET, "", 1) == ""
-    traces.answered(TARGET, nodelink_pb2.CommandResult(command_id="c1", traceparent="nonsense"))
+    assert traces.record_send(TARGET, "", 1) == ""
+    traces.record_result(
+        TARGET, nodelink_pb2.CommandResult(command_id="c1", traceparent="nonsense")
+    )
     assert not telemetry.spans
     off = CommandTraces(OFF, root_controller().state, "global-control")
-    assert off.sent(TARGET, trace, 1) == trace
+    assert off.record_send(TARGET, trace, 1) == trace
 
 
 def test_the_outcome_is_told_once_if_one_commit_brings_several_steps_of_a_delivery() -> None:

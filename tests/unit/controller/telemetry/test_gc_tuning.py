@@ -23,11 +23,11 @@ async def test_looks_are_rarer_while_large_commits_follow_one_another(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     looks = gc_tuning.GcTuner()
-    looks.committed(gc_tuning.BULK_COMMIT_BYTES - 1)
+    looks.record_commit(gc_tuning.BULK_COMMIT_BYTES - 1)
     assert gc.get_threshold() == gc_tuning.NORMAL_THRESHOLDS
     for lasts_s in (60, 60, 0.01):
         monkeypatch.setattr(gc_tuning, "BULK_DURATION_S", lasts_s)
-        looks.committed(gc_tuning.BULK_COMMIT_BYTES)
+        looks.record_commit(gc_tuning.BULK_COMMIT_BYTES)
         assert gc.get_threshold() == gc_tuning.BULK_THRESHOLDS
     async with asyncio.timeout(60):
         while gc.get_threshold() != gc_tuning.NORMAL_THRESHOLDS:  # noqa: ASYNC110 nothing tells of it

@@ -19,13 +19,13 @@ def test_each_phase_is_a_span_below_the_first() -> None:
     telemetry = RecordingTelemetry()
     trace = SessionTrace(telemetry)
     for phase in (SyncPhase.HANDSHAKE, SyncPhase.HANDSHAKE, SyncPhase.COMPARING, SyncPhase.SYNCING):
-        trace.note(session(phase))
+        trace.update_phase(session(phase))
     names = [span.name for span in telemetry.spans]
     assert names == ["sync.handshake", "sync.comparing", "sync.syncing"]
     assert [span.ended for span in telemetry.spans] == [True, True, False]
     assert {span.parent for span in telemetry.spans[1:]} == {telemetry.spans[0].context}
     trace.end()
-    trace.note(session(SyncPhase.CLOSED))
+    trace.update_phase(session(SyncPhase.CLOSED))
     assert telemetry.spans[-1].ended
     assert len(telemetry.spans) == 3
 
@@ -33,7 +33,7 @@ def test_each_phase_is_a_span_below_the_first() -> None:
 def test_spans_of_batches_are_bounded() -> None:
     telemetry = RecordingTelemetry()
     trace = SessionTrace(telemetry)
-    trace.note(session(SyncPhase.SYNCING))
+    trace.update_phase(session(SyncPhase.SYNCING))
     for _ in range(1000):
         trace.ingest([], 10)
     # The thousand may fall into two seconds.
@@ -42,5 +42,5 @@ def test_spans_of_batches_are_bounded() -> None:
 
 def test_off_there_are_none() -> None:
     trace = SessionTrace(OFF)
-    trace.note(session(SyncPhase.SYNCING))
+    trace.update_phase(session(SyncPhase.SYNCING))
     assert trace.ingest([], 10) is NO_SPAN

@@ -59,9 +59,9 @@ class Host(Node):
     def secret(self, value: str) -> str:
         secrets = NodeSecrets(self.path)
         text = secret_values.encrypt_secret(
-            value, secrets.read_or_make_key().public_key(), ("port",)
+            value, secrets.load_or_create_key().public_key(), ("port",)
         )
-        secrets.keep({secret_values.compute_secret_id(text): (("port",), text)}, list)
+        secrets.store({secret_values.compute_secret_id(text): (("port",), text)}, list)
         return text
 
 

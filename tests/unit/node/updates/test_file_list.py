@@ -34,9 +34,13 @@ def test_files_are_read_once_a_day_and_when_they_change(
 
     monkeypatch.setattr(file_list, "_hash_file", counting)
     checker = FileChecker(lambda: now_s)
-    assert [checker.damage(files), checker.damage(files), read] == ["", "", [b"a", b"b"]]
+    assert [checker.find_corruption(files), checker.find_corruption(files), read] == [
+        "",
+        "",
+        [b"a", b"b"],
+    ]
     now_s += READ_ALL_INTERVAL_S
-    assert [checker.damage(files), read[2:]] == ["", [b"a", b"b"]]
+    assert [checker.find_corruption(files), read[2:]] == ["", [b"a", b"b"]]
 
     file = tmp_path / "b"
     before = file.stat()
@@ -47,14 +51,14 @@ def test_files_are_read_once_a_day_and_when_they_change(
         return file.stat().st_ctime_ns != before.st_ctime_ns
 
     wait_until(change_and_hide, "the clock of the file system has moved on")
-    assert [checker.damage(files), checker.damage(files)] == ["b was changed"] * 2
+    assert [checker.find_corruption(files), checker.find_corruption(files)] == ["b was changed"] * 2
     assert read[4:] == [b"b"]
 
 
 def test_a_list_that_cannot_be_used_proves_nothing(tmp_path: Path) -> None:
     files, checker = listed(tmp_path, "a"), FileChecker(lambda: 0.0)
     tmp_path.joinpath("list").write_bytes(bytes(100))
-    assert checker.damage(files) == "the list of installed files is corrupt"
+    assert checker.find_corruption(files) == "the list of installed files is corrupt"
     tmp_path.joinpath("list").unlink()
     with pytest.raises(ValueError, match="failed to check the installed files"):
-        checker.damage(files)
+        checker.find_corruption(files)

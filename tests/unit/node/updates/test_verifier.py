@@ -69,7 +69,7 @@ def test_below_the_highest_counter_only_a_recent_or_permitted_release_is_accepte
     assert ask(old, DEMANDING, highest_counter=3).proof is not None
     assert "counter 3 is below 7" in ask(old, DEMANDING, highest_counter=7).refusal
     assert grade_of(ask(old, highest_counter=7))[0] is Grade.SIGNATURE, "nobody demands more"
-    ran = (ReleaseProof.of(old),)
+    ran = (ReleaseProof.from_target(old),)
     assert ask(old, DEMANDING, highest_counter=7, recent=ran).proof is not None
     assert ask(target(), DEMANDING, highest_counter=7, recent=ran).proof is None
     namesake = (replace(ran[0], payload=OTHER, digest=OTHER),)

@@ -23,8 +23,10 @@ def test_a_directory_that_is_not_there_holds_nothing_and_is_made_on_demand(tmp_p
     directory.write(SEGMENT, COMMITS)
     assert directory.segments(NONCE) == [SEGMENT]
     assert directory.read(SEGMENT).commits == [b"one", b"two"]
-    assert directory.size_of([SEGMENT]) == directory.file_of(SEGMENT).stat().st_size
-    assert [path.name for path in directory.path.iterdir()] == [directory.file_of(SEGMENT).name]
+    assert directory.disk_usage_bytes([SEGMENT]) == directory.segment_path(SEGMENT).stat().st_size
+    assert [path.name for path in directory.path.iterdir()] == [
+        directory.segment_path(SEGMENT).name
+    ]
 
 
 def test_segments_of_other_logs_and_other_files_are_left_out(tmp_path: Path) -> None:
@@ -33,7 +35,7 @@ def test_segments_of_other_logs_and_other_files_are_left_out(tmp_path: Path) -> 
     directory.write(build_segment(bytes(16), EMPTY_HASH, COMMITS[:1]), COMMITS[:1])
     (tmp_path / "notes.txt").write_text("mine")
     (tmp_path / "half.segment").write_bytes(b"SVX")
-    (tmp_path / "renamed.segment").write_bytes(directory.file_of(SEGMENT).read_bytes())
+    (tmp_path / "renamed.segment").write_bytes(directory.segment_path(SEGMENT).read_bytes())
     assert directory.segments(NONCE) == [SEGMENT]
 
 
@@ -60,7 +62,7 @@ def test_a_full_disk_leaves_no_draft_behind(
 def test_a_damaged_segment_is_named_with_the_next_step(tmp_path: Path) -> None:
     directory = ArchiveDirectory(tmp_path)
     directory.write(SEGMENT, COMMITS)
-    path = directory.file_of(SEGMENT)
+    path = directory.segment_path(SEGMENT)
     data = bytearray(path.read_bytes())
     data[-6] ^= 1
     path.write_bytes(bytes(data))

@@ -40,7 +40,7 @@ def test_what_was_written_is_read(bodies: list[bytes], first: int, max_bytes: in
         assert content.hashes[at] == running
         running = hash_after(running, body)
     assert content.segment.hash_after == running
-    page = content.from_offset(first, max_bytes)
+    page = content.read_from(first, max_bytes)
     assert page == commits[: len(page)]
     assert page
     assert len(page) == 1 or sum(len(commit) for _, commit in page) <= max_bytes

@@ -251,7 +251,7 @@ async def test_a_zone_that_is_cut_off_revokes_its_own_and_not_what_is_above(tmp_
 async def test_who_goes_on_calling_is_raised(controller: Controller) -> None:
     callers = RevokedCallers(controller.replica.steady_clock.now_ms)
     controller.host.signals.provide(RevokedCaller, callers.recent)
-    callers.take("region-a", "controller:region-a-control", "it was revoked")
+    callers.record_rejection("region-a", "controller:region-a-control", "it was revoked")
     kind = attention_pb2.ATTENTION_KIND_REVOKED_CALLER
     watch = controller.stub.WatchAttentionItems(
         attention_pb2.WatchAttentionItemsRequest(kinds=[kind]), **ADMIN
@@ -302,9 +302,9 @@ async def test_a_node_that_leaves_service_has_its_certificates_revoked_first(
         lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED in done.node.lifecycle.completed_steps
     )
     audited = [
-        item.write.body()
+        item.write.iter_body()
         for item in controller.replica.state.audits
-        if item.write.body().action.endswith("RevokeCertificate")
+        if item.write.iter_body().action.endswith("RevokeCertificate")
     ]
     assert [record.principal for record in audited] == ["user:admin"] * 2
     assert (

@@ -51,12 +51,14 @@ class Told:
 
     def look(self, *, complete: bool = True) -> None:
         """Looks for news, as the driver does."""
-        due = self.announced.due(self.queue.items(), self.queue, self.now_s, complete=complete)
+        due = self.announced.due_notifications(
+            self.queue.items(), self.queue, self.now_s, complete=complete
+        )
         messages = []
         for news, id_ in due:
             item = self.queue.get(id_)
             ended = news is WebhookEventType.ENDED or item is None
-            message = self.announced.open[id_] if ended else message_of(item)  # type: ignore[arg-type]
+            message = self.announced.open_items[id_] if ended else message_of(item)  # type: ignore[arg-type]
             messages.append((news, message, f"m{next(self._numbers)}"))
         self.announced.enqueue(messages, 1_000)
 
@@ -68,15 +70,15 @@ class Told:
 
     def restart(self) -> None:
         """The next leader has the stored record only."""
-        stored = self.announced.record().SerializeToString()
+        stored = self.announced.to_record().SerializeToString()
         self.announced = Announcements(receivers_pb2.WebhookRecord.FromString(stored), DELAY_S)
 
     def sent(self) -> list[tuple[str, str]]:
         """Sends all that waits: type and resource."""
         found = []
-        while (message := self.announced.next()) is not None:
+        while (message := self.announced.next_message()) is not None:
             found.append((message.type, message.item.resource))
-            self.announced.done(message)
+            self.announced.remove(message)
         return found
 
 
@@ -129,10 +131,10 @@ def test_a_message_keeps_its_id_until_it_is_accepted() -> None:
     messages = Told()
     messages.put(1)
     messages.settle()
-    message = messages.announced.next()
+    message = messages.announced.next_message()
     messages.restart()
     assert message is not None
-    assert messages.announced.next() == message
+    assert messages.announced.next_message() == message
 
 
 def test_many_nodes_are_one_message_until_the_last_has_recovered() -> None:
@@ -162,7 +164,7 @@ def test_what_ended_before_the_receiver_heard_of_it_is_not_told() -> None:
     messages = Told()
     messages.put(1, 2)
     messages.settle()
-    tried = messages.announced.next()  # It may have arrived.
+    tried = messages.announced.next_message()  # It may have arrived.
     assert tried is not None
     messages.put()
     messages.settle()
@@ -170,14 +172,14 @@ def test_what_ended_before_the_receiver_heard_of_it_is_not_told() -> None:
         (WebhookEventType.STARTED, tried.item.resource),
         (WebhookEventType.ENDED, tried.item.resource),
     ]
-    assert messages.announced.record() == receivers_pb2.WebhookRecord()
+    assert messages.announced.to_record() == receivers_pb2.WebhookRecord()
 
 
 def test_a_postponed_message_lets_other_items_go_first() -> None:
     messages = Told()
     messages.put(1, 2)
     messages.settle()
-    first = messages.announced.next()
+    first = messages.announced.next_message()
     assert first is not None
     messages.put()
     messages.settle()
@@ -222,10 +224,10 @@ def test_a_more_severe_item_gets_through_a_full_record() -> None:
                 [
                     (WebhookEventType.STARTED, each, each.id)
                     for each in items
-                    if each.id not in announced.open
+                    if each.id not in announced.open_items
                 ],
                 1_000,
             )
-            announced.waiting.clear()
-        assert items[0].id in announced.open
-        assert items[-1].id not in announced.open
+            announced.pending_messages.clear()
+        assert items[0].id in announced.open_items
+        assert items[-1].id not in announced.open_items

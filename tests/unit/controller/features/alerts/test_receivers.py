@@ -21,7 +21,7 @@ class Failing:
         self.runs = 0
         self.works = asyncio.Event()
 
-    def waits_s(self) -> float:
+    def delivery_delay_s(self) -> float:
         return 0.0
 
     async def run(self, journal: Any) -> None:

@@ -36,7 +36,7 @@ def context(controller: MemoryController, now_ms: int) -> CheckContext:
 
 
 def record_conflicts(controller: MemoryController) -> None:
-    for due in controller.state.conflicts.records_due():
+    for due in controller.state.conflicts.ready_to_record():
         record = build_conflict_record(due, controller.state.rank, resolved=False)
         controller.submit(
             lambda p, record=record: p.write(  # type: ignore[misc]
@@ -122,7 +122,7 @@ def test_a_planned_transfer_hangs_after_a_while() -> None:
     winner = root.state.winner(key)
     assert winner is not None
     assert check_transfer.evaluate(context(root, root.now_ms), ZONE) == CheckResult()
-    record = winner.body()
+    record = winner.iter_body()
     record.next_master = root.name
     root.submit(lambda p: p.write(*key, record, principal="user:x"))
     due_ms = root.now_ms + int(LIMITS.transfer_pending_after_s * 1000)

@@ -76,7 +76,7 @@ async def fed(root: Controller) -> AsyncIterator[AttentionFeed]:
     feed = AttentionFeed(root.replica, list, Signals())
     task = asyncio.create_task(feed.run())
     try:
-        await until(lambda: feed.complete)
+        await until(lambda: feed.is_complete)
         yield feed
     finally:
         task.cancel()
@@ -185,7 +185,7 @@ async def test_made_anew_from_the_log_the_queue_is_what_it_was(root: Controller)
 
 
 def dated(feed: AttentionFeed) -> list[QueueItem]:
-    items = [item for item in feed.queue.items() if item.kind.dated]
+    items = [item for item in feed.queue.items() if item.kind.has_start_time]
     return sorted(items, key=lambda item: item.id)
 
 
@@ -236,10 +236,10 @@ async def test_a_backlog_that_a_linked_node_keeps_is_an_item(root: Controller) -
     await create(root, "n2")
     now_s = time.monotonic()
     table = root.replica.connectivity
-    table.linked("n2", ROOT, 5000, now_s)
+    table.record_connect("n2", ROOT, 5000, now_s)
     async with fed(root) as feed:
         await until(lambda: kinds_of(feed) == {"nodes/n2": {NODE_SYNC_DEBT}})
-        table.heard("n2", None, 0, now_s)
+        table.record_heartbeat("n2", None, 0, now_s)
         await until(lambda: kinds_of(feed) == {})
 
 

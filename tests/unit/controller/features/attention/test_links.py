@@ -102,7 +102,7 @@ def test_a_controller_that_syncs_at_intervals_is_missed_after_two_and_a_manual_o
     key = Key(ZONE, f"domains/{ZONE}", AUTHORITY)
     winner = region.state.winner(key)
     assert winner is not None
-    record: Any = winner.body()
+    record: Any = winner.iter_body()
     record.sync.mode = authority_pb2.SYNC_MODE_PERIODIC
     record.sync.frequency.FromSeconds(60)
     region.submit(lambda p: p.write(*key, record, principal="user:x"))
@@ -146,7 +146,7 @@ def test_a_child_near_its_limit_is_told_of_before_it_waits(
             REGION,
             f"domains/{ZONE}",
         )
-        assert all(reason in each.message for reason in signal.waits)
+        assert all(reason in each.message for reason in signal.throttle_reasons)
 
 
 def test_a_stream_that_waits_for_its_key_is_told_of_after_a_while() -> None:

@@ -131,7 +131,7 @@ class Node:
         now_ms = self.root.now_ms if now_ms is None else now_ms
         state = self.root.state
         sources = SourceEvaluator(state, self._history, LIMITS, ROOT)
-        sources.begin(now_ms)
+        sources.start_slice(now_ms)
         _, result = sources.evaluate(NODE)
         at, columns, undecided = find_node(state, NODE), NodeColumns(), list[str]()
         columns.put("n1", at and summarize_node(state, DriftAnalyzer(state, now_ms), at))
@@ -160,7 +160,7 @@ class Node:
 
     def _history(self, subject: str, aspect: Aspect[Any]) -> list[Write]:
         self.history_reads += 1
-        return list(self._histories.of(subject, aspect))
+        return list(self._histories.get_transitions(subject, aspect))
 
 
 @pytest.fixture

@@ -32,12 +32,12 @@ class Command:
         subject = f"commands/c1/{node}"
         self._root.submit(lambda p: p.write(ROOT, subject, DELIVERY, delivery, principal="x"))
         assert self._root.last_applied is not None
-        (source,) = self._sources.touched(self._root.last_applied)
-        self._sources.begin(NOW_MS)
+        (source,) = self._sources.affected_sources(self._root.last_applied)
+        self._sources.start_slice(NOW_MS)
         self._source, _ = self._sources.evaluate(source)
 
     def check(self, now_ms: int = NOW_MS) -> CheckResult:
-        self._sources.begin(now_ms)
+        self._sources.start_slice(now_ms)
         return self._sources.evaluate(self._source)[1]
 
 

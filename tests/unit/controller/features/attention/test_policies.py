@@ -27,7 +27,9 @@ def items(tree: MemoryController, own_domain: str = ROOT) -> dict[str, str]:
         PolicyTracker(tree.state),
         CheckContext(tree.state, AttentionLimits(), own_domain, tree.now_ms),
     )
-    results = (tracker.evaluate(context, each) for each in tracker.touched(tree.last_applied))
+    results = (
+        tracker.evaluate(context, each) for each in tracker.affected_sources(tree.last_applied)
+    )
     return {each.kind.name: each.next_step for result in results for each in result.conditions}
 
 

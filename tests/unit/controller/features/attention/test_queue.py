@@ -78,7 +78,7 @@ def test_the_same_again_is_no_change_and_another_is() -> None:
     assert queue.revision == before
     put(queue, condition(1, severity=Severity.HIGH))
     (item,) = shown(queue)
-    assert queue.revision_of(item.id) > before
+    assert queue.item_revision(item.id) > before
 
 
 def test_many_are_one_item_dated_by_the_oldest_and_as_bad_as_the_worst() -> None:
@@ -173,7 +173,7 @@ def test_ended_items_are_remembered_up_to_a_bound(monkeypatch: pytest.MonkeyPatc
         queue.put(f"nodes/n{node:03}", [])
         queue.refresh()
     assert len(queue.ended_after(0)) == 2
-    assert 0 < queue.forgotten_revision < queue.revision
+    assert 0 < queue.compacted_revision < queue.revision
 
 
 steps = st.lists(
@@ -295,4 +295,4 @@ def test_a_filter_finds_its_nodes_in_a_group_and_behind_a_relay(group_threshold:
     queue = queue_of(current, group_threshold)
     put(queue, *current.values())
     nodes = {away(number).subject for number in (1, 3, 9)}
-    assert sum(queue.count_among(item, nodes) for item in queue.items()) == 2
+    assert sum(queue.count_covered_nodes(item, nodes) for item in queue.items()) == 2

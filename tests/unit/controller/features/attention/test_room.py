@@ -66,7 +66,7 @@ def test_an_unreported_quota_is_assumed() -> None:
 
 
 def test_store_of_the_log_speaks_for_itself() -> None:
-    disk = DiskSignal(2 * GIB, TOTAL, log_refusal="its etcd has no room")
+    disk = DiskSignal(2 * GIB, TOTAL, log_error="its etcd has no room")
     [found] = check_disk("zone-control", "zone", disk, 7)
     assert found.subject == "controllers/zone-control/log"
     assert "its etcd has no room" in found.message

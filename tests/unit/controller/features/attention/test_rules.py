@@ -34,8 +34,10 @@ def test_every_kind_of_the_protocol_is_declared_exactly_once() -> None:
 def test_every_kind_has_a_weight_and_can_describe_a_group() -> None:
     for kind in KINDS.values():
         assert kind.weight > 0
-        assert not kind.group or kind.group.format(count=21, domain="edge-a1").startswith("21 ")
-        assert "{" not in kind.group_step.format(domain="edge-a1")
+        assert not kind.group_title or kind.group_title.format(
+            count=21, domain="edge-a1"
+        ).startswith("21 ")
+        assert "{" not in kind.group_next_step.format(domain="edge-a1")
 
 
 def test_the_id_of_an_item_stays_the_same_because_marks_in_the_log_name_it() -> None:

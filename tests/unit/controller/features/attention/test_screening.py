@@ -56,7 +56,7 @@ class Fed(Follower):
         super().__init__(controller)
         self.errors: list[Any] = []
         self.feed = self.new_feed()
-        self._sources = SourceEvaluator(self.state, self.histories.of, LIMITS, ROOT)
+        self._sources = SourceEvaluator(self.state, self.histories.get_transitions, LIMITS, ROOT)
         self._plain = AttentionQueue(
             lambda source: self._sources.evaluate(source)[1].conditions, RULES.group_threshold
         )
@@ -77,16 +77,16 @@ class Fed(Follower):
         """Returns the items of nodes as soon as the feed says that they are complete."""
         feed.has_caught_up = self.live.has_caught_up = True
         for _ in range(100):
-            await feed.settle()
-            if feed.complete:
+            await feed.process_pending()
+            if feed.is_complete:
                 break
-        assert feed.complete
+        assert feed.is_complete
         assert not self.errors
         return {item for item in feed.queue.items() if item.nodes}
 
     def plain_items(self) -> set[QueueItem]:
-        self._sources.begin(self.controller.now_ms)
-        for _, subject in self.state.subjects_everywhere("nodes"):
+        self._sources.start_slice(self.controller.now_ms)
+        for _, subject in self.state.subjects_in_all_domains("nodes"):
             self._plain.put(subject, self._sources.evaluate(subject)[1].conditions)
         self._plain.refresh()
         return set(self._plain.items())
@@ -117,7 +117,7 @@ def without_first_seen(items: set[QueueItem]) -> set[QueueItem]:
     """Leaves out what depends on when a process first saw a problem."""
     return {
         item
-        if item.kind.dated
+        if item.kind.has_start_time
         else replace(
             item, since_ms=0, examples=(), message=item.message.partition(", starting at")[0]
         )
@@ -151,10 +151,10 @@ def test_a_feed_that_lags_and_one_that_starts_late_come_to_the_same_items(seed: 
                 fleet.step()
                 fed.follow()
                 if fleet.chance.random() < 0.3:
-                    fed.live.work(1)
+                    fed.live.refresh_slice(1)
                 if fleet.chance.random() < 0.5:
                     with patch.object(feed_module, "MAX_SETTLED", 1):
-                        await fed.feed.settle()
+                        await fed.feed.process_pending()
                 if number % 20 == 0:
                     expected = without_first_seen(fed.plain_items())
                     assert without_first_seen(await fed.items(fed.feed)) == expected
@@ -185,7 +185,7 @@ async def test_changes_for_many_nodes_make_groups_without_reading_the_nodes() ->
         with patch.object(SourceEvaluator, "_check_node") as check_node:
             put_policy(controller, ROOT, target_version="2.0.0")
             fed.follow()
-            assert not fed.feed.complete
+            assert not fed.feed.is_complete
             fed.write(NODES, (LINK_STATE, away))
             fed.write(NODES, report(battery_pct=40))
             items = await fed.items(fed.feed)
@@ -204,7 +204,7 @@ async def test_a_probe_that_becomes_due_does_not_make_the_items_incomplete() -> 
         with patch.object(
             time, "monotonic", return_value=time.monotonic() + feed_module.PROBE_INTERVAL_S
         ):
-            assert fed.feed.complete
+            assert fed.feed.is_complete
 
 
 async def test_a_report_that_only_a_check_has_seen_is_not_kept() -> None:
@@ -216,7 +216,7 @@ async def test_a_report_that_only_a_check_has_seen_is_not_kept() -> None:
         fed.settle()
         fed.write(NODES[:1], report(node_pb2.RUNTIME_HEALTH_FAILED))
         with patch.object(fed.live, "work", return_value=False):
-            await fed.feed.settle()
+            await fed.feed.process_pending()
         fed.write(NODES[:1], report(node_pb2.RUNTIME_HEALTH_DEGRADED))
         (item,) = await fed.items(fed.feed)
         assert (item.kind, item.message.split(":")[0]) == (NODE_UNHEALTHY, "health DEGRADED")

@@ -21,8 +21,8 @@ async def test_a_trial_writes_no_private_key(sources: BackupSources, tmp_path: P
     configuration.write_text(text)
     place.mkdir()
     maker = BackupBuilder(replace(sources, configuration=configuration))
-    await maker.begin()
-    file = io.BytesIO(b"".join([piece async for piece in maker.pieces()]))
+    await maker.prepare()
+    file = io.BytesIO(b"".join([piece async for piece in maker.chunks()]))
     written: set[str] = set()
 
     def look(_: int) -> None:

@@ -20,8 +20,8 @@ __all__ = ["sources"]
 
 
 async def members(maker: BackupBuilder, key: EncryptionKey | None) -> dict[str, bytes]:
-    await maker.begin()
-    file = io.BytesIO(b"".join([piece async for piece in maker.pieces()]))
+    await maker.prepare()
+    file = io.BytesIO(b"".join([piece async for piece in maker.chunks()]))
     return {each.name: each.content(1 << 20) for each in BackupReader(file, key).members()}
 
 
@@ -35,7 +35,7 @@ async def test_secrets_leave_the_host_only_for_the_key_in_the_configuration(
     config = replace(sources.replica.config, backup=BackupSection())
     sources.replica.config = config
     plain = BackupBuilder(sources)
-    [left_out] = (await plain.begin()).omissions
+    [left_out] = (await plain.prepare()).omissions
     assert left_out.subject == "trust.signing_key"
     assert secret not in await members(plain, None)
 
@@ -46,7 +46,7 @@ async def test_what_is_damaged_on_disk_spoils_no_backup(
     good, bad = b"good", b"bad"
     for data in (good, bad):
         await sources.blobs.put(sha256_digest(data), data)
-        draft = sources.payloads.draft(sha256_digest(data))
+        draft = sources.payloads.open_partial(sha256_digest(data))
         draft.append(data, len(data))
         sources.payloads.finish(draft, RETAINED)
         draft.close()
@@ -60,11 +60,11 @@ async def test_what_is_damaged_on_disk_spoils_no_backup(
 
 async def test_the_log_ends_where_it_ended_when_the_backup_began(sources: BackupSources) -> None:
     maker, log = BackupBuilder(sources), sources.replica.log
-    manifest = await maker.begin()
+    manifest = await maker.prepare()
     head = await log.head()
     assert (manifest.commits, manifest.log_hash) == (3, head.hash)
     await append(log, b"four")
-    file = io.BytesIO(b"".join([piece async for piece in maker.pieces()]))
+    file = io.BytesIO(b"".join([piece async for piece in maker.chunks()]))
     [segment] = [m.name for m in BackupReader(file, OWN).members() if m.name.startswith("log/")]
     assert segment == f"log/{0:016x}-{3:016x}-{head.hash.hex()}.segment"
 

@@ -80,7 +80,7 @@ async def hand_to_root(tree: Tree) -> None:
         domain=OURS, to_controller=top.name, force=True, reason="x"
     )
     await top.stub.TransferAuthority(transfer, **ADMIN)
-    await until(lambda: table.is_decided_by(top.name, OURS), "the transfer")
+    await until(lambda: table.is_master_of_record(top.name, OURS), "the transfer")
 
 
 async def bind(place: Controller, domain: str, role: Any, member: str) -> None:
@@ -170,7 +170,7 @@ async def test_no_policy_of_the_zone_hides_an_enforced_one_that_the_loser_names(
         update_mask={"paths": ["desired_state.policy"]},
     )
     await tree[OURS].stub.UpdateNode(naming, **ALICE)
-    await tree["global"].replica.nodes.caught_up()
+    await tree["global"].replica.nodes.catch_up()
     spec = policy_pb2.PolicySpec(components=app("mine"))
     request = policy_pb2.CreatePolicyRequest(domain=OURS, policy_id="pin", spec=spec)
     _, _, message = await refusal(tree[OURS].stub.CreatePolicy(request, **ALICE))

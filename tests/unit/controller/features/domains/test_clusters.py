@@ -88,7 +88,7 @@ async def test_a_member_counts_once_on_however_many_ways_it_belongs(fleet: Contr
 async def test_members_that_the_caller_does_not_see_are_left_out(fleet: Controller) -> None:
     await join(fleet, "c", from_node="good")
     await join(fleet, "c", from_domain="b")
-    await fleet.replica.nodes.caught_up()
+    await fleet.replica.nodes.catch_up()
     for visible, count in (("global a b c", 3), ("global c", 0), ("a b c", 0)):
         members = await find_cluster_members(fleet.replica, ["c"], visible.split().__contains__)
         assert members.mask(fleet.replica.nodes.columns).sum() == count

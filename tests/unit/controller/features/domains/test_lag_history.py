@@ -79,11 +79,11 @@ def test_what_is_usual_is_seldom_exceeded_and_does_not_count_the_last_day(
         is_outage = minute % 1000 == 0 or minute >= NOW - MINUTES_PER_DAY
         lag = Lag(minute, 9000, 5000) if is_outage else Lag(minute, minute % 10, minute % 20)
         history.add({"zone": lag})
-    assert history.usual("zone", NOW) == Lag(first, 9, 19)
+    assert history.compute_baseline("zone", NOW) == Lag(first, 9, 19)
     assert (
-        history.usual("zone", NOW - MINUTES_PER_DAY - 1) is None
+        history.compute_baseline("zone", NOW - MINUTES_PER_DAY - 1) is None
     )  # Less than a day was measured before.
-    assert history.usual("never-measured", NOW) is None
+    assert history.compute_baseline("never-measured", NOW) is None
 
 
 def test_it_is_known_when_a_controller_was_last_in_sync(history: LagHistory) -> None:

@@ -46,7 +46,7 @@ async def counts(
     yield recorder
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
-    assert recorder.usual == {}
+    assert recorder.baselines == {}
 
 
 async def test_absent_and_drifting_nodes_are_counted(
@@ -62,7 +62,7 @@ async def test_absent_and_drifting_nodes_are_counted(
         await controller.replica.journal().submit(
             lambda p, a=aspect, b=body: p.write(ROOT, "nodes/away", a, b, principal="node:away")  # type: ignore[misc]
         )
-    await controller.replica.nodes.caught_up()
+    await controller.replica.nodes.catch_up()
     hour = int(time.time()) // 3600
     await until(
         lambda: any(each[1:] == (1, 1) for each in history.read(ROOT, hour, hour + 2, 1)),
@@ -87,7 +87,7 @@ async def test_a_domain_shows_what_it_seldom_exceeds(
     later = NodeCountRecorder(replica)
     methods = DomainMethods(replica, list, LagRecorder(replica, list), later)
     running = asyncio.create_task(later.run(replica.journal()))
-    await until(lambda: later.usual, "what is usual")
+    await until(lambda: later.baselines, "what is usual")
     usual = (await methods.get_domain(request, as_caller())).domain.usual_node_counts
     running.cancel()
     assert (usual.drifting_node_count, usual.absent_node_count) == (3, 40)

@@ -235,7 +235,7 @@ async def test_only_the_active_ca_of_the_parent_may_issue_a_child_ca(
 async def test_a_repeat_does_not_undo_a_key_rotation(tree: Tree) -> None:
     root, child = tree["global"], tree["a"]
     rotated = await child.api.rotate_signing_key(signing_key_pb2.RotateSigningKeyRequest(), ALICE)
-    await until(lambda: root.state.keys.has_ended(child.name, child.signer.key_id), "the rotation")
+    await until(lambda: root.state.keys.is_retired(child.name, child.signer.key_id), "the rotation")
     for key in (child.signer.public_key, rotated.public_key):
         assert not (await register(root, "a", public_key=key)).receipt.positions
 

@@ -160,7 +160,7 @@ async def test_a_closed_site_counts_nowhere_and_keeps_its_history(tree: Tree) ->
         await place.stop()
         await place.start()
         assert await domains(place) == ["global", "region"]
-        await place.replica.nodes.caught_up()
+        await place.replica.nodes.catch_up()
         assert not place.replica.nodes.columns.column("present").any()
 
 
@@ -306,7 +306,7 @@ async def test_a_deleted_site_is_retired_and_a_new_one_with_its_name_is_refused(
     await newcomer.start()
 
     assert "needs a new ID" in (await shows(newcomer, "DOMAIN_RETIRED"))["DOMAIN_RETIRED"]
-    assert not region.state.keys.knows(newcomer.name, newcomer.signer.key_id)
+    assert not region.state.keys.has_key(newcomer.name, newcomer.signer.key_id)
 
 
 async def test_only_an_administrator_above_retires_and_conflicts_and_roles_end_with_the_zone(
@@ -327,7 +327,7 @@ async def test_only_an_administrator_above_retires_and_conflicts_and_roles_end_w
         assert not (await top.api.list_conflicts(listing, FLEET_ADMIN)).conflicts
         listing.domain = ZONE
         assert (await top.api.list_conflicts(listing, FLEET_ADMIN)).conflicts
-        assert not top.replica.authorizer.sees(ADMIN)(ZONE)
+        assert not top.replica.authorizer.visibility_for(ADMIN)(ZONE)
 
 
 async def test_a_domain_with_nodes_of_another_controller_needs_force(tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ async def test_a_token_is_good_for_one_certificate(zone: Enrolling, tmp_path: Pa
     assert isinstance(issued, IssuedChain)
     assert str(certificate_identity(issued.certificates[0])).endswith("/global/node/edge-7")
     directory = kept(tmp_path / "edge-7", key, issued)
-    TrustFiles.in_directory(directory).read().verified(utc_now())
+    TrustFiles.in_directory(directory).read().verify(utc_now())
 
     again = await enroll([zone.address], zone.pinned, token, "edge-7", key)
     assert isinstance(again, IssuedChain)

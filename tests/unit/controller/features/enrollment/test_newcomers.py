@@ -116,8 +116,8 @@ async def test_downstream_settings_and_limits_apply_to_a_child_that_has_joined(
         spec = {"child_limits": [{"domain": "zone-1", "events_per_day": 12_345}]}
         limited = domain_pb2.UpdateDomainRequest(domain={"name": f"domains/{DOMAIN}", "spec": spec})
         await parent.stub.UpdateDomain(limited)
-        budgets = (ChildBudgets(parent.replica).of(f"zone-{n}-control") for n in (1, 2))
-        assert [12_345 in [use.limit for use in each.uses(0)] for each in budgets] == [True, False]
+        budgets = (ChildBudgets(parent.replica).for_child(f"zone-{n}-control") for n in (1, 2))
+        assert [12_345 in [use.limit for use in each.usage(0)] for each in budgets] == [True, False]
     assert [downstream.batch_events(f"zone-{n}-control") for n in (1, 2)] == [7, 0]
 
 
@@ -230,7 +230,7 @@ async def test_roles_limit_who_makes_which_token(parent: Enrolling) -> None:
         ("gail", request_for(enrollment_pb2.ENROLLMENT_KIND_REPLICA, DOMAIN, name="r2")),
     ):
         own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, Kind.USER, name)).read()
-        tls = ClientTls.of(own, own.controller_name())
+        tls = ClientTls.from_credentials(own, own.controller_name())
         async with open_channel(federation.address(DOMAIN), (), tls) as channel:
             code, _, _ = await refusal(Stub(channel).CreateJoinToken(request))
         assert code == grpc.StatusCode.PERMISSION_DENIED, name
@@ -242,7 +242,7 @@ async def test_a_token_ends_with_the_role_of_its_creator(parent: Enrolling) -> N
     await parent.stub.CreateRoleBinding(binding)
     federation = parent.federation
     own = TrustFiles.in_directory(federation.certificates.leaf(DOMAIN, Kind.USER, "gail")).read()
-    tls = ClientTls.of(own, own.controller_name())
+    tls = ClientTls.from_credentials(own, own.controller_name())
     async with open_channel(federation.address(DOMAIN), (), tls) as channel:
         token = (await Stub(channel).CreateJoinToken(request_for(NODE, max_uses=5))).secret
     await parent.enroll(token, "edge-1", new_tls_key())

@@ -20,7 +20,7 @@ def test_a_nonce_counts_for_a_minute_and_once() -> None:
     for now_ms in (T0_MS - 1, T0_MS + NONCE_LIFETIME_MS):
         with pytest.raises(EnrollmentRejected):
             given.check(nonce, now_ms)
-    given.use(nonce, T0_MS)
+    given.mark_used(nonce, T0_MS)
     with pytest.raises(EnrollmentRejected):
         given.check(nonce, T0_MS)
 
@@ -56,7 +56,7 @@ def test_used_ones_are_forgotten_when_they_are_over(monkeypatch: pytest.MonkeyPa
         return found
 
     for nonce in used:
-        given.use(nonce, T0_MS)
+        given.mark_used(nonce, T0_MS)
     assert remembered() == used[2:]
-    given.use(used[0], T0_MS + NONCE_LIFETIME_MS)
+    given.mark_used(used[0], T0_MS + NONCE_LIFETIME_MS)
     assert remembered() == used[:1]

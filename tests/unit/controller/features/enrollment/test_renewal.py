@@ -71,7 +71,7 @@ async def asked(
     """One bare call, by the bearer of one certificate for another."""
     tls = zone.federation.client_tls(DOMAIN)
     assert tls is not None
-    shown = ClientTls.of(by, tls.server_name) if by is not None else tls
+    shown = ClientTls.from_credentials(by, tls.server_name) if by is not None else tls
     request = new_csr(new_tls_key())
     async with open_channel(zone.federation.address(DOMAIN), (), shown) as channel:
         reply: renewal_pb2.RenewCertificateResponse
@@ -107,7 +107,7 @@ async def test_a_machine_renews_after_two_thirds_of_the_life_and_not_before(
         stop.set()
     assert fingerprint(read(young).leaf) == before["young"]
     renewed = read(due)
-    assert renewed.verified(utc_now()).identity.name == "due"
+    assert renewed.verify(utc_now()).identity.name == "due"
     (record,) = zone.audited("certificate.renewed")
     assert (record.principal, record.details["replaces"]) == ("node:due", before["due"])
     assert record.details["fingerprint"] == fingerprint(renewed.leaf)
@@ -150,7 +150,7 @@ async def test_an_expired_certificate_is_recovered_by_the_machine_itself(zone: E
     directory = leaf(zone, "edge-7", DAY * 3)
     assert not await renewer(zone, directory, "edge-7").renew()
     assert await renewer(zone, directory, "edge-7", zone.address).renew()
-    read(directory).verified(utc_now())
+    read(directory).verify(utc_now())
 
 
 async def test_a_certificate_that_begins_later_is_recovered_by_the_machine_itself(
@@ -164,7 +164,7 @@ async def test_a_certificate_that_begins_later_is_recovered_by_the_machine_itsel
         tasks.create_task(renewer(zone, directory, "edge-7", zone.address).run(stop))
         await until(lambda: read(directory).leaf != made_ahead, "the recovery")
         stop.set()
-    read(directory).verified(utc_now())
+    read(directory).verify(utc_now())
 
 
 async def renewed_by(zone: Enrolling) -> Credentials:
@@ -183,7 +183,7 @@ async def test_a_controller_whose_certificate_begins_later_renews_it(
         certificates, ahead = zone.federation.certificates, utc_now() + 6 * DAY
         own = certificates.issue(DOMAIN, Kind.CONTROLLER, "global-control", at=ahead, life=7 * DAY)
         made_ahead = read(own).leaf
-        (await renewed_by(zone)).verified(utc_now())
+        (await renewed_by(zone)).verify(utc_now())
         assert read(own).leaf == made_ahead
 
 

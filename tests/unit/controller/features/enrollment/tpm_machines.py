@@ -65,7 +65,7 @@ class Site:
         ).read()
 
     def channel_as(self, shown: Credentials) -> grpc.aio.Channel:
-        tls = ClientTls.of(shown, self._tls.server_name)
+        tls = ClientTls.from_credentials(shown, self._tls.server_name)
         channel = open_channel(self.zone.federation.address(DOMAIN), (), tls)
         self._stack.push_async_callback(channel.close)
         return channel

@@ -50,7 +50,7 @@ def commands(controller: Controller) -> list[facts_pb2.CommandFact]:
     state = controller.replica.state
     keys = (Key(ROOT, subject, COMMAND) for subject in state.subjects_of(ROOT, "commands"))
     found = [write for key in keys if (write := state.winner(key))]
-    return [write.body() for write in sorted(found, key=lambda write: write.stamp)]
+    return [write.iter_body() for write in sorted(found, key=lambda write: write.stamp)]
 
 
 async def answer(controller: Controller, number: int, state: str, **output: str) -> None:
@@ -77,11 +77,11 @@ async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Control
     assert [each.action.complete_step.step for each in commands(controller)] == [MOVED, EXPORTED]
     await until(lambda: stage(controller) is LifecycleStage.RETIRED)
     reasons = [
-        write.body().reason
-        for write in controller.replica.histories.of("nodes/n1", aspects.LIFECYCLE)
+        write.iter_body().reason
+        for write in controller.replica.histories.get_transitions("nodes/n1", aspects.LIFECYCLE)
     ]
     assert any("digest sha256:12" in reason for reason in reasons)
-    audited = [item.write.body() for item in controller.replica.state.audits]
+    audited = [item.write.iter_body() for item in controller.replica.state.audits]
     assert [each.reason for each in audited if each.action == "node.decommission_step"] == [
         lifecycle_pb2.DecommissionStep.Name(step) for step in (1, 2, 3, 4)
     ]
@@ -108,6 +108,6 @@ async def test_certificates_are_revoked_if_the_domain_has_room(
     assert stage(controller) is LifecycleStage.DECOMMISSIONING_GRACEFUL
     monkeypatch.setattr(entries, "MAX_ACTIVE_REVOCATIONS", room)
     await until(lambda: stage(controller) is LifecycleStage.RETIRED)
-    revoked = revocations.in_force(ROOT, "revocations/identity-node-n1")
+    revoked = revocations.get_active(ROOT, "revocations/identity-node-n1")
     assert revoked is not None
     assert revoked.reason == "the node is decommissioned"

@@ -61,8 +61,8 @@ async def moving(controller: Controller, section: LifecycleSection) -> AsyncIter
 
 
 def went(controller: Controller, node: str = "n1") -> list[LifecycleStage]:
-    writes = controller.replica.histories.of(f"nodes/{node}", LIFECYCLE)
-    return [get_lifecycle_stage(write.body()) for write in writes]
+    writes = controller.replica.histories.get_transitions(f"nodes/{node}", LIFECYCLE)
+    return [get_lifecycle_stage(write.iter_body()) for write in writes]
 
 
 async def passed(controller: Controller) -> None:
@@ -86,9 +86,9 @@ async def test_a_newcomer_is_enrolled_when_admitted_and_active_when_it_reports(
         assert stage(controller) is LifecycleStage.ENROLLED
         await submit(controller, lambda p: report(p, "n1"))
         await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
-    last = controller.replica.histories.of("nodes/n1", LIFECYCLE)[-1]
-    assert last.principal == last.body().decided_by == "controller:global-control"
-    assert last.body().reason == "agent reported health OK"
+    last = controller.replica.histories.get_transitions("nodes/n1", LIFECYCLE)[-1]
+    assert last.principal == last.iter_body().decided_by == "controller:global-control"
+    assert last.iter_body().reason == "agent reported health OK"
 
 
 async def test_a_thousand_nodes_are_moved_in_few_commits(controller: Controller) -> None:

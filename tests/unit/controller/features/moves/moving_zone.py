@@ -66,7 +66,9 @@ async def move_when(root: Controller, said: str) -> move_pb2.Move:
 
 
 async def in_sync(root: Controller, domain: str) -> None:
-    await until(lambda: current_freshness(root.replica).reachable(domain), f"the link of {domain}")
+    await until(
+        lambda: current_freshness(root.replica).is_reachable(domain), f"the link of {domain}"
+    )
 
 
 async def stopped_for_the_switch(zone: Controller) -> None:

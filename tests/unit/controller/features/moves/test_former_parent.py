@@ -54,8 +54,8 @@ async def write_versions(region: Controller, version: str) -> None:
 def is_copied(root: Controller, version: str) -> list[bool]:
     policies, desired = (root.state.siblings(k._replace(domain="zone-b")) for k in (OWN, DESIRED))
     return [
-        any(each.body().version == version for each in policies),
-        any(each.body().components["app"].target_version == version for each in desired),
+        any(each.iter_body().version == version for each in policies),
+        any(each.iter_body().components["app"].target_version == version for each in desired),
         f"nodes/{version}" in root.state.subjects_of("zone-b", "nodes"),
     ]
 
@@ -73,14 +73,14 @@ async def causes(root: Controller, kind: attention_pb2.AttentionKind, *, shown: 
 async def assert_shut_out(tree: Tree) -> None:
     root = tree["global"]
     await write_versions(tree["a"], "forged")
-    await until(lambda: root.body(*OWN).version == "forged", "the writes at the root")
+    await until(lambda: root.iter_body(*OWN).version == "forged", "the writes at the root")
     await root.clock.advance(seconds=1)
     assert is_copied(root, "forged") == [False] * 3
     assert "a-control wrote to" in await causes(root, attention_pb2.ATTENTION_KIND_WRITES_NOT_MOVED)
 
 
 def writers_in(root: Controller, action: str) -> set[str]:
-    records = (each.write.body() for each in root.state.audits)
+    records = (each.write.iter_body() for each in root.state.audits)
     return {each.details["writers"] for each in records if each.action == action}
 
 
@@ -127,20 +127,18 @@ async def test_a_theft_that_the_former_parent_declares_late_reaches_the_successo
     top = authority_below(new_root(new_tls_key(), "fleet.example", "global", now), "global", now)
     key = new_tls_key().public_key()
     zone, successor = (
-        CertificateAuthority(
-            domain=each, certificates=[to_der(top.issue_authority(key, each, now))]
-        )
+        CertificateAuthority(domain=each, certificates=[to_der(top.issue_ca(key, each, now))])
         for each in ("zone", "zone-b")
     )
     await root.write(trust_key("zone-b"), successor)
     await unconfirmed["a"].write(
-        trust_key("zone"), phases.start_ca_rotation(DomainTrust.of(zone), "r1", 2000, 1000)
+        trust_key("zone"), phases.start_ca_rotation(DomainTrust.parse(zone), "r1", 2000, 1000)
     )
 
     def withdrawn() -> list[int | None]:
         trust = read_domain_trust(unconfirmed["zone-b"].state, "zone-b")
         return (
-            [each.stolen_ms for each in trust.withdrawn.values()]
+            [each.compromised_ms for each in trust.withdrawn.values()]
             if trust and trust.is_rotating
             else []
         )

@@ -89,7 +89,9 @@ async def test_nodes_keep_their_zones_revisions_and_swap_those_of_the_parent(tre
     runs = [DomainRun(each, each, "policies/sip").key_in(each) for each in domains]
     await until(lambda: all((run := key.read(root.state)) and run.is_stable for key in runs))
     await call(tree["zone"], "CreateNode", domain="zone", node_id="n9", spec={"tags": ["sip"]})
-    assert set(DesiredStates(tree["zone"].state).of("zone", "n9").components) - {"app"} == {
+    assert set(DesiredStates(tree["zone"].state).resolve_spec("zone", "n9").components) - {
+        "app"
+    } == {
         "a",
         "zone",
     }
@@ -97,7 +99,9 @@ async def test_nodes_keep_their_zones_revisions_and_swap_those_of_the_parent(tre
     await stopped_for_the_switch(tree["zone"])
     successor = await start_successor(tree)
     await move_when(root, "DONE")
-    assert set(DesiredStates(successor.state).of("zone-b", "n9").components) - {"app"} == {
+    assert set(DesiredStates(successor.state).resolve_spec("zone-b", "n9").components) - {
+        "app"
+    } == {
         "b",
         "zone",
     }

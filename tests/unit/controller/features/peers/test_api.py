@@ -143,7 +143,7 @@ async def test_a_peer_without_a_link_is_behind_by_what_its_bundles_acknowledged(
 ) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
     await zone.write(Key("edge-zone-a1", "nodes/n1", EXISTENCE), facts_pb2.Existence(exists=True))
-    BundleLedger(zone.directory / "bundles").exported(top.name, 5_000)
+    BundleLedger(zone.directory / "bundles").record_export(top.name, 5_000)
     zone.scripted.views = [view(phase=SyncPhase.CLOSED, debt=None)]
     reply = await zone.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())
     [parent] = reply.peers

@@ -31,9 +31,11 @@ STREAM = StreamId(ZONE, Origin("zone", 1), Lane.CONTROL)
 
 def items(at: Controller, later_ms: int = 0) -> list[Condition]:
     sources = SourceEvaluator(at.state, lambda *_: [], AttentionLimits(), at.domain)
-    sources.begin(time.time_ns() // 1_000_000 + later_ms)
+    sources.start_slice(time.time_ns() // 1_000_000 + later_ms)
     return [
-        each for source in sources.everything() for each in sources.evaluate(source)[1].conditions
+        each
+        for source in sources.resource_sources()
+        for each in sources.evaluate(source)[1].conditions
     ]
 
 
@@ -46,7 +48,7 @@ async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> 
         with contextlib.suppress(JournalError):  # The replica must replay its log.
             await top.submit(lambda proposal: truncate(proposal, {STREAM: 0}, "a-peer"))
         await top.stop()
-        await top.start(top.state.validity.to_preload())
+        await top.start(top.state.validity.invalidations_to_preload())
 
         [audit] = await until(lambda: top.audited("events.dropped"), "the audit entry")
         named = "policy of policies/between, by user:alice at zone"
@@ -58,7 +60,7 @@ async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> 
         assert not items(top, DROPS_SHOWN_FOR_MS + 60_000)
 
         await top.stop()
-        await top.start(top.state.validity.to_preload())
+        await top.start(top.state.validity.invalidations_to_preload())
         await top.receive_from(zone)
         await until(lambda: top.audited("events.recovered"), "the correction")
         assert not items(top)
@@ -83,6 +85,6 @@ def test_a_checkpoint_keeps_the_newest_dropped_events(monkeypatch: pytest.Monkey
     store.store(lambda: True)
     restored = store.restored(FederationState(*arguments)).dropped
     assert restored.missing == root.state.dropped.missing
-    record = restored.record(ZONE)
+    record = restored.build_record(ZONE)
     assert (record.count, len(record.events)) == (remembered, MAX_LISTED_EVENTS)
     assert record.events[0].subject == f"policies/p{remembered + 4}"

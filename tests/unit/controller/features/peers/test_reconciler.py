@@ -108,7 +108,7 @@ async def test_a_conflict_found_after_a_restart_is_still_recorded(
     await write_policy(top, "from-above")
     await write_policy(zone, "from-zone")
     await top.receive_from(zone)
-    [conflict_id] = top.state.conflicts.due
+    [conflict_id] = top.state.conflicts.unrecorded
     await zone.stop()
     await zone.start()
     await zone.receive_from(top)
@@ -116,7 +116,7 @@ async def test_a_conflict_found_after_a_restart_is_still_recorded(
     assert conflict_id not in top.state.conflicts.recorded
     await top.receive_from(zone)
     assert conflict_id in top.state.conflicts.recorded
-    assert not top.state.conflicts.due
+    assert not top.state.conflicts.unrecorded
 
 
 async def test_a_master_that_is_handing_over_records_no_conflict_any_more(

@@ -74,7 +74,7 @@ async def test_a_seal_names_all_that_is_in_effect_and_the_next_key_is_for_the_ne
     )
 
     key = Key(ZONE, f"controllers/{ZONE_CONTROL}", STREAM_SEALED)
-    sealed = tree.region.state.winner(key).body()  # type: ignore[union-attr]
+    sealed = tree.region.state.winner(key).iter_body()  # type: ignore[union-attr]
     [end] = sealed.streams
     assert (end.domain, end.lane, end.last_sequence) == (ZONE, int(Lane.STATE), 3)
     assert (sealed.incarnation, reply.stream_count, reply.voided_event_count) == (1000, 1, 0)
@@ -89,7 +89,7 @@ async def test_a_seal_names_all_that_is_in_effect_and_the_next_key_is_for_the_ne
 async def test_only_checking_writes_nothing(tree: Tree) -> None:
     reply = await tree.region.api.revoke_controller(sealing(validate_only=True), as_caller())
     assert not reply.HasField("receipt")
-    assert tree.region.state.validity.bounds.sealed_incarnation(ZONE_CONTROL) == 0
+    assert tree.region.state.validity.restrictions.revoked_incarnation(ZONE_CONTROL) == 0
 
 
 @pytest.mark.parametrize(
@@ -141,7 +141,7 @@ async def test_a_granted_key_is_known_and_not_granted_twice(tree: Tree) -> None:
     )
     reply = await tree.region.api.grant_signing_key(request, as_caller())
     assert reply.key_id == fresh.key_id
-    assert tree.region.state.keys.knows(ZONE_CONTROL, fresh.key_id)
+    assert tree.region.state.keys.has_key(ZONE_CONTROL, fresh.key_id)
     with pytest.raises(WrongState):
         await tree.region.api.grant_signing_key(request, as_caller())
 

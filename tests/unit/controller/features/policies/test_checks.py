@@ -453,7 +453,7 @@ async def test_a_write_reads_one_of_the_nodes_that_are_alike(
     items = [{"node_id": f"m{n}", "spec": {"tags": ["pci", f"rack-{n}"]}} for n in range(50)]
     batch = node_pb2.BatchCreateNodesRequest(items=items)
     await NodeBatches(zone.here.host).batch_create_nodes(batch, FLEET_ADMIN)
-    await zone.here.replica.nodes.caught_up()
+    await zone.here.replica.nodes.catch_up()
     read: set[str] = set()
 
     def noting(facts: Any, domain: str, subject: str, along: Any) -> Any:
@@ -473,7 +473,7 @@ async def test_a_node_counts_before_the_read_model_has_its_change(
     zone: CutOffZone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await update(zone, FLEET_ADMIN, "spec.tags", spec={})
-    await zone.here.replica.nodes.caught_up()
+    await zone.here.replica.nodes.catch_up()
     monkeypatch.setattr(zone.here.replica.nodes, "work", lambda most: False)
     await update(zone, FLEET_ADMIN, "spec.tags", spec=PINNED)
     with pytest.raises(AccessDenied, match=LEAVING):

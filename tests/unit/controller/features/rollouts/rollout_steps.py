@@ -129,7 +129,7 @@ async def control(controller: Controller, action: Any, name: str = NAME, **field
 
 def assigned(controller: Controller, node: str) -> node_pb2.DesiredState:
     """Returns the merge of a node's pinned revisions and its override."""
-    return Assignments(controller.replica.state, ROOT).of(f"nodes/{node}").effective.desired
+    return Assignments(controller.replica.state, ROOT).read_node(f"nodes/{node}").effective.desired
 
 
 def updating(controller: Controller, version: str = "2.0") -> list[str]:

@@ -124,7 +124,7 @@ def test_nodes_get_places_until_all_are_in_use() -> None:
 def test_places_that_nobody_needs_are_returned() -> None:
     settled = allocate_slots(Ledger(upstream={"region/1": Account(5)}), 1, 1, {})
     assert settled.ledger.upstream == {"region/1": Account(5, 3)}
-    assert settled.ledger.free(2) == 0
+    assert settled.ledger.free_slots(2) == 0
 
 
 def test_a_reduced_budget_gives_no_places_until_enough_are_free() -> None:

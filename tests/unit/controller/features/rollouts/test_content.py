@@ -67,7 +67,7 @@ class Surroundings:
     async def told(self) -> set[str]:
         """Returns the nodes that are told of content after one more pass."""
         await self.ahead.fetch_due()
-        await self.ahead.look_ahead()
+        await self.ahead.run_pass()
         return {node for node, link in self.links.items() if link.upcoming}
 
 
@@ -90,7 +90,7 @@ async def test_waiting_nodes_are_told_a_few_at_a_time_and_not_in_a_freeze_or_aft
     with controller.replica.changes.listen(around.ahead.note):
         await start(controller)
         await until_shown(controller, RUNNING)
-        await controller.replica.nodes.caught_up()
+        await controller.replica.nodes.catch_up()
         assert await around.told() == set()
         around.downloads = MAX_DOWNLOADS
         assert (await around.told(), around.fetched) == (set(), [NEW])

@@ -24,12 +24,12 @@ async def test_a_node_has_soaked_only_when_it_is_heard_again(tmp_path: Path) -> 
     async with root_served(tmp_path) as controller:
         await add_nodes(controller, "n1")
         table = controller.replica.connectivity
-        table.linked("n1", ROOT, 0, time.monotonic() - 30)
+        table.record_connect("n1", ROOT, 0, time.monotonic() - 30)
         await start(controller)
         await until(lambda: updating(controller) == ["n1"])
         await submit(controller, partial(report, node="n1", version="2.0"))
         await controller.clock.advance(seconds=10)
         assert step_state(controller, "n1") is StepPhase.SOAKING
-        table.heard("n1", None, 0, time.monotonic())
+        table.record_heartbeat("n1", None, 0, time.monotonic())
         await controller.clock.advance(seconds=3)
         assert step_state(controller, "n1") is StepPhase.SUCCEEDED

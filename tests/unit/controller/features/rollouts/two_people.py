@@ -82,7 +82,7 @@ async def add_node(served: Controller, node: str, domain: str = "zone", **fields
         Key(domain, f"nodes/{node}", ACTUAL_STATE),
         node_pb2.ActualState(components=running_app("0.1")),
     )
-    await served.replica.nodes.caught_up()
+    await served.replica.nodes.catch_up()
 
 
 async def write(served: Controller, key: Key, body: Any, principal: str = "user:alice") -> None:
@@ -170,5 +170,5 @@ async def until_shown(served: Controller, holds: Any, name: str = NAME) -> rollo
 
 def version_of(served: Controller, node: str, domain: str = "zone") -> str:
     """Returns the version that is assigned to a node."""
-    assigned = Assignments(served.replica.state, domain).of(f"nodes/{node}")
+    assigned = Assignments(served.replica.state, domain).read_node(f"nodes/{node}")
     return app_of(assigned.effective.desired).target_version

@@ -59,7 +59,7 @@ class Tree:
         config = load_config(self.federation.config_path(domain))
         host = self.hosts[domain] = await stack.enter_async_context(assemble(config))
         host.start()
-        await host.serving()
+        await host.wait_until_serving()
         state = host.replica.state
         await until(lambda: read_domain_trust(state, domain), "the domain's CA")
         await until(lambda: host.replica.is_leader, "the leadership")
@@ -97,7 +97,7 @@ class Tree:
         own, key = TrustFiles.in_directory(directory).read(), SigningKey.generate()
         host = self.hosts[domain]
         assert host.authenticator is not None
-        owner = host.authenticator.of_presented(to_der(own.leaf))
+        owner = host.authenticator.authenticate_der(to_der(own.leaf))
 
         def record(proposal: Proposal) -> None:
             public_key, held = (

@@ -62,7 +62,7 @@ async def test_a_root_that_never_meets_a_network_signs_by_files(tree: Tree, tmp_
     await run(tree, "pki", "rotation", "sign", ROOT, "--certificate", signed / "ca.pem", at=ROOT)
     for step in (SWITCH, FINISH):
         await to_thread(tree.operator.advance, ROOT, step)
-    assert key_in(signed) in map(certificate_key_hash, tree.credentials(ZONE).authorities)
+    assert key_in(signed) in map(certificate_key_hash, tree.credentials(ZONE).ca_chain)
 
 
 async def test_a_controller_without_an_authority_gets_its_certificate_by_hand(
@@ -83,7 +83,7 @@ async def test_a_controller_without_an_authority_gets_its_certificate_by_hand(
     issue = ("pki", "issue", "controller", f"{ZONE}-control", "--ca-dir", signed)
     await run(tree, *issue, "--replace", "--out", files.directory)
     await to_thread(tree.operator.advance, ZONE, FINISH)
-    assert certificate_key_hash(tree.credentials(ZONE).authorities[0]) == key_in(signed)
+    assert certificate_key_hash(tree.credentials(ZONE).ca_chain[0]) == key_in(signed)
 
 
 async def test_a_node_that_missed_a_rotation_is_told_to_wipe_itself(tree: Tree) -> None:

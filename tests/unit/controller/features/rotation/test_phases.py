@@ -34,7 +34,7 @@ class RootDomain:
     def __init__(self) -> None:
         self.roots = [a_root()]
         first = to_der(authority_below(self.roots[0], "global", NOW).certificate)
-        self.trust = DomainTrust.of(CertificateAuthority(domain="global", certificates=[first]))
+        self.trust = DomainTrust.parse(CertificateAuthority(domain="global", certificates=[first]))
 
     def do(self, action: RotationStep | str) -> None:
         trust, stolen_ms = self.trust, 1 if str(action).startswith("stolen") else None
@@ -54,7 +54,7 @@ class RootDomain:
             )
             fact = phases.start_root_rotation(trust, "id", 2, stolen_ms, present, new)
             self.roots.append(root)
-        self.trust = DomainTrust.of(fact)
+        self.trust = DomainTrust.parse(fact)
 
 
 @given(st.lists(st.sampled_from(ACTIONS), max_size=14))

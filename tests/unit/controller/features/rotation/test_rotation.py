@@ -58,7 +58,7 @@ async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 def keys_above(credentials: Credentials) -> list[bytes]:
-    return [certificate_key_hash(each) for each in credentials.authorities]
+    return [certificate_key_hash(each) for each in credentials.ca_chain]
 
 
 async def until_refused(person: Operator, at: str) -> None:
@@ -136,16 +136,14 @@ async def test_a_cut_off_zone_is_unknown_and_an_agent_that_cannot_follow_is_name
     await tree.start(ZONE)
     await tree.until_stragglers(ROOT, nodes)
     await to_thread(operator.advance, ROOT, SWITCH, force=True)
-    await until(
-        lambda: operator.root.certificate in tree.credentials(ROOT).authorities, "the switch"
-    )
+    await until(lambda: operator.root.certificate in tree.credentials(ROOT).ca_chain, "the switch")
     await to_thread(operator.follow)
     await tree.until_stragglers(ROOT, nodes)
     await to_thread(operator.advance, ROOT, FINISH, force=True)
     only = (operator.root.certificate,)
     for domain in (ROOT, REGION, ZONE):
         await until(lambda d=domain: tree.credentials(d).roots == only, "the old root gone")  # type: ignore[misc]
-    audits = [item.write.body() for item in tree.hosts[ROOT].replica.state.audits]
+    audits = [item.write.iter_body() for item in tree.hosts[ROOT].replica.state.audits]
     assert any("node:earlier" in each.details["left_behind"] for each in audits)
 
     assert (await recovered(tree, away, agent_key)).roots == only
@@ -171,9 +169,9 @@ async def test_a_cut_off_zone_is_unknown_and_an_agent_that_cannot_follow_is_name
     assert region.authenticator is not None
     bundle = region.authenticator.trust_bundle()
     assert bundle is not None
-    check_origin(region.issuer.authority(), {TRUST_BUNDLE: bundle.SerializeToString()}, for_child)
+    check_origin(region.issuer.current_ca(), {TRUST_BUNDLE: bundle.SerializeToString()}, for_child)
     with pytest.raises(JoinRejected):
-        check_origin(region.issuer.authority(), {}, for_child)
+        check_origin(region.issuer.current_ca(), {}, for_child)
 
 
 async def test_the_switch_waits_for_a_zone_that_was_cut_off_before_the_signature(
@@ -198,7 +196,7 @@ async def test_a_node_that_missed_two_rotations_returns_by_its_pinned_key_only(t
         with pytest.raises(JoinRejected, match="RECOVERY_NEEDS_PINNED_KEY"):
             await recovered(tree, own, key)
     returned = await recovered(tree, own, agent_key)
-    assert returned.authorities == tree.credentials(ZONE).authorities
+    assert returned.ca_chain == tree.credentials(ZONE).ca_chain
 
 
 async def test_a_rollback_waits_for_those_who_have_switched(tree: Tree) -> None:

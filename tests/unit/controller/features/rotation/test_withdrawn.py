@@ -60,7 +60,7 @@ async def test_a_link_by_a_stolen_authority_needs_the_signing_key(tree: Tree) ->
     real, signer = tree.credentials(ZONE), tree.hosts[ZONE].replica.signer.current
     leaf = stolen.issue(key.public_key(), Kind.CONTROLLER, CHILD, real.leaf.not_valid_before_utc)
     thief = Credentials(key, (leaf, *stolen.intermediates), real.roots)
-    tls = ClientTls.of(thief, thief.controller_name(levels_up=1))
+    tls = ClientTls.from_credentials(thief, thief.controller_name(levels_up=1))
     authenticator = tree.hosts[REGION].authenticator
     assert authenticator is not None
     since = StartRotationRequest().compromise_time
@@ -146,14 +146,14 @@ async def test_those_who_were_left_behind_are_listed_and_hold_up_no_later_rotati
     assert authenticator is not None
     bundle = authenticator.trust_bundle()
     assert bundle is not None
-    assert certificate_key_hash(old.authorities[0]) in bundle.withdrawn_keys
+    assert certificate_key_hash(old.ca_chain[0]) in bundle.withdrawn_keys
     files = TrustFiles.in_directory(tree.federation.certificates.leaf(ZONE, Kind.NODE, "away"))
     certificate = AgentCertificate(files, EventLog("away"))
     certificate.replace(await recovered(tree, old, agent_key))
-    assert not is_bundle_installed(certificate.held(), bundle)
-    certificate.refuse(bundle.withdrawn_keys)
+    assert not is_bundle_installed(certificate.installed_trust(), bundle)
+    certificate.store_withdrawn_keys(bundle.withdrawn_keys)
     restarted = AgentCertificate(files, EventLog("away"))
-    assert is_bundle_installed(restarted.held(), bundle)
+    assert is_bundle_installed(restarted.installed_trust(), bundle)
     with pytest.raises(CertificateRejected, match="has been withdrawn"):
         restarted.replace(old)
 
@@ -168,7 +168,9 @@ async def test_a_person_who_renews_before_the_controller_has_followed(
     monkeypatch.setattr("controller.pki.own_renewal.OwnRenewal._is_due", lambda _: False)
     await to_thread(tree.operator.start, ZONE)
     await to_thread(tree.operator.advance, ZONE, SWITCH)
-    await until(lambda: issuer.has_replaced(tree.credentials(ZONE).leaf), "the new authority")
+    await until(
+        lambda: issuer.has_ca_changed_since(tree.credentials(ZONE).leaf), "the new authority"
+    )
     await to_thread(renew, context)
     notes: list[str] = []
     await to_thread(follow_rotations, context, notes.append)

@@ -64,7 +64,7 @@ async def key_of(place: Controller, domain: str) -> secret_pb2.SecretKey:
 
 def has(place: Controller, key: secret_pb2.SecretKey) -> bool:
     keys = DomainKeys(place.replica.keys.store, place.state, place.config.controller)
-    return keys.private(key.name) is not None
+    return keys.find_private_key(key.name) is not None
 
 
 def secret_for(key: secret_pb2.SecretKey) -> str:
@@ -189,12 +189,12 @@ async def test_a_moved_site_keeps_its_own_secrets_and_loses_those_of_its_region(
 async def test_keys_outlast_a_transfer_of_authority(tree: Tree) -> None:
     root, zone = tree["global"], tree["zone"]
     await call(tree["a"], "TransferAuthority", domain="zone", to_controller="a-control")
-    await until(lambda: zone.state.authority.is_decided_by("a-control", "zone"))
+    await until(lambda: zone.state.authority.is_master_of_record("a-control", "zone"))
     own, above = await key_of(root, "zone"), await key_of(root, "global")
     await until(lambda: has(zone, above))
     assert not has(tree["a"], own)
     await call(tree["a"], "TransferAuthority", domain="zone", to_controller="zone-control")
-    await until(lambda: root.state.authority.is_decided_by("zone-control", "zone"))
+    await until(lambda: root.state.authority.is_master_of_record("zone-control", "zone"))
     assert await key_of(root, "zone") == own
 
 
@@ -238,7 +238,7 @@ async def test_after_a_new_grant_the_stolen_seed_opens_no_new_key(tree: Tree) ->
     new = [await key_of(root, domain) for domain in ("global", "zone")]
     await until(lambda: all(has(zone, key) for key in (*old, *new)), "all keys")
     thief = DomainKeys(stolen, zone.state, zone.config.controller)
-    assert not any(thief.private(key.name) for key in new)
+    assert not any(thief.find_private_key(key.name) for key in new)
 
 
 async def test_no_revocation_in_a_region_keeps_the_root_from_making_a_key(tree: Tree) -> None:

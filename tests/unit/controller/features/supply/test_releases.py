@@ -142,7 +142,7 @@ async def machine(at: Controller, node: str, architecture: str, domain: str = "z
 
 
 def sent(at: Controller, node: str, domain: str = "") -> action_pb2.ResolvedComponent:
-    return DesiredStates(at.state).of(domain or node, node).components["app"]
+    return DesiredStates(at.state).resolve_spec(domain or node, node).components["app"]
 
 
 async def held_back(at: Controller, node: str) -> str:

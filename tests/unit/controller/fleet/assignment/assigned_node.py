@@ -60,7 +60,7 @@ class Site:
 
     @property
     def node(self) -> AssignedNode:
-        return Assignments(self.root.state, self.domain).of(NODE)
+        return Assignments(self.root.state, self.domain).read_node(NODE)
 
     def submit(self, decide: Callable[[Proposal], object]) -> None:
         self.root.now_ms += 1
@@ -189,10 +189,10 @@ class Site:
     def step(self, policy: str = "base", *, has_free_slot: bool = True) -> StartResult:
         """Starts the node's next step as if its wave were open."""
         node, name = self.node, name_of(policy)
-        own = node.assignments.revision(name, node.pinned(name))
+        own = node.assignments.revision(name, node.pinned_revision(name))
         revision = choose_revision(
             self.history(policy),
-            node.pinned(name),
+            node.pinned_revision(name),
             is_pin_aborted=bool(own and own.is_aborted),
             is_wave_open=True,
             needs_repair=False,
@@ -223,7 +223,7 @@ class Site:
         return StepPhase(step.state) if step else None
 
     def standing(self, policy: str = "base") -> Standing:
-        return Standings.FromString(self.node.standings()).policies[name_of(policy)]
+        return Standings.FromString(self.node.serialize_policy_statuses()).policies[name_of(policy)]
 
 
 V1, V2, V3 = ({"sip": spec(version)} for version in ("1.0", "2.0", "3.0"))

@@ -48,7 +48,7 @@ def test_no_source_crosses_no_way_back_and_other_components_proceed(
         site.edit(V1 | {"db": spec("6.0")}, strategy={} if source == "staged" else None)
         site.step()
     assert site.delivered() == {"db": spec("6.0")}
-    assert list(DesiredStates(site.root.state).of("a", "n1").components) == ["db"]
+    assert list(DesiredStates(site.root.state).resolve_spec("a", "n1").components) == ["db"]
     assert "new schema" in site.node.rendered.guarded["sip"]
 
 

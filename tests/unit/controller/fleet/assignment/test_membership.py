@@ -39,7 +39,7 @@ def test_unstaged_and_unrelated_policies_need_no_write() -> None:
     site.promote("trial")
     site.join()
     assert not site.node.record.generation
-    assert not site.node.standings()
+    assert not site.node.serialize_policy_statuses()
 
 
 def test_a_tag_starts_and_ends_a_trial_at_its_stable_revision() -> None:

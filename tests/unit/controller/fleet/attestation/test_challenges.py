@@ -19,27 +19,27 @@ def challenge(node: str, nonce: bytes, made_s: float = 0.0, link: bytes = LINK) 
 
 def refusal(challenges: Challenges, *asked: object) -> str:
     with pytest.raises(StatementRejected) as refused:
-        challenges.take(*asked)  # type: ignore[arg-type]
+        challenges.consume(*asked)  # type: ignore[arg-type]
     return refused.value.reason
 
 
 def test_a_challenge_is_good_once() -> None:
     challenges = Challenges(ttl_s=30)
     made = challenge("n1", b"a")
-    challenges.make(made)
-    assert challenges.take("n1", LINK, b"a", 1) is made
+    challenges.add(made)
+    assert challenges.consume("n1", LINK, b"a", 1) is made
     assert refusal(challenges, "n1", LINK, b"a", 1) == "REPLAYED"
 
 
 def test_a_challenge_ends() -> None:
     challenges = Challenges(ttl_s=30)
-    challenges.make(challenge("n1", b"a"))
-    assert challenges.unanswered(30) == []
+    challenges.add(challenge("n1", b"a"))
+    assert challenges.expire_unanswered(30) == []
     assert refusal(challenges, "n1", LINK, b"a", 30.1) == "LATE"
-    challenges.make(challenge("n1", b"b", 40))
-    challenges.make(challenge("n2", b"c", 50))
-    assert challenges.ends_s() == 70
-    assert challenges.unanswered(71) == ["n1"]
+    challenges.add(challenge("n1", b"b", 40))
+    challenges.add(challenge("n2", b"c", 50))
+    assert challenges.next_expiry_s() == 70
+    assert challenges.expire_unanswered(71) == ["n1"]
     assert refusal(challenges, "n1", LINK, b"b", 71) == "LATE"
     assert len(challenges) == 1
 
@@ -47,39 +47,39 @@ def test_a_challenge_ends() -> None:
 def test_a_delayed_answer_is_waited_for_up_to_a_limit() -> None:
     challenges = Challenges(ttl_s=30)
     for node in ("fast", "slow", "endless"):
-        challenges.make(challenge(node, b"a"))
-    assert challenges.unanswered(31, lambda each: each.attester.node != "fast") == ["fast"]
-    assert challenges.take("slow", LINK, b"a", 60).made_s == 0
-    ended_s = next(s for s in range(60, 1000) if challenges.unanswered(s, lambda each: True))
+        challenges.add(challenge(node, b"a"))
+    assert challenges.expire_unanswered(31, lambda each: each.attester.node != "fast") == ["fast"]
+    assert challenges.consume("slow", LINK, b"a", 60).created_s == 0
+    ended_s = next(s for s in range(60, 1000) if challenges.expire_unanswered(s, lambda each: True))
     assert MAX_CHALLENGE_AGE_S - 30 < ended_s <= MAX_CHALLENGE_AGE_S + 1
 
 
 def test_a_challenge_is_of_one_node_and_one_link() -> None:
     challenges = Challenges()
-    challenges.make(challenge("n1", b"a"))
+    challenges.add(challenge("n1", b"a"))
     assert refusal(challenges, "n2", LINK, b"a", 1) == "UNSOLICITED"
     assert refusal(challenges, "n1", b"other", b"a", 1) == "UNSOLICITED"
-    assert challenges.take("n1", LINK, b"a", 1).attester.node == "n1"
+    assert challenges.consume("n1", LINK, b"a", 1).attester.node == "n1"
 
 
 def test_a_new_challenge_voids_the_nodes_earlier_one() -> None:
     challenges = Challenges()
-    challenges.make(challenge("n1", b"a"))
-    challenges.make(challenge("n1", b"b", 1))
+    challenges.add(challenge("n1", b"a"))
+    challenges.add(challenge("n1", b"b", 1))
     assert refusal(challenges, "n1", LINK, b"a", 2) == "LATE"
-    assert challenges.take("n1", LINK, b"b", 2).nonce == b"b"
+    assert challenges.consume("n1", LINK, b"b", 2).nonce == b"b"
 
 
 def test_only_so_many_wait_and_are_remembered() -> None:
     challenges = Challenges(capacity=2)
     fullness = []
     for node in ("n1", "n2"):
-        challenges.make(challenge(node, node.encode()))
+        challenges.add(challenge(node, node.encode()))
         fullness.append(challenges.is_full)
     challenges.drop("n1")
     assert [*fullness, challenges.is_full] == [False, True, False]
     for number in range(10_000):
-        challenges.make(challenge("n3", number.to_bytes(4, "big")))
+        challenges.add(challenge("n3", number.to_bytes(4, "big")))
     latest, first = (9_998).to_bytes(4, "big"), bytes(4)
     assert refusal(challenges, "n3", LINK, latest, 1) == "LATE"
     assert refusal(challenges, "n3", LINK, first, 1) == "UNSOLICITED"
@@ -98,15 +98,15 @@ def test_by_chance_no_nonce_is_ever_taken_twice() -> None:
         node = f"n{chance.randrange(8)}"
         if chance.random() < 0.4 and not challenges.is_full:
             nonce = number.to_bytes(4, "big")
-            challenges.make(challenge(node, nonce, now_s))
+            challenges.add(challenge(node, nonce, now_s))
             made.append((node, nonce))
         elif made:
             node, nonce = chance.choice(made[-20:])
             try:
-                got = challenges.take(node, LINK, nonce, now_s)
+                got = challenges.consume(node, LINK, nonce, now_s)
             except StatementRejected:
                 continue
             assert nonce not in taken
-            assert now_s - got.made_s <= 5
+            assert now_s - got.created_s <= 5
             taken.add(nonce)
     assert len(taken) > 100

@@ -50,7 +50,7 @@ def refusal(said: Statement, attester: Attester = SPEAKER) -> str:
 def test_a_statement_in_order_is_read() -> None:
     said = verify_statement(signed(unsigned(a=[b"\x01" * 32], b=[])), SPEAKER, VERIFIER)
     assert said.registers["b"] == "sha256:" + "0" * 64
-    assert said.parts_of("a") == [("f0", "sha256:" + "01" * 32)]
+    assert said.get_parts("a") == [("f0", "sha256:" + "01" * 32)]
     assert (said.run, said.node_ms) == ("r1", 1_800_000_000_000)
 
 
@@ -167,5 +167,5 @@ def test_no_mutated_statement_says_anything_else() -> None:
             continue
         # A flipped bit may lie where protobuf reads nothing.
         assert said == original
-        assert said.parts_of("b") == original.parts_of("b")
+        assert said.get_parts("b") == original.get_parts("b")
     assert refused > 1_900

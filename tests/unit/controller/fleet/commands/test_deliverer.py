@@ -306,7 +306,7 @@ def test_an_answer_that_comes_with_the_expiry_does_not_change_what_was_just_deci
     core = deliverer()
     core.step(opened("n1", "zone"), NOW_MS)
     core.step(seen(command()), NOW_MS)
-    core.committed()
+    core.mark_committed()
     stale = dispatched(mine=True, semantics=Semantics.AT_LEAST_ONCE).delivery
     effects = core.tick(EXPIRE_MS)
     effects += core.step(answered(S.SUCCEEDED, stale), EXPIRE_MS)

@@ -70,7 +70,7 @@ class Zone:
     def _apply(self, effects: list[deliverer.Effect]) -> None:
         self.records += (each.delivery for each in effects if isinstance(each, RecordDelivery))
         self.sends += (each for each in effects if isinstance(each, SendCommand))
-        self.core.committed()
+        self.core.mark_committed()
 
     def link(self, node: str) -> None:
         self._opened += 1

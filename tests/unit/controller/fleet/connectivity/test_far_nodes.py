@@ -13,7 +13,10 @@ from controller.fleet.connectivity.table import MAX_RTT_S, ConnectivityTable, Di
 @pytest.mark.parametrize(("rtt_s", "mode"), [(0.6, Mode.LIVE), (5.0, Mode.DELAYED)])
 def test_the_handshake_tells_the_first_mode(backlog: int, rtt_s: float, mode: Mode) -> None:
     table = ConnectivityTable()
-    changes = [table.linked("n1", "zone", backlog, 0.0, rtt_s), table.reconciled("n1", 1.0, rtt_s)]
+    changes = [
+        table.record_connect("n1", "zone", backlog, 0.0, rtt_s),
+        table.record_replay_complete("n1", 1.0, rtt_s),
+    ]
     modes = [change.mode for change in changes if change]
     assert modes == ([Mode.RETURNING, mode] if backlog else [mode])
 
@@ -23,8 +26,8 @@ def test_the_handshake_tells_the_first_mode(backlog: int, rtt_s: float, mode: Mo
 )
 def test_a_node_gets_the_round_trips_that_it_needs_to_return(rtt_s: float, more_s: float) -> None:
     table = ConnectivityTable()
-    table.linked("n1", "zone", 0, 0.0, rtt_s)
-    table.unlinked("n1", Disconnect("connection_lost", ""), 0.0, stopped=False)
+    table.record_connect("n1", "zone", 0, 0.0, rtt_s)
+    table.record_disconnect("n1", Disconnect("connection_lost", ""), 0.0, stopped=False)
     assert list(table.sweep(AUTONOMOUS_AFTER_S + more_s - 0.1)) == [[]]
     [[change]] = table.sweep(AUTONOMOUS_AFTER_S + more_s)
     assert change.mode is Mode.AUTONOMOUS

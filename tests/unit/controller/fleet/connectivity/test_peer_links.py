@@ -170,7 +170,7 @@ def test_a_periodic_link_is_recorded_once_for_each_sync_and_is_down_when_one_is_
 
 
 def test_a_sync_that_was_due_while_this_end_was_away_gets_its_grace_after_the_start() -> None:
-    links, missed = PeerLinks(), NextSync.restored(-5000.0, 900.0, 0.0)
+    links, missed = PeerLinks(), NextSync.restore(-5000.0, 900.0, 0.0)
     links.restore(CHILD, SCHEDULED, -5900.0, 0.0, missed)
     contact = PeerContact(None, None, missed)
     assert [s for s in range(300) if links.update(CHILD, contact, LIMIT_S, s)] == [120]

@@ -45,12 +45,12 @@ def swept(table: ConnectivityTable, now_s: float) -> list[ModeChange]:
 
 def linked_table(waiting: int = 0, now_s: float = 0.0) -> ConnectivityTable:
     table = ConnectivityTable(LIMITS)
-    table.linked("n1", "zone", waiting, now_s)
+    table.record_connect("n1", "zone", waiting, now_s)
     return table
 
 
 def mode_of(table: ConnectivityTable, node: str = "n1", now_s: float = 0.0) -> Mode:
-    measured = table.measured(node, now_s)
+    measured = table.get_measurements(node, now_s)
     assert measured is not None
     return measured.mode
 
@@ -58,38 +58,38 @@ def mode_of(table: ConnectivityTable, node: str = "n1", now_s: float = 0.0) -> M
 def heartbeats(table: ConnectivityTable, rtt_s: float, first_s: float, last_s: float) -> None:
     now_s = first_s
     while now_s <= last_s:
-        table.heard("n1", rtt_s, 0, now_s)
+        table.record_heartbeat("n1", rtt_s, 0, now_s)
         swept(table, now_s)
         now_s += 2.0
 
 
 def measure(table: ConnectivityTable, rtt_s: float, now_s: float) -> None:
     """One heartbeat that brings the smoothed round-trip time to `rtt_s`."""
-    measured = table.measured("n1", now_s)
+    measured = table.get_measurements("n1", now_s)
     assert measured is not None
     held_s = rtt_s if measured.rtt_s is None else measured.rtt_s
-    table.heard("n1", held_s + (rtt_s - held_s) / RTT_WEIGHT, 0, now_s)
+    table.record_heartbeat("n1", held_s + (rtt_s - held_s) / RTT_WEIGHT, 0, now_s)
 
 
 def visit(table: ConnectivityTable, at_s: float, interval_s: float = 100.0) -> list[ModeChange]:
     """One complete visit of five seconds, with a backlog."""
     gone, end_s = Disconnect(VISIT_COMPLETE, ""), at_s + 5.0
     changes = [
-        table.linked("n1", "zone", 50, at_s, interval_s=interval_s),
-        table.arrived("n1", 50, at_s),
-        table.reconciled("n1", at_s),
-        table.unlinked("n1", gone, end_s, stopped=False, return_s=end_s + interval_s),
+        table.record_connect("n1", "zone", 50, at_s, interval_s=interval_s),
+        table.record_replay_progress("n1", 50, at_s),
+        table.record_replay_complete("n1", at_s),
+        table.record_disconnect("n1", gone, end_s, stopped=False, return_s=end_s + interval_s),
     ]
     return [change for change in changes if change is not None]
 
 
 def test_a_node_never_heard_is_not_measured() -> None:
     table = ConnectivityTable(LIMITS)
-    table.heard("n1", 0.1, 0, 1.0)
-    assert table.measured("n1", 1.0) is None
-    assert table.arrived("n1", 1, 1.0) is None
-    assert table.reconciled("n1", 1.0) is None
-    assert table.unlinked("n1", LOST, 1.0, stopped=True) is None
+    table.record_heartbeat("n1", 0.1, 0, 1.0)
+    assert table.get_measurements("n1", 1.0) is None
+    assert table.record_replay_progress("n1", 1, 1.0) is None
+    assert table.record_replay_complete("n1", 1.0) is None
+    assert table.record_disconnect("n1", LOST, 1.0, stopped=True) is None
     assert swept(table, 1.0) == []
 
 
@@ -105,10 +105,10 @@ def test_long_round_trips_make_it_delayed_once_they_have_settled() -> None:
 
 def test_a_link_that_is_gone_counts_as_lost_after_the_grace_with_its_cause() -> None:
     table = linked_table()
-    table.unlinked("n1", LOST, 100.0, stopped=False)
+    table.record_disconnect("n1", LOST, 100.0, stopped=False)
     assert swept(table, 109.9) == []
     (change,) = swept(table, 110.0)
-    assert (change.before, change.mode, change.reason) == (
+    assert (change.previous_mode, change.mode, change.reason) == (
         Mode.LIVE,
         Mode.AUTONOMOUS,
         "connection_lost",
@@ -121,7 +121,7 @@ def test_a_link_that_is_gone_counts_as_lost_after_the_grace_with_its_cause() -> 
 
 def test_silence_beyond_what_a_node_is_trusted_for_makes_it_disconnected() -> None:
     table = linked_table()
-    table.unlinked("n1", LOST, 0.0, stopped=False)
+    table.record_disconnect("n1", LOST, 0.0, stopped=False)
     swept(table, 10.0)
     assert swept(table, 999.0) == []
     (change,) = swept(table, 1000.0)
@@ -131,7 +131,7 @@ def test_silence_beyond_what_a_node_is_trusted_for_makes_it_disconnected() -> No
 def test_an_agents_own_word_counts_at_once() -> None:
     table = linked_table()
     gone = Disconnect("agent_stopped", "the host is shut down")
-    change = table.unlinked("n1", gone, 5.0, stopped=True)
+    change = table.record_disconnect("n1", gone, 5.0, stopped=True)
     assert change is not None
     assert (change.mode, change.reason, change.evidence) == (
         Mode.DISCONNECTED,
@@ -142,25 +142,25 @@ def test_an_agents_own_word_counts_at_once() -> None:
 
 def test_a_return_with_a_backlog_is_replayed_with_its_progress_rate_and_end() -> None:
     table = linked_table()
-    table.unlinked("n1", LOST, 0.0, stopped=False)
+    table.record_disconnect("n1", LOST, 0.0, stopped=False)
     swept(table, 10.0)
-    back = table.linked("n1", "zone", 100, 50.0)
+    back = table.record_connect("n1", "zone", 100, 50.0)
     assert back is not None
     assert (back.mode, back.reason, back.backlog) == (Mode.RETURNING, "connection_detected", 100)
-    table.replay_started("n1", 51.0)
-    first = table.arrived("n1", 10, 52.0)
+    table.record_replay_start("n1", 51.0)
+    first = table.record_replay_progress("n1", 10, 52.0)
     assert first is not None
     assert (first.mode, first.reason) == (Mode.REPLAYING, "replay_started")
-    table.replay_started("n1", 53.0)
-    assert table.arrived("n1", 40, 55.0) is None
-    table.durable("n1", 40, 55.0)
-    measured = table.measured("n1", 55.0)
+    table.record_replay_start("n1", 53.0)
+    assert table.record_replay_progress("n1", 40, 55.0) is None
+    table.record_committed_reports("n1", 40, 55.0)
+    measured = table.get_measurements("n1", 55.0)
     assert measured is not None
     assert (measured.replay_total, measured.replay_done, measured.backlog) == (100, 40, 60)
     assert measured.replay_per_s == 10.0
-    assert table.arrived("n1", 100, 60.0) is None
-    table.durable("n1", 60, 61.0)
-    last = table.reconciled("n1", 61.0)
+    assert table.record_replay_progress("n1", 100, 60.0) is None
+    table.record_committed_reports("n1", 60, 61.0)
+    last = table.record_replay_complete("n1", 61.0)
     assert last is not None
     assert (last.mode, last.reason, last.backlog) == (Mode.LIVE, "replay_completed", 0)
     assert "replayed all 100 reports in 10.0 s" in last.evidence
@@ -168,31 +168,31 @@ def test_a_return_with_a_backlog_is_replayed_with_its_progress_rate_and_end() ->
 
 def test_a_small_backlog_is_no_replay() -> None:
     table = linked_table()
-    table.unlinked("n1", LOST, 0.0, stopped=False)
+    table.record_disconnect("n1", LOST, 0.0, stopped=False)
     swept(table, 10.0)
-    back = table.linked("n1", "zone", LIMITS.replay_backlog - 1, 50.0)
+    back = table.record_connect("n1", "zone", LIMITS.replay_backlog - 1, 50.0)
     assert back is not None
     assert back.mode is Mode.LIVE
-    assert table.arrived("n1", 3, 51.0) is None
-    assert table.reconciled("n1", 51.0) is None
+    assert table.record_replay_progress("n1", 3, 51.0) is None
+    assert table.record_replay_complete("n1", 51.0) is None
 
 
 def test_a_replay_whose_link_breaks_goes_on_over_the_next() -> None:
     table = linked_table(100)
-    table.arrived("n1", 40, 1.0)
-    table.unlinked("n1", LOST, 2.0, stopped=False)
-    assert table.linked("n1", "zone", 60, 3.0) is None
+    table.record_replay_progress("n1", 40, 1.0)
+    table.record_disconnect("n1", LOST, 2.0, stopped=False)
+    assert table.record_connect("n1", "zone", 60, 3.0) is None
     assert mode_of(table) is Mode.REPLAYING
-    last = table.reconciled("n1", 4.0)
+    last = table.record_replay_complete("n1", 4.0)
     assert last is not None
     assert last.mode is Mode.LIVE
 
 
 def test_a_replay_that_ended_while_the_link_was_away_is_complete_at_the_next() -> None:
     table = linked_table(100)
-    table.arrived("n1", 99, 1.0)
-    table.unlinked("n1", LOST, 2.0, stopped=False)
-    change = table.linked("n1", "zone", 0, 3.0)
+    table.record_replay_progress("n1", 99, 1.0)
+    table.record_disconnect("n1", LOST, 2.0, stopped=False)
+    change = table.record_connect("n1", "zone", 0, 3.0)
     assert change is not None
     assert (change.mode, change.reason) == (Mode.LIVE, "replay_completed")
 
@@ -221,11 +221,11 @@ def test_a_visit_that_does_not_come_is_overdue_and_silence_counts_from_when_it_w
 def test_a_long_visit_is_recorded_once_and_a_broken_one_is_expected_to_go_on() -> None:
     table = ConnectivityTable(LIMITS)
     visit(table, 0.0)
-    table.linked("n1", "zone", 0, 100.0, interval_s=100.0)
+    table.record_connect("n1", "zone", 0, 100.0, interval_s=100.0)
     (lasts,) = swept(table, 160.0)
     assert (lasts.mode, lasts.expected_s) == (Mode.EDGE_CACHED, None)
     assert swept(table, 900.0) == []
-    broken = table.unlinked("n1", LOST, 900.0, stopped=False)
+    broken = table.record_disconnect("n1", LOST, 900.0, stopped=False)
     assert broken is not None
     assert (broken.reason, broken.expected_s) == ("connection_lost", 900.0)
 
@@ -233,7 +233,7 @@ def test_a_long_visit_is_recorded_once_and_a_broken_one_is_expected_to_go_on() -
 def test_an_edge_cached_node_that_names_no_interval_any_more_is_live() -> None:
     table = ConnectivityTable(LIMITS)
     visit(table, 0.0)
-    change = table.linked("n1", "zone", 0, 50.0)
+    change = table.record_connect("n1", "zone", 0, 50.0)
     assert change is not None
     assert (change.mode, change.interval_s, change.expected_s) == (Mode.LIVE, None, None)
 
@@ -241,8 +241,8 @@ def test_an_edge_cached_node_that_names_no_interval_any_more_is_live() -> None:
 def test_a_domain_has_thresholds_of_its_own() -> None:
     table = ConnectivityTable(LIMITS, {"moon": Thresholds(autonomous_after_s=100.0)})
     for node, domain in (("n1", "zone"), ("n2", "moon")):
-        table.linked(node, domain, 0, 0.0)
-        table.unlinked(node, LOST, 0.0, stopped=False)
+        table.record_connect(node, domain, 0, 0.0)
+        table.record_disconnect(node, LOST, 0.0, stopped=False)
     assert [c.node for c in swept(table, 50.0)] == ["n1"]
     assert [c.node for c in swept(table, 100.0)] == ["n2"]
 
@@ -270,8 +270,8 @@ def test_a_recorded_visit_is_awaited_and_one_that_may_have_been_missed_gets_an_i
 def test_a_link_that_takes_anothers_place_is_no_visit() -> None:
     table = linked_table()
     for second in range(1, 10):
-        assert table.linked("n1", "zone", 0, float(second)) is None
-    table.unlinked("n1", LOST, 10.0, stopped=False)
+        assert table.record_connect("n1", "zone", 0, float(second)) is None
+    table.record_disconnect("n1", LOST, 10.0, stopped=False)
     (change,) = swept(table, 20.0)
     assert change.mode is Mode.AUTONOMOUS
 
@@ -279,14 +279,14 @@ def test_a_link_that_takes_anothers_place_is_no_visit() -> None:
 def test_rows_grow_and_are_used_again() -> None:
     table = ConnectivityTable(LIMITS)
     for number in range(INITIAL_ROWS * 3):
-        table.linked(f"n{number}", "zone", 0, 0.0)
-    row = table.rows_of(["n7"])
+        table.record_connect(f"n{number}", "zone", 0, 0.0)
+    row = table.find_rows(["n7"])
     table.forget("n7")
     assert "n7" not in table
-    table.linked("fresh", "zone", 0, 1.0)
+    table.record_connect("fresh", "zone", 0, 1.0)
     assert mode_of(table, "fresh") is Mode.LIVE
     assert len(table) == INITIAL_ROWS * 3
-    assert table.rows_of(["fresh"]) == row
+    assert table.find_rows(["fresh"]) == row
     table.forget("n7")
 
 
@@ -300,10 +300,10 @@ def test_a_link_that_flaps_faster_than_the_grace_changes_nothing(
     table = linked_table()
     now_s = 1.0
     for gap_s in gaps_s:
-        table.unlinked("n1", LOST, now_s, stopped=False)
+        table.record_disconnect("n1", LOST, now_s, stopped=False)
         assert swept(table, now_s + gap_s * 0.99) == []
         now_s += gap_s
-        assert table.linked("n1", "zone", 0, now_s) is None
+        assert table.record_connect("n1", "zone", 0, now_s) is None
         assert swept(table, now_s) == []
         now_s += stay_s
     assert mode_of(table) is Mode.LIVE
@@ -317,10 +317,10 @@ def test_a_link_that_flaps_steadily_is_not_taken_for_visits(
     now_s, changes = 0.0, []
     for _ in range(rounds):
         now_s += stay_s
-        table.unlinked("n1", LOST, now_s, stopped=False)
+        table.record_disconnect("n1", LOST, now_s, stopped=False)
         changes += swept(table, now_s + gap_s)
         now_s += gap_s
-        back = table.linked("n1", "zone", 0, now_s)
+        back = table.record_connect("n1", "zone", 0, now_s)
         changes += [back] if back is not None else []
     assert [change.mode for change in changes] == [Mode.AUTONOMOUS, Mode.LIVE] * rounds
 
@@ -469,20 +469,26 @@ def test_the_sweep_finds_what_a_model_of_one_node_at_a_time_finds(
         linked = model.linked_s is not None
         if action in ("link", "visit") and not linked:
             model.link(now_s, action == "visit")
-            take([table.linked(node, "zone", 0, now_s, 0.0, INTERVAL_S * (action == "visit"))])
+            take(
+                [
+                    table.record_connect(
+                        node, "zone", 0, now_s, 0.0, INTERVAL_S * (action == "visit")
+                    )
+                ]
+            )
         elif action in ("leave", "stop") and linked:
             model.leave(now_s, action == "stop")
             gone = Disconnect("agent_stopped" if action == "stop" else "connection_lost", "")
             take(
                 [
-                    table.unlinked(
+                    table.record_disconnect(
                         node, gone, now_s, stopped=action == "stop", return_s=now_s + INTERVAL_S
                     )
                 ]
             )
         elif action == "hear" and linked:
             model.hear(rtt_s, now_s)
-            table.heard(node, rtt_s, 0, now_s)
+            table.record_heartbeat(node, rtt_s, 0, now_s)
         now_s += wait_s
         for each in models:
             each.sweep(now_s)

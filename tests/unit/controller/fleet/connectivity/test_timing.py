@@ -24,8 +24,8 @@ def modes(table: ConnectivityTable, now_s: float) -> list[Mode]:
 
 def large_zone() -> ConnectivityTable:
     table = ConnectivityTable()
-    table.follow(timing_of(10_000))
-    table.linked("n1", "zone", 0, 0.0)
+    table.apply_timing(timing_of(10_000))
+    table.record_connect("n1", "zone", 0, 0.0)
     return table
 
 
@@ -33,7 +33,7 @@ def large_zone() -> ConnectivityTable:
 def test_a_small_zone_keeps_the_configured_times(nodes: int) -> None:
     timing = timing_of(nodes)
     assert (timing.interval_s, timing.node_silence_s, timing.leader_silence_s) == (2.5, 7.5, 5.0)
-    assert timing.adapted(Thresholds()) == Thresholds()
+    assert timing.adapt_thresholds(Thresholds()) == Thresholds()
 
 
 @given(st.integers(0, 10**6), st.floats(1, 60))
@@ -45,13 +45,14 @@ def test_agents_can_keep_to_every_timing_whatever_the_lease(nodes: int, lease_tt
     assert timing.spread_s <= MAX_SPREAD_S
     assert timing.leader_silence_s + timing.spread_s <= timing.failover_s
     assert (
-        timing.node_silence_s + timing.adapted(Thresholds()).autonomous_after_s <= MAX_DETECTION_S
+        timing.node_silence_s + timing.adapt_thresholds(Thresholds()).autonomous_after_s
+        <= MAX_DETECTION_S
     )
 
 
 def test_a_node_is_not_autonomous_for_the_pause_that_it_was_told() -> None:
     table = large_zone()
-    table.unlinked("n1", Disconnect("connection_lost", ""), 0.0, stopped=False)
+    table.record_disconnect("n1", Disconnect("connection_lost", ""), 0.0, stopped=False)
     assert modes(table, timing_of(10_000).spread_s + 1) == []
     assert modes(table, 43.0) == [Mode.AUTONOMOUS]
 
@@ -61,6 +62,6 @@ def test_one_late_heartbeat_delays_no_node_but_a_slow_link_does() -> None:
     rtts_s = [5.0, 0.01, 0.01, 0.01, 1.5, 1.5, 1.5, 1.5]
     for second in range(40 * len(rtts_s)):
         if second % 40 == 0:
-            table.heard("n1", rtts_s[second // 40], 0, second)
+            table.record_heartbeat("n1", rtts_s[second // 40], 0, second)
         seen += [(second, mode) for mode in modes(table, second)]
     assert seen == [(4 * 40 + 85, Mode.DELAYED)]

@@ -63,7 +63,7 @@ def test_all_levels_must_allow_the_whole_change(
         assert span is None
     else:
         assert span is not None
-        assert span.begin_ms == ms(expected[0])
+        assert span.start_ms == ms(expected[0])
         assert expected[1] is None or span.end_ms == ms(expected[1])
 
 

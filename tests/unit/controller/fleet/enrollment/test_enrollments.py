@@ -46,7 +46,7 @@ class Zone:
             lambda p: p.write(ROOT, subject, aspect, body, principal="user:test")
         )
         if self.controller.last_applied is not None:
-            self.waiting.note(self.controller.last_applied)
+            self.waiting.on_commit(self.controller.last_applied)
 
     def token(self, name: str = "t1", **spec: Any) -> tokens.PresentedToken:
         record = tokens.Record(secret_hash=tokens.hash_secret(SECRET), create_principal="user:test")
@@ -160,10 +160,10 @@ def test_who_waits_is_let_in_once_approved(zone: Zone) -> None:
     token = zone.token(needs_approval=True)
     assert zone.comes(token).stage is EnrollmentStage.PENDING
     assert zone.comes(token).stage is EnrollmentStage.PENDING
-    assert zone.waiting.pending(ROOT, zone.now_ms) == 1
+    assert zone.waiting.count_pending(ROOT, zone.now_ms) == 1
     assert not zone.issued
     zone.decide(EnrollmentStep.APPROVE)
-    assert zone.waiting.pending(ROOT, zone.now_ms) == 0
+    assert zone.waiting.count_pending(ROOT, zone.now_ms) == 0
     assert zone.refusal(token, key=b"x" * 32) == "JOIN_TOKEN_USED"
     outcome = zone.comes(token)
     assert (outcome.stage, outcome.record.decide_principal) == (
@@ -192,7 +192,7 @@ def test_what_waits_for_too_long_lapses(zone: Zone, approved: bool) -> None:
         zone.decide(EnrollmentStep.APPROVE)
     zone.now_ms += ENROLLMENT_TTL_MS
     assert zone.refusal(token) == "ENROLLMENT_EXPIRED"
-    assert zone.waiting.pending(ROOT, zone.now_ms) == 0
+    assert zone.waiting.count_pending(ROOT, zone.now_ms) == 0
     with pytest.raises(WrongState):
         zone.decide(EnrollmentStep.APPROVE)
     # The name is free again.
@@ -210,8 +210,8 @@ def test_what_is_open_is_counted_from_facts_alone(zone: Zone) -> None:
     zone.comes(zone.token("t2"))
     zone.token("t3")
     for waiting in (zone.waiting, EnrollmentIndex(zone.state)):
-        assert waiting.open_tokens(ROOT, zone.now_ms) == 2
-        assert waiting.open_tokens(ROOT, zone.now_ms + HOUR_MS) == 0
+        assert waiting.count_usable_tokens(ROOT, zone.now_ms) == 2
+        assert waiting.count_usable_tokens(ROOT, zone.now_ms + HOUR_MS) == 0
 
 
 def test_only_a_decision_or_time_leads_out_of_waiting() -> None:

@@ -68,7 +68,7 @@ def test_of_concurrent_statements_the_latest_time_counts_in_any_order() -> None:
             index = Revocations(controller.state, Clock())
             assert index.find((), "region-a", "node:n1", 199) is not None
             assert index.find((), "region-a", "node:n1", 200) is None
-            entry = index.in_force("region-a", identity_subject("node:n1"))
+            entry = index.get_active("region-a", identity_subject("node:n1"))
             assert entry is not None
             assert entry.expire_ms == 2_000_000
 
@@ -109,7 +109,7 @@ def test_a_zone_cannot_change_the_owner_or_time_of_a_revocation(owner: str) -> N
     root.receive_from(zone)
 
     index = Revocations(root.state, Clock())
-    assert index.revoked_singly_ms("zone", "node:n1") == 200_000
+    assert index.last_certificate_revocation_ms("zone", "node:n1") == 200_000
     assert index.has_revoked_since("zone", "node:n1", 199_000)
 
 
@@ -131,7 +131,7 @@ def test_a_zone_cannot_backdate_a_revocation_by_granting_a_key_to_its_ancestor(d
     root.receive_from(zone)
 
     assert Revocations(root.state, Clock()).find((), domain, "node:n1", now_s - 1)
-    assert not root.state.keys.knows(root.name, grant.key_id)
+    assert not root.state.keys.has_key(root.name, grant.key_id)
 
 
 def test_it_follows_commits_as_it_reads_them_after_a_restart() -> None:
@@ -141,7 +141,7 @@ def test_it_follows_commits_as_it_reads_them_after_a_restart() -> None:
     assert index.find((certificate,), ROOT, NOBODY, 0) is None
     state_revocation(root, ROOT)
     assert root.last_applied is not None
-    index.note(root.last_applied)
+    index.on_commit(root.last_applied)
     for each in (index, Revocations(root.state, Clock())):
         assert each.find((certificate,), ROOT, NOBODY, 0) is not None
         assert each.find((certificate._replace(domain="region-a"),), ROOT, NOBODY, 0) is None
@@ -155,7 +155,7 @@ def test_what_has_expired_is_given_up_unless_it_was_prolonged() -> None:
     for expire_s in (10, 20):
         state_revocation(root, ROOT, 5, expire_s)
         assert root.last_applied is not None
-        index.note(root.last_applied)
+        index.on_commit(root.last_applied)
     clock.now_ms = 10_000
     assert index.count(ROOT) == 1
     clock.now_ms = 20_000
@@ -199,7 +199,7 @@ def test_what_was_revoked_by_a_clock_that_ran_ahead_takes_nothing_from_what_is_i
 
     root.submit(admit)
     assert root.last_applied is not None
-    index.note(root.last_applied)
+    index.on_commit(root.last_applied)
     assert index.find((), ROOT, "node:n1", in_an_hour_s) is None
     assert index.find((), ROOT, "node:n1", true_ms // 1000 - 1) is not None
 
@@ -259,8 +259,8 @@ def test_callers_remembered_are_bounded_and_those_that_were_silent_longest_go() 
     clock = Clock(1)
     revoked_callers = RevokedCallers(clock)
     for number in range(MAX_CALLERS + 1):
-        revoked_callers.take("region-a", f"node:n{number}", "revoked")
-    revoked_callers.take("region-a", "node:n1", "revoked")
+        revoked_callers.record_rejection("region-a", f"node:n{number}", "revoked")
+    revoked_callers.record_rejection("region-a", "node:n1", "revoked")
     names = [revoked_caller.principal for revoked_caller in revoked_callers.recent()]
     assert len(names) == MAX_CALLERS
     assert "node:n0" not in names

@@ -122,11 +122,11 @@ def waiver(tree: MemoryController, field: str, **fields: Any) -> drift_pb2.Drift
 def drift(tree: MemoryController, later_ms: int = 0) -> NodeDrift:
     at = find_node(tree.state, NODE)
     assert at is not None
-    return DriftAnalyzer(tree.state, tree.now_ms + later_ms).drift_of(at)
+    return DriftAnalyzer(tree.state, tree.now_ms + later_ms).compute_drift(at)
 
 
 def shown(tree: MemoryController, later_ms: int = 0) -> drift_pb2.Drift:
-    return drift(tree, later_ms).message(details=True)
+    return drift(tree, later_ms).to_message(details=True)
 
 
 def limit(**fields: Any) -> policy_pb2.ValueLimit:

@@ -44,4 +44,4 @@ def test_drift_and_rollouts_agree(
     found = f"drift {drift.blocker}" if drift.severity else "done"
     assert (found if is_known else "unknown").startswith(verdict)
     wanted = assignment_pb2.StepComponent(name="web", updater=declared)
-    assert LatestReport(actual).has([wanted]) == (verdict == "done")
+    assert LatestReport(actual).matches_all([wanted]) == (verdict == "done")

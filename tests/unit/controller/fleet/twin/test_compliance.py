@@ -28,7 +28,7 @@ def tree() -> MemoryController:
 def compared(tree: MemoryController) -> NodeDrift:
     node_at = find_node(tree.state, NODE)
     assert node_at is not None
-    return DriftAnalyzer(tree.state, tree.now_ms).drift_of(node_at)
+    return DriftAnalyzer(tree.state, tree.now_ms).compute_drift(node_at)
 
 
 def compliance(tree: MemoryController) -> tuple[str, float | None]:

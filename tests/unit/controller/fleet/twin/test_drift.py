@@ -297,7 +297,7 @@ def test_a_date_leaves_its_limit_without_a_new_report(tree: MemoryController) ->
 def test_lists_get_counts_without_details(tree: MemoryController) -> None:
     desire(tree, {"a": 1}, target_version="1.0.0")
     report(tree, {"a": 2}, reported_version="0.9.0")
-    found = drift(tree).message(details=False)
+    found = drift(tree).to_message(details=False)
     assert (found.state, found.score, found.drifting_object_count) == (DRIFTING, 7.0, 2)
     assert not found.version_drifts
     assert not found.HasField("config_drift")

@@ -32,5 +32,7 @@ def test_a_transition_by_a_clock_that_ran_ahead_takes_its_place_among_the_others
     root.now_ms -= DAY_MS - 1_000
     enter("right again")
     root.submit(admit)
-    entered = [write.body().state for write in histories.of("nodes/n1", LIFECYCLE)]
+    entered = [
+        write.iter_body().state for write in histories.get_transitions("nodes/n1", LIFECYCLE)
+    ]
     assert entered == ["first", "ahead", "right again"]

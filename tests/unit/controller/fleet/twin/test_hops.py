@@ -109,7 +109,7 @@ def test_a_cut_two_hops_away_is_known_and_its_healing_too(three: Three) -> None:
     seen = linked()
     cut_ms = three.region.now_ms - MINUTE_MS
     assert freshness(three.top, seen).unreachable_since_ms("edge-a1") is None
-    assert freshness(three.top, seen).reachable("edge-a1") is True
+    assert freshness(three.top, seen).is_reachable("edge-a1") is True
     record(three.region, TO_ZONE, DOWN, heard_ms=cut_ms, decided_ms=three.region.now_ms)
     three.top.receive_from(three.region)
     told = freshness(three.top, seen)
@@ -117,7 +117,7 @@ def test_a_cut_two_hops_away_is_known_and_its_healing_too(three: Three) -> None:
     assert told.unreachable_since_ms("cluster-c") == cut_ms
     assert told.unreachable_since_ms("edge-a2") is None
     assert told.unreachable_since_ms("region-a") is None
-    assert told.reachable("edge-a1") is False
+    assert told.is_reachable("edge-a1") is False
     now_ms = three.region.now_ms
     record(three.region, TO_ZONE, UP, heard_ms=now_ms, decided_ms=now_ms)
     three.top.receive_from(three.region)
@@ -166,8 +166,8 @@ def test_a_standby_knows_what_its_leader_recorded(three: Three) -> None:
     now_ms = three.region.now_ms
     record(three.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
     assert freshness(three.region, None).unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS
-    assert freshness(three.region, None).reachable("edge-a1") is False
-    assert freshness(three.region, None).reachable("edge-a2") is None
+    assert freshness(three.region, None).is_reachable("edge-a1") is False
+    assert freshness(three.region, None).is_reachable("edge-a2") is None
 
 
 @pytest.mark.parametrize("ahead_ms", [-24 * 60 * MINUTE_MS, 24 * 60 * MINUTE_MS])
@@ -248,7 +248,7 @@ def test_a_controller_that_has_just_come_back_says_nothing_yet_of_who_is_behind_
     assert told.as_of_ms("region-a") == now_ms
     assert told.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS - TOLD_AFTER_MS
     assert told.as_of_ms("edge-a1") == told.unreachable_since_ms("edge-a1")
-    assert told.reachable("edge-a1") is False
+    assert told.is_reachable("edge-a1") is False
     settled = Seen([InSyncPeriod(-3600, -60), InSyncPeriod(-TOLD_AFTER_MS / 1000, 0)])
     assert freshness(three.top, settled).unreachable_since_ms("edge-a1") is None
 
@@ -276,9 +276,12 @@ def test_a_replica_that_is_cut_from_its_log_knows_of_no_domain_what_happens_now(
     region, cut_ms = three.region, three.region.now_ms - MINUTE_MS
     old = Freshness(region.state, "region-a", region.now_ms, log_age_ms=MINUTE_MS, is_old=True)
     assert old.as_of_ms("region-a") == old.known_ms == cut_ms
-    assert old.oldest(["region-a"]).ToMilliseconds() == cut_ms  # type: ignore[union-attr]
-    assert old.cut_off(["region-a", "edge-a1"]) == {"region-a": cut_ms, "edge-a1": cut_ms}
-    assert old.reachable("edge-a1") is False
+    assert old.oldest_as_of(["region-a"]).ToMilliseconds() == cut_ms  # type: ignore[union-attr]
+    assert old.unreachable_domains(["region-a", "edge-a1"]) == {
+        "region-a": cut_ms,
+        "edge-a1": cut_ms,
+    }
+    assert old.is_reachable("edge-a1") is False
     lagging = Freshness(region.state, "region-a", region.now_ms, log_age_ms=900)
     assert lagging.as_of_ms("region-a") == region.now_ms - 900
-    assert lagging.cut_off(["region-a"]) == {}
+    assert lagging.unreachable_domains(["region-a"]) == {}

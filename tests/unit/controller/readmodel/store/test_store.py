@@ -64,7 +64,7 @@ async def test_stored_conflict_stays_in_memory(path: Path, log: Log) -> None:
 
     again = Opened(path, log, max_hot_subjects=0)
     await again.open()
-    assert again.state.table.hot("region-a", "nodes/n1") is not None
+    assert again.state.table.get_if_hot("region-a", "nodes/n1") is not None
     assert contents(again.state) == contents(log.controller.state)
     await again.store.close()
 
@@ -214,7 +214,7 @@ class Counter:
     def __init__(self) -> None:
         self.commits = 0
 
-    def stored(self) -> bytes:
+    def serialize(self) -> bytes:
         return self.commits.to_bytes(4, "big")
 
     def restore(self, data: bytes) -> None:
@@ -224,11 +224,11 @@ class Counter:
 async def test_other_folds_of_the_log_are_stored_at_the_same_cut(path: Path, log: Log) -> None:
     log.add_nodes(3)
     one, counter = Opened(path, log), Counter()
-    one.store.keep("commits", counter)
+    one.store.register_fold("commits", counter)
     counter.commits = len(log.controller.commits)
     await one.open()
     await one.store.close()
     again, restored = Opened(path, log), Counter()
-    again.store.keep("commits", restored)
+    again.store.register_fold("commits", restored)
     assert await again.open() == restored.commits == len(log.controller.commits)
     await again.store.close()

@@ -36,7 +36,7 @@ async def test_reading_makes_hot_and_others_cold(opened: Opened, log: Log) -> No
         assert opened.state.winner(Key(ROOT, f"nodes/n{number}", NODE_SPEC)) is not None
     assert opened.cold() == 0
     await until(lambda: opened.cold() == 15, "cooling again")
-    assert opened.state.table.hot(ROOT, "nodes/n14") is not None
+    assert opened.state.table.get_if_hot(ROOT, "nodes/n14") is not None
 
 
 async def test_write_to_a_cold_subject_is_not_lost_when_others_are_cooled(
@@ -91,10 +91,10 @@ class Made:
     """Summaries as a read model makes them, handed over to the store few at a time."""
 
     def __init__(self, form: str = "one") -> None:
-        self.form = form
+        self.format_id = form
         self.left: dict[str, bytes] = {}
 
-    def unsaved(self) -> int:
+    def count_unsaved(self) -> int:
         return len(self.left)
 
     def take_unsaved(self, most: int) -> Callable[[], Iterator[tuple[str, str, bytes]]]:
@@ -105,7 +105,7 @@ class Made:
 async def summaries(path: Path, log: Log, form: str = "one") -> dict[str, bytes | None]:
     """The summaries of nodes that a start finds."""
     again = Opened(path, log)
-    again.store.summarise(Made(form))
+    again.store.register_summaries(Made(form))
     await again.open()
     found = [row async for page in again.store.summaries() for row in page]
     await again.store.close()
@@ -117,7 +117,7 @@ async def test_summaries_are_stored_though_nothing_is_committed_and_read_at_a_st
 ) -> None:
     log.add_nodes(7)
     one, made = Opened(path, log), Made()
-    one.store.summarise(made)
+    one.store.register_summaries(made)
     await one.open()
     await until(lambda: one.store.durable_to == one.state.next_offset, "a level store")
     made.left = {f"nodes/n{n}": b"s%d" % n for n in range(5)}
@@ -134,7 +134,7 @@ async def test_summaries_are_stored_though_nothing_is_committed_and_read_at_a_st
 async def test_summary_goes_with_the_facts_it_was_made_from(path: Path, log: Log) -> None:
     log.add_nodes(3)
     one, made = Opened(path, log), Made()
-    one.store.summarise(made)
+    one.store.register_summaries(made)
     await one.open()
     made.left = {f"nodes/n{n}": b"old" for n in range(3)}
     await until(lambda: not made.left, "the writing of all summaries")
@@ -154,7 +154,7 @@ async def test_summary_goes_with_the_facts_it_was_made_from(path: Path, log: Log
 async def test_summaries_of_another_form_are_dropped(path: Path, log: Log) -> None:
     log.add_nodes(2)
     one, made = Opened(path, log), Made()
-    one.store.summarise(made)
+    one.store.register_summaries(made)
     await one.open()
     made.left = {"nodes/n0": b"one", "nodes/n1": b"one"}
     await one.store.close()
@@ -187,13 +187,15 @@ async def test_transitions_outlast_a_restart_within_their_bound(path: Path, log:
     await again.open()
     log.write("nodes/n0", LINK_STATE, connectivity_pb2.LinkState(reason="last"))
     again.follow()
-    held = [w.body().reason for w in again.histories.of("nodes/n0", LINK_STATE)]
+    held = [w.iter_body().reason for w in again.histories.get_transitions("nodes/n0", LINK_STATE)]
     assert held == [*(f"t{n}" for n in range(11, MAX_TRANSITIONS + 10)), "last"]
     await again.store.close()
     last = Opened(path, log)
     await last.open()
-    assert [w.body().reason for w in last.histories.of("nodes/n0", LINK_STATE)] == held
-    assert last.histories.of("nodes/n0", LIFECYCLE) == []
+    assert [
+        w.iter_body().reason for w in last.histories.get_transitions("nodes/n0", LINK_STATE)
+    ] == held
+    assert last.histories.get_transitions("nodes/n0", LIFECYCLE) == []
     await last.store.close()
 
 

@@ -127,7 +127,7 @@ async def test_a_grant_in_another_subtree_does_not_authenticate_a_bundle(
     impostor = MemoryController(CONTROLLER, "annex", root.root_signer)
     sibling.declare("annex", "sibling", impostor)
     root.receive_from(sibling)
-    assert root.state.keys.knows(CONTROLLER, impostor.signer.key_id)
+    assert root.state.keys.has_key(CONTROLLER, impostor.signer.key_id)
     assert await rejection(root, impostor.signer, []) is BundleErrorReason.KEY_UNKNOWN
 
 

@@ -117,7 +117,7 @@ async def test_a_bundle_has_the_platform_of_the_nodes_and_then_only_the_changed_
     await add_node(tree, "n1", "aarch64", "1")
     carried, summary = await carry(tree, "region", OURS)
     assert carried == payloads(first.platforms[1])
-    assert set(await tree["region"].host.payloads.complete()) == carried, "fetched from above"
+    assert set(await tree["region"].host.payloads.list_complete()) == carried, "fetched from above"
     assert [(each.release, each.architecture) for each in summary.images] == [("web 1", "arm64")]
 
     await carry(tree, OURS, "region")
@@ -155,6 +155,6 @@ async def test_the_layers_of_an_image_are_only_for_the_domain_that_declares_it(t
     rights = tree["global"].host.payload_rights
     for domain, is_allowed in ((THEIRS, True), (OURS, False)):
         allowed = await asyncio.gather(
-            *(rights.allows({domain}, digest) for digest in payloads(*spec.platforms))
+            *(rights.is_allowed({domain}, digest) for digest in payloads(*spec.platforms))
         )
         assert set(allowed) == {is_allowed}

@@ -19,8 +19,8 @@ def test_ledger_that_cannot_be_stored_is_good_until_the_next_start(
     ledger = BundleLedger(tmp_path)
     with monkeypatch.context() as disk:
         disk.setattr(os, "fsync", full)
-        ledger.exported("zone-control", 7)
+        ledger.record_export("zone-control", 7)
     assert ledger.peer("zone-control")
     assert not BundleLedger(tmp_path).peer("zone-control")
-    ledger.exported("zone-control", 8)
+    ledger.record_export("zone-control", 8)
     assert BundleLedger(tmp_path).peer("zone-control")

@@ -72,6 +72,6 @@ async def test_payloads_are_named_left_out_and_missed(tmp_path: Path) -> None:
     )
     assert [payload.digest for payload in found.included] == [digest(0), digest(2)]
     assert found.size_bytes == 14
-    assert [payload.digest for payload in found.lacking] == [digest(9)]
+    assert [payload.digest for payload in found.missing] == [digest(9)]
     with pytest.raises(NotFound):
         await select_payloads(payloads, (), [digest(9)], ())

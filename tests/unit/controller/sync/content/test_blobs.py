@@ -120,7 +120,7 @@ async def test_a_parent_that_asks_before_the_child_has_brought_a_chunk_is_answer
     await until(lambda: acknowledged(tree["region"], stream) == 1, "the top's acknowledgement")
     assert await store_of(tree["global"]).get(sha256_digest(b"far below")) == b"far below"
     await until(
-        lambda: tree["zone"].replica.durability.reached("global", stream) == 1,
+        lambda: tree["zone"].replica.durability.durable_sequence("global", stream) == 1,
         "the top's acknowledgement at the edge",
     )
 

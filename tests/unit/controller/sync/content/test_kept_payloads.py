@@ -24,7 +24,7 @@ async def upload(payloads: ReplicatedPayloads, data: bytes) -> str:
     async def source(*_: object) -> PayloadChunks:
         yield PayloadChunk(0, data, len(data))
 
-    await payloads.take(sha256_digest(data), source)
+    await payloads.store_upload(sha256_digest(data), source)
     return sha256_digest(data)
 
 
@@ -52,6 +52,6 @@ async def test_a_payload_that_is_offered_during_its_deletion_stays_deleted(
 
     monkeypatch.setattr("controller.sync.content.kept_payloads.run_disk_io", slow_disk)
     deleting = asyncio.create_task(payloads.delete(digest))
-    await until(lambda: not payloads.store.kept(), "the file gone")
+    await until(lambda: not payloads.store.list_retained(), "the file gone")
     await payloads.copy(offered, other_replica)
-    assert not payloads.store.kept()
+    assert not payloads.store.list_retained()

@@ -40,7 +40,7 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def feeds_at(place: Controller) -> Any:
-    return summary(place.host.get(LiveFeeds).listed())
+    return summary(place.host.get(LiveFeeds).list_feeds())
 
 
 async def has(place: Controller, **feeds: Any) -> None:
@@ -130,7 +130,7 @@ async def test_a_pack_keeps_to_the_volume_of_a_day_and_continues_when_the_feed_h
         await tree.start()
         await run(zone, "pypi")
         await import_at(top.stub, archive(1, 3, size_bytes=170_000))
-        await until(lambda: "used up" in str(zone.host.get(LiveFeeds).waits), "the limit")
+        await until(lambda: "used up" in str(zone.host.get(LiveFeeds).postponed), "the limit")
         assert not feeds_at(zone)
         await import_at(top.stub, flaw("NEW", 2))
         day.now = lambda zone: datetime(2030, 1, 2, tzinfo=zone)
@@ -158,7 +158,7 @@ async def test_bundles_carry_feeds_and_heal(tmp_path: Path) -> None:
         assert imported.payloads[0].digest in imported.feed_packs
         assert feeds_at(zone) == {"PyPI": (3, 1)}
         assert (await take(zone, second)).outcome == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
-        assert not zone.host.payloads.store.kept()
+        assert not zone.host.payloads.store.list_retained()
 
         await import_at(zone.stub, flaw("OWN", 9))
         assert not await carry(zone, region)

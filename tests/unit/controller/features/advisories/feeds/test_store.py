@@ -142,15 +142,17 @@ def test_a_withdrawal_without_packages_stays_and_travels(stores: list[Store], or
         zone.take(top.pack_for(zone))
     for each in (top, zone):
         assert each.get(["P-0"])[0].is_withdrawn
-        assert [advisory.id for advisory in each.of_packages("PyPI", ["fir"])] == ["B"]
+        assert [advisory.id for advisory in each.find_by_packages("PyPI", ["fir"])] == ["B"]
         assert each.has == {"PyPI": (2, 8)}
 
 
 def test_an_advisory_is_found_by_its_present_names_only(one: Store) -> None:
     one.add(flaw("A", 1, aliases=["CVE-1"]))
     one.add(flaw("A", 2, "Go", aliases=["CVE-2"]))
-    assert one.named(["CVE-1"]) == one.of_packages("PyPI", ["fir"]) == []
-    assert one.named(["cve-2"]) == one.of_packages("Go", ["fir"]) == one.get(["A"]) != []
+    assert one.find_by_any_id(["CVE-1"]) == one.find_by_packages("PyPI", ["fir"]) == []
+    assert (
+        one.find_by_any_id(["cve-2"]) == one.find_by_packages("Go", ["fir"]) == one.get(["A"]) != []
+    )
 
 
 def test_a_pack_without_its_base_does_not_make_a_feed_whole(stores: list[Store]) -> None:

@@ -78,7 +78,9 @@ def ended(root: Controller, announced: list[Any]) -> int:
     """Returns of how many items a webhook would announce the end."""
     feed, record = root.host.get(AttentionFeed), receivers_pb2.WebhookRecord(open=announced)
     return len(
-        Announcements(record, 0).due((), feed.queue, 0, complete=True, may_exist=feed.may_exist)
+        Announcements(record, 0).due_notifications(
+            (), feed.queue, 0, complete=True, may_exist=feed.may_exist
+        )
     )
 
 

@@ -184,7 +184,7 @@ async def test_a_feed_changes_nothing_in_force_and_blocks_no_undo(root: Controll
     )
 
     def assigned_version() -> str:
-        node = Assignments(root.state, "global").of("nodes/n1")
+        node = Assignments(root.state, "global").read_node("nodes/n1")
         return node.rendered.components["web"].target_version
 
     await root.submit(partial(link, node="n1"))

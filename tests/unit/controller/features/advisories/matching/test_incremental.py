@@ -142,7 +142,7 @@ def test_incremental_results_equal_a_plain_evaluation(world: World, seed: int) -
         pairs = [(chance.randrange(4), chance.randrange(len(world.documents))) for _ in range(6)]
         survey = world.survey(matches, pairs)
         found = {
-            (matched.id, each.package): (*each.verdict[:3], survey.nodes([each]))
+            (matched.id, each.package): (*each.verdict[:3], survey.count_nodes([each]))
             for matched in survey.vulnerabilities()
             for each in survey.findings(matched)
         }
@@ -179,7 +179,10 @@ def test_what_is_newer_than_the_matches_is_unknown(world: World) -> None:
     old, new = (world.survey(matches, [(0, document)]) for document in (0, 1))
     assert old.exposure("OLD") == artifact_pb2.EXPOSURE_NOT_AFFECTED
     assert old.exposure("NEW") == new.exposure("OLD") == artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ
-    assert (old.unread(), new.unread()) == (set(), {("zone", "")})
+    assert (old.locations_with_pending_sbom(), new.locations_with_pending_sbom()) == (
+        set(),
+        {("zone", "")},
+    )
 
 
 def test_lists_and_bitmaps_are_read_across_segments(world: World) -> None:

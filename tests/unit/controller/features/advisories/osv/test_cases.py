@@ -26,7 +26,7 @@ def yes(fixed: str, level: SeverityLevel = SeverityLevel.UNKNOWN, score: float =
 
 
 def unknown(doubt: UnknownReason) -> MatchVerdict:
-    return MatchVerdict(MatchStatus.UNKNOWN, doubt=doubt)
+    return MatchVerdict(MatchStatus.UNKNOWN, unknown_reason=doubt)
 
 
 OUTCOMES = {

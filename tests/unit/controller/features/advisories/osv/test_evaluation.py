@@ -21,14 +21,16 @@ NO, UNFIXED = "not affected", ""
 
 def component(purl: str) -> SbomComponent:
     sbom = read_contents({}, [{"purl": f"pkg:{purl}"}])
-    return (sbom.components + sbom.doubtful)[0]
+    return (sbom.components + sbom.incomplete)[0]
 
 
 def answer(purl: str, *entries: dict[str, Any]) -> str:
     """Returns `NO`, a doubt, or the fixed version."""
     verdict = evaluate(read_advisory(record("x_1", *entries)), component(purl))
     return (
-        NO if verdict.status is MatchStatus.NOT_AFFECTED else verdict.doubt or verdict.fixed_version
+        NO
+        if verdict.status is MatchStatus.NOT_AFFECTED
+        else verdict.unknown_reason or verdict.fixed_version
     )
 
 

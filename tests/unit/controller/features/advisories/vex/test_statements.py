@@ -61,7 +61,7 @@ def suppresses(
     verdicts = [(SOURCE, verdict_on(each, **signer)) for each in documents]
     assert all(each.status.signers for _, each in verdicts)
     ids = [CVE, "CVE-2099-0007", "GHSA-abcd"]
-    return Suppressions(verdicts, (), NOW_MS).of("zone", ids, package, product) is not None
+    return Suppressions(verdicts, (), NOW_MS).find("zone", ids, package, product) is not None
 
 
 @pytest.mark.parametrize(
@@ -230,7 +230,7 @@ def test_no_wrong_value_widens_a_statement_to_other_software(name: str) -> None:
     for mutated in mutations(json.loads(case(name))):
         found = Suppressions([(SOURCE, verdict_on(json.dumps(mutated).encode()))])
         for package in (JAR, RPM._replace(distro_release="8")):
-            assert found.of("zone", [CVE, "CVE-2099-0007"], package, HOST) is None, mutated
+            assert found.find("zone", [CVE, "CVE-2099-0007"], package, HOST) is None, mutated
 
 
 @pytest.mark.parametrize(
@@ -248,4 +248,4 @@ def test_an_exemption_covers_what_it_names_whatever_vex_says(fields: Any, covere
     affected = verdict_on(openvex(DIGEST, status="affected"))
     found = Suppressions([(SOURCE, affected)], [(SOURCE, exemption(**fields))])
     findings = ((JAR, IMAGE), (DEB, HOST))
-    assert [each[0] for each in findings if found.of("zone", [CVE], *each)] == covered
+    assert [each[0] for each in findings if found.find("zone", [CVE], *each)] == covered

@@ -116,7 +116,7 @@ def test_names_without_a_package_url_and_packages_without_a_version_are_doubtful
     nameless = {"type": "library", "group": "Org", "name": "Core", "version": "1"}
     file = {"type": "file", "name": "core.jar"}
     found = contents(nameless, file, item("pkg:npm/a"))
-    assert found.doubtful == (
+    assert found.incomplete == (
         SbomComponent(Package("", "org", "core"), "1"),
         SbomComponent(Package("npm", "", "a"), ""),
     )

@@ -68,7 +68,9 @@ async def test_short_sessions_stay_open_for_sboms(tmp_path: Path) -> None:
             await sync_now(zone)
             both = (VULNERABLE, b" " + VULNERABLE)
             stored = [
-                p.host.blobs.owners.uploaded.of(sha256_digest(d)) for p in (top, zone) for d in both
+                p.host.blobs.owners.uploaded.owning_domains(sha256_digest(d))
+                for p in (top, zone)
+                for d in both
             ]
             return all([await each for each in stored])
 

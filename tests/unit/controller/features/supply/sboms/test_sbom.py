@@ -179,7 +179,7 @@ def test_spdx_packages_are_read_by_their_package_urls() -> None:
         SbomComponent(Package("gem", "", "a"), "2"),
         SbomComponent(Package("npm", "", "a"), "1"),
     )
-    assert found.doubtful == (SbomComponent(Package("", "", "b"), ""),)
+    assert found.incomplete == (SbomComponent(Package("", "", "b"), ""),)
     assert found.media_type == "application/spdx+json"
     assert found.covers == {"deb", "gem", "npm"}
 
