@@ -49,7 +49,7 @@ from controller.replica.replica import Replica
 from controller.rpc.host import Feature, Host
 from controller.sync.links import Links
 from controller.telemetry.exporters import start_telemetry
-from federation.rules.bounds import KnownInvalidations
+from federation.rules.restrictions import KnownInvalidations
 from souverix.settings.open_files import allow_connections
 
 _log = logging.getLogger(__name__)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from cryptography import x509
 
-from souverix.trust.authority import IssuingCa, ServerNames, new_root
+from souverix.trust.ca import IssuingCa, ServerNames, new_root
 from souverix.trust.files import TrustFiles, write_identity, write_roots
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, to_pem

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from controller.eventlog.etcd.access import EtcdPassword
-from controller.eventlog.etcd.program import detect_etcd_version
+from controller.eventlog.etcd.executable import detect_etcd_version
 from tests.conftest import find_program
 from tests.processes import ProcessStarter, RunningProcess, accepts_connections, free_port
 

@@ -17,7 +17,7 @@ from federation.events.aspects import (
 from federation.events.clock import HybridClock
 from federation.events.codec import Write
 from federation.events.identifiers import Identity, Key, StreamId
-from federation.rules.bounds import KnownInvalidations
+from federation.rules.restrictions import KnownInvalidations
 from federation.rules.root_succession import genesis_message, sign_succession
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState

@@ -8,7 +8,7 @@ from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.state.table import Aspects
 from federation.storage.checkpoint import CheckpointRecorder
-from federation.storage.restoring import restore
+from federation.storage.checkpoint_restore import restore
 from federation.storage.stored_writes import pack_aspects, unpack_aspects
 
 

@@ -25,7 +25,7 @@ from controller.auth.active_calls import ActiveCalls, ClientRejected
 from controller.auth.former_domains import FormerDomains
 from controller.auth.identities import ClientIdentity, TokenIdentity, VerifiedIdentity
 from controller.auth.key_proofs import extract_proofs, has_valid_key_proof
-from controller.config.moved import PastMove
+from controller.config.moves import PastMove
 from controller.fleet.facts import Facts
 from controller.fleet.revocation.targets import CertificateRef, certificate_refs
 from controller.fleet.trust import (

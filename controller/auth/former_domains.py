@@ -8,7 +8,7 @@ from dataclasses import replace
 from cryptography import x509
 
 from controller.auth.identities import ClientIdentity
-from controller.config.moved import PastMove
+from controller.config.moves import PastMove
 from controller.fleet.trust import DomainTrust, WithdrawnCa, read_domain_trust
 from federation.state.state import FederationState
 from souverix.agent.v1.join_pb2 import MoveNotice

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import ClassVar
 
 from controller.fleet.revocation.targets import CertificateRef
-from souverix.trust.authority import BACKDATED
+from souverix.trust.ca import BACKDATED
 from souverix.trust.identity import Identity
 from souverix.trust.lineage import Lineage
 

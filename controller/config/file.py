@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import asdict, fields
 from pathlib import Path
 
-from controller.config.moved import apply_moves
+from controller.config.moves import apply_moves
 from controller.config.sections import (
     ConfigError,
     ControllerConfig,

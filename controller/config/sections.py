@@ -32,7 +32,7 @@ from souverix.settings.addresses import (
 )
 from souverix.settings.declaration import Rule, above_zero, at_least, one_of
 from souverix.telemetry.settings import TelemetrySettings
-from souverix.trust.authority import MAX_LEAF_LIFETIME
+from souverix.trust.ca import MAX_LEAF_LIFETIME
 from souverix.trust.files import TrustFiles
 from souverix.trust.principals import is_member
 from souverix.trust.renewal import MAX_RECOVERY

@@ -15,12 +15,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from controller import app
-from controller.config.differences import find_config_mismatches
 from controller.config.file import listen_addresses
-from controller.config.named_files import list_referenced_files
+from controller.config.mismatches import find_config_mismatches
+from controller.config.referenced_files import list_referenced_files
 from controller.config.sections import ConfigError, ControllerConfig, LogSection
 from controller.features.peers.bootstrap import load_genesis
-from controller.pki.authority_files import read_ca_file, unpublished_file
+from controller.pki.ca_files import read_ca_file, unpublished_file
 from controller.pki.root_of_trust import check_roots
 from controller.readmodel.store.connections import StoreError
 from controller.readmodel.store.inspection import read_stored_state
@@ -35,7 +35,7 @@ from souverix.diagnosis.service import explain_unbindable, explain_unwritable
 from souverix.pkcs11.keys import Pkcs11Key
 from souverix.telemetry.port import TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
-from souverix.telemetry.started import import_exporters
+from souverix.telemetry.startup import import_exporters
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials
 

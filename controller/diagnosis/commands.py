@@ -12,7 +12,7 @@ import click
 from google.protobuf.json_format import MessageToDict
 
 from controller.config.file import load_config
-from controller.config.named_files import list_referenced_files
+from controller.config.referenced_files import list_referenced_files
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.config.service import find_service
 from controller.diagnosis.doctor import diagnose, load_as_service

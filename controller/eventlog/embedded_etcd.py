@@ -28,7 +28,7 @@ from controller.eventlog.etcd.access import EtcdAccess, TlsFiles
 from controller.eventlog.etcd.client import Etcd
 from controller.eventlog.etcd.connection import RetryBackoff
 from controller.eventlog.etcd.errors import EtcdError
-from controller.eventlog.etcd.program import detect_etcd_version, etcd_environment, find_etcd
+from controller.eventlog.etcd.executable import detect_etcd_version, etcd_environment, find_etcd
 from controller.eventlog.membership import ClusterMember, Membership
 from souverix.tasks import restart_on_failure, spawn
 

@@ -32,7 +32,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from controller.fleet import set_back
+from controller.fleet import log_rollback
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import Facts, get_authority_table
 from controller.fleet.secret_keys import lost_exclusion_count, published_key
@@ -68,7 +68,7 @@ def descendant_controllers(tree: AuthorityTable, domain: str) -> Iterator[Author
 
 def is_recovering(state: FederationState, identity: Identity) -> bool:
     """Returns whether the controller that owns `state`, and writes as `identity`, is in recovery mode."""
-    is_open = set_back.has_unrecorded_restore(state, identity) or unfinished_recovery_record(
+    is_open = log_rollback.has_unrecorded_restore(state, identity) or unfinished_recovery_record(
         state, identity.domain
     )
     return bool(is_open) and any(descendant_controllers(state.authority, identity.domain))
@@ -91,7 +91,7 @@ def recovery_mode_error(controller: str, action: str) -> InRecoveryMode:
 
 def unfinished_recovery_record(facts: Facts, domain: str) -> LogRolledBack | None:
     """Returns the latest restore record of a domain's controller if that recovery is unfinished, otherwise None."""
-    record = set_back.latest_record(facts, domain)
+    record = log_rollback.latest_record(facts, domain)
     return record if record is not None and not record.HasField("end_time") else None
 
 
@@ -107,8 +107,8 @@ def predates_restore(state: FederationState, identity: Identity, incarnation: in
     """Returns whether `incarnation`, an earlier result of `restored_incarnation`, predates this controller's latest
     restore.
     """
-    latest = set_back.restored_incarnation(state, identity.domain)
-    return incarnation < latest or set_back.has_unrecorded_restore(state, identity)
+    latest = log_rollback.restored_incarnation(state, identity.domain)
+    return incarnation < latest or log_rollback.has_unrecorded_restore(state, identity)
 
 
 def must_resume(state: FederationState, domain: str) -> bool:
@@ -120,7 +120,7 @@ def must_resume(state: FederationState, domain: str) -> bool:
 
 def _has_unreviewed_exclusions(state: FederationState, domain: str) -> bool:
     """Returns whether there is evidence of a lost exclusion that no confirmation has taken into account."""
-    record = set_back.latest_record(state, domain)
+    record = log_rollback.latest_record(state, domain)
     return (
         record is not None
         and _generation_before(state, domain, record) > record.reviewed_generation
@@ -131,7 +131,7 @@ def _has_unreviewed_exclusions(state: FederationState, domain: str) -> bool:
 def has_due_records(state: FederationState, identity: Identity) -> bool:
     """Returns whether `write_due_records` has anything to write."""
     return (
-        set_back.has_unrecorded_restore(state, identity)
+        log_rollback.has_unrecorded_restore(state, identity)
         or must_resume(state, identity.domain)
         or _has_caught_up(state, identity.domain)
         or any(_children_awaiting_target(state, identity))
@@ -141,7 +141,7 @@ def has_due_records(state: FederationState, identity: Identity) -> bool:
 def write_due_records(proposal: Proposal) -> None:
     """Proposes the next recovery record, as a restored controller or its parent. Raises `SigningKeyNotActive`."""
     state, identity = proposal.state, proposal.identity
-    if set_back.has_unrecorded_restore(state, identity):
+    if log_rollback.has_unrecorded_restore(state, identity):
         record_restore(proposal)
     elif must_resume(state, identity.domain):
         record = _current_record(proposal)
@@ -158,7 +158,7 @@ def write_due_records(proposal: Proposal) -> None:
 def record_restore(proposal: Proposal) -> None:
     """Proposes the record of a restore if the log does not have it yet. Raises `SigningKeyNotActive`."""
     tree, identity = proposal.state.authority, proposal.identity
-    if not set_back.has_unrecorded_restore(proposal, identity):
+    if not log_rollback.has_unrecorded_restore(proposal, identity):
         return
     record = _current_record(proposal)
     is_root = tree.path_of(identity.domain) == (identity.domain,)
@@ -175,16 +175,16 @@ def confirm(write: WriteEvent, proposal: Proposal, *, replace_key: bool) -> None
     """
     identity = proposal.identity
     record = _build_completed_record(proposal, replace_key=replace_key)
-    write(*set_back.rollback_record_key(identity.domain, identity.controller), record)
+    write(*log_rollback.rollback_record_key(identity.domain, identity.controller), record)
 
 
 def _current_record(proposal: Proposal) -> LogRolledBack:
     identity = proposal.identity
-    if set_back.has_unrecorded_restore(proposal, identity):
-        return set_back.build_rollback_record(
+    if log_rollback.has_unrecorded_restore(proposal, identity):
+        return log_rollback.build_rollback_record(
             proposal, identity.domain, identity.incarnation, proposal.wall_ms
         )
-    return set_back.latest_record(proposal, identity.domain) or LogRolledBack()
+    return log_rollback.latest_record(proposal, identity.domain) or LogRolledBack()
 
 
 def _build_completed_record(proposal: Proposal, *, replace_key: bool) -> LogRolledBack:
@@ -215,7 +215,7 @@ def _write_record(proposal: Proposal, record: LogRolledBack, action: str, messag
         details={"incarnation": str(record.incarnation)},
     )
     proposal.write(
-        *set_back.rollback_record_key(domain, controller), record, principal=entry.principal
+        *log_rollback.rollback_record_key(domain, controller), record, principal=entry.principal
     )
     write_audit(proposal, entry, domain=domain)
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from controller.fleet.commands.targets import delivering_controller
-from controller.fleet.set_back import latest_record
+from controller.fleet.log_rollback import latest_record
 from federation.events.aspects import SECRET_KEY, WRAPPED_SECRET_KEY
 from federation.events.identifiers import Key
-from federation.rules.bounds import incarnation_block
+from federation.rules.restrictions import incarnation_block
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import WrappedSecretKey
 from souverix.v1.secret_pb2 import SecretKey

@@ -26,7 +26,7 @@ import click
 from cryptography import x509
 
 from controller.config.file import load_config
-from controller.config.named_files import KEY_DIRECTORY, ReferencedFile
+from controller.config.referenced_files import KEY_DIRECTORY, ReferencedFile
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.eventlog.errors import LogError
 from controller.install.log_options import LogOptions, log_options
@@ -49,7 +49,7 @@ from souverix.pkcs11.options import new_key_option
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import is_host, is_ip_address, is_loopback, join_host_port
 from souverix.settings.options import combined, option
-from souverix.trust.authority import IssuingCa, ServerNames
+from souverix.trust.ca import IssuingCa, ServerNames
 from souverix.trust.errors import TrustError
 from souverix.trust.files import read_roots, write_file
 from souverix.trust.identity import Kind

@@ -35,7 +35,7 @@ from souverix.pkcs11.options import ask_pin, new_key_option
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.addresses import join_host_port
 from souverix.settings.options import option
-from souverix.trust.authority import IssuingCa, new_root
+from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import write_ca, write_file
 from souverix.trust.identity import check_identity_name

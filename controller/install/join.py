@@ -42,7 +42,7 @@ from souverix.join.listener import (
 from souverix.join.pending_key import load_or_create_pending_key
 from souverix.join.token import Token, read_token_options, token_options
 from souverix.settings.options import option
-from souverix.trust.authority import IssuingCa, new_csr
+from souverix.trust.ca import IssuingCa, new_csr
 from souverix.trust.certificates import fingerprint, parse_der
 from souverix.trust.errors import TrustError
 from souverix.trust.files import write_file

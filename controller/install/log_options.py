@@ -13,7 +13,7 @@ import click
 
 from controller.config.sections import EtcdAccessSection, LogSection
 from controller.eventlog.errors import LogError, LogRequestRejected
-from controller.eventlog.etcd.program import find_etcd
+from controller.eventlog.etcd.executable import find_etcd
 from controller.replica.configured_log import external_log_exists
 from souverix.settings.options import combined, option
 

@@ -16,13 +16,13 @@ from typing import Any, BinaryIO
 from google.protobuf.message import DecodeError
 
 from controller.config.editing import with_settings
-from controller.config.named_files import KEY_DIRECTORY, list_referenced_files
+from controller.config.referenced_files import KEY_DIRECTORY, list_referenced_files
 from controller.config.sections import ControllerConfig
 from controller.eventlog.errors import LogError
-from controller.eventlog.etcd.program import find_etcd
+from controller.eventlog.etcd.executable import find_etcd
 from controller.eventlog.local_log import MEMBER_DIR
 from controller.eventlog.membership import MEMBERSHIP_FILE as MEMBERSHIP_FILE
-from controller.features.backup.making import MAX_FILE_BYTES
+from controller.features.backup.builder import MAX_FILE_BYTES
 from controller.features.backup.restoring import restore_content
 from controller.install.host import (
     Installation,
@@ -55,7 +55,7 @@ from souverix.join.replica import download_replica_backup
 from souverix.join.token import Token
 from souverix.payloads.errors import PayloadError
 from souverix.settings.addresses import advertised_address, is_loopback, join_host_port, parse_host
-from souverix.trust.authority import IssuingCa
+from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import fingerprint, parse_pem
 from souverix.trust.files import write_file
 from souverix.trust.keys import (

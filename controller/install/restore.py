@@ -14,10 +14,11 @@ from typing import BinaryIO
 import click
 
 from controller.config.file import load_config
-from controller.config.named_files import MOVES_SETTING, list_referenced_files
+from controller.config.referenced_files import MOVES_SETTING, list_referenced_files
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.config.service import find_service
-from controller.eventlog.etcd.program import find_etcd
+from controller.eventlog.etcd.executable import find_etcd
+from controller.features.backup.builder import MAX_FILE_BYTES
 from controller.features.backup.command_line import (
     exit_on_error,
     file_argument,
@@ -25,7 +26,6 @@ from controller.features.backup.command_line import (
     read_key_file,
     show_progress,
 )
-from controller.features.backup.making import MAX_FILE_BYTES
 from controller.features.backup.restoring import (
     RestoreRejected,
     RestoreResult,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from controller.auth.oidc import OidcAuthenticator
 from controller.auth.provider_keys import FetchedKeys
-from controller.config.named_files import KEY_DIRECTORY
+from controller.config.referenced_files import KEY_DIRECTORY
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.pki.key_store import KeyStore
 from controller.pki.signing_keys import SigningKeys

@@ -19,7 +19,7 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.pkcs11.keys import read_ca_key
 from souverix.pkcs11.uri import KeyUri
-from souverix.trust.authority import IssuingCa, ServerNames
+from souverix.trust.ca import IssuingCa, ServerNames
 from souverix.trust.certificates import (
     certificate_identity,
     check_issued,

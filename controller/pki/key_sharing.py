@@ -31,7 +31,7 @@ from controller.scheduling.tasks import run_uninterrupted
 from federation.events.identifiers import Origin
 from federation.state.state import FederationState
 from federation.writes.signing_blocked import blocked_reason, signing_blocked_error
-from souverix.trust.authority import IssuingCa
+from souverix.trust.ca import IssuingCa
 from souverix.trust.errors import TrustError
 
 _log = logging.getLogger(__name__)

@@ -19,13 +19,13 @@ from pathlib import Path
 
 from cryptography import x509
 
-from controller.config.named_files import KEY_DIRECTORY, SHARED_KEYS_FILE
+from controller.config.referenced_files import KEY_DIRECTORY, SHARED_KEYS_FILE
 from controller.pki.signing import Ed25519Signer
 from souverix.pkcs11.keys import (
     read_ca_key,
 )
-from souverix.trust.authority import IssuingCa
 from souverix.trust.bounded_files import read_bounded
+from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import parse_pem, to_pem
 from souverix.trust.durable_files import make_private_directory
 from souverix.trust.errors import FilesUnusable, KeyUnreadable

@@ -7,7 +7,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Protocol
 
-from controller.config.moved import read_moves
+from controller.config.moves import read_moves
 from controller.config.sections import ControllerSection
 from controller.pki.domain_keys import DomainKeys
 from controller.pki.key_store import KeyStore

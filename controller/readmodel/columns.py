@@ -62,7 +62,7 @@ class Interner(Generic[V]):
 class CachedPredicate(Generic[V]):
     """A predicate over interned values that is evaluated only once per distinct value."""
 
-    __slots__ = ("_holds", "_of", "_results")
+    __slots__ = ("_interner", "_predicate", "_results")
 
     def __init__(self, predicate: Callable[[V], bool]) -> None:
         self._predicate = predicate

@@ -54,7 +54,7 @@ from controller.readmodel.graph_index import GraphIndex
 from controller.readmodel.node_summary import NOT_BEFORE_REPORT, measured_fields, observed_fields
 from controller.readmodel.store.connections import StoreFileCorrupt
 from controller.readmodel.stored_summary import FORMAT_ID, pack, unpack
-from controller.readmodel.summariser import Summarizer
+from controller.readmodel.summarizer import Summarizer
 from controller.readmodel.trust_scores import (
     invalidate_trust_after_commit,
     invalidate_trust_after_restore,

@@ -14,7 +14,7 @@ from controller.fleet.twin.domain import nodes_in
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import CachedPredicate, Interner
 from controller.readmodel.live_columns import LiveColumns
-from federation.state import names
+from federation.state import name_collisions
 from federation.state.scan import StateScan
 from federation.state.state import FederationState
 
@@ -68,7 +68,7 @@ def sample_policy_nodes(
 
 def _collision_losers(facts: StateScan) -> Iterator[tuple[str, str]]:
     """Yields (domain, subject) for nodes that lost a name collision. These nodes have no rows."""
-    for domain, collision in facts.state.subjects_in_all_domains(names.COLLECTION):
+    for domain, collision in facts.state.subjects_in_all_domains(name_collisions.COLLECTION):
         subject = collision.partition("/")[2]
         home = find_node_home(facts, subject, lived_in=domain)
         if home is not None and exists(facts, home.domain, subject):

@@ -15,7 +15,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from controller.replica.additions import ContentFeed, Item
+from controller.replica.content_feed import ContentFeed, Item
 from controller.replica.owners import ContentClaim, Ownership
 from souverix.internal.v1.content_pb2 import CONTENT_KIND_CHUNK
 from souverix.payloads.files import stat_files

@@ -6,7 +6,7 @@ from controller.config.sections import ControllerConfig
 from controller.fleet.twin.domain import is_known_domain
 from federation.events.identifiers import controller_id_for_domain
 from federation.state.moves import find_reserving_move
-from federation.state.names import domains_with_collision
+from federation.state.name_collisions import domains_with_collision
 from federation.state.state import FederationState
 from federation.sync.name_claims import serves_other_domain
 from federation.writes.domains import DomainDeclaration

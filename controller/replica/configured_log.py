@@ -16,7 +16,7 @@ from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.embedded_etcd import EmbeddedEtcd
 from controller.eventlog.errors import LogRequestRejected
 from controller.eventlog.etcd.access import EtcdAccess, EtcdPassword, TlsFiles
-from controller.eventlog.etcd.program import find_etcd
+from controller.eventlog.etcd.executable import find_etcd
 from controller.eventlog.etcd_layout import as_log_errors
 from controller.eventlog.etcd_log import EtcdLog
 from controller.eventlog.local_log import (

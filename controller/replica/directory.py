@@ -13,7 +13,7 @@ from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.errors import LogError
 from controller.eventlog.etcd_log import EtcdLog
 from controller.replica.replica import Replica
-from souverix.dial.learning import MAX_REPLICAS
+from souverix.dial.learned_addresses import MAX_REPLICAS
 from souverix.dial.proxies import split_host_port
 from souverix.settings.addresses import join_host_port
 from souverix.v1 import replica_pb2

@@ -40,7 +40,7 @@ from controller.telemetry.commits import CommitTelemetry
 from federation.events.chain import Signer
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity
-from federation.rules.bounds import KnownInvalidations
+from federation.rules.restrictions import KnownInvalidations
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.writes.proposal import Proposal

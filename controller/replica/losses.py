@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from functools import cache
 from itertools import groupby
 
-from controller.fleet import set_back
+from controller.fleet import log_rollback
 from controller.fleet.declared_secrets import secrets_in_domain
 from controller.fleet.facts import resource_name
 from controller.fleet.supply.missing_content import (
@@ -107,10 +107,12 @@ def _recovered_offsets(state: FederationState, domain: str, current: Origin) -> 
     """Returns the log offsets of the events that were recovered or re-appended after the last restore."""
     since_ms, offsets = 0, []
     if (
-        write := state.winner(set_back.rollback_record_key(domain, current.controller))
+        write := state.winner(log_rollback.rollback_record_key(domain, current.controller))
     ) is not None:
         record = write.iter_body()
-        since_ms = record.time.ToMilliseconds() - (record.repeats + 1) * set_back.REPEAT_WINDOW_MS
+        since_ms = (
+            record.time.ToMilliseconds() - (record.repeats + 1) * log_rollback.REPEAT_WINDOW_MS
+        )
         index = state.streams[StreamId(domain, write.origin, write.aspect.lane)].index
         offsets.append(index.require_offset(write.sequence))
     for stream, stream_state in state.streams.items():

@@ -30,8 +30,8 @@ from controller.eventlog.recent_commits import RecentCommits
 from controller.fleet import recovery
 from controller.fleet.connectivity.table import ConnectivityTable
 from controller.fleet.desired.release_review import ReleaseReview
+from controller.fleet.log_rollback import pause_s, rollback_record_key
 from controller.fleet.revocation.entries import Revocations
-from controller.fleet.set_back import pause_s, rollback_record_key
 from controller.fleet.twin.freshness import LiveView
 from controller.fleet.twin.history import Histories
 from controller.pki.key_sharing import KeySharing
@@ -43,12 +43,12 @@ from controller.pki.signing_keys import SigningKeys
 from controller.readmodel.changes import Changes
 from controller.readmodel.live_columns import LiveColumns
 from controller.readmodel.store.store import Store
-from controller.replica.arrivals import WriteArrivalWaiter
 from controller.replica.continuity import ContinuityGuard
 from controller.replica.durability import DurabilityTracker
 from controller.replica.journal import Journal, RebuildRequired
 from controller.replica.leader_hint import LeaderHint, candidate_name
 from controller.replica.log_freshness import POLL_INTERVAL_S, LogFreshness
+from controller.replica.read_your_writes import WriteArrivalWaiter
 from controller.replica.retrying_commits import (
     RETRY_S,
     LeaderTask,
@@ -64,8 +64,8 @@ from controller.scheduling.tasks import cancel_and_wait, run_uninterrupted, run_
 from controller.telemetry.gc_tuning import GC_TUNER
 from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
 from federation.events.identifiers import Identity
-from federation.rules.bounds import KnownInvalidations
 from federation.rules.keys import KEY_SUPERSEDED
+from federation.rules.restrictions import KnownInvalidations
 from federation.state.applied import AppliedCommit
 from federation.state.moves import PAUSE_REASONS
 from federation.state.state import FederationState

@@ -29,8 +29,8 @@ from controller.eventlog.archive.directory import PruningProgress
 from controller.eventlog.archive.segment import Segment
 from controller.eventlog.child_process import run_module
 from controller.eventlog.errors import LogError
+from controller.replica.pruning_worker import PruningJob, RetentionCutoff
 from controller.replica.replica import Replica
-from controller.replica.shortening import PruningJob, RetentionCutoff
 from controller.scheduling.steady_clock import PacedClock, boot_clock_ms
 from federation.state.state import FederationState
 from federation.storage.retention import can_prune_stream
@@ -259,7 +259,9 @@ class ArchivePruner:
             ],
             cutoffs,
         )
-        removed_count = int(await run_module("controller.replica.shortening", stdin=job.to_json()))
+        removed_count = int(
+            await run_module("controller.replica.pruning_worker", stdin=job.to_json())
+        )
         await self._log.delete_replaced_segments(only=parts)
         _log.info(
             "pruned expired events",

@@ -20,7 +20,7 @@ from controller.errors.exceptions import (
 from controller.eventlog.archive.archived_log import LogStorage
 from controller.eventlog.errors import LogError, LogUnavailable
 from controller.eventlog.port import Log
-from controller.fleet import recovery, set_back
+from controller.fleet import log_rollback, recovery
 from controller.replica.journal import Journal
 from federation.errors import SigningKeyNotActive, WrongState
 from federation.events.chain import KeyPair
@@ -140,7 +140,7 @@ async def reappend_all(state: FederationState, log: Log, journal: Journal) -> bo
 
 async def record_restore(state: FederationState, journal: Journal) -> bool:
     """Records a detected restore in the log, unless it is already recorded. Returns False if the write fails."""
-    while set_back.has_unrecorded_restore(state, journal.identity):
+    while log_rollback.has_unrecorded_restore(state, journal.identity):
         try:
             await journal.submit(recovery.record_restore)
         except (JournalError, LogError, WrongState) as error:

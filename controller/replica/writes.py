@@ -20,9 +20,9 @@ from controller.errors.exceptions import OUTCOME_UNKNOWN, ForwardedStatus, NoRou
 from controller.fleet.audit.entries import audit_drafts, audit_in_domains
 from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.twin.freshness import PeerReachability
-from controller.replica.arrivals import WriteArrivalWaiter
 from controller.replica.durability import DurabilityTracker, EventPosition
 from controller.replica.journal import Journal
+from controller.replica.read_your_writes import WriteArrivalWaiter
 from federation.errors import (
     DomainOutOfScope,
     InvalidField,

@@ -9,8 +9,8 @@ from controller.auth.authorizer import DomainVisibility
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ContentNotCopied
 from controller.fleet.node_flags import HAS_BLOBS, may_have_flags
-from controller.replica.additions import incomplete_reason
 from controller.replica.blobs import DIGEST_PATTERN, BlobStore, ChunkMissing, chunk_digests
+from controller.replica.content_feed import incomplete_reason
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import ReadAudit

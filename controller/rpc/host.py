@@ -18,7 +18,7 @@ from controller.auth.bound_keys import check_tpm_client
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.oidc import OidcAuthenticator
 from controller.auth.revocation_check import RevocationCheck
-from controller.config.moved import read_moves
+from controller.config.moves import read_moves
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.attention.signals import ProviderKeysSignal, Signals
 from controller.fleet.supply.other_releases import find_delta_base_digests
@@ -34,10 +34,10 @@ from controller.rpc.calls import RejectionAudit
 from controller.rpc.listeners import Listeners
 from controller.rpc.services import LocalCalls, ServicePart
 from controller.scheduling.tasks import cancel_and_wait, get_task_error
-from controller.sync.bundle.needed import find_rollback_payloads
-from controller.sync.content.kept_payloads import ReplicatedPayloads
-from controller.sync.content.payload_rights import PayloadAuthorizer
+from controller.sync.bundle.required_content import find_rollback_payloads
+from controller.sync.content.payload_authorizer import PayloadAuthorizer
 from controller.sync.content.payloads import ParentPayloadClient
+from controller.sync.content.replicated_payloads import ReplicatedPayloads
 from controller.sync.links import Links
 from controller.telemetry.catalogue import GaugeValue
 from federation.rules.keys import KEY_UNKNOWN

@@ -14,13 +14,13 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.auth.oidc import OidcAuthenticator
-from controller.auth.people import UserAuthenticator
+from controller.auth.users import UserAuthenticator
 from controller.replica.replica import Replica
 from controller.rpc.calls import Authenticator, CallInterceptor, RejectionAudit
 from controller.rpc.current_reads import CurrentReads
+from controller.rpc.grpc_server import STOP_GRACE_S, GenericRegistration, listen, new_server
 from controller.rpc.health import HealthStatus
 from controller.rpc.health_listener import HealthListener
-from controller.rpc.listening import STOP_GRACE_S, GenericRegistration, listen, new_server
 from controller.rpc.reflection import CommentedPool
 from controller.rpc.services import ServicePart, Services
 from souverix.transport.pending_calls import PENDING_CALL_OPTIONS

@@ -29,7 +29,7 @@ from controller.rpc.paging import paginate
 from controller.rpc.rules.table import RULES
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import Handler, ServicePart
-from controller.rpc.watching import Watch, to_watch_response
+from controller.rpc.watches import Watch, to_watch_response
 from controller.rpc.writes import write
 from federation.errors import AlreadyExists, InvalidField
 from federation.events.aspects import EXISTENCE

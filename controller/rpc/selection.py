@@ -16,7 +16,7 @@ from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.readmodel.subset import ROWS_PER_SLICE
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.past import columns_at, freshness_at, parse_as_of_time_ms
+from controller.rpc.history import columns_at, freshness_at, parse_as_of_time_ms
 from controller.rpc.scopes import is_historical_request
 from federation.errors import InvalidWrite
 

@@ -21,7 +21,7 @@ from controller.eventlog.errors import HashUnknown
 from controller.eventlog.port import Head
 from controller.replica.replica import Replica
 from controller.rpc.paging import invalid_token_error
-from controller.rpc.watching import token_expired_error
+from controller.rpc.watches import token_expired_error
 
 _ANCHORED_TOKEN = re.compile(r"([^.]+)\.([0-9]{1,20}\.([0-9]{1,20})\.[0-9a-f]+)")
 

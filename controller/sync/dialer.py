@@ -25,7 +25,7 @@ from controller.sync.log_search import search_log
 from controller.sync.pending_grants import admit_command
 from controller.sync.strategy import EffectiveSyncStrategy, effective_sync_strategy
 from federation.state.applied import AppliedCommit
-from federation.state.names import is_declined
+from federation.state.name_collisions import is_declined
 from federation.sync.backoff import Backoff
 from federation.sync.effects import Close
 from federation.sync.grants import read_grant

@@ -21,8 +21,8 @@ from controller.replica.journal import CommitResult, Journal
 from controller.replica.owners import ContentClaim
 from controller.replica.replica import Replica
 from controller.scheduling.tasks import cancel_and_wait
-from controller.sync.comparing import StreamComparison
 from controller.sync.downstream import DownstreamBatcher
+from controller.sync.fork_repair import StreamComparison
 from controller.telemetry.sessions import SessionTrace
 from federation.errors import InvalidWrite, PeerError
 from federation.events.aspects import DOMAIN_SPEC

@@ -13,7 +13,7 @@ from controller.eventlog.errors import LogError
 from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from souverix.dial.learning import is_direct, learn_addresses
+from souverix.dial.learned_addresses import is_direct, learn_addresses
 from souverix.dial.routes import Route
 from souverix.v1.replica_pb2 import ReplicaAddresses
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.config.sections import ConfigError, ControllerConfig
 from souverix.telemetry.port import Telemetry, TelemetryUnavailable
-from souverix.telemetry.started import start
+from souverix.telemetry.startup import start
 
 #: The default service name in traces and metrics.
 SERVICE_NAME = "souverix-controller"

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
-from federation.rules.bounds import RangeDecision
+from federation.rules.restrictions import RangeDecision
 from souverix.internal.v1 import event_pb2, snapshot_pb2
 
 #: Maximum number of rejected runs kept per stream. This is enough for diagnosis, and prevents a peer from filling the

@@ -17,7 +17,8 @@ from federation.events.codec import Write
 from federation.events.identifiers import Aspect, StreamId
 from federation.events.merge import Siblings
 from federation.rules.authority import AuthorityTable
-from federation.rules.bounds import (
+from federation.rules.keys import KeyRing
+from federation.rules.restrictions import (
     CHAIN_CONFLICT,
     INVALIDATING_ASPECTS,
     STREAM_SEALED,
@@ -26,7 +27,6 @@ from federation.rules.bounds import (
     StreamLimit,
     StreamRestrictions,
 )
-from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState
 from federation.rules.truncation import MaskedWrite, Truncation, Truncations
 

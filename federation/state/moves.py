@@ -8,7 +8,7 @@ from federation.events.aspects import DOMAIN_MOVE, MOVE_REPLY
 from federation.events.codec import Write
 from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.rules.keys import index_stream_ends
-from federation.state.names import has_domain_in_scope
+from federation.state.name_collisions import has_domain_in_scope
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import StreamEnd
 from souverix.internal.v1.moves_pb2 import DomainMove, MoveReply

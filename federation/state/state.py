@@ -41,14 +41,14 @@ from federation.events.merge import (
 )
 from federation.rules.acceptance import BATCH_DECISION_ASPECTS, adopt_genesis, check_granting_write
 from federation.rules.authority import AuthorityTable
-from federation.rules.bounds import (
+from federation.rules.evidence import RejectedRuns
+from federation.rules.keys import KeyRing
+from federation.rules.restrictions import (
     INVALIDATING_ASPECTS,
     KnownInvalidations,
     StreamLimit,
     decision_stream,
 )
-from federation.rules.evidence import RejectedRuns
-from federation.rules.keys import KeyRing
 from federation.rules.streams import ReceivedRun, StreamState, decode_run
 from federation.rules.truncation import ReappendQueue, parse_truncations
 from federation.rules.validity import ValidityChecker
@@ -58,9 +58,9 @@ from federation.state.confirmations import Confirmations
 from federation.state.conflicts import ConflictLedger
 from federation.state.deletions import find_lost_values
 from federation.state.dropped_events import DroppedEvents
-from federation.state.plain_writes import merge_plain
-from federation.state.progress import MergeFunctions, RunApplier
+from federation.state.fast_path import merge_plain
 from federation.state.requests import IdempotencyCache
+from federation.state.run_applier import MergeFunctions, RunApplier
 from federation.state.table import Aspects, SubjectTable
 from federation.state.timestamp_caps import TimestampCaps
 from souverix.internal.v1 import event_pb2
@@ -460,7 +460,7 @@ class FederationState:
             self._recheck_winners(capped_stream, applied)
             return
         if aspect == NAME_COLLISION:
-            # The node ID may now resolve to a different node (see `federation.state.names`).
+            # The node ID may now resolve to a different node (see `federation.state.name_collisions`).
             placement = Key(key.domain, key.subject.partition("/")[2], PLACEMENT)
             if self.siblings(placement):
                 applied.keys.append(placement)

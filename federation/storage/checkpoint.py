@@ -1,6 +1,6 @@
 """Serializes the state, except for the subject table, into incremental checkpoints made of named parts.
 
-`federation.storage.restoring` rebuilds a state from these parts. Data that grows with the log (stream indexes, cached
+`federation.storage.checkpoint_restore` rebuilds a state from these parts. Data that grows with the log (stream indexes, cached
 requests and audit entries) is split into fixed-size parts, so a checkpoint rewrites only the last part and adds new
 ones.
 
@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from federation.events.aspects import KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
 from federation.events.codec import dot_to_message, stream_to_message
 from federation.events.identifiers import Key, StreamId
-from federation.rules.bounds import KnownInvalidations
+from federation.rules.restrictions import KnownInvalidations
 from federation.rules.streams import StreamState
 from federation.state.applied import AppliedCommit, AuditItem
 from federation.state.confirmations import Confirmations

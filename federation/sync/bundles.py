@@ -14,7 +14,7 @@ from typing import NamedTuple
 from federation.events.chain import has_removed_events, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
-from federation.state.names import is_declined
+from federation.state.name_collisions import is_declined
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.outbox import Outbox, ReadLog

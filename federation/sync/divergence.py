@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from federation.events.identifiers import Lane, StreamId
-from federation.rules.bounds import StreamLimit
+from federation.rules.restrictions import StreamLimit
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
-from federation.state.names import is_declined
+from federation.state.name_collisions import is_declined
 from federation.sync.fork_search import (
     PeerPosition,
     deciding_revocation,

@@ -37,8 +37,8 @@ from federation.errors import PeerError
 from federation.events.chain import REMOVED, chain_start, extend_chain, matches_seal
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
-from federation.rules.bounds import StreamLimit
 from federation.rules.keys import KEY_SUPERSEDED
+from federation.rules.restrictions import StreamLimit
 from federation.rules.stream_index import StreamIndex
 from federation.state.state import FederationState
 from federation.writes.receipt import trim_run, validate_run

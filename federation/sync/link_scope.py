@@ -9,7 +9,7 @@ There are three exceptions:
 
 - If a domain restricts its observations (`federation.state.data_policy`), its telemetry streams are not sent upstream.
   They cannot be filtered without breaking the hash chain.
-- The streams of a domain that is declined on the link (`federation.state.names`) are not sent in either direction.
+- The streams of a domain that is declined on the link (`federation.state.name_collisions`) are not sent in either direction.
 - Nothing is exchanged with a retired child, not even its retirement record (`federation.state.retirement`).
 """
 
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.authority import AuthorityTable
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
-from federation.state.names import is_declined, is_stranded
+from federation.state.name_collisions import is_declined, is_stranded
 from federation.state.state import FederationState
 from federation.sync.settings import PeerRole
 

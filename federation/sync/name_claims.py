@@ -1,7 +1,7 @@
 """Detects domain and controller ID collisions in a peer's runs, and declines the later claim.
 
 The claim that reaches the nearest common ancestor first wins. Timestamps are not used, because the writer controls
-them. The check happens before a run is stored, so each ID has only one meaning in a log. See `federation.state.names`
+them. The check happens before a run is stored, so each ID has only one meaning in a log. See `federation.state.name_collisions`
 for the resulting records.
 """
 
@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from federation.events.aspects import AUTHORITY, EXISTENCE, KEY_GRANT, NAME_COLLISION
 from federation.events.codec import Write, stream_from_message
 from federation.events.identifiers import Key, Lane, StreamId, is_valid_id
-from federation.state.names import COLLECTION, collision_key, is_declined
+from federation.state.name_collisions import COLLECTION, collision_key, is_declined
 from federation.state.state import FederationState
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole

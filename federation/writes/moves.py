@@ -30,7 +30,7 @@ from federation.state.moves import (
     reply_key,
     stream_name,
 )
-from federation.state.names import domains_with_collision
+from federation.state.name_collisions import domains_with_collision
 from federation.state.retirement import find_retirement
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_child, retire_domain

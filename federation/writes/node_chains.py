@@ -5,7 +5,7 @@ into a *chain*, in which the highest epoch is current. Two unconnected chains wi
 their epochs cannot be compared.
 
 The nearest common ancestor awards the ID to the node that it saw first, and writes a collision record for the other
-(`federation.state.names`). From that ancestor upwards, the ID refers to the winner. The losing node keeps working
+(`federation.state.name_collisions`). From that ancestor upwards, the ID refers to the winner. The losing node keeps working
 within its own subtree.
 """
 
@@ -18,7 +18,7 @@ from typing import NamedTuple, Protocol
 from federation.events.aspects import EXISTENCE, PLACEMENT
 from federation.events.codec import Write
 from federation.events.identifiers import B, Key, Lane, StreamId, as_key
-from federation.state.names import (
+from federation.state.name_collisions import (
     collision_key,
     domains_with_collision,
     has_domain_in_scope,

@@ -1,7 +1,7 @@
 """Decides whether to store a run received from a peer.
 
 A run is accepted, ignored as a duplicate, rejected because of a gap, or quarantined as evidence.
-`federation.writes.proposal` records the result, and `federation.state.progress` decides when accepted events are
+`federation.writes.proposal` records the result, and `federation.state.run_applier` decides when accepted events are
 applied.
 """
 

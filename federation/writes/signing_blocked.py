@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from federation.errors import SigningKeyNotActive
 from federation.events.identifiers import Lane, Origin, StreamId
-from federation.rules.bounds import STREAM_SEALED
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN, OUT_OF_SCOPE
+from federation.rules.restrictions import STREAM_SEALED
 from federation.state.moves import MOVING_AWAY, MOVING_IN, pause_reason
 from federation.state.state import FederationState
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from federation.errors import DomainOutOfScope, InvalidWrite, NotFound, WrongState
 from federation.events.chain import compute_key_id
 from federation.events.identifiers import StreamId
-from federation.rules.bounds import INCARNATIONS_PER_BLOCK, incarnation_block
+from federation.rules.restrictions import INCARNATIONS_PER_BLOCK, incarnation_block
 from federation.rules.streams import StreamState
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2

@@ -115,7 +115,7 @@ def _sync_trust_bundle(context: Context, credentials: Credentials) -> None:
 
 def _check_certificate(context: Context, directory: Path, note: Callable[[str], None]) -> None:
     # Imported lazily: these modules take longer to load than many commands take to run.
-    from souverix.trust.authority import RENEWABLE_AT, renewal_time
+    from souverix.trust.ca import RENEWABLE_AT, renewal_time
     from souverix.trust.errors import TrustError
     from souverix.trust.files import TrustFiles
     from souverix.trust.identity import Kind
@@ -178,7 +178,7 @@ def _lock_stamp_file(directory: Path, *, wait: bool) -> Iterator[TextIO]:
 
 def _renew(context: Context, credentials: Credentials) -> Credentials:
     """Generates a key, requests a certificate for it and stores both. Raises `ClientError`, `TrustError`."""
-    from souverix.trust.authority import new_csr
+    from souverix.trust.ca import new_csr
     from souverix.trust.certificates import parse_der
     from souverix.trust.files import Credentials, write_identity
     from souverix.trust.keys import new_tls_key

@@ -27,7 +27,7 @@ from souverix.settings.declaration import from_table
 from souverix.telemetry.context import new_trace, parse
 from souverix.telemetry.port import NO_SPAN, OFF, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
-from souverix.telemetry.started import start
+from souverix.telemetry.startup import start
 
 # The service name in traces.
 SERVICE_NAME = "souverixctl"

@@ -24,7 +24,7 @@ from souverix.client.rollouts import count_wave_nodes
 from souverix.client.software import declared_versions, format_versions, reported_versions
 from souverix.console import display, frame
 from souverix.console.catalog import ACTIONS
-from souverix.console.desk import FormHandler, parse_form
+from souverix.console.form_handler import FormHandler, parse_form
 from souverix.console.forms.action import simplify_denial
 from souverix.console.lists import export_csv
 from souverix.console.live import LivePages
@@ -50,7 +50,7 @@ from souverix.console.pages import (
     vulnerabilities,
 )
 from souverix.console.pages.graph.page import show_graph
-from souverix.console.past import apply_point_in_time, live_view_url
+from souverix.console.point_in_time import apply_point_in_time, live_view_url
 from souverix.console.view import PageLoader, PageView
 from souverix.formatting import format_whole_duration, is_node_unreachable
 

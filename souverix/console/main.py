@@ -75,7 +75,7 @@ def _with_console(
     path: Path, callback: Callable[[Any], None], transient_code: int = EXIT_CONFIG
 ) -> None:
     try:
-        from souverix.console.serving import SharedConsole
+        from souverix.console.server import SharedConsole
     except ImportError as error:
         raise click.ClickException(
             f"{error}; reinstall from the clone with the console extra: pip install '.[console]'"

@@ -25,7 +25,7 @@ from souverix.dial.routes import Route
 from souverix.dial.status import get_error_reason
 from souverix.dial.validity import find_validity_problem
 from souverix.formatting import format_duration
-from souverix.trust.authority import BACKDATED
+from souverix.trust.ca import BACKDATED
 from souverix.trust.certificates import (
     certificate_identity,
     get_dns_names,

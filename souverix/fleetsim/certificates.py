@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from souverix.node.errors import SettingsInvalid
-from souverix.trust.authority import IssuingCa
+from souverix.trust.ca import IssuingCa
 from souverix.trust.errors import CertificateRejected, TrustError
 from souverix.trust.files import Credentials, read_ca
 from souverix.trust.identity import Kind

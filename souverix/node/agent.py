@@ -29,7 +29,7 @@ from souverix.node.link.link_states import LinkState, LinkTrigger
 from souverix.node.link.link_status import LinkStatus, LinkWatch
 from souverix.node.link.proof import build_proof
 from souverix.node.link.replay import Replay
-from souverix.node.link.visits import ConnectionSchedule, Renew, keep_pause
+from souverix.node.link.schedule import ConnectionSchedule, Renew, keep_pause
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.backlog import Backlog
@@ -38,7 +38,7 @@ from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.ledger import Ledger
 from souverix.node.storage.statedir import Database
 from souverix.node.telemetry import BACKLOG, LINKED
-from souverix.node.tunnels.serving import NodeTunnels
+from souverix.node.tunnels.server import NodeTunnels
 from souverix.node.updates.records import Update
 from souverix.node.version import AGENT_VERSION, PROGRAM
 from souverix.node.work import payloads
@@ -52,10 +52,10 @@ from souverix.node.work.decommissioning import DecommissionHooks
 from souverix.node.work.event_socket import serve_events
 from souverix.node.work.local_events import INFO, WARNING
 from souverix.node.work.pins import OfferedSuccessions
+from souverix.node.work.prefetch import Prefetcher
+from souverix.node.work.received_secrets import ReceivedSecrets
 from souverix.node.work.reporter import Reporter
 from souverix.node.work.scripts import Scripts
-from souverix.node.work.sent_secrets import ReceivedSecrets
-from souverix.node.work.upcoming import Prefetcher
 from souverix.payloads.download import download
 from souverix.tasks import first_done
 from souverix.telemetry.port import OFF, Telemetry

@@ -176,7 +176,7 @@ def ensure_tpm_certificate(
     Raises OperatorActionRequired, JoinRejected, JoinUnavailable, StateUnavailable, TrustError.
     """
     # Imported lazily to reduce the running agent's memory usage.
-    from souverix.node.link.tpm_enrolling import enroll_by_tpm
+    from souverix.node.link.tpm_enrollment import enroll_by_tpm
     from souverix.tpm.device import DEFAULT_PATH
 
     paths = TrustFiles.in_directory(directory)

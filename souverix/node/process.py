@@ -21,17 +21,17 @@ from souverix.node.link.certificates import AgentCertificate, load_agent_certifi
 from souverix.node.link.connection import new_dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.renewing import Renewer
+from souverix.node.link.schedule import Renew, keep_pause
 from souverix.node.link.status_socket import serve_status
 from souverix.node.link.tpm_watch import TpmWatch
 from souverix.node.link.uplink import Uplink
-from souverix.node.link.visits import Renew, keep_pause
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import StateDir, open_when_writable
 from souverix.node.telemetry import start_telemetry
-from souverix.node.tunnels.serving import NodeTunnels
+from souverix.node.tunnels.server import NodeTunnels
 from souverix.node.work.payloads import DeltaFetcher
 from souverix.node.work.supervision import supervise_updater
 from souverix.node.work.wiping import has_wipe_order, watch_for_order, wipe

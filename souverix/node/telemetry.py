@@ -7,7 +7,7 @@ from pathlib import Path
 from souverix.node.errors import SettingsInvalid
 from souverix.telemetry.port import Metric, Telemetry, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
-from souverix.telemetry.started import start
+from souverix.telemetry.startup import start
 
 SERVICE_NAME = "souverix-node"
 RELAY_SERVICE_NAME = "souverix-relay"

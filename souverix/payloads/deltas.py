@@ -27,7 +27,7 @@ from souverix.payloads.files import (
     is_digest,
     run_disk_io,
 )
-from souverix.payloads.rebuilding import MAX_BASES, Rebuilder, find_delta_bases, run_codec
+from souverix.payloads.rebuilder import MAX_BASES, Rebuilder, find_delta_bases, run_codec
 from souverix.payloads.transfers import Payloads
 from souverix.trust.durable_files import write_durably
 from souverix.v1.payload_pb2 import Delta

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 
 from cryptography import x509
 
-from souverix.trust.authority import IssuingCa
 from souverix.trust.bounded_files import read_bounded
+from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import (
     MAX_CHAIN,
     MAX_PEM_BYTES,

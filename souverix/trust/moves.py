@@ -17,7 +17,7 @@ from typing import Final
 from cryptography import x509
 
 from souverix.agent.v1.join_pb2 import MoveNotice
-from souverix.trust.authority import IssuingCa
+from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import (
     MAX_CHAIN,
     ca_domain_path,

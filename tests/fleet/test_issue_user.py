@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 
-from controller.config.named_files import KEY_DIRECTORY
+from controller.config.referenced_files import KEY_DIRECTORY
 from controller.pki.key_store import KeyStore
 from controller.scheduling.steady_clock import utc_now
 from souverix.trust.files import TrustFiles, write_ca

@@ -11,7 +11,7 @@ import pytest
 from controller.eventlog.errors import LogUnavailable
 from controller.pki.key_sharing import KeySharing
 from controller.replica.writes import WriteCall, Writer
-from controller.sync.bundle.importing import BundleImporter
+from controller.sync.bundle.importer import BundleImporter
 from souverix.cli.exit_codes import ExitCode
 from souverix.dial.status import get_error_reason
 from souverix.v1.command_pb2 import ListCommandsRequest

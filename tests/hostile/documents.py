@@ -22,7 +22,7 @@ from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.verdict import verify_artifact
 from controller.fleet.supply.trust import SupplyTrust, read_signer
 from controller.fleet.supply.verification import Verification
-from souverix.trust.authority import IssuingCa, new_csr, new_root, verify_csr
+from souverix.trust.ca import IssuingCa, new_csr, new_root, verify_csr
 from souverix.trust.certificates import parse_der, parse_pem, to_der, to_pem, verify_chain
 from souverix.trust.documents import sha256_digest
 from souverix.trust.errors import CertificateRejected

@@ -36,7 +36,7 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import JOIN_TOKEN
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
-from souverix.trust.authority import new_csr, verify_csr
+from souverix.trust.ca import new_csr, verify_csr
 from souverix.trust.certificates import to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key, public_key_hash

@@ -94,7 +94,9 @@ def _course(session: NodeSession, requests: Sequence[nodelink_pb2.ConnectRequest
         session.transition(SessionTrigger.REJECTED)
         return "PROOF_FAILED"
     session.transition(
-        SessionTrigger.PROVED_BEHIND if count_backlog(hello, 0) else SessionTrigger.PROVED_IN_SYNC
+        SessionTrigger.PROVED_WITH_BACKLOG
+        if count_backlog(hello, 0)
+        else SessionTrigger.PROVED_IN_SYNC
     )
     session.transition(SessionTrigger.SLOT_GRANTED)
     return _backlog(session, hello, requests[2:])
@@ -122,7 +124,7 @@ def _backlog(
                 session.transition(
                     SessionTrigger.MORE_BACKLOG
                     if chunk.remaining_reports
-                    else SessionTrigger.IN_EFFECT
+                    else SessionTrigger.BACKLOG_APPLIED
                 )
         except BacklogViolation as violation:
             session.transition(SessionTrigger.VIOLATION)

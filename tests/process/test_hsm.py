@@ -15,12 +15,12 @@ import pytest
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from controller.config.file import load_config
-from controller.config.named_files import list_referenced_files
+from controller.config.referenced_files import list_referenced_files
 from controller.features.enrollment.renewal import ISSUES_BURST
 from controller.pki.key_store import CA_ENTRY, KeyStore
 from souverix.agent.v1 import renewal_pb2, renewal_pb2_grpc
 from souverix.trust import renewal
-from souverix.trust.authority import new_csr
+from souverix.trust.ca import new_csr
 from souverix.trust.certificates import parse_der, to_der, verify_chain
 from souverix.trust.channels import ClientTls
 from souverix.trust.evidence.envelopes import is_envelope_signed_by, read_envelope
@@ -44,7 +44,7 @@ THREAD_WAIT = "souverix.pkcs11.process.THREAD_WAIT_S"
 def federation(
     hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[LocalFederation]:
-    monkeypatch.setitem(CONSTANTS, "controller.features.access.authority_key.CHECK_INTERVAL_S", 0.3)
+    monkeypatch.setitem(CONSTANTS, "controller.features.access.ca_key.CHECK_INTERVAL_S", 0.3)
     monkeypatch.setitem(CONSTANTS, "controller.features.enrollment.renewal.RENEWABLE_AT", 0)
     monkeypatch.setitem(CONSTANTS, "souverix.pkcs11.process.HUNG_S", 600)
     # A signature can include the start of a process, and a slow machine is no slow PKCS#11 token.

@@ -19,7 +19,7 @@ from controller.eventlog.etcd_import import BATCH_COMMITS, EtcdImporter
 from controller.eventlog.local_log import MovedLog
 from controller.eventlog.port import MAX_COMMIT_BYTES, Head, Leadership
 from controller.eventlog.witness import Continuity, Witness
-from controller.features.replicas import moving
+from controller.features.replicas import log_migration
 from controller.readmodel.store.connections import StoreInUse
 from controller.replica.configured_log import lock_data_dir, open_log, open_store
 from controller.replica.continuity import get_witness_file, open_and_check
@@ -78,7 +78,7 @@ async def serve(config: ControllerConfig, commits: list[bytes]) -> tuple[Head, L
 
 
 async def move(config: ControllerConfig) -> None:
-    await moving.move_log(config, lambda commits: None)
+    await log_migration.move_log(config, lambda commits: None)
 
 
 async def commits_in(config: ControllerConfig) -> list[bytes]:
@@ -131,7 +131,7 @@ async def test_a_trimmed_log_moves_from_its_start(
     [
         (MovedLog, "write", "old"),
         (EtcdImporter, "publish", "neither"),
-        (moving, "_put_away", "new"),
+        (log_migration, "_put_away", "new"),
     ],
 )
 async def test_an_interrupted_move_leaves_one_log_at_most_and_is_repeated(
@@ -157,7 +157,7 @@ async def test_the_old_log_may_go_on_after_half_a_copy(
 ) -> None:
     await serve(old, COMMITS)
     with pytest.raises(Interrupted):
-        await moving.move_log(new, interrupt)
+        await log_migration.move_log(new, interrupt)
     await serve(old, [b"meanwhile"])
     await move(new)
     assert await commits_in(new) == [*COMMITS, b"meanwhile"]
@@ -171,7 +171,7 @@ async def test_a_prefix_with_another_log_is_refused(
     other_moved = dataclasses.replace(other, log=new.log)
     await serve(other, [b"other"])
     with pytest.raises(Interrupted):
-        await moving.move_log(other_moved, interrupt)
+        await log_migration.move_log(other_moved, interrupt)
     if is_complete:
         await move(other_moved)
     await serve(old, COMMITS[:3])

@@ -19,7 +19,7 @@ import grpc
 import pytest
 
 from souverix.agent.v1 import nodelink_pb2, nodelink_pb2_grpc
-from souverix.trust.authority import IssuingCa, new_root
+from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles, read_ca, write_identity, write_roots

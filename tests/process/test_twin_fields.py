@@ -1,10 +1,9 @@
-"""Each field of a twin is filled in the life of a real node, or the documentation says why it stays empty."""
+"""Every twin field is set at some point in a real node's lifecycle, or is listed here with a reason."""
 
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -23,10 +22,50 @@ from tools.lab.federation import LocalFederation
 from tools.lab.link_proxy import LinkProxy, linked_zone
 from tools.lab.waiting import DEADLINE_S, wait_until
 
-REASONS = Path(__file__).parents[2] / "docs/design/requirements.md"
 TOP, ZONE, NODE, RELAY = "global", "zone", "n1", "relay-1"
 BUILD = Signer("build")
 KINDS = {"app": "container-image", "system": "os-image"}
+
+#: Fields that must stay unset in this test, with the reason. A message name stands for all its fields.
+UNSET_FIELDS = {
+    "ActualState.link_quality": "set only in reports",
+    "ActualState.last_known_good": "set only in reports",
+    "SbomLineageEntry.dependencies": "not implemented",
+    "InstalledVersion.signature": "the update history records no signatures",
+    "ActualState.follows_moves": "needs certificate renewal at an enrollment listener",
+    "AgentKey.certificate_renewed_from": "needs certificate renewal at an enrollment listener",
+    "ComponentState.is_unmanaged": "needs a component without an updater",
+    "Trust.tpm": "needs a TPM",
+    "TpmBinding": "needs a TPM",
+    "ReconnectIncident.backlog": "needs a tampered backlog",
+    "BacklogEvidence": "needs a tampered backlog",
+    "Node.dropped_reports": "needs excessive or invalid reports",
+    "DroppedReports": "needs excessive or invalid reports",
+    "Connectivity.next_sync_time": "needs periodic sync",
+    "Firmware.signature_chain": "needs a signer with a certificate",
+    "InstalledComponent.caveat": "needs a verified release whose version is not signed",
+    "LinkQuality.bandwidth_kbps": "needs a payload of at least 1 MiB",
+    "LifecycleState.accepted_failures": "needs `recover` after a failed update",
+    "LifecycleState.requires_attestation": "needs a quarantine for failed attestation",
+    "ChangeBlocker.end_time": "needs a window or freeze as the only blocker",
+}
+
+#: Fields that may or may not be set, depending on when the twin is read.
+TRANSIENT_FIELDS = {
+    "ReplicationLag.replay_required": "while the node has a backlog",
+    "ReplicationLag.replay_eta": "while the node has a backlog",
+    "ReplicationLag.estimated_duration": "while the node has a backlog",
+    "ReplicationLag.replayed_messages": "while the node has a backlog",
+    "SyncBacklog.messages": "while the node has a backlog",
+    "RelayState.buffered_reports": "while a relay buffers reports",
+    "RelayState.buffered_bytes": "while a relay buffers reports",
+    "RelayState.oldest_buffered_time": "while a relay buffers reports",
+    "RelayState.missing_payloads": "while a relay is missing payloads",
+    "Payload": "while a relay is missing payloads",
+    "LinkQuality.loss_pct": "after enough traffic to measure it",
+    "NodeStep.reason": "while an update is waiting or has failed",
+    "LifecycleState.completed_steps": "after a decommissioning step",
+}
 
 #: What the kernel shows of the host. The machine that runs the test may have no battery, GPU or DMI.
 HOST = {
@@ -91,13 +130,12 @@ def filled_in(message: Any) -> Iterator[str]:
                 yield from filled_in(part)
 
 
-def explained_in(table: str, declared: set[str]) -> set[str]:
-    """Returns the fields in the first column of the rows that have a reason. A message stands for all its fields."""
-    cells = re.findall(r"^\| (`.*?) \| \w.* \|$", table, re.MULTILINE)
+def expand_fields(names: Iterable[str], declared: set[str]) -> set[str]:
+    """Replaces each message name in `names` with the message's fields from `declared`."""
     return {
-        each
-        for name in re.findall(r"`(.*?)`", " ".join(cells))
-        for each in {known for known in declared if known.startswith(f"{name}.")} or {name}
+        field_name
+        for name in names
+        for field_name in {known for known in declared if known.startswith(f"{name}.")} or {name}
     }
 
 
@@ -317,10 +355,10 @@ def test_each_field_of_a_twin_is_filled_or_has_a_reason(life: Life) -> None:
     for step in (enroll, drift, update, drift_again, roll_out, go_wrong, be_cut_off, leave):
         step(life)
     declared = set(declared_in(node_pb2.Node.DESCRIPTOR))
-    tables = REASONS.read_text().split("## Set at times")
-    empty, at_times = (explained_in(each, declared) for each in tables)
-    unexplained = declared - life.filled - empty - at_times
-    stale = (empty & life.filled) | (empty | at_times) - declared
+    empty = expand_fields(UNSET_FIELDS, declared)
+    transient = expand_fields(TRANSIENT_FIELDS, declared)
+    unexplained = declared - life.filled - empty - transient
+    stale = (empty & life.filled) | (empty | transient) - declared
     assert not unexplained | stale, (
         f"without a reason: {sorted(unexplained)}; stale: {sorted(stale)}"
     )

@@ -15,8 +15,8 @@ from federation.events.identifiers import Identity, StreamId
 from federation.sync.effects import Ingest
 from federation.sync.fork_search import plan_parent_truncations
 from federation.sync.settings import PeerRole
-from federation.writes.due_records import write_confirmations
 from federation.writes.lost_changes import write_deletion_conflicts
+from federation.writes.pending_records import write_confirmations
 from federation.writes.placement import copy_late_writes
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked, truncate

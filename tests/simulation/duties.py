@@ -13,15 +13,15 @@ from federation.state.applied import AppliedCommit
 from federation.state.conflicts import build_conflict_record
 from federation.sync.name_claims import pending_withdrawals, write_withdrawals
 from federation.writes.domains import DomainDeclaration, declare_domain
-from federation.writes.due_records import (
+from federation.writes.lost_changes import pending_lost_changes, write_deletion_conflicts
+from federation.writes.node_chains import pending_collisions, record_collisions
+from federation.writes.pending_records import (
     conflicts_to_record,
     pending_confirmations,
     pending_drop_records,
     pending_timestamp_caps,
     write_confirmations,
 )
-from federation.writes.lost_changes import pending_lost_changes, write_deletion_conflicts
-from federation.writes.node_chains import pending_collisions, record_collisions
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked
 from federation.writes.transfers import (

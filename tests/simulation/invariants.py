@@ -13,7 +13,7 @@ from federation.events.identifiers import Dot, Key, Lane, Origin, StreamId
 from federation.events.merge import conflicting_writes
 from federation.state.deletions import VALUE_ASPECTS
 from federation.state.state import FederationState
-from federation.writes.due_records import conflicts_to_record
+from federation.writes.pending_records import conflicts_to_record
 from souverix.internal.v1 import event_pb2
 from tests.simulation.fleet import Controller, Fleet
 from tests.simulation.history import SHARED_IDS, Tenure

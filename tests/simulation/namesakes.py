@@ -15,7 +15,7 @@ from controller.fleet.facts import exists, find_node_home
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
-from federation.state.names import domains_with_collision, is_stranded
+from federation.state.name_collisions import domains_with_collision, is_stranded
 from federation.state.state import FederationState
 from federation.sync.name_claims import serves_other_domain
 from federation.writes.domains import DomainDeclaration, declare_domain

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from federation.events.chain import REMOVED, Verifier
 from federation.events.codec import Write
 from federation.events.identifiers import StreamId
-from federation.rules.bounds import KnownInvalidations
+from federation.rules.restrictions import KnownInvalidations
 from federation.rules.streams import ReceivedRun
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState

@@ -13,7 +13,7 @@ from unittest.mock import patch
 import controller.fleet.recovery as recovery_module
 import controller.pki.membership_cipher as cipher_module
 import federation.state.moves as move_facts_module
-import federation.state.progress as progress_module
+import federation.state.run_applier as progress_module
 import federation.state.state as state_module
 import federation.sync.fork_search as fork_search_module
 import federation.sync.handshake as handshake_module
@@ -34,11 +34,11 @@ from federation.events.clock import HybridClock, ms_to_hlc
 from federation.events.codec import stream_from_message
 from federation.events.merge import Siblings, Weight, write_weight
 from federation.rules.authority import AuthorityTable
-from federation.rules.bounds import StreamRestrictions
 from federation.rules.keys import KeyRing
+from federation.rules.restrictions import StreamRestrictions
 from federation.rules.validity import ValidityChecker
 from federation.state.conflicts import ConflictLedger
-from federation.state.progress import RunApplier
+from federation.state.run_applier import RunApplier
 from federation.state.state import FederationState
 from federation.state.timestamp_caps import TimestampCaps
 from federation.storage.retention import SupersededEventFinder

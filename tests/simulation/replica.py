@@ -14,7 +14,7 @@ from federation.errors import FederationError
 from federation.events.aspects import KEY_SUCCESSION
 from federation.events.clock import HybridClock
 from federation.events.identifiers import Identity, Origin
-from federation.rules.bounds import KnownInvalidations
+from federation.rules.restrictions import KnownInvalidations
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
 from federation.sync.settings import PeerRole

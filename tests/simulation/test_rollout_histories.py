@@ -15,7 +15,7 @@ from controller.fleet.rollouts.jobs import MAX_TTL_MS
 from controller.fleet.rollouts.runs import DomainRun
 from federation.events.aspects import NODE_ASSIGNMENT
 from federation.events.identifiers import Key
-from federation.state.progress import RunApplier
+from federation.state.run_applier import RunApplier
 from souverix.v1 import domain_pb2, rollout_pb2
 from tests.simulation.faults import Faults
 from tests.simulation.fleet import TICK_MS, Fleet

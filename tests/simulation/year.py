@@ -15,7 +15,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Mapping, Set
 from typing import Any
 
-from controller.replica.shortening import REPORTED_ASPECTS
+from controller.replica.pruning_worker import REPORTED_ASPECTS
 from federation.events.codec import EventDecoder, stream_from_message
 from federation.events.identifiers import Aspect, Lane, StreamId
 from federation.state.state import FederationState

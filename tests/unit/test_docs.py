@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import re
 import shlex
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,9 +15,9 @@ from tools.docs.commands import PROGRAMS
 from tools.docs.sources import DOCS, ROOT, explanations
 
 WRITTEN = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md"), *ROOT.glob("deploy/examples/*/*.md")])
-GUIDES = [page for page in DOCS.rglob("*.md") if page.parent.name != "decisions"]
+GUIDES = sorted(DOCS.rglob("*.md"))
 UNITS = sorted((ROOT / "deploy" / "systemd").glob("*.service"))
-#: What the fences of shell sessions are called.
+#: Code fence languages that contain shell commands.
 SHELL = ("sh", "shell", "bash", "console")
 
 
@@ -48,21 +47,6 @@ def test_advice_for_a_line_that_nothing_logs_fails_the_build(
 def test_every_guide_is_in_the_navigation() -> None:
     listed = re.findall(r"(\S+\.md)$", (DOCS / "mkdocs.yml").read_text(), re.MULTILINE)
     assert not set(GUIDES) - {DOCS / name for name in listed}
-
-
-def named_tests() -> Iterator[tuple[Path, str]]:
-    """What the last columns of some pages name in backticks: files of tests, and after each the tests in it."""
-    file = ROOT
-    for page in (DOCS / "concepts/architecture.md", *DOCS.glob("develop/faults/*.md")):
-        for cell in re.findall(r"^\|.*(?<!\\)\|(.+)\|$", page.read_text(), re.MULTILINE):
-            for name in re.findall(r"`([^` ]+)`", cell):
-                if "/" in name:
-                    file = ROOT / name
-                    yield file, ""
-                elif name.endswith(".py"):
-                    [file] = (ROOT / "tests").rglob(name)
-                else:
-                    yield file, name
 
 
 def test_modules_that_are_named_exist() -> None:

@@ -1,8 +1,4 @@
-"""The worked example of docs/design/sync-protocol.md, recomputed: every number it shows is what the code makes.
-
-Two domains, `global` and `edge-zone-a1` below it, each with its controller. Keys are made of repeated bytes and time is
-given, so that everything is the same every time.
-"""
+"""Recomputes the test vectors in docs/design/sync-protocol.md, using fixed keys and a fixed clock."""
 
 from __future__ import annotations
 
@@ -32,7 +28,7 @@ from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2, domain_pb2, policy_pb2
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "develop" / "protocol" / "example.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "design" / "sync-protocol.md"
 
 ZONE, GLOBAL = "edge-zone-a1", "global"
 BEGIN_MS = 1_800_000_000_000
@@ -113,8 +109,8 @@ def dots(write: Write) -> str:
 
 def describe(label: str, write: Write) -> dict[str, str]:
     return {
-        f"{label}: number": str(write.sequence),
-        f"{label}: stamp": f"{write.stamp:#x}",
+        f"{label}: sequence": str(write.sequence),
+        f"{label}: timestamp": f"{write.stamp:#x}",
         f"{label}: milliseconds": str(hlc_to_ms(write.stamp)),
         f"{label}: context": dots(write),
         f"{label}: term": ".".join(map(str, write.term)),
@@ -149,8 +145,8 @@ def worked_example() -> dict[str, str]:
     run = commit.runs[0]
     return {
         "root public key": ROOT_KEY.public_key.hex(),
-        "global-control's key id": GLOBAL_KEY.key_id,
-        "edge-zone-a1-control's key id": ZONE_KEY.key_id,
+        "global-control key ID": GLOBAL_KEY.key_id,
+        "edge-zone-a1-control key ID": ZONE_KEY.key_id,
         "genesis message": f"{len(genesis_message(genesis))} bytes",
         "genesis signature": genesis.signature.hex(),
         "h_0": chain_start(stream).hex(),
@@ -164,8 +160,8 @@ def worked_example() -> dict[str, str]:
         **describe("global's write", theirs),
         "winner": f"{winner.origin.controller}:{winner.sequence}",
         "etag": etag,
-        "conflict id": due.conflict_id,
-        "record's siblings": record_siblings(zone, due),
+        "conflict ID": due.conflict_id,
+        "conflicting writes": record_siblings(zone, due),
         **describe("restored", restored),
         "restored: resolves": ", ".join(
             f"{d.origin.controller}:{d.sequence}" for d in restored.resolves
@@ -181,7 +177,7 @@ def record_siblings(zone: Controller, due: UnrecordedConflict) -> str:
 def shown_example() -> dict[str, str]:
     """The rows of the page's tables."""
     rows = re.findall(r"^\| ([^|`]+) \| `([^`|]*)` \|$", PAGE.read_text(), re.MULTILINE)
-    assert len(rows) == len(dict(rows)), "a label stands twice"
+    assert len(rows) == len(dict(rows)), "duplicate label"
     return dict(rows)
 
 

@@ -6,7 +6,7 @@ import threading
 from contextlib import suppress
 from datetime import datetime
 
-from souverix.trust.authority import issue_time
+from souverix.trust.ca import issue_time
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import TrustFiles
 from souverix.v1 import attention_pb2, command_pb2, controller_pb2, policy_pb2, stream_pb2

@@ -15,7 +15,7 @@ from typing import IO
 import click
 
 from controller.eventlog.errors import LogRequestRejected
-from controller.eventlog.etcd.program import find_etcd
+from controller.eventlog.etcd.executable import find_etcd
 from souverix.client import ClientError
 from tools.demo.check import check_demo
 from tools.demo.faults import serve_faults

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from souverix.trust.authority import IssuingCa, ServerNames, new_root
+from souverix.trust.ca import IssuingCa, ServerNames, new_root
 from souverix.trust.certificates import fingerprint
 from souverix.trust.certificates import to_pem as certificates_to_pem
 from souverix.trust.channels import ClientTls

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from souverix.cli.renewal import follow_rotations
 from souverix.client import ApiError, Client, Context
 from souverix.client.client import Unary
-from souverix.trust.authority import new_root, verify_csr
+from souverix.trust.ca import new_root, verify_csr
 from souverix.trust.certificates import parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key

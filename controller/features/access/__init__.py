@@ -5,14 +5,14 @@ from __future__ import annotations
 from functools import partial
 
 from controller.features.access.api import AccessChecks, RoleBindingMethods
-from controller.features.access.authority_key import CaKeyMonitor
+from controller.features.access.ca_key import CaKeyMonitor
 from controller.features.access.certificates import CertificateReloader
 from controller.features.access.monitoring import CertificateExpiry, RevokedCallerMonitor
 from controller.features.access.revocation_api import RevocationService
 from controller.fleet.attention.signals import CaKeySignal, CertificateSignal
 from controller.fleet.revocation.entries import RevokedCaller
-from controller.pki.held_certificates import CertificateInventory
-from controller.pki.own_renewal import ControllerCertificateRenewer
+from controller.pki.certificate_inventory import CertificateInventory
+from controller.pki.renewal import ControllerCertificateRenewer
 from controller.replica.children import child_controllers
 from controller.rpc.host import Host
 from souverix.v1 import access_pb2, revocation_pb2

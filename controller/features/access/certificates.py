@@ -11,7 +11,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.readmodel.changes import Changes
 from controller.scheduling.steady_clock import utc_now
 from souverix.dial.dialer import Dialer, Unreachable
-from souverix.trust.authority import NOTICE_SHARE, renewal_time
+from souverix.trust.ca import NOTICE_SHARE, renewal_time
 from souverix.trust.certificates import fingerprint, parse_der
 from souverix.trust.errors import TrustError
 

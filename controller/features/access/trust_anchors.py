@@ -11,7 +11,7 @@ from functools import partial
 
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.trust import audit_record, read_domain_trust, trust_key
-from controller.pki.authority_files import read_ca_file, unpublished_file
+from controller.pki.ca_files import read_ca_file, unpublished_file
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
 from federation.writes.proposal import Proposal

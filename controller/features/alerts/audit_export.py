@@ -28,7 +28,7 @@ from controller.features.audit.api import AuditService
 from controller.replica.durable_record import DurableRecord
 from controller.replica.journal import Journal
 from controller.replica.replica import Replica
-from controller.rpc.watching import ResumeTokens
+from controller.rpc.watches import ResumeTokens
 from controller.scheduling.tasks import cancel_and_wait
 from federation.events.identifiers import Lane
 from federation.sync.backoff import Backoff

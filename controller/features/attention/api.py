@@ -20,7 +20,7 @@ from controller.features.attention.items import (
     mark_key,
 )
 from controller.features.attention.marks import check_mark, new_mark
-from controller.features.attention.past import UNKNOWN_KINDS, build_historical_reader
+from controller.features.attention.point_in_time import UNKNOWN_KINDS, build_historical_reader
 from controller.features.attention.queue import QueueItem
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import Facts, timestamp
@@ -28,6 +28,7 @@ from controller.fleet.twin.fields import check_id, check_text, parse_resource_id
 from controller.replica.node_rules import check_etag, current_freshness
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
+from controller.rpc.history import parse_as_of_time_ms
 from controller.rpc.paging import (
     Page,
     PageBudget,
@@ -36,9 +37,8 @@ from controller.rpc.paging import (
     parse_page,
     query_digest,
 )
-from controller.rpc.past import parse_as_of_time_ms
 from controller.rpc.services import ServicePart
-from controller.rpc.watching import (
+from controller.rpc.watches import (
     BOOKMARK_INTERVAL_S,
     MAX_WATCH_AGE_S,
     WatchEvent,

@@ -121,7 +121,7 @@ class ItemReader:
                     nodes is None or scored.matching_node_count
                 ):
                     selected.append(scored)
-        return sorted(selected, key=attrgetter("order"))
+        return sorted(selected, key=attrgetter("sort_key"))
 
     def score(self, item: QueueItem, now_ms: int, facts: Facts) -> ScoredItem:
         """Returns an item with its current score, state and mark."""

@@ -12,7 +12,7 @@ import numpy.typing as npt
 from google.protobuf.message import Message
 
 from controller.features.attention.conditions import AttentionKind, Condition
-from controller.features.attention.fact_check import CheckContext
+from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import effective_ms, field_or_effective_ms
 from controller.fleet.lifecycle.stages import MAINTENANCE, LifecycleStage, get_lifecycle_stage

@@ -13,10 +13,10 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.features.attention.conditions import AttentionKind, Cause
-from controller.features.attention.fact_check import CheckContext
 from controller.features.attention.node_check import GroupMembers, NodeBatch, NodeCheck, Times
 from controller.features.attention.queue import AttentionQueue
 from controller.features.attention.sources import NODE_CHECKS
+from controller.features.attention.state_check import CheckContext
 from controller.fleet.twin.measurements import NodeChange
 from controller.readmodel.column_types import NEVER
 from controller.readmodel.columns import NodeColumns

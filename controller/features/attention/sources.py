@@ -11,13 +11,13 @@ from typing import Final
 
 from controller.features.attention.catalogue import find_declarations
 from controller.features.attention.conditions import CheckResult
-from controller.features.attention.fact_check import (
+from controller.features.attention.node_check import CheckedNode, HistoryReader, NodeCheck
+from controller.features.attention.state_check import (
     CheckContext,
     DomainCheck,
     SubjectCheck,
     Tracker,
 )
-from controller.features.attention.node_check import CheckedNode, HistoryReader, NodeCheck
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.facts import Facts, committed_state, get_authority_table
 from controller.fleet.supply.admission_policy import AdmissionPolicy

@@ -20,7 +20,7 @@ from controller.replica.replica import Replica
 from controller.rpc.paging import PageBudget, parse_page
 from controller.rpc.scopes import domain_filter
 from controller.rpc.services import ServicePart
-from controller.rpc.watching import (
+from controller.rpc.watches import (
     BOOKMARK_INTERVAL_S,
     MAX_WATCH_AGE_S,
     ResumeTokens,

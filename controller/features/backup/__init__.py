@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from controller.features.backup.api import BackupMethods
-from controller.features.backup.making import BackupBuilder, BackupSources
+from controller.features.backup.builder import BackupBuilder, BackupSources
 from controller.features.backup.schedule import BackupSchedule
 from controller.fleet.attention.signals import BackupSignal
 from controller.rpc.host import Host

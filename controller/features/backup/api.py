@@ -11,7 +11,7 @@ import grpc
 
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
-from controller.features.backup.making import BackupBuilder
+from controller.features.backup.builder import BackupBuilder
 from controller.features.peers.bundles import X25519_BYTES
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_or_log

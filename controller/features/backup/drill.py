@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from controller.config.file import load_config
-from controller.config.named_files import list_referenced_files
+from controller.config.referenced_files import list_referenced_files
 from controller.config.sections import ControllerConfig, LogSection
 from controller.eventlog.archive.segment import SEGMENT_BYTES
 from controller.eventlog.errors import LogCorrupt

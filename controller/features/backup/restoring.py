@@ -14,8 +14,8 @@ from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from controller.config import moved
-from controller.config.named_files import (
+from controller.config import moves
+from controller.config.referenced_files import (
     KEY_DIRECTORY,
     MOVES_SETTING,
     ReferencedFile,
@@ -27,7 +27,7 @@ from controller.eventlog.archive.directory import ArchiveDirectory
 from controller.eventlog.archive.segment import MAX_FILE_BYTES as MAX_SEGMENT_BYTES
 from controller.eventlog.errors import LogCorrupt, Trimmed
 from controller.eventlog.port import Head
-from controller.features.backup.making import MAX_FILE_BYTES
+from controller.features.backup.builder import MAX_FILE_BYTES
 from controller.readmodel.store.connections import StoreInUse
 from controller.replica.blobs import MAX_CHUNK_BYTES, BlobStore
 from controller.replica.configured_log import bootstrap_cluster, lock_data_dir, open_log
@@ -83,13 +83,13 @@ def restore_moves(reader: BackupReader, config: ControllerConfig) -> ControllerC
     If the controller moved after its configuration file was written, the move history is also restored to the data
     directory. Raises `ConfigError` if the history is invalid, or `OSError` if it cannot be written.
     """
-    path = config.controller.data_dir / moved.FILE_NAME
+    path = config.controller.data_dir / moves.FILE_NAME
     if reader.manifest.domain == config.controller.domain or path.exists():
         return config
     for member in reader.members():
         if member.name == f"{FILES}{MOVES_SETTING}":
             data = member.content(MAX_FILE_BYTES)
-            moved_config = moved.apply_moves(config, moved.decode_moves(data, path))
+            moved_config = moves.apply_moves(config, moves.decode_moves(data, path))
             if moved_config.controller.domain == reader.manifest.domain:
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 write_durably(path, data)

@@ -25,8 +25,8 @@ from pathlib import Path
 from controller.eventlog.child_process import ChildFailed, run_module
 from controller.eventlog.disk import MIB, get_disk_space
 from controller.eventlog.errors import LogError
+from controller.features.backup.builder import BackupBuilder
 from controller.features.backup.changes import UnsavedChanges
-from controller.features.backup.making import BackupBuilder
 from controller.fleet.attention.signals import BackupSignal
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now

@@ -40,7 +40,7 @@ from controller.rpc.paging import paginate
 from controller.rpc.rules.freeze_checks import OVERRIDING_ROLE
 from controller.rpc.scopes import DomainScope, domain_filter
 from controller.rpc.services import ServicePart
-from controller.rpc.watching import Watch, to_watch_response
+from controller.rpc.watches import Watch, to_watch_response
 from controller.rpc.writes import write
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState

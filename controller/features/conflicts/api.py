@@ -25,13 +25,13 @@ from controller.replica.node_rules import (
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
+from controller.rpc.history import conflicts_at, parse_as_of_time_ms
 from controller.rpc.paging import paginate
-from controller.rpc.past import conflicts_at, parse_as_of_time_ms
 from controller.rpc.rules.table import RULES, aspects_to_check
 from controller.rpc.scopes import domain_filter, retired_since
 from controller.rpc.services import ServicePart
 from controller.rpc.template_checks import check_templates
-from controller.rpc.watching import Watch, to_watch_response
+from controller.rpc.watches import Watch, to_watch_response
 from controller.rpc.writes import write
 from federation.errors import InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, CONFLICT, DESIRED_STATE, NODE_SPEC, PLACEMENT

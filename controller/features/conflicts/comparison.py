@@ -41,7 +41,7 @@ from controller.fleet.twin.fields import (
 )
 from controller.readmodel.lineage import EventRef, merge_writes
 from controller.replica.replica import Replica
-from controller.rpc.past import HistoryReader, ReadLimitExceeded
+from controller.rpc.history import HistoryReader, ReadLimitExceeded
 from controller.rpc.rules.table import RULES
 from federation.errors import InvalidWrite
 from federation.events.aspects import (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from controller.features.domains.api import DomainMethods
 from controller.features.domains.availability_api import AvailabilityReports
+from controller.features.domains.config_mismatches import ConfigMismatchReporter
 from controller.features.domains.governance import DomainGovernance
 from controller.features.domains.lag_api import DomainLags
 from controller.features.domains.lag_recorder import LagRecorder
@@ -11,7 +12,6 @@ from controller.features.domains.name_collisions import NameCollisionReconciler
 from controller.features.domains.node_counts import NodeCountRecorder
 from controller.features.domains.outage_recorder import OutageRecorder
 from controller.features.domains.registration import ChildRegistration
-from controller.features.domains.settings_reporter import ConfigMismatchReporter
 from controller.rpc.host import Host
 from souverix.v1 import availability_pb2, domain_pb2
 

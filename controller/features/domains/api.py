@@ -57,17 +57,17 @@ from controller.replica.node_rules import (
 )
 from controller.replica.replica import Replica
 from controller.replica.writes import WriteContext
+from controller.rpc.history import domains_at, freshness_at, parse_as_of_time_ms
 from controller.rpc.paging import paginate
-from controller.rpc.past import domains_at, freshness_at, parse_as_of_time_ms
 from controller.rpc.scopes import is_historical_request, retired_since
 from controller.rpc.services import ServicePart
-from controller.rpc.watching import Watch, to_watch_response
+from controller.rpc.watches import Watch, to_watch_response
 from controller.sync.peer_view import PeerView
 from federation.errors import AlreadyExists, InvalidField, InvalidWrite, NotFound, WrongState
 from federation.events.aspects import AUTHORITY, DOMAIN_SPEC, EXISTENCE
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit
-from federation.state.names import domains_with_collision
+from federation.state.name_collisions import domains_with_collision
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.transfers import (

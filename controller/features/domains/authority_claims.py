@@ -14,7 +14,7 @@ from controller.eventlog.errors import LogError
 from controller.fleet.facts import effective_ms, timestamp
 from controller.readmodel.lineage import head_refs
 from controller.replica.replica import Replica
-from controller.rpc.past import HistoryReader, HistoryWalk, ReadLimitExceeded
+from controller.rpc.history import HistoryReader, HistoryWalk, ReadLimitExceeded
 from controller.sync.peer_view import PeerView
 from federation.events.codec import Term, stream_from_message
 from federation.sync.phases import SyncPhase

@@ -30,7 +30,7 @@ from controller.fleet.twin.hops import controller_chain
 from controller.readmodel.lineage import EventRef, causal_predecessors
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.past import HistoryReader
+from controller.rpc.history import HistoryReader
 from controller.rpc.scopes import DomainScope
 from controller.rpc.selection import NodeSelection, select_nodes
 from controller.rpc.services import ServicePart

@@ -11,7 +11,7 @@ from functools import partial
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from federation.events.aspects import EXISTENCE, NAME_COLLISION, PLACEMENT
 from federation.state.applied import AppliedCommit
-from federation.state.names import COLLECTION
+from federation.state.name_collisions import COLLECTION
 from federation.sync.name_claims import pending_withdrawals, write_withdrawals
 from federation.writes.node_chains import pending_collisions, record_collisions
 

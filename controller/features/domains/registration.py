@@ -21,7 +21,7 @@ from controller.features.domains.governance import check_sync, write_domain
 from controller.fleet.trust import DomainTrust, read_domain_trust, trust_key, trust_on_path
 from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import check_id, check_text
-from controller.pki.authority_files import TreePosition, check_position
+from controller.pki.ca_files import TreePosition, check_position
 from controller.pki.signing import check_public_key
 from controller.replica.children import DOMAIN_KINDS, build_child_declaration, id_conflict_reason
 from controller.replica.node_rules import NEW_ID_HINT, OPERATE, check_autonomy

@@ -19,7 +19,7 @@ from controller.readmodel.domain_summaries import (
 from controller.readmodel.subset import build_subset
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.past import conflicts_at
+from controller.rpc.history import conflicts_at
 from controller.rpc.scopes import retired_since
 from controller.rpc.selection import NodeSelection, select_nodes
 

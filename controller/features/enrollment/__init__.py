@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.features.backup.making import BackupSources
+from controller.features.backup.builder import BackupSources
 from controller.features.enrollment.api import (
     EnrollmentMethods,
     JoinTokenMethods,

@@ -30,8 +30,8 @@ from controller.fleet.enrollment.enrollments import EnrollmentIndex
 from controller.fleet.enrollment.errors import CaUnavailable, QueueFull
 from controller.fleet.enrollment.stages import EnrollmentStep, stage_at
 from controller.fleet.facts import Facts, subject_domains, timestamp
+from controller.fleet.log_rollback import restored_incarnation
 from controller.fleet.resource import ResourceKind
-from controller.fleet.set_back import restored_incarnation
 from controller.fleet.twin.fields import check_id, check_node_spec, check_text
 from controller.pki.issuing import Issuer
 from controller.replica.children import DOMAIN_KINDS, id_conflict_reason

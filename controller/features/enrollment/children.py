@@ -36,7 +36,7 @@ from federation.writes.proposal import Proposal
 from federation.writes.transfers import authority_key
 from souverix.agent.v1 import join_pb2
 from souverix.join.child import sign_grant
-from souverix.trust.authority import IssuingCa
+from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import check_constraints, fingerprint, to_der
 from souverix.trust.errors import CertificateRejected, NameInvalid, TrustError
 from souverix.trust.identity import Kind

@@ -26,7 +26,7 @@ from controller.auth.identities import ClientIdentity
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, AttemptLimiter, NonceIssuer
 from controller.features.enrollment.children import ChildAdmission
-from controller.features.enrollment.postponing import check_can_create_nodes
+from controller.features.enrollment.preconditions import check_can_create_nodes
 from controller.features.enrollment.renewal import CertificateRenewals, parse_csr_key
 from controller.features.enrollment.replicas import ReplicaAdmission
 from controller.features.enrollment.token_validity import check_token_not_invalidated
@@ -62,7 +62,7 @@ from federation.events.aspects import AGENT_KEY, ENROLLMENT, JOIN_TOKEN, TPM_BIN
 from federation.events.identifiers import Key
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
-from souverix.trust.authority import BACKDATED
+from souverix.trust.ca import BACKDATED
 from souverix.trust.certificates import check_time, parse_der, to_der
 from souverix.trust.errors import CertificateRejected, Reason
 from souverix.trust.identity import Kind

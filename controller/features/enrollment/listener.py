@@ -7,8 +7,8 @@ import grpc
 from controller.features.enrollment.join import JoinService
 from controller.replica.replica import Replica
 from controller.rpc.calls import CallInterceptor, RejectionAudit
+from controller.rpc.grpc_server import STOP_GRACE_S, listen
 from controller.rpc.health import HealthStatus
-from controller.rpc.listening import STOP_GRACE_S, listen
 from controller.rpc.services import Services
 from souverix.agent.v1 import join_pb2
 from souverix.dial.limits import LISTENER_OPTIONS

@@ -28,7 +28,7 @@ from controller.pki.issuing import Issuer
 from controller.replica.replica import Replica
 from controller.rpc.services import ServicePart
 from souverix.agent.v1 import join_pb2, renewal_pb2
-from souverix.trust.authority import (
+from souverix.trust.ca import (
     LEAF_LIFETIMES,
     RENEWABLE_AT,
     issue_time,

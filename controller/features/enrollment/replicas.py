@@ -17,7 +17,7 @@ from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.eventlog.etcd_replicas import EtcdReplicas
 from controller.eventlog.local_log import is_shared
 from controller.eventlog.membership import Membership
-from controller.features.backup.making import BackupBuilder, BackupSources
+from controller.features.backup.builder import BackupBuilder, BackupSources
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
 from controller.fleet.enrollment.errors import EnrollmentRejected
@@ -31,7 +31,7 @@ from federation.errors import InvalidField, WrongState
 from federation.events.aspects import JOIN_TOKEN
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
-from souverix.dial.learning import MAX_REPLICAS
+from souverix.dial.learned_addresses import MAX_REPLICAS
 from souverix.formats.backup.keys import is_recipient
 from souverix.formats.backup.layout import MEMBERSHIP, ORIGIN_LABEL, ORIGIN_PROOF, TRUST_BUNDLE
 from souverix.settings.addresses import is_host, join_host_port

@@ -16,7 +16,10 @@ from controller.auth.bound_keys import KeyNotBound
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.attempts import RANDOM_BYTES, AttemptLimiter, NonceIssuer
-from controller.features.enrollment.postponing import check_authority_known, check_can_create_nodes
+from controller.features.enrollment.preconditions import (
+    check_authority_known,
+    check_can_create_nodes,
+)
 from controller.features.enrollment.renewal import ISSUES_PER_S, check_not_superseded
 from controller.features.enrollment.token_validity import check_token_not_invalidated
 from controller.features.enrollment.tpm_proofs import ParsedTpmClaim

@@ -28,7 +28,7 @@ from controller.fleet.vertices import CONTROLLERS, DOMAINS, NODES, edge_endpoint
 from controller.readmodel.domain_summaries import DomainTree
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.past import all_records_at, freshness_at, parse_as_of_time_ms
+from controller.rpc.history import all_records_at, freshness_at, parse_as_of_time_ms
 from controller.rpc.resources import ResourceMethods
 from controller.rpc.rules.checks import endpoint_domains
 from controller.rpc.scopes import DomainScope

@@ -10,7 +10,7 @@ import enum
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from controller.features.graph.surroundings import FleetTopology
+from controller.features.graph.topology import FleetTopology
 from controller.fleet.connectivity.spectrum import Mode
 from controller.fleet.edges import declaring_domain
 from controller.fleet.facts import (

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from controller.auth.authorizer import DomainVisibility
 from controller.features.graph.health import EdgeEvaluator, fill_health
-from controller.features.graph.surroundings import FleetTopology
+from controller.features.graph.topology import FleetTopology
 from controller.features.graph.traversal import (
     MAX_VERTICES,
     AffectedVertex,

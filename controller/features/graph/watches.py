@@ -13,7 +13,7 @@ from typing import Any
 
 from controller.features.graph.reads import GraphReader, GraphSnapshot
 from controller.rpc.paging import encode_token, query_digest
-from controller.rpc.watching import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, resume_position
+from controller.rpc.watches import BOOKMARK_INTERVAL_S, MAX_WATCH_AGE_S, resume_position
 from souverix.v1 import graph_pb2
 
 #: Maximum number of watched vertices. A screen cannot show more, and a snapshot of this size takes 30 ms.

@@ -23,8 +23,8 @@ from controller.features.moves.effects import (
     describe_effects,
     find_policies_released_by_move,
 )
+from controller.features.moves.node_scan import scan_nodes
 from controller.features.moves.progress import build_move_message, find_unmigrated_nodes
-from controller.features.moves.slices import scan_nodes
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import Facts
 from controller.fleet.twin.domain import is_known_domain

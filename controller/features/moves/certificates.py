@@ -7,7 +7,7 @@ from datetime import datetime
 from cryptography import x509
 
 from souverix.internal.v1.moves_pb2 import DomainMove
-from souverix.trust.authority import IssuingCa, ServerNames
+from souverix.trust.ca import IssuingCa, ServerNames
 from souverix.trust.certificates import (
     get_dns_names,
     get_extension,

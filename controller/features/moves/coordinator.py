@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from controller.features.moves.blockers import MAX_LISTED
-from controller.features.moves.slices import scan_nodes
+from controller.features.moves.node_scan import scan_nodes
 from controller.fleet.assignment.membership import assignment_after_reparenting
 from controller.fleet.domain_rules import find_approval_domain
 from controller.fleet.facts import summarize_names

@@ -16,8 +16,8 @@ from controller.features.moves.certificates import (
     issue_controller_chain,
     open_successor_ca,
 )
+from controller.features.moves.node_scan import scan_nodes
 from controller.features.moves.progress import MAX_TEXT_CHARACTERS
-from controller.features.moves.slices import scan_nodes
 from controller.fleet import recovery
 from controller.fleet.enrollment.errors import CaUnavailable
 from controller.pki.issuing import Issuer

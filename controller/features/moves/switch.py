@@ -13,7 +13,7 @@ import shutil
 from dataclasses import replace
 from pathlib import Path
 
-from controller.config.moved import FILE_NAME, PastMove, apply_moves, encode_moves, read_moves
+from controller.config.moves import FILE_NAME, PastMove, apply_moves, encode_moves, read_moves
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.features.moves.certificates import issue_controller_chain, open_successor_ca
 from controller.fleet.enrollment.errors import CaUnavailable

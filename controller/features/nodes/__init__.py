@@ -7,11 +7,11 @@ from controller.features.nodes.counts import NodeCounting
 from controller.features.nodes.events import FleetEvents
 from controller.features.nodes.explanations import NodeExplanations
 from controller.features.nodes.history import NodeHistory
+from controller.features.nodes.late_writes import LateWriteReconciler
 from controller.features.nodes.lifecycle import NodeLifecycle
 from controller.features.nodes.reads import NodeReads
 from controller.features.nodes.reconnects import Reconnects
 from controller.features.nodes.writes import NodeWrites
-from controller.features.nodes.writes_after_moves import LateWriteReconciler
 from controller.rpc.blobs import BlobDownloads
 from controller.rpc.host import Host
 from souverix.v1 import node_pb2

@@ -7,7 +7,7 @@ from controller.features.nodes.reads import NodeSelector, fill_freshness, take_n
 from controller.readmodel.grouping import GroupCounts, Grouping
 from controller.readmodel.snapshot import Snapshot
 from controller.replica.node_rules import current_freshness
-from controller.rpc.past import columns_at, freshness_at, parse_as_of_time_ms
+from controller.rpc.history import columns_at, freshness_at, parse_as_of_time_ms
 from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
 from souverix.v1 import node_pb2

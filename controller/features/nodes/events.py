@@ -28,8 +28,7 @@ from controller.fleet.twin.fields import check_id
 from controller.fleet.twin.node import NodeAt, find_node
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.paging import PageBudget, invalid_token_error, parse_page
-from controller.rpc.past import (
+from controller.rpc.history import (
     HistoricalView,
     HistoryReader,
     ReadLimitExceeded,
@@ -37,6 +36,7 @@ from controller.rpc.past import (
     history_unavailable_error,
     query_too_large_error,
 )
+from controller.rpc.paging import PageBudget, invalid_token_error, parse_page
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidField, NotFound

@@ -15,8 +15,8 @@ from controller.readmodel.lineage import EventRef, head_refs
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
 from controller.replica.writes import caller_request_id
+from controller.rpc.history import HistoryReader, HistoryWalk, ReadLimitExceeded
 from controller.rpc.paging import PageBudget, invalid_token_error, parse_page
-from controller.rpc.past import HistoryReader, HistoryWalk, ReadLimitExceeded
 from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
 from federation.events.aspects import NODE_ASSIGNMENT

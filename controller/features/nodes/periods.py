@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from controller.readmodel.lineage import EventRef
-from controller.rpc.past import KEYS_PER_SLICE, HistoryReader, siblings_at
+from controller.rpc.history import KEYS_PER_SLICE, HistoryReader, siblings_at
 from federation.events.clock import hlc_to_ms
 from federation.events.codec import Write
 from federation.events.identifiers import Dot, Key

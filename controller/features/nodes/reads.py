@@ -69,11 +69,11 @@ from controller.readmodel.ordering import build_cursor, next_rows, parse_order, 
 from controller.readmodel.snapshot import ALL_ROWS, Snapshot
 from controller.replica.node_rules import current_freshness, require_node
 from controller.replica.replica import Replica
+from controller.rpc.history import columns_at, freshness_at, nodes_at, parse_as_of_time_ms
 from controller.rpc.paging import PageBudget, parse_page
-from controller.rpc.past import columns_at, freshness_at, nodes_at, parse_as_of_time_ms
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import ServicePart
-from controller.rpc.watching import Watch, to_watch_response
+from controller.rpc.watches import Watch, to_watch_response
 from federation.events.aspects import ACTUAL_STATE, LIFECYCLE, LOCAL_EVENT
 from federation.events.identifiers import Key
 from federation.state.applied import AppliedCommit

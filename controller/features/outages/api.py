@@ -22,8 +22,8 @@ from controller.fleet.twin.domain import check_domain
 from controller.fleet.twin.fields import parse_resource_id
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
+from controller.rpc.history import ReadLimitExceeded
 from controller.rpc.paging import PageBudget, invalid_token_error, paginate, parse_page
-from controller.rpc.past import ReadLimitExceeded
 from controller.rpc.services import ServicePart
 from federation.errors import NotFound
 from federation.events.identifiers import Lane, StreamId

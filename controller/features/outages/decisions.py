@@ -17,7 +17,7 @@ from controller.fleet.audit.names import audit_resource_name
 from controller.fleet.facts import timestamp
 from controller.readmodel.lineage import causal_predecessors, merge_writes
 from controller.replica.replica import Replica
-from controller.rpc.past import HistoricalEvent, HistoryReader
+from controller.rpc.history import HistoricalEvent, HistoryReader
 from federation.events.aspects import AUDIT, COMMAND_CANCEL, EXISTENCE, REVOCATION
 from federation.events.clock import hlc_to_ms
 from federation.events.identifiers import Lane, StreamId

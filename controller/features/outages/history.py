@@ -17,7 +17,7 @@ from controller.fleet.twin.hops import Hop, controller_chain, is_manual, link_ke
 from controller.readmodel.lineage import head_refs
 from controller.replica.node_rules import current_freshness
 from controller.replica.replica import Replica
-from controller.rpc.past import HistoryReader, HistoryWalk, ReadLimitExceeded
+from controller.rpc.history import HistoryReader, HistoryWalk, ReadLimitExceeded
 from souverix.v1 import outage_pb2
 
 

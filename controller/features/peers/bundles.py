@@ -24,10 +24,9 @@ from controller.rpc.blobs import check_digest
 from controller.rpc.services import ServicePart
 from controller.scheduling.steady_clock import wall_clock_ms
 from controller.scheduling.tasks import cancel_and_wait, open_in_thread, run_uninterrupted
-from controller.sync.bundle.exporting import ExportOptions, open_exporter
-from controller.sync.bundle.importing import BundleImporter
+from controller.sync.bundle.exporter import ExportOptions, open_exporter
+from controller.sync.bundle.importer import BundleImporter
 from controller.sync.bundle.ledger import BundleLedger
-from controller.sync.bundle.needed import find_content_by_digest, find_required_content
 from controller.sync.bundle.payloads import (
     ALL,
     PayloadSelection,
@@ -36,8 +35,9 @@ from controller.sync.bundle.payloads import (
     select_payloads,
 )
 from controller.sync.bundle.peers import AUDITOR_PEER, BundlePeer, get_bundle_peer, resolve_peer_id
+from controller.sync.bundle.required_content import find_content_by_digest, find_required_content
 from controller.sync.bundle.sboms import SbomSelection, select_sboms
-from controller.sync.content.payload_rights import PayloadAuthorizer
+from controller.sync.content.payload_authorizer import PayloadAuthorizer
 from controller.sync.links import Links
 from controller.sync.pending_grants import admit_command
 from federation.errors import InvalidWrite, SigningKeyNotActive

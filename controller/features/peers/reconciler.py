@@ -11,7 +11,7 @@ import contextlib
 import time
 from collections.abc import Callable
 
-from controller.fleet import set_back
+from controller.fleet import log_rollback
 from controller.fleet.audit.entries import add_conflict_changes, write_audit
 from controller.fleet.pending_audit import PendingAudit
 from controller.replica.reconciler import Reconciler, ReconcileResult
@@ -21,14 +21,14 @@ from federation.events.identifiers import Dot, Key, Origin
 from federation.events.merge import WIN_EXPLANATIONS
 from federation.state.applied import AppliedCommit
 from federation.state.conflicts import build_conflict_record, recorded_win_reason
-from federation.writes.due_records import (
+from federation.writes.lost_changes import pending_lost_changes, write_deletion_conflicts
+from federation.writes.pending_records import (
     conflicts_to_record,
     pending_confirmations,
     pending_drop_records,
     pending_timestamp_caps,
     write_confirmations,
 )
-from federation.writes.lost_changes import pending_lost_changes, write_deletion_conflicts
 from federation.writes.proposal import Proposal
 from federation.writes.repair import reappend_masked
 from federation.writes.transfers import (
@@ -251,7 +251,7 @@ def _build_drop_audit_record(dropped: facts_pb2.DroppedEvents) -> audit_pb2.Audi
         message = "all events that were dropped from the log have been recovered"
         return audit_pb2.AuditRecord(action="events.recovered", resource=resource, message=message)
     examples = {
-        f"event.{index:02}": set_back.format_dropped_event(event)
+        f"event.{index:02}": log_rollback.format_dropped_event(event)
         for index, event in enumerate(dropped.events, 1)
     }
     return audit_pb2.AuditRecord(
@@ -260,7 +260,7 @@ def _build_drop_audit_record(dropped: facts_pb2.DroppedEvents) -> audit_pb2.Audi
         reason="EVENTS_DROPPED",
         message="events were dropped after a restore; they are lost unless the controller that wrote "
         "them appends them again",
-        details={"count": set_back.format_dropped_count(dropped), **examples},
+        details={"count": log_rollback.format_dropped_count(dropped), **examples},
     )
 
 

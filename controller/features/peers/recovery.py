@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from controller.auth.caller import Caller
 from controller.features.domains.governance import draft_retirement
 from controller.features.peers.signing_keys import find_last_valid_positions
-from controller.fleet import recovery, set_back
+from controller.fleet import log_rollback, recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.facts import ETAG_DIGITS
 from controller.fleet.secret_keys import lost_exclusion_count, published_key
@@ -191,7 +191,7 @@ class MembershipConfirmation(ServicePart):
             lost_exclusion_count=lost_exclusion_count(state, self._own_domain),
             etag=self._compute_etag(members),
         )
-        record = set_back.latest_record(state, self._own_domain)
+        record = log_rollback.latest_record(state, self._own_domain)
         if record is not None and record.HasField("start_time"):
             preview.restore_time.CopyFrom(record.start_time)
             counts = _count_events_since(state, record.start_time.ToMilliseconds())

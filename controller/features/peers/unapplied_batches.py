@@ -17,8 +17,8 @@ from federation.errors import InvalidField, NotFound, WrongState
 from federation.events.aspects import RUN_DECISION
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import StreamId
-from federation.rules.bounds import CHAIN_CONFLICT, STREAM_SEALED
 from federation.rules.keys import KEY_NOT_VALID, KEY_SUPERSEDED, KEY_UNKNOWN
+from federation.rules.restrictions import CHAIN_CONFLICT, STREAM_SEALED
 from federation.rules.streams import StreamState
 from federation.state.state import FederationState
 from souverix.internal.v1 import facts_pb2

@@ -249,11 +249,13 @@ class PolicyMethods(ResourceMethods[policy_pb2.Policy]):
             visible_policies = (
                 select_node_policies(state, domain, request.name) if is_operator else []
             )
-            for policy in (
+            for revealed in (
                 *assumed_policies,
                 *(p for p in effective.policies if p not in visible_policies),
             ):
-                authorizer.require(Role.VIEWER, method_for_request(request), caller, policy.domain)
+                authorizer.require(
+                    Role.VIEWER, method_for_request(request), caller, revealed.domain
+                )
         return reply
 
 

@@ -7,8 +7,8 @@ from controller.eventlog.local_log import is_shared
 from controller.features.replicas.api import ReplicaMethods
 from controller.features.replicas.availability import AvailabilityMonitor
 from controller.features.replicas.content import ContentMethods
-from controller.features.replicas.copying import ContentReplicator
 from controller.features.replicas.reconciler import ReplicaReconciler
+from controller.features.replicas.replicator import ContentReplicator
 from controller.fleet.attention.signals import AvailabilitySignal, ContentReplicationSignal
 from controller.replica.directory import ReplicaDirectory
 from controller.rpc.host import Host

@@ -15,7 +15,7 @@ from controller.config.file import load_config
 from controller.config.sections import ConfigError, ControllerConfig
 from controller.config.service import find_service
 from controller.eventlog.errors import LogError
-from controller.features.replicas.moving import MOVED_SUFFIX, move_log
+from controller.features.replicas.log_migration import MOVED_SUFFIX, move_log
 from controller.readmodel.store.connections import StoreInUse
 from souverix.settings.addresses import join_host_port, parse_host
 from souverix.trust.durable_files import sync_directory, write_durably

@@ -10,12 +10,12 @@ from controller.auth.caller import Caller
 from controller.errors.exceptions import AccessDenied
 from controller.eventlog.archive.archived_log import ArchivedLog
 from controller.fleet.attention.signals import ContentReplicationSignal
-from controller.replica.additions import PAGE_ITEMS, ContentFeed, Item
 from controller.replica.blobs import BlobStore, ChunkMissing, InvalidChunk
+from controller.replica.content_feed import PAGE_ITEMS, ContentFeed, Item
 from controller.replica.replica import Replica
 from controller.rpc.calls import ANONYMOUS
 from controller.rpc.services import ServicePart
-from controller.sync.content.kept_payloads import ReplicatedPayloads
+from controller.sync.content.replicated_payloads import ReplicatedPayloads
 from controller.sync.feeds import FeedExchange
 from federation.errors import InvalidField, NotFound, WrongState
 from souverix.internal.v1 import content_pb2

@@ -5,11 +5,11 @@ from __future__ import annotations
 from functools import partial
 
 from controller.features.rollouts.api import RolloutMethods
-from controller.features.rollouts.content import ReleasePrefetcher
 from controller.features.rollouts.control import RolloutControl
 from controller.features.rollouts.gauges import rollout_gauges
 from controller.features.rollouts.jobs import JobMethods
 from controller.features.rollouts.pending import explain_wait, pending_rollouts
+from controller.features.rollouts.prefetch import ReleasePrefetcher
 from controller.features.rollouts.reconciler import RolloutReconciler
 from controller.features.rollouts.reports import RolloutReports
 from controller.rpc.host import Host

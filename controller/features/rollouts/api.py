@@ -26,7 +26,7 @@ from controller.replica.replica import Replica
 from controller.rpc.paging import paginate
 from controller.rpc.scopes import DomainScope
 from controller.rpc.services import ServicePart
-from controller.rpc.watching import Watch, to_watch_response
+from controller.rpc.watches import Watch, to_watch_response
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import InvalidWrite, NotFound
 from federation.events.aspects import EXISTENCE, POLICY, POLICY_HISTORY
@@ -149,7 +149,7 @@ def _active_first_key(status: rollout_pb2.Rollout) -> str:
 
 
 class _RolloutWatchView:
-    """The rollouts that a watch observes, by name. See `controller.rpc.watching.View`."""
+    """The rollouts that a watch observes, by name. See `controller.rpc.watches.View`."""
 
     def __init__(self, state: FederationState, scope: DomainScope) -> None:
         self._state, self._scope = state, scope

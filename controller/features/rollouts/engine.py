@@ -40,8 +40,8 @@ from controller.features.rollouts.run import (
     read_tree_view,
     slot_holder_id,
 )
-from controller.features.rollouts.starting import start_job_steps, start_policy_steps
 from controller.features.rollouts.states import RolloutConditions, derive_state
+from controller.features.rollouts.step_drafts import start_job_steps, start_policy_steps
 from controller.features.rollouts.waves import Rows, is_reachable
 from controller.fleet.assignment.record import Step, find_step, read_assignment
 from controller.fleet.facts import Facts, set_time

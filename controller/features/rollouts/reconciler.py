@@ -19,8 +19,8 @@ from controller.features.rollouts.engine import Engine, RolloutDecision, affects
 from controller.features.rollouts.rollout import read_run_record
 from controller.features.rollouts.waves import Rows
 from controller.fleet.assignment.assigned import Assignments
-from controller.fleet.assignment.following import advance_steps, needs_tracking
 from controller.fleet.assignment.record import Assignment, serialize_outline, write_assignment
+from controller.fleet.assignment.tracking import advance_steps, needs_tracking
 from controller.fleet.audit.changes import changes_between
 from controller.fleet.audit.entries import add_changes
 from controller.fleet.connectivity.timing import MIN_GRACE_INTERVALS

@@ -39,7 +39,7 @@ from controller.fleet.rollouts.gates import why_release_changed, why_release_mis
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.rollouts.strategy import aborts_on_failure, disruption_budget
 from federation.events.identifiers import Origin
-from federation.state.names import domains_with_collision, is_orphaned
+from federation.state.name_collisions import domains_with_collision, is_orphaned
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import RolloutRun
 

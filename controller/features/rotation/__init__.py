@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from controller.features.rotation.api import RotationService
 from controller.features.rotation.follower import TrustFollower
-from controller.features.rotation.people import UserTracker
 from controller.features.rotation.reconciler import RotationReconciler
 from controller.features.rotation.stragglers import StragglerSearch
 from controller.features.rotation.successors import CompromisePropagator
+from controller.features.rotation.users import UserTracker
 from controller.rpc.host import Host
 from souverix.v1 import rotation_pb2
 

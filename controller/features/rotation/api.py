@@ -18,9 +18,9 @@ from controller.auth.identities import ClientIdentity
 from controller.auth.methods import create_response, method_for_request
 from controller.auth.roles import Role
 from controller.features.rotation import phases
-from controller.features.rotation.people import UserTracker
 from controller.features.rotation.phases import RotationStep
 from controller.features.rotation.status import build_rotation_status, read_pending_csr
+from controller.features.rotation.users import UserTracker
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import Facts, optional_ms, summarize_names
@@ -42,7 +42,7 @@ from controller.scheduling.steady_clock import utc_now, wall_clock_ms
 from federation.errors import DomainOutOfScope, InvalidField, NotFound, WrongState
 from federation.state.retirement import find_retirement
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.authority import verify_csr
+from souverix.trust.ca import verify_csr
 from souverix.trust.certificates import (
     ca_domain_path,
     certificate_identity,

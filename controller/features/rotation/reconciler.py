@@ -43,7 +43,7 @@ from souverix.pkcs11.keys import (
     ensure_ca_key,
     read_ca_key,
 )
-from souverix.trust.authority import IssuingCa, new_csr, verify_csr
+from souverix.trust.ca import IssuingCa, new_csr, verify_csr
 from souverix.trust.certificates import (
     certificate_identity,
     certificate_key_hash,

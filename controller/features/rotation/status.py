@@ -10,7 +10,7 @@ from federation.events.aspects import TRUST_REPORT
 from federation.events.identifiers import Key
 from federation.rules.authority import AuthorityTable
 from souverix.internal.v1.facts_pb2 import RotationProgress, TrustReport
-from souverix.trust.authority import verify_csr
+from souverix.trust.ca import verify_csr
 from souverix.trust.certificates import certificate_key_hash
 from souverix.trust.errors import CertificateRejected
 from souverix.trust.keys import public_key_hash

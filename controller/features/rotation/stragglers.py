@@ -9,8 +9,8 @@ from functools import cached_property
 from typing import NamedTuple
 
 from controller.auth.client_identity import CertificateAuthenticator
-from controller.features.rotation.people import UserTracker
 from controller.features.rotation.phases import outgoing_certificates
+from controller.features.rotation.users import UserTracker
 from controller.fleet.commands.targets import delivered_domains
 from controller.fleet.enrollment import enrollments
 from controller.fleet.facts import exists, find_node_home, subject_domains

@@ -27,7 +27,7 @@ from controller.fleet.commands.targets import delivering_controller
 from controller.fleet.facts import Facts
 from controller.fleet.resource import ResourceKind, SingletonKind
 from controller.fleet.supply.admission_policy import is_stale, recorded_verdict
-from controller.fleet.supply.content_rights import referenced_digests
+from controller.fleet.supply.content_access import referenced_digests
 from controller.fleet.supply.missing_content import missing_content
 from controller.fleet.supply.release_index import ReleaseIndex, VersionClaim
 from controller.fleet.supply.trust import effective_policy, trust_digest

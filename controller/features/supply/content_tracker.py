@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from functools import partial
 
 from controller.fleet.facts import exists
-from controller.fleet.supply.content_rights import referenced_blobs, referenced_digests
-from controller.replica.additions import incomplete_reason
+from controller.fleet.supply.content_access import referenced_blobs, referenced_digests
 from controller.replica.blobs import BlobStore, chunk_digests
+from controller.replica.content_feed import incomplete_reason
 from controller.replica.reconciler import Reconciler, ReconcileResult
 from controller.replica.replica import Replica
-from controller.sync.content.kept_payloads import ReplicatedPayloads
-from controller.sync.content.payload_rights import PayloadAuthorizer
+from controller.sync.content.payload_authorizer import PayloadAuthorizer
+from controller.sync.content.replicated_payloads import ReplicatedPayloads
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT, EXISTENCE
 from federation.events.identifiers import Key
 from federation.events.merge import Siblings, context_after

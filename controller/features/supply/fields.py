@@ -10,7 +10,7 @@ from controller.features.supply.sboms.purls import MAX_PURL_BYTES, read_purl
 from controller.features.supply.sboms.sbom import MAX_SBOM_BYTES, MEDIA_TYPES
 from controller.fleet.attestation.baseline import CONFIGURATION, FILES, MAX_FILES
 from controller.fleet.supply.certificates import MAX_CHAIN
-from controller.fleet.supply.content_rights import referenced_blobs
+from controller.fleet.supply.content_access import referenced_blobs
 from controller.fleet.supply.platforms import (
     build_platform_list,
     format_platform,

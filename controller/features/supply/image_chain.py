@@ -12,8 +12,8 @@ from typing import Final
 
 from controller.fleet.supply.platforms import format_platform, required_payloads
 from controller.replica.replica import Replica
-from controller.sync.content.kept_payloads import ReplicatedPayloads
-from controller.sync.content.payload_rights import PayloadAuthorizer
+from controller.sync.content.payload_authorizer import PayloadAuthorizer
+from controller.sync.content.replicated_payloads import ReplicatedPayloads
 from souverix.formats import oci
 from souverix.payloads.errors import PayloadError
 from souverix.v1 import artifact_pb2, release_pb2

@@ -18,8 +18,8 @@ from controller.features.supply.uploads import audit_upload, record_owner, resol
 from controller.fleet.commands.targets import delivered_domains, delivering_controller
 from controller.fleet.facts import find_node_home
 from controller.fleet.supply.other_releases import find_delta_base_digests
-from controller.replica.additions import incomplete_reason
 from controller.replica.blobs import BlobStore
+from controller.replica.content_feed import incomplete_reason
 from controller.replica.replica import Replica
 from controller.rpc.audited_calls import audit_or_log
 from controller.rpc.blobs import check_digest
@@ -27,14 +27,14 @@ from controller.rpc.restricted_data import check_reader
 from controller.rpc.rules.content_use import find_payload_use
 from controller.rpc.services import ServicePart
 from controller.scheduling.token_bucket import TokenBucket
-from controller.sync.content.kept_payloads import ReplicatedPayloads
-from controller.sync.content.payload_rights import PayloadAuthorizer
+from controller.sync.content.payload_authorizer import PayloadAuthorizer
+from controller.sync.content.replicated_payloads import ReplicatedPayloads
 from federation.errors import InvalidField, NotFound, WrongState
 from federation.state.data_policy import PAYLOADS
 from souverix.payloads.errors import PayloadError, PayloadNotFound
 from souverix.payloads.files import CHUNK_BYTES, PayloadChunk, PayloadChunks
 from souverix.payloads.pacing import next_grant, pace_chunks
-from souverix.payloads.rebuilding import MAX_BASES
+from souverix.payloads.rebuilder import MAX_BASES
 from souverix.payloads.transfers import MAX_CACHED_CHUNKS
 from souverix.v1 import payload_pb2
 

@@ -30,7 +30,7 @@ from controller.fleet.supply.admission_policy import (
     spec_digest,
     unsigned_version_reason,
 )
-from controller.fleet.supply.content_rights import can_access_content, referenced_blobs
+from controller.fleet.supply.content_access import can_access_content, referenced_blobs
 from controller.fleet.supply.release_index import ReleaseIndex
 from controller.fleet.supply.trust import load_supply_trust
 from controller.fleet.supply.verification import Verification

@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.evidence import is_changing
-from controller.fleet.assignment.following import comparable_specs, limits_for
 from controller.fleet.assignment.record import Step, open_steps
 from controller.fleet.assignment.report import read_latest_report
 from controller.fleet.assignment.resolution import resolve_node_release
 from controller.fleet.assignment.states import StepPhase
+from controller.fleet.assignment.tracking import comparable_specs, limits_for
 from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.desired.change_rules import (
     ChangeVerdict,

@@ -19,7 +19,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from federation.errors import InvalidWrite, WrongState
 from federation.state.state import FederationState
-from souverix.trust.authority import BACKDATED, MAX_LEAF_LIFETIME
+from souverix.trust.ca import BACKDATED, MAX_LEAF_LIFETIME
 from souverix.trust.certificates import (
     certificate_identity,
     fingerprint,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from controller.fleet.facts import Facts, exists
-from controller.fleet.supply.content_rights import referenced_blobs, referenced_digests
+from controller.fleet.supply.content_access import referenced_blobs, referenced_digests
 from federation.events.aspects import ARTIFACT, ARTIFACT_CONTENT
 from federation.events.identifiers import Key
 from souverix.v1.artifact_pb2 import MissingContent

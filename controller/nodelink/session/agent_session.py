@@ -42,9 +42,12 @@ from controller.nodelink.report_events import NodeMoved, last_report_sequence
 from controller.nodelink.reports import LinkProtocolError
 from controller.nodelink.session.identification import Identification
 from controller.nodelink.session.reconnect import Reconnect
+from controller.nodelink.session.scheduled_connections import (
+    answer_leave_request,
+    connect_interval_s,
+)
 from controller.nodelink.session.sealing import Sealer
 from controller.nodelink.session.signed_frames import SignedFrameVerifier
-from controller.nodelink.session.visits import answer_leave_request, connect_interval_s
 from controller.nodelink.session_states import NodeSession, SessionState, SessionTrigger
 from controller.replica.blobs import BlobStoreError
 from controller.replica.journal import Journal

@@ -14,7 +14,7 @@ from controller.readmodel.store.file import SCHEMA_VERSION, Compression, Provena
 from controller.readmodel.store.store import MERGE_RULES_DIGEST
 from federation.errors import CorruptStore
 from federation.state.state import FederationState
-from federation.storage.restoring import restore
+from federation.storage.checkpoint_restore import restore
 from federation.storage.stored_writes import unpack_aspects
 
 _PINNED_SUBJECTS = """

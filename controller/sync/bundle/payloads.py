@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from controller.fleet.supply.platforms import required_payloads
 from controller.replica.owners import ContentClaim
-from controller.sync.bundle.needed import ReleaseContent
+from controller.sync.bundle.required_content import ReleaseContent
 from federation.errors import NotFound
 from souverix.payloads.errors import PayloadError, PayloadNotFound
 from souverix.payloads.transfers import Payloads

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import click
 
 from souverix.client import AsyncClient, BadInput, ClientError
-from souverix.console.forms import wording
+from souverix.console.forms import messages
 from souverix.console.forms.action import (
     Field,
     Form,
@@ -25,7 +25,7 @@ from souverix.console.forms.action import (
     target_names,
 )
 from souverix.console.forms.command_line import CommandLine, abbreviate_name
-from souverix.console.forms.running import run_command
+from souverix.console.forms.runner import run_command
 from souverix.console.view import PageView
 from souverix.v1 import command_pb2, node_pb2
 
@@ -110,8 +110,8 @@ class FormSubmission:
                     if is_submitted and not missing_fields and self._is_confirmed():
                         return await self._write(draft.values)
         except ClientError as error:
-            name = wording.find_error_field(line, self._form, error)
-            self._errors[name] = wording.format_error(line, error)
+            name = messages.find_error_field(line, self._form, error)
+            self._errors[name] = messages.format_error(line, error)
             self._page |= {"outcome": "", "panel": "", "previewed": ""}
         return FormResponse(await self._build_view())
 
@@ -166,13 +166,13 @@ class FormSubmission:
         action, runs = self._action, self._line.build_runs(values)
         write_id = _digest(self._form["form_id"], action.command, runs)
         outcome = await run_command(self._client, self._line, runs, self._form, write_id)
-        notice = wording.format_default_notice(action, self._line, outcome)
+        notice = messages.format_default_notice(action, self._line, outcome)
         # The write has already succeeded, so a failed follow-up read must not be reported as an error.
         with suppress(ClientError):
             await self._display_outcome(outcome, action.result)
             if action.notice:
                 notice = await action.notice(self._client, outcome)
-        notice += wording.format_caveats(outcome)
+        notice += messages.format_caveats(outcome)
         if action.result or outcome.failures:
             return FormResponse(await self._build_view(), notice=notice)
         return FormResponse(url=_created_resource_url(outcome) or self._form["back"], notice=notice)
@@ -180,7 +180,7 @@ class FormSubmission:
     async def _display_outcome(self, outcome: FormOutcome, panel: Panel | None) -> None:
         failures = defaultdict(list)
         for name, error in outcome.failures.items():
-            failures[wording.format_error(self._line, error)].append(name)
+            failures[messages.format_error(self._line, error)].append(name)
         replies = [write.reply for write in outcome.writes]
         transitions = (
             reply for reply in replies if isinstance(reply, node_pb2.TransitionNodeResponse)
@@ -190,7 +190,7 @@ class FormSubmission:
             "panel": "",
             "failures": failures,
             "warnings": [
-                wording.format_message(self._line, warning) for warning in outcome.warnings
+                messages.format_message(self._line, warning) for warning in outcome.warnings
             ],
             "node_count": _node_count(outcome),
             "forecasts": [

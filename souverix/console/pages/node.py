@@ -21,7 +21,7 @@ from souverix.console.lists import Columns, fetch_page
 from souverix.console.pages.comparison import compare
 from souverix.console.pages.nodes import quote_filter_value
 from souverix.console.pages.rollouts import fetch_rollouts
-from souverix.console.pages.time_bars import SPANS, StateChange, TimeAxis
+from souverix.console.pages.timelines import SPANS, StateChange, TimeAxis
 from souverix.console.view import PageView
 from souverix.formatting import counted
 from souverix.v1 import (

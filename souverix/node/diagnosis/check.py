@@ -29,7 +29,7 @@ from souverix.node.updates.pin_files import find_unsafe_permissions, pins_file_p
 from souverix.node.updates.records import ComponentRecord, read_record
 from souverix.settings.toml_file import read_toml
 from souverix.telemetry.port import TelemetryUnavailable
-from souverix.telemetry.started import import_exporters
+from souverix.telemetry.startup import import_exporters
 from souverix.trust.evidence.pins import read_pins
 from souverix.trust.identity import Kind
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 
-from souverix.dial.learning import is_direct, learn_addresses
+from souverix.dial.learned_addresses import is_direct, learn_addresses
 from souverix.dial.routes import Route
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings

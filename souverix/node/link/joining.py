@@ -35,7 +35,7 @@ from souverix.node.storage.identity import AgentIdentity
 from souverix.node.storage.statedir import open_read_only
 from souverix.tpm.errors import TpmError
 from souverix.trust import files
-from souverix.trust.authority import new_csr
+from souverix.trust.ca import new_csr
 from souverix.trust.certificates import (
     certificate_key_hash,
     parse_der,

@@ -35,7 +35,7 @@ from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import Sign, build_signed_request, find_own_controller, recover
 from souverix.node.link.signing import next_key
 from souverix.node.logs import EventLog
-from souverix.trust.authority import RENEWABLE_AT, issue_time, renewal_time
+from souverix.trust.ca import RENEWABLE_AT, issue_time, renewal_time
 from souverix.trust.certificates import to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import TrustError

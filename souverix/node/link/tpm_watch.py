@@ -80,7 +80,7 @@ class TpmWatch:
     async def _enroll(self) -> bool:
         """Makes one enrollment attempt. Returns False if approval is still pending."""
         # Imported lazily to save memory in agents without a TPM.
-        from souverix.node.link.tpm_enrolling import (
+        from souverix.node.link.tpm_enrollment import (
             TpmEnrollment,
             lock_enrollment,
             read_pending_keys,

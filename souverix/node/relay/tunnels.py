@@ -11,7 +11,7 @@ from grpc import StatusCode
 
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.uplink import Uplink
-from souverix.node.tunnels.serving import MAX_ATTACHED
+from souverix.node.tunnels.server import MAX_ATTACHED
 from souverix.tasks import spawn
 from souverix.tunnels.frames import TunnelError
 from souverix.tunnels.hop import MAX_TUNNELS, Hop, ServedStream, read_first_request

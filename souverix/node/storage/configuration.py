@@ -16,7 +16,7 @@ from pathlib import Path
 import rfc8785
 
 from souverix.node.errors import CommandRejected, StateUnavailable
-from souverix.node.host.erasing import erase, replace_with_symlink
+from souverix.node.host.secure_erase import erase, replace_with_symlink
 from souverix.node.storage.declared_values import DeclaredValues
 from souverix.node.storage.node_secrets import NodeSecrets
 from souverix.node.storage.statedir import Database

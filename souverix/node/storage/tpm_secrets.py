@@ -17,7 +17,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.asymmetric.ec import ECDH, EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from souverix.node.host.erasing import erase
+from souverix.node.host.secure_erase import erase
 from souverix.node.logs import EventLog
 from souverix.node.storage import tmpfs
 from souverix.node.storage.node_secrets import (

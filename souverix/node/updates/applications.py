@@ -15,7 +15,6 @@ from typing import Any
 
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
-from souverix.node.updates.calls import UpdaterRunner
 from souverix.node.updates.component import Component
 from souverix.node.updates.declaration import (
     APPLICATION_FILE,
@@ -26,6 +25,7 @@ from souverix.node.updates.declaration import (
 )
 from souverix.node.updates.installation import Installation, ReleaseSetup, ReleaseSetups, purge_all
 from souverix.node.updates.records import ComponentRecord, Measurement, Target, Update
+from souverix.node.updates.runner import UpdaterRunner
 from souverix.node.updates.states import UpdateState
 from souverix.node.updates.updater import EXIT_REJECTED, MAX_REASON_CHARS, CallResult
 from souverix.node.updates.verification import ReleaseRejected

@@ -23,7 +23,6 @@ from typing import TypeVar
 
 from souverix.node.logs import EventLog
 from souverix.node.storage.agent_files import AgentFiles
-from souverix.node.updates.calls import UpdaterRunner
 from souverix.node.updates.comparison import (
     advance_update,
     describe_difference,
@@ -48,6 +47,7 @@ from souverix.node.updates.records import (
     encode_record,
     parse_record,
 )
+from souverix.node.updates.runner import UpdaterRunner
 from souverix.node.updates.soak import (
     SoakMonitor,
     attach_soak_to_target,

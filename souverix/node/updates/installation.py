@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
-from souverix.node.host.erasing import erase
+from souverix.node.host.secure_erase import erase
 from souverix.node.updates.declaration import ComponentSettings, UpdaterServiceSettings
 from souverix.node.updates.pin_files import find_unsafe_permissions
 from souverix.node.updates.updater import CallResult, run_updater

@@ -45,7 +45,7 @@ from souverix.node.updates.records import (
 )
 from souverix.node.updates.states import UpdateState
 from souverix.node.updates.updater import MAX_REASON_CHARS
-from souverix.node.updates.verdicts import ReleaseProof, VerifierRequest, VerifierResponse
+from souverix.node.updates.verifier_protocol import ReleaseProof, VerifierRequest, VerifierResponse
 from souverix.settings.declaration import from_table
 from souverix.trust.durable_files import write_durably
 

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from souverix.node.updates.records import EffectivePins, Grade, Release, Target
-from souverix.node.updates.verdicts import ReleaseProof, VerifierRequest, VerifierResponse
+from souverix.node.updates.verifier_protocol import ReleaseProof, VerifierRequest, VerifierResponse
 from souverix.payloads.platforms import oci_architecture, parse_platform_list, platform_name
 from souverix.settings.declaration import from_table
 from souverix.trust.evidence.documents import read_json

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
-from souverix.node.host.erasing import erase, replace_with_symlink
+from souverix.node.host.secure_erase import erase, replace_with_symlink
 from souverix.node.storage import tmpfs
 from souverix.node.storage.agent_files import AgentFiles
 from souverix.node.storage.node_secrets import NodeSecrets

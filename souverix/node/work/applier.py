@@ -26,8 +26,8 @@ from souverix.node.updates.states import UpdateState
 from souverix.node.work.components import Components
 from souverix.node.work.local_events import WARNING
 from souverix.node.work.payloads import stored_bytes
+from souverix.node.work.received_secrets import ReceivedSecrets
 from souverix.node.work.reporter import Reporter
-from souverix.node.work.sent_secrets import ReceivedSecrets
 from souverix.node.work.targets import build_targets
 from souverix.payloads.errors import (
     PayloadError,

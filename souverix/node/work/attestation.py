@@ -147,7 +147,7 @@ class Attestations:
             await asyncio.to_thread(sign, self.key_file, attester, statement)
             return
         # Imported lazily to save memory on nodes without a TPM.
-        from souverix.node.work.quoting import quote
+        from souverix.node.work.tpm_quote import quote
 
         log_file = Path(self.settings.boot_log)
         await keys.tpm.run(

@@ -94,7 +94,7 @@ class Components:
         self.is_used = bool(self.names or updaters)
         #: Each component's pending update while its payloads are not available yet.
         self.pending_updates: dict[str, Update] = {}
-        #: Each component's upcoming target, whose payloads are prefetched (`souverix.node.work.upcoming`).
+        #: Each component's upcoming target, whose payloads are prefetched (`souverix.node.work.prefetch`).
         self.upcoming: dict[str, Target] = {}
         self._log = EventLog()
 

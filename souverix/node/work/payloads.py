@@ -16,7 +16,7 @@ from souverix.payloads.files import (
     run_disk_io,
     stat_files,
 )
-from souverix.payloads.rebuilding import Rebuilder, find_delta_bases
+from souverix.payloads.rebuilder import Rebuilder, find_delta_bases
 from souverix.payloads.transfers import download_missing
 from souverix.v1.payload_pb2 import Delta
 

@@ -23,7 +23,7 @@ from souverix.formats.data_directory import FORMAT_FILE
 from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.node.clock import wait_for_any
 from souverix.node.errors import AgentError, StateDirUnusable
-from souverix.node.host.erasing import erase
+from souverix.node.host.secure_erase import erase
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.joining import confirm_wipe, fetch_wipe_order
 from souverix.node.link.signing import run_with_key

@@ -11,7 +11,7 @@ from controller.features.lifecycle import quarantine
 from controller.features.lifecycle.reconciler import LifecycleReconciler
 from controller.nodelink import connectivity
 from controller.replica import continuity
-from controller.rpc import watching
+from controller.rpc import watches
 from tests.unit.conftest import _clock_for_coroutines
 from tests.unit.controller.conftest import root
 
@@ -27,7 +27,7 @@ PAUSES_S: tuple[tuple[object, str, float], ...] = (
     (quarantine, "POLL_INTERVAL_S", 0.05),
     (connectivity, "SWEEP_INTERVAL_S", 0.1),
     (continuity, "WITNESS_INTERVAL_S", 0.1),
-    (watching, "POLL_INTERVAL_S", 0.1),
+    (watches, "POLL_INTERVAL_S", 0.1),
 )
 
 

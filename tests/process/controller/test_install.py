@@ -19,7 +19,7 @@ from controller.app import assemble
 from controller.config.file import load_config
 from controller.config.service import find_service
 from controller.diagnosis.doctor import load_as_service
-from controller.features.backup.making import BackupBuilder, BackupSources
+from controller.features.backup.builder import BackupBuilder, BackupSources
 from controller.install import host, restore
 from controller.install.init import init_command
 from controller.install.replica import write_referenced_files

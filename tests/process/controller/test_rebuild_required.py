@@ -18,7 +18,7 @@ from controller.replica.replica import Replica
 from federation.events import aspects
 from federation.events.aspects import STREAM_SEALED
 from federation.events.identifiers import Key
-from federation.rules.bounds import KnownInvalidations
+from federation.rules.restrictions import KnownInvalidations
 from federation.state.state import FederationState
 from federation.writes.domains import DomainDeclaration, declare_domain
 from federation.writes.proposal import Proposal

@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from controller.config.sections import LogSection
-from controller.features.backup.making import BackupBuilder, BackupSources
+from controller.features.backup.builder import BackupBuilder, BackupSources
 from controller.features.backup.restoring import restore, verify_backup
 from controller.replica.blobs import BlobStore
 from controller.replica.configured_log import open_log

@@ -13,7 +13,7 @@ from grpc_reflection.v1alpha import reflection
 
 from controller.eventlog.membership import Membership
 from souverix.tpm.keys import NodeKeys
-from souverix.trust.authority import LEAF_LIFETIMES, IssuingCa, new_csr, new_root, verify_csr
+from souverix.trust.ca import LEAF_LIFETIMES, IssuingCa, new_csr, new_root, verify_csr
 from souverix.trust.certificates import to_pem
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_roots

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from souverix.trust.authority import (
+from souverix.trust.ca import (
     IssuingCa,
     new_csr,
     verify_csr,

@@ -26,7 +26,7 @@ from souverix.payloads.files import (
     PayloadStore,
     payload_file_name,
 )
-from souverix.payloads.rebuilding import find_delta_bases
+from souverix.payloads.rebuilder import find_delta_bases
 from souverix.trust.documents import sha256_digest
 from souverix.v1.payload_pb2 import Delta
 from tests.tar_releases import release, tar_of

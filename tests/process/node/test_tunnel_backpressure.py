@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from souverix.cli.commands.tunnels.call import MAX_WAITING_FRAMES, Tunnel
+from souverix.cli.commands.tunnels.client import MAX_WAITING_FRAMES, Tunnel
 from souverix.client.errors import ClientError
 from souverix.tunnels.endpoint import LocalIO
 from souverix.v1.tunnel_pb2 import ForwardPortRequest, ForwardPortResponse

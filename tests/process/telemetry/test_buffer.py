@@ -15,7 +15,7 @@ from souverix.telemetry import buffer
 from souverix.telemetry.buffer import BLOCK_BYTES, Buffer, ReceiverUnavailable, RequestRejected
 from souverix.telemetry.port import Metric
 from souverix.telemetry.settings import TelemetrySettings
-from souverix.telemetry.started import start
+from souverix.telemetry.startup import start
 from tests.process.otlp_receiver import OtlpReceiver
 from tests.processes import free_port
 from tools.lab.waiting import wait_until

@@ -11,7 +11,7 @@ import yaml
 
 from controller.telemetry.catalogue import METRICS
 from souverix.telemetry.settings import TelemetrySettings
-from souverix.telemetry.started import start
+from souverix.telemetry.startup import start
 from tests.monitoring import DASHBOARD, RULES, queries_in, record_all, scrape
 from tests.processes import free_port
 

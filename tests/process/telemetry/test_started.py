@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from souverix.telemetry.context import current, new_trace
 from souverix.telemetry.port import NO_SPAN, OFF, Metric, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
-from souverix.telemetry.started import start
+from souverix.telemetry.startup import start
 from tests.process.otlp_receiver import OtlpReceiver
 from tests.processes import free_port
 
@@ -98,7 +98,7 @@ sys.modules["prometheus_client"] = None
 import controller.main, souverix.node.main, souverix.cli.main
 from souverix.telemetry.port import OFF, TelemetryUnavailable
 from souverix.telemetry.settings import TelemetrySettings
-from souverix.telemetry.started import start
+from souverix.telemetry.startup import start
 assert start(TelemetrySettings(), "x", {}) is OFF
 try:
     start(TelemetrySettings(endpoint="http://127.0.0.1:4317"), "x", {})

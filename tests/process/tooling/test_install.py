@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from controller.eventlog.errors import LogRequestRejected
-from controller.eventlog.etcd.program import find_etcd
+from controller.eventlog.etcd.executable import find_etcd
 from tools import install
 
 

@@ -13,7 +13,7 @@ import grpc.aio
 import pytest
 from cryptography import x509
 
-from souverix.trust.authority import IssuingCa
+from souverix.trust.ca import IssuingCa
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles
 from souverix.trust.identity import Kind

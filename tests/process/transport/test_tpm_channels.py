@@ -16,7 +16,7 @@ import pytest
 from souverix.tpm.device import MAX_WAITING_CALLS
 from souverix.tpm.keys import NodeKeys
 from souverix.trust import channels
-from souverix.trust.authority import new_root
+from souverix.trust.ca import new_root
 from souverix.trust.channels import ClientTls, ListenerTls
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import ReloadedCredentials, TrustFiles, write_identity

@@ -13,7 +13,7 @@ import pytest
 from controller.telemetry.catalogue import METRICS
 from souverix.node.telemetry import AGENT_METRICS, RELAY_METRICS
 from souverix.telemetry.settings import TelemetrySettings
-from souverix.telemetry.started import start
+from souverix.telemetry.startup import start
 from tests.conftest import find_program
 from tests.monitoring import DASHBOARD, MONITORING, RULES, queries_in, record_all, scrape
 from tests.process.ctl import Ctl

@@ -7,7 +7,7 @@ import json
 import zipfile
 from pathlib import Path
 
-from controller.features.supply.sboms.question import parse_package_query
+from controller.features.supply.sboms.query import parse_package_query
 from controller.features.supply.sboms.sbom import read_sbom
 from controller.features.supply.sboms.store import SbomStore
 from tests.conftest import find_program

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 from controller.features.rollouts.engine import Engine, RolloutDecision, affects_assignments
 from controller.fleet.assignment.assigned import Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.following import StepProgress, advance_steps
 from controller.fleet.assignment.record import open_steps, read_assignment, write_assignment
+from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.commands.delivery import DeliveryTarget
 from controller.fleet.commands.messages import delivery_key
 from controller.fleet.facts import Facts

@@ -12,7 +12,7 @@ import pytest
 from controller.scheduling.steady_clock import utc_now
 from souverix.cli.renewal import STAMP_FILE, renew, renew_if_due
 from souverix.client import ApiError, Client, Context
-from souverix.trust.authority import issue_time, new_csr
+from souverix.trust.ca import issue_time, new_csr
 from souverix.trust.certificates import fingerprint
 from souverix.trust.files import (
     Credentials,

@@ -17,7 +17,7 @@ import pytest
 from souverix.cli.kinds import all_resources
 from souverix.client import AsyncClient, BadInput, ClientError, Context, WaitedTooLong
 from souverix.console.catalog import ACTIONS
-from souverix.console.forms import running
+from souverix.console.forms import runner
 from souverix.console.forms.action import Field, FormAction
 from souverix.console.forms.command_line import CommandLine
 from souverix.console.resources.actions import build_resource_action
@@ -62,11 +62,11 @@ async def test_no_field_of_any_form_opens_a_file(
                     if (runs := line.build_runs({**valid, name: [value]})) != line.build_runs(
                         valid
                     ):
-                        await running.run_command(client, line, runs, {})
+                        await runner.run_command(client, line, runs, {})
             assert str(marker) not in opened, (action.command, name)
     # The same watch does see a file that a command reads.
     with suppress(ClientError):
-        await running.run_command(
+        await runner.run_command(
             client, CommandLine(FORMS["create-policy"]), {"": ["a/b", f"--file={marker}"]}, {}
         )
     assert str(marker) in opened
@@ -93,9 +93,9 @@ def test_a_name_cannot_become_an_option(name: str) -> None:
 
 
 async def test_no_call_is_made_when_the_time_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(running, "MAX_RUN_S", 0)
+    monkeypatch.setattr(runner, "MAX_RUN_S", 0)
     with pytest.raises(WaitedTooLong):
-        await running.run_command(
+        await runner.run_command(
             Offline(Context(server="127.0.0.1:1")), CommandLine(FORMS["ping"]), {"a": ["a"]}, {}
         )
 
@@ -104,7 +104,7 @@ async def test_no_call_is_made_when_the_time_is_up(monkeypatch: pytest.MonkeyPat
 async def test_only_a_write_that_times_out_has_an_unknown_outcome(write_id: str) -> None:
     client = AsyncMock(call=AsyncMock(side_effect=TimeoutError))
     with pytest.raises(WaitedTooLong) as failure:
-        await running.run_command(client, CommandLine(FORMS["ping"]), {"a": ["a"]}, {}, write_id)
+        await runner.run_command(client, CommandLine(FORMS["ping"]), {"a": ["a"]}, {}, write_id)
     assert failure.value.outcome_unknown == bool(write_id)
 
 

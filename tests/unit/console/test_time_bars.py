@@ -1,6 +1,6 @@
 """Periods stand where the time axis says."""
 
-from souverix.console.pages.time_bars import MIN_WIDTH_PCT, TimeAxis
+from souverix.console.pages.timelines import MIN_WIDTH_PCT, TimeAxis
 
 NOON_S = 20_000 * 86_400 + 12 * 3600
 

@@ -15,7 +15,7 @@ from controller.config.file import load_config
 from controller.replica.replica import Replica
 from souverix.agent.v1 import join_pb2
 from souverix.join.listener import IssuedChain, PinnedRoots
-from souverix.trust.authority import new_csr
+from souverix.trust.ca import new_csr
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import write_identity, write_roots
 from souverix.trust.keys import TlsKey, to_pem

@@ -34,7 +34,7 @@ from federation.events.aspects import (
     PLACEMENT,
 )
 from federation.events.identifiers import Aspect, Key
-from federation.rules.bounds import KnownInvalidations
+from federation.rules.restrictions import KnownInvalidations
 from federation.writes.domains import DomainDeclaration, declare_domain, full_autonomy
 from federation.writes.proposal import Proposal
 from federation.writes.receipt import Receipt

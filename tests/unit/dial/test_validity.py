@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from souverix.dial.validity import find_validity_problem
-from souverix.trust.authority import new_root
+from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.keys import new_tls_key
 from tests.examples import examples

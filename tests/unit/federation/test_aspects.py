@@ -13,7 +13,7 @@ import pytest
 import hatch_build
 from controller.auth.roles import Role
 from controller.readmodel.store.store import digest_merge_rules
-from controller.replica.shortening import REPORTED_ASPECTS
+from controller.replica.pruning_worker import REPORTED_ASPECTS
 from controller.rpc.rules.table import CHECKS, RULES
 from federation.errors import NotFound
 from federation.events.aspects import DECLARED, JOB, POLICY
@@ -21,10 +21,10 @@ from federation.events.chain import PRUNABLE_LANES
 from federation.events.codec import ASPECTS, STRATEGY_ASPECTS, aspect_by_name
 from federation.events.identifiers import Aspect, Key, Lane
 from federation.rules.acceptance import BATCH_DECISION_ASPECTS, GRANTING_ASPECTS
-from federation.rules.bounds import INVALIDATING_ASPECTS
+from federation.rules.restrictions import INVALIDATING_ASPECTS
 from federation.state.applied import TRANSITION_ASPECTS
 from federation.state.deletions import VALUE_ASPECTS
-from federation.state.plain_writes import CORE_ASPECTS
+from federation.state.fast_path import CORE_ASPECTS
 from federation.state.state import ACCUMULATING_ASPECTS
 from federation.writes.placement import MOVED_ASPECTS
 from federation.writes.proposal import CLOSING_ASPECTS

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.set_back import has_unrecorded_restore
+from controller.fleet.log_rollback import has_unrecorded_restore
 from controller.pki.signing import Ed25519Signer
 from federation.errors import DomainOutOfScope, NotFound, SigningKeyNotActive, WrongState
 from federation.events.aspects import POLICY, STREAM_SEALED

@@ -11,7 +11,7 @@ from controller.fleet.facts import compute_resource_etag, siblings_by_key
 from federation.errors import CorruptStore
 from federation.state.applied import AppliedCommit
 from federation.state.state import FederationState
-from federation.storage.restoring import restore
+from federation.storage.checkpoint_restore import restore
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2
 from tests.examples import seeds

@@ -9,7 +9,7 @@ import pytest
 from federation.events import aspects
 from federation.events.aspects import CONFIRMATION
 from federation.events.identifiers import Key
-from federation.writes.due_records import pending_confirmations
+from federation.writes.pending_records import pending_confirmations
 from federation.writes.proposal import Proposal
 from souverix.internal.v1 import facts_pb2
 from tests.federation_fixture import MemoryController, controller_below, root_controller

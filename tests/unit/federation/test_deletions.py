@@ -15,8 +15,8 @@ from federation.events.aspects import JOB, LIFECYCLE, ROLE_BINDING
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.state.deletions import VALUE_ASPECTS
-from federation.writes.due_records import write_confirmations
 from federation.writes.lost_changes import write_deletion_conflicts
+from federation.writes.pending_records import write_confirmations
 from federation.writes.transfers import authority_key, plan_transfer
 from souverix.internal.v1 import event_pb2, facts_pb2
 from souverix.v1 import domain_pb2

@@ -14,7 +14,7 @@ from controller.fleet.rollouts.runs import DomainRun
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from federation.state.names import domains_with_collision, is_declined, is_stranded
+from federation.state.name_collisions import domains_with_collision, is_declined, is_stranded
 from federation.sync.bundles import BundleChecker, RunStatus, stream_positions
 from federation.sync.child_limits import ChildBudget, DataCategory
 from federation.sync.link_scope import LinkScope

@@ -8,7 +8,7 @@ from federation.events.clock import MAX_AHEAD_MS, hlc_to_ms
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key
 from federation.events.merge import conflicting_writes
-from federation.writes.due_records import pending_timestamp_caps
+from federation.writes.pending_records import pending_timestamp_caps
 from federation.writes.placement import (
     common_ancestor,
     copy_late_writes,

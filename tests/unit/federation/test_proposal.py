@@ -9,7 +9,7 @@ from federation.events.causality import EMPTY_CONTEXT
 from federation.events.chain import MAX_OWN_RUN_BYTES
 from federation.events.clock import MAX_AHEAD_MS, HybridClock, hlc_to_ms, ms_to_hlc
 from federation.events.identifiers import Dot, Key, Lane, StreamId
-from federation.writes.due_records import pending_timestamp_caps
+from federation.writes.pending_records import pending_timestamp_caps
 from federation.writes.proposal import FULL_BYTES, MAX_EVENT_BYTES, Proposal
 from federation.writes.receipt import Receipt
 from souverix.internal.v1 import event_pb2

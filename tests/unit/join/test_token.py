@@ -12,7 +12,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.join.child import format_request_file, parse_grant, read_request, sign_grant
 from souverix.join.errors import JoinRejected
 from souverix.join.token import Token, find_token, read_token_options
-from souverix.trust.authority import new_root
+from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import enrollment_pb2

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.dial.learning import MAX_REPLICAS
+from souverix.dial.learned_addresses import MAX_REPLICAS
 from souverix.dial.routes import Route
 from souverix.node.link.addresses import ADDRESSES_FILE, AddressBook
 from souverix.node.link.dialling import DialPlan

@@ -15,7 +15,7 @@ from souverix.node.link import certificates
 from souverix.node.link.certificates import AgentCertificate, load_agent_certificate
 from souverix.node.logs import EventLog
 from souverix.node.settings import parse_settings
-from souverix.trust.authority import new_root
+from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import Credentials, ReloadedCredentials, TrustFiles, write_roots

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from souverix.node.host.erasing import erase
+from souverix.node.host.secure_erase import erase
 
 
 def test_what_is_erased_is_overwritten_first_and_links_are_not_followed(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from souverix.agent.v1 import action_pb2
 from souverix.node.updates.declaration import ComponentSettings
 from souverix.node.updates.records import Target
 from souverix.node.work.components import Components
-from souverix.node.work.upcoming import Prefetcher
+from souverix.node.work.prefetch import Prefetcher
 from souverix.payloads.files import payload_file_name
 from tools.lab.waiting import until
 

@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.trust.authority import new_root
+from souverix.trust.ca import new_root
 from souverix.trust.errors import FilesUnusable
 from souverix.trust.files import (
     IDENTITY_FILE,

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtensionOID, NameOID
 
-from souverix.trust.authority import (
+from souverix.trust.ca import (
     BACKDATED,
     describe,
     is_from_future,

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from souverix.agent.v1.join_pb2 import MoveNotice
-from souverix.trust.authority import CA_LIFETIME, IssuingCa, new_root
+from souverix.trust.ca import CA_LIFETIME, IssuingCa, new_root
 from souverix.trust.keys import new_tls_key
 from souverix.trust.moves import apply_move_notices, sign_notice
 from tests.certificates import authority_below

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from souverix.trust.authority import new_csr
+from souverix.trust.ca import new_csr
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key
 from souverix.trust.renewal import is_valid_proof, sign

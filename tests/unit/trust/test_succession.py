@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from souverix.trust import succession
-from souverix.trust.authority import IssuingCa, new_root
+from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials, TrustFiles, write_file, write_identity, write_roots
 from souverix.trust.identity import Kind

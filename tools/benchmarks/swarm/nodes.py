@@ -24,7 +24,7 @@ from souverix.node.storage.identity import SOURCE_BYTES
 from souverix.node.version import AGENT_VERSION
 from souverix.trust import certificates, keys
 from souverix.trust.agent_proofs import encryption_key_message
-from souverix.trust.authority import IssuingCa
+from souverix.trust.ca import IssuingCa
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2, observation_pb2, reconnect_pb2
 

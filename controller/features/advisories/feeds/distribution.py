@@ -16,14 +16,14 @@ from functools import partial
 from typing import Final
 
 from controller.features.advisories.feeds.archives import InvalidFeedFile
+from controller.features.advisories.feeds.ecosystem_tracker import EcosystemTracker
 from controller.features.advisories.feeds.fetching import FeedFetcher, FeedPeer, Request, find_packs
 from controller.features.advisories.feeds.live import LiveFeeds
-from controller.features.advisories.feeds.offers import FeedPackService
-from controller.features.advisories.feeds.presence import EcosystemTracker
+from controller.features.advisories.feeds.pack_service import FeedPackService
 from controller.features.advisories.feeds.states import compute_stamp
 from controller.features.advisories.osv.ecosystems import ECOSYSTEMS
 from controller.features.supply.sboms.index import LiveSboms
-from controller.replica import additions
+from controller.replica import content_feed
 from controller.rpc.host import Host
 from controller.sync.bundle.ledger import BUNDLES_DIRECTORY, BundleLedger
 from controller.sync.content.payloads import ParentPayloadClient, tls_to_parent
@@ -97,7 +97,7 @@ class FeedDistributor:
             }
             now_s = time.monotonic()
             if now_s > deadline_s or all(
-                now_s - latest.received_s > additions.FOLLOWER_TIMEOUT_S
+                now_s - latest.received_s > content_feed.FOLLOWER_TIMEOUT_S
                 for latest in behind.values()
             ):
                 return sorted(behind)
@@ -222,7 +222,7 @@ class FeedDistributor:
     async def _follow_replicas(self) -> None:
         exchange, fetchers = self._exchange, dict[tuple[str, str], FeedFetcher]()
         while True:
-            cutoff_s = time.monotonic() - additions.FOLLOWER_TIMEOUT_S
+            cutoff_s = time.monotonic() - content_feed.FOLLOWER_TIMEOUT_S
             changed_stamps = {
                 (f"replica {replica}", latest.address): latest.stamp
                 for replica, latest in exchange.replicas.items()

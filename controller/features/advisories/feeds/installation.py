@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from controller.features.advisories.feeds.api import FeedMethods
 from controller.features.advisories.feeds.distribution import FeedDistributor
+from controller.features.advisories.feeds.ecosystem_tracker import EcosystemTracker
 from controller.features.advisories.feeds.live import LiveFeeds
-from controller.features.advisories.feeds.offers import FeedPackService
-from controller.features.advisories.feeds.presence import EcosystemTracker
+from controller.features.advisories.feeds.pack_service import FeedPackService
 from controller.features.supply.sboms.index import LiveSboms
 from controller.fleet.attention.signals import FeedSourceSignal, StaleFeedSignal
 from controller.rpc.host import Host

@@ -9,7 +9,6 @@ from collections.abc import Hashable, Iterator
 from typing import Any, Final
 
 from controller.features.advisories.feeds.live import LiveFeeds
-from controller.features.advisories.fixes.offers import MAX_IN_ITEM, FixFinder, FixSuggestion
 from controller.features.advisories.fixes.releases import FindingsLoader, format_list
 from controller.features.advisories.fixes.selection import (
     OVERFLOW_SUBJECT,
@@ -17,6 +16,7 @@ from controller.features.advisories.fixes.selection import (
     OverflowSummary,
     VulnerabilitySelection,
 )
+from controller.features.advisories.fixes.suggestions import MAX_IN_ITEM, FixFinder, FixSuggestion
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.osv.severity import SeverityLevel
 from controller.fleet.attention.rules import Severity

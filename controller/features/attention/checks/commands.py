@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.fact_check import CheckContext, Tracker
+from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.commands.messages import delivery_record
 from controller.fleet.facts import (

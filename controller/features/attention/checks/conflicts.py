@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.fact_check import CheckContext, Tracker, domain_check
+from controller.features.attention.state_check import CheckContext, Tracker, domain_check
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import (
     Facts,

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.fact_check import CheckContext, domain_check, subject_check
+from controller.features.attention.state_check import CheckContext, domain_check, subject_check
 from controller.fleet import recovery
 from controller.fleet.attention.rules import Severity
 from controller.fleet.connectivity.peer_links import SYNC_OVERDUE
 from controller.fleet.connectivity.schedule import DEFAULT_FREQUENCY_S, OVERDUE_INTERVALS
 from controller.fleet.facts import committed_state, get_authority_table
-from controller.fleet.set_back import (
+from controller.fleet.log_rollback import (
     MAX_REPEATS_PER_RESTORE,
     format_dropped_count,
     format_dropped_event,

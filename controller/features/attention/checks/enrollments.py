@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.fact_check import CheckContext, subject_check
+from controller.features.attention.state_check import CheckContext, subject_check
 from controller.fleet.attention.rules import Severity
 from controller.fleet.enrollment.enrollments import Record
 from controller.fleet.enrollment.stages import EnrollmentStage, stage_at

@@ -1,11 +1,11 @@
-"""Detects duplicate node, domain and controller IDs (see `federation.state.names`)."""
+"""Detects duplicate node, domain and controller IDs (see `federation.state.name_collisions`)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.fact_check import CheckContext, Tracker
+from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import (
     Facts,
@@ -17,7 +17,12 @@ from controller.fleet.facts import (
 )
 from federation.events import aspects
 from federation.state.applied import AppliedCommit
-from federation.state.names import COLLECTION, collision_key, domains_with_collision, is_declined
+from federation.state.name_collisions import (
+    COLLECTION,
+    collision_key,
+    domains_with_collision,
+    is_declined,
+)
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import attention_pb2
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.fact_check import CheckContext, Tracker
+from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.declared_secrets import find_replaced_secrets, iter_spec_secrets
 from controller.fleet.desired.effective import (

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.fact_check import CheckContext, Tracker, subject_check
 from controller.features.attention.node_check import (
     CheckedNode,
     node_check,
 )
+from controller.features.attention.state_check import CheckContext, Tracker, subject_check
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import committed_state, get_authority_table, is_retired, optional_ms
 from controller.fleet.lifecycle.stages import LifecycleStage

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from controller.features.attention.conditions import AttentionKind, CheckResult, Condition
-from controller.features.attention.fact_check import CheckContext, Tracker
+from controller.features.attention.state_check import CheckContext, Tracker
 from controller.fleet.attention.rules import Severity
 from controller.fleet.facts import committed_state, exists, is_retired
 from controller.fleet.rollouts.runs import DomainRun, parse_run_subject, runs_in

@@ -17,7 +17,7 @@ from controller.fleet.revocation.entries import RevokedCaller
 from federation.events.chain import compute_key_id
 from federation.state.retirement import find_retirement
 from federation.state.state import FederationState
-from souverix.trust.authority import NOTICE_SHARE
+from souverix.trust.ca import NOTICE_SHARE
 from souverix.v1 import attention_pb2
 
 CERTIFICATE_EXPIRING = AttentionKind(

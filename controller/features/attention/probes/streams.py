@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe, quantize_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
-from federation.rules.bounds import STREAM_SEALED
-from federation.state.names import is_stranded
+from federation.rules.restrictions import STREAM_SEALED
+from federation.state.name_collisions import is_stranded
 from federation.state.state import FederationState
 from souverix.v1 import attention_pb2
 

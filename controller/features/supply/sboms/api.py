@@ -23,7 +23,7 @@ from controller.features.supply.sboms.lineage import sbom_history
 from controller.features.supply.sboms.purls import (
     Package,
 )
-from controller.features.supply.sboms.question import parse_package_query
+from controller.features.supply.sboms.query import parse_package_query
 from controller.features.supply.sboms.sbom import Sbom, SbomClaim, SbomReference
 from controller.features.supply.sboms.store import PackageMatches
 from controller.fleet.facts import optional_timestamp, timestamp

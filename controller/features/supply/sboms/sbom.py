@@ -30,7 +30,7 @@ from controller.features.supply.sboms.purls import (
     unidentified_package,
     with_epoch,
 )
-from controller.fleet.supply import content_rights
+from controller.fleet.supply import content_access
 from souverix.trust.documents import sha256_digest
 from souverix.trust.evidence.documents import BadDocument, read_json
 from souverix.v1 import observation_pb2
@@ -39,7 +39,7 @@ MEDIA_TYPE: Final = "application/vnd.cyclonedx+json"
 MEDIA_TYPES: Final = (MEDIA_TYPE, spdx.MEDIA_TYPE)
 
 #: Maximum document size.
-MAX_SBOM_BYTES: Final = content_rights.MAX_SBOM_BYTES
+MAX_SBOM_BYTES: Final = content_access.MAX_SBOM_BYTES
 
 #: Maximum number of JSON values per document: 50 per component at the component limit.
 MAX_VALUES: Final = 1_000_000

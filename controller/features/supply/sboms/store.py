@@ -30,7 +30,7 @@ import numpy.typing as npt
 from controller.eventlog.disk import close_on_error, disk_unwritable_reason
 from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import Package, pypi_name
-from controller.features.supply.sboms.question import PackageQuery
+from controller.features.supply.sboms.query import PackageQuery
 from controller.features.supply.sboms.sbom import ALL_TYPES, Sbom, SbomComponent
 from controller.features.supply.sboms.version_ranges import InRange
 

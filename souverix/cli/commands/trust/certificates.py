@@ -8,7 +8,7 @@ import click
 from cryptography import x509
 
 from souverix.cli import options
-from souverix.cli.commands.trust.authority_files import load_certificates
+from souverix.cli.commands.trust.ca_files import load_certificates
 from souverix.cli.output.table import Key, Minor
 from souverix.cli.output.times import format_time, time_ago
 from souverix.cli.requests import send

@@ -12,7 +12,7 @@ import click
 
 from souverix.cli import options, verbs
 from souverix.cli.commands.fleet.nodes import NODES
-from souverix.cli.commands.trust.authority_files import require_files_absent
+from souverix.cli.commands.trust.ca_files import require_files_absent
 from souverix.cli.options import to_kebab_case
 from souverix.cli.output.table import Minor, Wide
 from souverix.cli.output.times import time_in

@@ -13,7 +13,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.cli import options
 from souverix.cli.commands.config import save_context
 from souverix.cli.commands.federation.bundle import create_file_atomically
-from souverix.cli.commands.trust.authority_files import (
+from souverix.cli.commands.trust.ca_files import (
     create_private_directory,
     require_files_absent,
 )
@@ -32,7 +32,7 @@ from souverix.join.pending_key import KEY_FILE, load_or_create_pending_key
 from souverix.join.replica import download_replica_backup
 from souverix.join.token import Token, read_token_options
 from souverix.settings.options import option
-from souverix.trust.authority import new_csr
+from souverix.trust.ca import new_csr
 from souverix.trust.certificates import certificate_identity
 from souverix.trust.files import Credentials, TrustFiles, write_file, write_identity, write_roots
 from souverix.trust.identity import Kind, check_identity_name

@@ -9,7 +9,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from souverix.cli import options
-from souverix.cli.commands.trust.authority_files import (
+from souverix.cli.commands.trust.ca_files import (
     ask_passphrase,
     read_passphrase_file,
     require_files_absent,

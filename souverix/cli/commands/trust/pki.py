@@ -15,7 +15,7 @@ import click
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 
-from souverix.cli.commands.trust.authority_files import (
+from souverix.cli.commands.trust.ca_files import (
     CHAIN_FILE,
     ask_passphrase,
     create_private_directory,
@@ -42,7 +42,7 @@ from souverix.pkcs11.options import ask_pin, new_key_option
 from souverix.pkcs11.uri import KeyUri
 from souverix.settings.commands import DeferredCommand
 from souverix.settings.options import option
-from souverix.trust.authority import (
+from souverix.trust.ca import (
     CA_LIFETIME,
     LEAF_LIFETIMES,
     ServerNames,

@@ -18,7 +18,7 @@ from cryptography import x509
 from google.protobuf.duration_pb2 import Duration
 
 from souverix.cli import listing, options, verbs
-from souverix.cli.commands.trust.authority_files import (
+from souverix.cli.commands.trust.ca_files import (
     load_ca,
     load_certificates,
     read_passphrase_file,
@@ -34,7 +34,7 @@ from souverix.client.contexts import ContextsFile
 from souverix.client.errors import BadInput
 from souverix.formatting import counted, enum_field_name
 from souverix.settings.options import combined, option
-from souverix.trust.authority import IssuingCa, verify_csr
+from souverix.trust.ca import IssuingCa, verify_csr
 from souverix.trust.certificates import certificate_identity, fingerprint, parse_der, to_der
 from souverix.trust.errors import TrustError
 from souverix.trust.files import TrustFiles, write_file

@@ -16,7 +16,7 @@ import click
 from souverix.cli import options, verbs
 from souverix.cli.commands.supply.artifacts import POLICIES
 from souverix.cli.commands.supply.payloads import compute_file_digest
-from souverix.cli.commands.trust.authority_files import read_passphrase_file
+from souverix.cli.commands.trust.ca_files import read_passphrase_file
 from souverix.cli.commands.trust.key_files import load_private_key
 from souverix.cli.requests import retry_on_etag_mismatch
 from souverix.cli.results import present_write

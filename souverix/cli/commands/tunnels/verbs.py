@@ -12,7 +12,7 @@ from contextlib import suppress
 
 import click
 
-from souverix.cli.commands.tunnels.call import Tunnel
+from souverix.cli.commands.tunnels.client import Tunnel
 from souverix.cli.options import metadata_reason_option
 from souverix.cli.output.output import escape_unprintable
 from souverix.cli.output.times import time_ago

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
-from souverix.node.host.erasing import overwrite_if_unlinked
+from souverix.node.host.secure_erase import overwrite_if_unlinked
 from souverix.templates.rendering import MAX_OUTPUT_BYTES
 
 MAX_COPIED_ENTRIES = 2_000

@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from souverix.node.host.erasing import overwrite_if_unlinked
+from souverix.node.host.secure_erase import overwrite_if_unlinked
 from souverix.node.updates.config_files.directory import Directory, File, SecretFile
 from souverix.node.updates.config_files.sources import TemplateSources
 from souverix.node.updates.declaration import ComponentSettings

@@ -31,7 +31,7 @@ from federation.state.state import FederationState
 from souverix.agent.v1.nodelink_pb2 import AttestationStatement
 from souverix.internal.v1.facts_pb2 import Existence
 from souverix.node.work.attestation import Attestations
-from souverix.node.work.quoting import quote
+from souverix.node.work.tpm_quote import quote
 from souverix.tpm.connection import Command, Connection
 from souverix.tpm.keys import NodeKeys
 from souverix.trust.agent_proofs import MAX_BOOT_LOG_BYTES, Attester, statement_message

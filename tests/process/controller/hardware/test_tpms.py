@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from controller.features.attention.checks import enrollments as kinds
-from controller.features.enrollment import join, postponing
+from controller.features.enrollment import join, preconditions
 from controller.features.moves.progress import find_unmigrated_nodes
 from controller.fleet.attestation.bindings import read_active_binding, read_binding_record
 from controller.fleet.enrollment import enrollments
@@ -388,7 +388,7 @@ async def test_a_controller_that_may_not_create_nodes_alone_still_repairs_them(
 ) -> None:
     node, new = await site.bound(), await site.machine()
     await site.list(new, "n2")
-    monkeypatch.setattr(postponing, "is_autonomy_restricted", lambda *_: True)
+    monkeypatch.setattr(preconditions, "is_autonomy_restricted", lambda *_: True)
     assert (
         await refused(new.enroll(), "not allowed to create nodes while disconnected")
         == grpc.StatusCode.UNAVAILABLE

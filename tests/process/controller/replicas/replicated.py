@@ -14,8 +14,8 @@ import pytest
 
 from controller.app import assemble
 from controller.config.file import load_config
-from controller.features.replicas import copying
-from controller.replica import additions
+from controller.features.replicas import replicator
+from controller.replica import content_feed
 from controller.rpc.host import Host
 from souverix.trust.documents import sha256_digest
 from souverix.v1 import payload_pb2
@@ -97,7 +97,7 @@ class Replicas:
         for store in (self.hosts[name].blobs, self.hosts[name].payloads):
             await until(lambda s=store: self._are_in_step(name, s.additions), "the copies")  # type: ignore[misc]
 
-    def _are_in_step(self, name: str, added: additions.ContentFeed) -> bool:
+    def _are_in_step(self, name: str, added: content_feed.ContentFeed) -> bool:
         known = added._followers.keys()  # noqa: SLF001
         others = self.hosts.keys() - {name}
         return others <= known and not others & added.lagging_replicas().keys()
@@ -110,10 +110,10 @@ async def replicas(
     start_process: ProcessStarter,
     monkeypatch: pytest.MonkeyPatch,
 ) -> AsyncIterator[Replicas]:
-    monkeypatch.setattr(additions, "POLL_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(additions, "FOLLOWER_TIMEOUT_S", 60)
-    monkeypatch.setattr(copying, "INTERVAL_S", 0.3)
-    monkeypatch.setattr(copying, "STORE_RETRY_S", 0.1)
+    monkeypatch.setattr(content_feed, "POLL_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(content_feed, "FOLLOWER_TIMEOUT_S", 60)
+    monkeypatch.setattr(replicator, "INTERVAL_S", 0.3)
+    monkeypatch.setattr(replicator, "STORE_RETRY_S", 0.1)
     etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")
     etcd.start()
     made = Replicas(tmp_path, etcd.endpoint)

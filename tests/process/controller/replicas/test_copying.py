@@ -64,7 +64,7 @@ async def test_a_replica_that_was_away_catches_up_and_brings_no_deleted_payload_
         await upload(stub, data)
     await replicas.stop("r2")
     with monkeypatch.context() as patched:
-        patched.setattr("controller.replica.additions.FOLLOWER_TIMEOUT_S", 0)
+        patched.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 0)
         for data in (b"deleted", b"uploaded again"):
             await stub.DeletePayload(payload_pb2.DeletePayloadRequest(digest=sha256_digest(data)))
         for data in (b"uploaded again", b"new"):
@@ -126,7 +126,7 @@ async def test_blobs_do_not_wait_for_a_replica_that_hangs_and_only_asks_for_payl
     second = await replicas.start("r2")
     await replicas.in_step("r1")
     monkeypatch.setattr(second.blobs, "put", lambda *_: asyncio.Event().wait())
-    monkeypatch.setattr("controller.replica.additions.FOLLOWER_TIMEOUT_S", 0.9)
+    monkeypatch.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 0.9)
     stub = replicas.stubs["r1"]
     uploading = asyncio.ensure_future(
         stub.UploadSbom(iter([artifact_pb2.UploadSbomRequest(data=SBOM)]))

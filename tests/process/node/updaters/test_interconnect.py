@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from souverix.trust.authority import new_root
+from souverix.trust.ca import new_root
 from souverix.trust.keys import new_tls_key
 from tests.unit.node.updaters.calling import Target, Updater, write_config
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from souverix.node.host.erasing import erase
+from souverix.node.host.secure_erase import erase
 from souverix.node.updates.records import ComponentRecord, Target, read_record, write_record
 from tools.lab.waiting import wait_until
 

@@ -23,7 +23,7 @@ from souverix.node.updates.records import Measurement, Target
 from souverix.node.updates.states import UpdateState
 from souverix.node.updates.work_directory import WorkDirectory
 from souverix.node.work.components import Components
-from souverix.node.work.sent_secrets import ReceivedSecrets
+from souverix.node.work.received_secrets import ReceivedSecrets
 from souverix.tpm.keys import NodeKeys, TpmKey
 from souverix.trust.errors import SecretNotDelivered
 from souverix.trust.files import Credentials

@@ -11,9 +11,9 @@ from controller.auth.authorizer import Authorizer, is_always_visible
 from controller.auth.roles import Role
 from controller.features.nodes import history as node_history
 from controller.fleet.revisions.history import PolicyHistory
-from controller.rpc import past as node_past
+from controller.rpc import history as node_past
 from controller.rpc.blobs import BlobDownloads
-from controller.rpc.past import HistoryWalk
+from controller.rpc.history import HistoryWalk
 from controller.rpc.rules import (
     approval_checks,
     freeze_checks,

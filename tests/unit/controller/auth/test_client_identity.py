@@ -19,7 +19,7 @@ from controller.auth.client_identity import (
 )
 from controller.rpc.calls import get_caller
 from federation.state.retirement import retirement_key
-from souverix.trust.authority import IssuingCa
+from souverix.trust.ca import IssuingCa
 from souverix.trust.certificates import to_der
 from souverix.trust.files import Credentials
 from souverix.trust.identity import Kind

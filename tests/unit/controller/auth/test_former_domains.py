@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 from cryptography import x509
 
 from controller.auth.former_domains import FormerDomains
-from controller.config.moved import PastMove
+from controller.config.moves import PastMove
 from controller.fleet.trust import trust_key
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.authority import IssuingCa, new_root
+from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import certificate_identity, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key

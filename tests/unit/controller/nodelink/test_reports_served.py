@@ -210,8 +210,8 @@ async def test_an_inventory_waits_for_its_chunks_and_everything_behind_it_waits_
 async def test_an_inventory_waits_until_another_replica_has_its_chunks(
     served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.replica.additions.POLL_TIMEOUT_S", 0)
-    monkeypatch.setattr("controller.replica.additions.FOLLOWER_TIMEOUT_S", 3600)
+    monkeypatch.setattr("controller.replica.content_feed.POLL_TIMEOUT_S", 0)
+    monkeypatch.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 3600)
     other, (agent, _) = Following(served.host.blobs.additions), await linked(served)
     await served.host.blobs.put(sha256_digest(CHUNKS[0]), CHUNKS[0], ROOT)
     await agent.report_version(1, "2.0")

@@ -14,7 +14,7 @@ from controller.pki.issuing import Issuer
 from controller.pki.key_store import KeyStore
 from federation.events.aspects import CERTIFICATE_AUTHORITY
 from souverix.internal.v1 import facts_pb2
-from souverix.trust.authority import IssuingCa, renewal_time
+from souverix.trust.ca import IssuingCa, renewal_time
 from souverix.trust.certificates import get_dns_names, get_ip_addresses, to_der
 from souverix.trust.files import (
     CA_FILE,

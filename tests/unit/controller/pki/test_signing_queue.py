@@ -11,7 +11,7 @@ from controller.pki.signing_queue import SigningQueue
 from souverix.formats.backup.layout import ORIGIN_LABEL, ORIGIN_PROOF
 from souverix.join.errors import JoinRejected
 from souverix.pkcs11.keys import read_ca_key
-from souverix.trust.authority import IssuingCa, new_root
+from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.keys import new_tls_key, sign_with_tls_key
 
 

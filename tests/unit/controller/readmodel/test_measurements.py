@@ -13,7 +13,7 @@ from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.measurements import NodeChange
 from controller.fleet.twin.node import find_node
 from controller.readmodel.node_summary import MAX_AHEAD_S, summarize_node
-from controller.readmodel.summariser import Summarizer
+from controller.readmodel.summarizer import Summarizer
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, LINK_STATE, PLACEMENT
 from federation.events.identifiers import Aspect
 from souverix.internal.v1 import facts_pb2

@@ -16,9 +16,9 @@ from controller.eventlog.archive.directory import file_name
 from controller.eventlog.errors import HashUnknown, LogCorrupt, LogUnavailable
 from controller.eventlog.port import Head
 from controller.eventlog.witness import Continuity, Witness, check_continuity
-from controller.replica import retention, shortening
+from controller.replica import pruning_worker, retention
+from controller.replica.pruning_worker import PruningJob, run_job
 from controller.replica.retention import ArchivePruner
-from controller.replica.shortening import PruningJob, run_job
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
 from federation.events.identifiers import Key
@@ -294,7 +294,7 @@ async def test_history_of_state_is_removed_although_its_segments_were_shortened_
     leader: Compacting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As in a large log, what is left of a segment is too much to be joined with the next one.
-    monkeypatch.setattr(shortening, "SEGMENT_BYTES", SEGMENT_BYTES)
+    monkeypatch.setattr(pruning_worker, "SEGMENT_BYTES", SEGMENT_BYTES)
     for number in range(60):
         spec = node_pb2.NodeSpec(display_name=f"{number} " + "x" * 2048)
         await leader.replica.journal().submit(
@@ -342,7 +342,7 @@ async def test_a_clock_that_is_years_ahead_for_a_week_removes_nothing(leader: Co
 async def test_a_lifted_hold_frees_what_it_kept_in_shortened_segments(
     leader: Compacting, monkeypatch: pytest.MonkeyPatch, days: int
 ) -> None:
-    monkeypatch.setattr(shortening, "SEGMENT_BYTES", SEGMENT_BYTES)
+    monkeypatch.setattr(pruning_worker, "SEGMENT_BYTES", SEGMENT_BYTES)
     before = await archived(leader, 150)
     held = on_hold(leader, "zone")
     # Segments are only shortened if some domain is not on hold.

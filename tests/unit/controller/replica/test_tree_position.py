@@ -10,7 +10,7 @@ import pytest
 
 from controller.config.sections import ConfigError, ParentSection
 from controller.replica.tree_position import FILE_NAME, position_problems
-from federation.state.names import domains_with_collision
+from federation.state.name_collisions import domains_with_collision
 from souverix.v1 import domain_pb2
 from tests.unit.controller.harness import as_caller
 from tests.unit.controller.linked_federation import Tree, tree_in

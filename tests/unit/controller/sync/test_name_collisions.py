@@ -17,11 +17,11 @@ from controller.fleet.facts import exists
 from controller.fleet.twin.domain import nodes_in
 from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import BlobStore
-from controller.sync.bundle.exporting import ExportOptions, open_exporter
-from controller.sync.bundle.importing import BundleImporter
+from controller.sync.bundle.exporter import ExportOptions, open_exporter
+from controller.sync.bundle.importer import BundleImporter
 from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.peers import get_bundle_peer
-from federation.state.names import domains_with_collision
+from federation.state.name_collisions import domains_with_collision
 from souverix.payloads.files import PayloadStore
 from souverix.payloads.transfers import Payloads
 from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, node_pb2

@@ -10,7 +10,7 @@ import pytest
 from controller.auth.caller import Caller
 from controller.errors.exceptions import DataRestricted
 from controller.features.backup.api import BackupMethods
-from controller.features.backup.making import BackupBuilder, BackupSources
+from controller.features.backup.builder import BackupBuilder, BackupSources
 from controller.fleet.rollouts.runs import DomainRun
 from controller.rpc.restricted_data import check_reader
 from controller.sync.content import blobs

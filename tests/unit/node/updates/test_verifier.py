@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from souverix.node.updates.records import Grade, Target
-from souverix.node.updates.verdicts import ReleaseProof
+from souverix.node.updates.verifier_protocol import ReleaseProof
 from souverix.payloads.platforms import oci_architecture, platform_list
 from souverix.trust.documents import sha256_digest
 from tests.signers import pins

@@ -6,8 +6,8 @@ import base64
 from typing import Any
 
 from souverix.node.updates.records import Grade, Release, Target
-from souverix.node.updates.verdicts import VerifierRequest, VerifierResponse
 from souverix.node.updates.verifier import handle_request
+from souverix.node.updates.verifier_protocol import VerifierRequest, VerifierResponse
 from souverix.trust.documents import sha256_digest
 from tests.signers import Signer, pins
 

@@ -13,7 +13,7 @@ from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.access import certificates
 from controller.features.access.certificates import CertificateReloader
 from controller.readmodel.changes import Changes
-from souverix.trust.authority import renewal_time
+from souverix.trust.ca import renewal_time
 from souverix.trust.certificates import fingerprint
 from souverix.trust.channels import ListenerTls
 from souverix.trust.files import ReloadedCredentials

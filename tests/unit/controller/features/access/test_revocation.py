@@ -16,7 +16,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from controller.config.sections import AccessSection
 from controller.fleet.revocation import entries
 from controller.fleet.revocation.entries import RevokedCaller, RevokedCallers
-from souverix.trust.authority import MAX_LEAF_LIFETIME
+from souverix.trust.ca import MAX_LEAF_LIFETIME
 from souverix.trust.certificates import fingerprint, to_der, to_pem
 from souverix.trust.files import ReloadedCredentials
 from souverix.trust.identity import Kind

@@ -13,14 +13,14 @@ from controller.config.file import load_config
 from controller.config.sections import ConfigError
 from controller.features.access.trust_anchors import publish_root_ca_if_missing
 from controller.fleet.trust import MAX_CAS
-from controller.pki.authority_files import (
+from controller.pki.ca_files import (
     CaFile,
     find_ca_mismatches,
     read_ca_file,
 )
 from controller.replica.replica import Replica
 from controller.scheduling.steady_clock import utc_now
-from souverix.trust.authority import IssuingCa, new_root
+from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import to_pem
 from souverix.trust.files import read_ca, write_file
 from souverix.trust.keys import new_tls_key

@@ -11,7 +11,7 @@ from controller.features.attention.checks.conflicts import (
     check_transfer,
 )
 from controller.features.attention.conditions import CheckResult
-from controller.features.attention.fact_check import CheckContext
+from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.events.aspects import AUDIT, AUTHORITY, CONFLICT, EXISTENCE, POLICY
 from federation.events.identifiers import Key

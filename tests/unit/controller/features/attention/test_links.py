@@ -11,7 +11,6 @@ from controller.features.attention.checks.controllers import (
     check_parent_link,
 )
 from controller.features.attention.conditions import CheckResult
-from controller.features.attention.fact_check import CheckContext
 from controller.features.attention.probes.credentials import ROOT_SUPERSEDED, check_root
 from controller.features.attention.probes.links import (
     CHILD_LIMIT,
@@ -30,6 +29,7 @@ from controller.features.attention.probes.streams import (
     STREAM_WAITING,
     check_streams,
 )
+from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from controller.fleet.facts import timestamp
 from controller.pki.signing import Ed25519Signer

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from controller.features.attention.checks.policies import PolicyTracker
-from controller.features.attention.fact_check import CheckContext
+from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import draft_promotion

@@ -23,7 +23,7 @@ from federation.events.identifiers import Key, Lane, Origin, StreamId
 from federation.rules.root_succession import sign_succession
 from federation.writes import moves
 from souverix.internal.v1 import event_pb2
-from souverix.trust.authority import new_csr, verify_csr
+from souverix.trust.ca import new_csr, verify_csr
 from souverix.trust.certificates import parse_der, to_der
 from souverix.trust.identity import Kind
 from souverix.trust.keys import new_tls_key

@@ -16,7 +16,7 @@ from controller.config.sections import (
 )
 from controller.eventlog.port import NONCE_BYTES, Log
 from controller.eventlog.sqlite_log import SqliteLog
-from controller.features.backup.making import BackupSources
+from controller.features.backup.builder import BackupSources
 from controller.pki.signing import Ed25519Signer
 from controller.replica.blobs import BlobStore
 from controller.replica.replica import Replica

@@ -6,8 +6,8 @@ import io
 from dataclasses import replace
 from pathlib import Path
 
+from controller.features.backup.builder import BackupBuilder, BackupSources
 from controller.features.backup.drill import run_test_restore
-from controller.features.backup.making import BackupBuilder, BackupSources
 from souverix.formats.backup.reader import BackupReader
 from tests.unit.controller.features.backup.backup_sources import OWN, sources
 from tests.unit.controller.written_config import ROOT

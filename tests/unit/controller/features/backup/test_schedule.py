@@ -12,7 +12,7 @@ import pytest
 
 from controller.config.sections import BackupSection
 from controller.features.backup import schedule
-from controller.features.backup.making import BackupBuilder, BackupSources
+from controller.features.backup.builder import BackupBuilder, BackupSources
 from controller.features.backup.schedule import BackupSchedule
 from controller.replica.blobs import BlobStore
 from controller.scheduling.tasks import cancel_and_wait

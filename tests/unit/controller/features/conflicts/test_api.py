@@ -83,7 +83,7 @@ async def test_a_loser_is_restored_by_a_write_that_saw_all_and_the_conflict_is_o
 async def test_a_restoration_is_forwarded_to_the_master_of_record(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.replica.arrivals.MAX_WAIT_S", 0.0)
+    monkeypatch.setattr("controller.replica.read_your_writes.MAX_WAIT_S", 0.0)
     conflict = await pair.disagree()
     pair.top.scripted.up.add(pair.zone.name)
     reply = await pair.top.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())

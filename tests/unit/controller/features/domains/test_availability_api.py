@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from controller.fleet.facts import timestamp
-from controller.rpc.past import HistoryReader
+from controller.rpc.history import HistoryReader
 from federation.events.aspects import LINK_STATE
 from souverix.v1 import availability_pb2, connectivity_pb2, node_pb2
 from tests.federation_fixture import ROOT

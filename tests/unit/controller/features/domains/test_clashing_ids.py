@@ -20,7 +20,7 @@ from federation.events.aspects import (
     ROLE_BINDING,
 )
 from federation.events.identifiers import Key
-from federation.state.names import domains_with_collision
+from federation.state.name_collisions import domains_with_collision
 from souverix.v1 import (
     access_pb2,
     attestation_pb2,

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from controller.config.differences import find_config_mismatches
+from controller.config.mismatches import find_config_mismatches
 from controller.config.sections import SyncSection
 from controller.sync.autonomy import is_autonomy_restricted
 from federation.errors import EtagMismatch, InvalidWrite, WrongState

@@ -146,7 +146,7 @@ async def test_a_release_found_after_a_restart_is_still_answered(tree: Tree) -> 
 async def test_a_transfer_is_forwarded_to_the_master_of_the_parent(
     tree: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.replica.arrivals.MAX_WAIT_S", 0.0)
+    monkeypatch.setattr("controller.replica.read_your_writes.MAX_WAIT_S", 0.0)
     tree.top.scripted.up.add("region-a-control")
     done = await tree.top.api.transfer_authority(transfer("global-control"), as_caller())
     assert done.receipt.controller == "region-a-control"

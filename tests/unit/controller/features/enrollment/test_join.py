@@ -20,7 +20,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.join.errors import JoinRejected
 from souverix.join.listener import IssuedChain, PinnedRoots, VerifiedController, call_controller
 from souverix.node.link.joining import PendingApproval, enroll, recover
-from souverix.trust.authority import new_csr
+from souverix.trust.ca import new_csr
 from souverix.trust.certificates import certificate_identity, check_time, fingerprint, to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials, TrustFiles, read_ca

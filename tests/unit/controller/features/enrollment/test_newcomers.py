@@ -26,7 +26,7 @@ from souverix.agent.v1 import join_pb2
 from souverix.join.child import parse_grant, request_child_grant
 from souverix.join.errors import JoinRejected
 from souverix.join.token import Token, find_token
-from souverix.trust.authority import new_csr
+from souverix.trust.ca import new_csr
 from souverix.trust.certificates import certificate_identity, fingerprint, parse_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import TrustFiles

@@ -16,7 +16,7 @@ import pytest
 from controller.auth.caller import Caller
 from controller.errors.exceptions import ServiceError
 from controller.features.enrollment.renewal import RenewalService
-from controller.pki import own_renewal
+from controller.pki import renewal
 from controller.rpc.calls import as_rejection
 from controller.scheduling.steady_clock import utc_now
 from federation.events.aspects import CERTIFICATE_AUTHORITY
@@ -25,7 +25,7 @@ from souverix.internal.v1 import facts_pb2
 from souverix.node.link import renewing
 from souverix.node.link.certificates import load_agent_certificate
 from souverix.node.link.renewing import Renewer
-from souverix.trust.authority import new_csr
+from souverix.trust.ca import new_csr
 from souverix.trust.certificates import fingerprint, to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import (
@@ -178,7 +178,7 @@ async def renewed_by(zone: Enrolling) -> Credentials:
 async def test_a_controller_whose_certificate_begins_later_renews_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(own_renewal, "CHECK_INTERVAL_S", 0.1)
+    monkeypatch.setattr(renewal, "CHECK_INTERVAL_S", 0.1)
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         certificates, ahead = zone.federation.certificates, utc_now() + 6 * DAY
         own = certificates.issue(DOMAIN, Kind.CONTROLLER, "global-control", at=ahead, life=7 * DAY)
@@ -263,7 +263,7 @@ async def test_renewing_all_the_time_is_refused(zone: Enrolling) -> None:
 async def test_a_controller_renews_its_own_and_follows_a_replaced_authority(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(own_renewal, "CHECK_INTERVAL_S", 0.1)
+    monkeypatch.setattr(renewal, "CHECK_INTERVAL_S", 0.1)
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         certificates = zone.federation.certificates
         address = zone.federation.address(DOMAIN)

@@ -13,7 +13,7 @@ import grpc
 import pytest
 
 from controller.features.attention.checks.enrollments import check_enrollment
-from controller.features.attention.fact_check import CheckContext
+from controller.features.attention.state_check import CheckContext
 from controller.fleet.attention.rules import AttentionLimits
 from controller.fleet.attestation.bindings import read_binding_record
 from controller.fleet.enrollment import hardware
@@ -25,7 +25,7 @@ from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2, nodelink_pb2
 from souverix.internal.v1.facts_pb2 import Existence
 from souverix.tpm.keys import NodeKeys
-from souverix.trust.authority import new_csr
+from souverix.trust.ca import new_csr
 from souverix.trust.certificates import parse_der, parse_pem, to_der
 from souverix.trust.channels import ClientTls
 from souverix.trust.files import Credentials, TrustFiles

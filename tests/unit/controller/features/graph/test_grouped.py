@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from controller.features.graph import grouped as grouping
-from controller.features.graph.surroundings import FleetTopology
+from controller.features.graph.topology import FleetTopology
 from souverix.formatting import enum_field_name
 from souverix.v1 import graph_pb2, node_pb2
 from tests.unit.controller.features.graph.graph_steps import (

@@ -14,7 +14,7 @@ from federation.events.aspects import DESIRED_STATE, PLACEMENT, POLICY
 from federation.events.identifiers import Key
 from federation.writes import moves
 from souverix.internal.v1.facts_pb2 import CertificateAuthority, Placement
-from souverix.trust.authority import new_root
+from souverix.trust.ca import new_root
 from souverix.trust.certificates import to_der
 from souverix.trust.keys import new_tls_key
 from souverix.v1 import attention_pb2, node_pb2, policy_pb2, rotation_pb2

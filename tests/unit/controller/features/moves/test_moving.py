@@ -8,7 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from controller.config.moved import apply_moves, read_moves
+from controller.config.moves import apply_moves, read_moves
 from controller.features.moves import switch
 from controller.features.moves.progress import build_move_message
 from controller.features.moves.switch import complete_switch

@@ -15,7 +15,7 @@ from controller.features.nodes.reads import build_full_node
 from controller.fleet.facts import timestamp
 from controller.fleet.twin.freshness import Freshness
 from controller.readmodel.snapshot import Snapshot
-from controller.rpc import past
+from controller.rpc import history
 from controller.rpc.paging import encode_token, query_digest
 from federation.errors import NotFound
 from federation.events.aspects import ACTUAL_STATE
@@ -247,7 +247,7 @@ async def test_drift_events_agree_with_the_twin_of_every_time(
             expected = next(
                 (e.state for at, e in dated if (at, e.node) == (time_ms, node)), expected
             )
-            facts = await past.nodes_at(root.replica, [subject], time_ms)
+            facts = await history.nodes_at(root.replica, [subject], time_ms)
             try:
                 then = build_full_node(facts, subject, Freshness(facts.state, "global", time_ms))
             except NotFound:
@@ -279,7 +279,7 @@ async def test_a_list_reaches_further_back_than_one_answer_may_read(
 ) -> None:
     random_past(root, 1, monkeypatch)
     whole = await listed(root)
-    monkeypatch.setattr(past, "MAX_COMMITS_READ", 30)
+    monkeypatch.setattr(history, "MAX_COMMITS_READ", 30)
     assert (await listed(root, page_size=7)).events == whole.events
 
 
@@ -290,7 +290,7 @@ async def test_a_list_says_until_when_it_is_incomplete_and_invents_nothing(
     commits = random_past(root, 1, monkeypatch)
     whole = list((await listed(root, "DRIFT")).events)
     if cause == "limit":
-        monkeypatch.setattr(past, "MAX_COMMITS_READ", 30)
+        monkeypatch.setattr(history, "MAX_COMMITS_READ", 30)
         monkeypatch.setattr(fleet_events, "MAX_CACHED_SEARCHES", 0)
         monkeypatch.setattr(fleet_events, "PAGE_TIMEOUT_S", 600)
     else:

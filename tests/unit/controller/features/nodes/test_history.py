@@ -13,7 +13,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from controller.features.nodes.reads import build_full_node
 from controller.fleet.twin.freshness import Freshness
-from controller.rpc import past as node_past
+from controller.rpc import history as node_past
 from federation.errors import NotFound
 from federation.events import codec
 from federation.events.aspects import INVENTORY, LOCAL_EVENT

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from controller.config.sections import AccessSection, SyncSection
-from controller.rpc import past
+from controller.rpc import history
 from controller.rpc.paging import encode_token, query_digest
 from federation.events.aspects import ACTUAL_STATE, JOIN_TOKEN
 from federation.events.identifiers import Key
@@ -240,7 +240,7 @@ async def test_pages_stay_with_their_outage_and_limits_are_told(
     assert len(pages) == 6
     assert [each for page in pages for each in page.decisions] == list(whole.decisions)
 
-    monkeypatch.setattr(past, "MAX_COMMITS_READ", 2)
+    monkeypatch.setattr(history, "MAX_COMMITS_READ", 2)
     listed = await fleet.as_root(ZONE, "ListOutages", name=NAME)
     assert len(listed.outages) == 1
     assert "earlier outages are not shown" in listed.gaps[0]

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from controller.replica.blobs import BlobStore
-from controller.sync.bundle.exporting import ExportOptions, open_exporter
-from controller.sync.bundle.importing import MAX_PROPOSAL_BYTES, MAX_PROPOSALS_IN_FLIGHT
+from controller.sync.bundle.exporter import ExportOptions, open_exporter
+from controller.sync.bundle.importer import MAX_PROPOSAL_BYTES, MAX_PROPOSALS_IN_FLIGHT
 from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.peers import get_bundle_peer
 from federation.events.aspects import POLICY

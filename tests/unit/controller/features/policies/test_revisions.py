@@ -13,7 +13,7 @@ import pytest
 from controller.fleet.revisions.edits import EARLIER_REVISIONS
 from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import RolloutId, draft_promotion
-from controller.sync.bundle.needed import find_required_content, find_rollback_payloads
+from controller.sync.bundle.required_content import find_required_content, find_rollback_payloads
 from federation.events.aspects import NODE_ASSIGNMENT, ROLLOUT_MARKS
 from federation.events.identifiers import Key
 from souverix.v1 import artifact_pb2, node_pb2, policy_pb2, rollout_pb2

@@ -13,7 +13,7 @@ from controller.features.rotation.phases import RotationPhase, RotationStep
 from controller.fleet.trust import MAX_CAS, DomainTrust
 from federation.errors import WrongState
 from souverix.internal.v1.facts_pb2 import CertificateAuthority
-from souverix.trust.authority import IssuingCa, new_root
+from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.certificates import certificate_key_hash, find_issuer, to_der
 from souverix.trust.keys import new_tls_key
 from souverix.trust.succession import find_reachable_roots, sign_succession

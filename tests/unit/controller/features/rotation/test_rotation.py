@@ -13,7 +13,7 @@ from controller.features.rotation.reconciler import SPARE_KEY_PREFIX
 from controller.fleet.trust import read_domain_trust
 from controller.install.join import verify_grant
 from controller.install.replica import check_origin
-from controller.pki.authority_files import find_ca_mismatches
+from controller.pki.ca_files import find_ca_mismatches
 from controller.pki.signing import Ed25519Signer
 from souverix.agent.v1 import join_pb2
 from souverix.client import ApiError
@@ -23,7 +23,7 @@ from souverix.join.errors import JoinRejected
 from souverix.join.listener import PinnedRoots
 from souverix.join.token import read_token_options
 from souverix.node.link.joining import enroll, recover
-from souverix.trust.authority import new_csr
+from souverix.trust.ca import new_csr
 from souverix.trust.certificates import certificate_key_hash, fingerprint
 from souverix.trust.files import Credentials, add_roots, write_identity
 from souverix.trust.identity import Kind

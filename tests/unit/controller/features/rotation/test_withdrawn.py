@@ -21,7 +21,7 @@ from souverix.internal.v1.facts_pb2 import TrustReport
 from souverix.node.join import _is_ca_replaced
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
-from souverix.trust.authority import new_csr
+from souverix.trust.ca import new_csr
 from souverix.trust.certificates import certificate_key_hash, fingerprint
 from souverix.trust.channels import ClientTls
 from souverix.trust.errors import CertificateRejected
@@ -165,7 +165,7 @@ async def test_a_person_who_renews_before_the_controller_has_followed(
     name = tree.federation.certificates.server_name(ZONE)
     context = Context(server=tree.federation.server(ZONE), tls=str(bob.directory), server_name=name)
     assert issuer is not None
-    monkeypatch.setattr("controller.pki.own_renewal.OwnRenewal._is_due", lambda _: False)
+    monkeypatch.setattr("controller.pki.renewal.OwnRenewal._is_due", lambda _: False)
     await to_thread(tree.operator.start, ZONE)
     await to_thread(tree.operator.advance, ZONE, SWITCH)
     await until(

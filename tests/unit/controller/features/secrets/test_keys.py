@@ -25,7 +25,7 @@ from controller.pki.signing import Ed25519Signer
 from controller.replica.journal import RebuildRequired
 from federation.events.aspects import STREAM_SEALED
 from federation.events.identifiers import Key
-from federation.rules.bounds import incarnation_block
+from federation.rules.restrictions import incarnation_block
 from souverix.agent.v1 import action_pb2
 from souverix.internal.v1 import facts_pb2
 from souverix.trust.errors import CertificateRejected

@@ -13,7 +13,7 @@ from controller.auth.caller import Caller
 from controller.config.sections import AccessSection
 from controller.errors.exceptions import AccessDenied
 from controller.features.supply.payloads import PayloadMethods
-from controller.sync.content.payload_rights import PayloadAuthorizer
+from controller.sync.content.payload_authorizer import PayloadAuthorizer
 from souverix.payloads.errors import PayloadNotFound
 from souverix.payloads.files import CHUNK_BYTES
 from souverix.trust.documents import sha256_digest

@@ -9,12 +9,12 @@ from google.protobuf.json_format import MessageToDict
 
 from controller.fleet.assignment.assigned import AssignedNode, Assignments
 from controller.fleet.assignment.desired_state import DesiredStates
-from controller.fleet.assignment.following import StepProgress, advance_steps
 from controller.fleet.assignment.membership import move_assigned_node, reassign_on_change
 from controller.fleet.assignment.record import find_step, write_assignment
 from controller.fleet.assignment.rules import choose_revision, id_or_empty
 from controller.fleet.assignment.states import StepPhase
 from controller.fleet.assignment.stepping import StartResult, start_step
+from controller.fleet.assignment.tracking import StepProgress, advance_steps
 from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.facts import timestamp
 from controller.fleet.revisions import marks

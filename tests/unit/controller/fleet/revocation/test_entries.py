@@ -17,7 +17,7 @@ from federation.errors import InvalidWrite
 from federation.events.aspects import KEY_GRANT, REVOCATION
 from federation.events.identifiers import Dot, Key, Lane, StreamId
 from federation.state.timestamp_caps import build_cap, cap_key
-from federation.writes.due_records import pending_timestamp_caps
+from federation.writes.pending_records import pending_timestamp_caps
 from federation.writes.proposal import Proposal
 from federation.writes.stream_revocation import build_key_grant
 from souverix.v1 import revocation_pb2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.fleet.twin.history import Histories
 from federation.events.aspects import LIFECYCLE
-from federation.writes.due_records import pending_timestamp_caps
+from federation.writes.pending_records import pending_timestamp_caps
 from federation.writes.proposal import Proposal
 from souverix.v1 import lifecycle_pb2
 from tests.federation_fixture import ROOT, root_controller

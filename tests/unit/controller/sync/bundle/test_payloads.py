@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from controller.fleet.revisions.edits import write_policy
-from controller.sync.bundle.needed import find_required_content
 from controller.sync.bundle.payloads import collect_payload_digests, select_payloads
+from controller.sync.bundle.required_content import find_required_content
 from federation.errors import NotFound
 from federation.events.codec import ASPECTS
 from federation.events.identifiers import Key

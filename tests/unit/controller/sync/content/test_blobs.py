@@ -89,8 +89,8 @@ async def test_an_event_whose_chunk_cannot_be_stored_is_acknowledged_once_there_
 async def test_an_event_is_acknowledged_once_another_replica_has_its_chunk(
     pair: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.replica.additions.POLL_TIMEOUT_S", 0)
-    monkeypatch.setattr("controller.replica.additions.FOLLOWER_TIMEOUT_S", 3600)
+    monkeypatch.setattr("controller.replica.content_feed.POLL_TIMEOUT_S", 0)
+    monkeypatch.setattr("controller.replica.content_feed.FOLLOWER_TIMEOUT_S", 3600)
     zone, top = pair["zone"], pair["global"]
     other = Following(top.host.blobs.additions)
     stream = await observe(zone, "n1", b"one")

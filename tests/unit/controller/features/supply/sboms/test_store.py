@@ -8,7 +8,7 @@ import pytest
 
 from controller.features.supply.sboms import store as tables
 from controller.features.supply.sboms.purls import Package
-from controller.features.supply.sboms.question import parse_package_query
+from controller.features.supply.sboms.query import parse_package_query
 from controller.features.supply.sboms.sbom import ALL_TYPES, Sbom, SbomComponent
 from controller.features.supply.sboms.store import PackageMatches, SbomStore
 

@@ -1,0 +1,68 @@
+"""Computes a point-in-time view of the attention queue by running the current checks on historical state."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from itertools import chain
+
+from controller.features.attention.catalogue import KINDS
+from controller.features.attention.conditions import Condition
+from controller.features.attention.items import ItemReader
+from controller.features.attention.queue import AttentionQueue
+from controller.features.attention.scores import kind_weight
+from controller.features.attention.sources import SourceEvaluator
+from controller.replica.replica import Replica
+from controller.rpc.history import all_records_at, freshness_at
+from federation.events.clock import hlc_to_ms
+from federation.events.codec import Write
+from federation.events.identifiers import Aspect
+
+#: Kinds that are based on live measurements, and so cannot be reconstructed from the event log.
+UNKNOWN_KINDS = sorted(kind.number for kind in KINDS.values() if not kind.from_log)
+
+#: Number of sources evaluated before yielding to the event loop (about 3 ms).
+SOURCES_PER_SLICE = 16
+
+
+async def build_historical_reader(
+    replica: Replica, domains: Sequence[str], time_ms: int
+) -> ItemReader:
+    """Builds a reader for the attention items that `domains` had at `time_ms`.
+
+    Raises `ServiceError` or `LogError` if the historical state cannot be loaded.
+    """
+    settings = replica.config.attention
+    facts, weights = await all_records_at(replica, domains, time_ms), settings.weights()
+    freshness = freshness_at(replica, facts, time_ms)
+
+    def history(subject: str, aspect: Aspect) -> list[Write]:
+        transitions = replica.histories.get_transitions(subject, aspect)
+        return [write for write in transitions if hlc_to_ms(write.stamp) <= time_ms]
+
+    def describe(source: str) -> Sequence[Condition]:
+        return evaluator.evaluate(source)[1].conditions
+
+    evaluator = SourceEvaluator(facts, history, settings.limits(), replica.config.controller.domain)
+    evaluator.start_slice(time_ms)
+    queue = AttentionQueue(describe, settings.group_threshold)
+    nodes = (
+        subject for domain in domains for subject in replica.state.subjects_of(domain, "nodes")
+    )
+    all_sources = chain(
+        dict.fromkeys(nodes), evaluator.resource_sources(), evaluator.domain_sources()
+    )
+    for count, source in enumerate(all_sources, 1):
+        name, result = evaluator.evaluate(source)
+        queue.put(
+            name,
+            [
+                condition
+                for condition in result.conditions
+                if kind_weight(weights, condition.kind) > 0
+            ],
+        )
+        if count % SOURCES_PER_SLICE == 0:
+            await asyncio.sleep(0)
+    queue.refresh()
+    return ItemReader(queue, weights, facts, lambda: freshness)

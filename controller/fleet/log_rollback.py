@@ -1,0 +1,148 @@
+"""Records log rollbacks, in which a controller's log is replaced by an older copy.
+
+Restoring a backup rolls the log back once. A cloned controller running alongside the original causes repeated
+rollbacks, so the record counts repeats and the controller backs off exponentially.
+"""
+
+from __future__ import annotations
+
+from copy import deepcopy
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from controller.fleet.facts import Facts, committed_state, get_authority_table
+from federation.events.aspects import LOG_ROLLED_BACK
+from federation.events.clock import hlc_to_ms
+from federation.events.identifiers import Identity, Key, Lane
+from federation.rules.restrictions import INCARNATIONS_PER_BLOCK
+from federation.state.dropped_events import MAX_TRACKED_EVENTS
+from federation.state.state import FederationState
+from souverix.internal.v1 import facts_pb2
+
+#: A rollback is a repeat if it happens within this time of the previous rollback.
+REPEAT_WINDOW_MS = 3_600_000
+
+#: Number of repeats that a single restore can legitimately cause: one when the controller discovers lost events, and
+#: more when forked events are dropped.
+MAX_REPEATS_PER_RESTORE = 4
+
+#: Maximum backoff before a controller starts a new incarnation. Each incarnation creates new streams on every peer.
+MAX_PAUSE_S = 60.0
+
+#: The end of the year 9999. A faulty clock can produce later timestamps, which cannot be formatted.
+_LAST_SECOND = 253_402_300_799
+
+
+def rollback_record_key(domain: str, controller: str) -> Key[facts_pb2.LogRolledBack]:
+    """Returns the state key of a controller's rollback record."""
+    return Key(domain, f"controllers/{controller}", LOG_ROLLED_BACK)
+
+
+def latest_record(facts: Facts, domain: str) -> facts_pb2.LogRolledBack | None:
+    """Returns the latest restore record of a domain's controller, or None.
+
+    A record recovered from a peer is concurrent with the current record. The higher incarnation wins, because a
+    restored host's clock may be wrong. The result carries the highest key epoch of all records.
+    """
+    authority = get_authority_table(facts).records.get(domain)
+    writes = facts.siblings(rollback_record_key(domain, authority.controller)) if authority else ()
+    if not writes:
+        return None
+    records = [write.iter_body() for write in writes]
+    latest = deepcopy(max(records, key=lambda record: record.incarnation))
+    latest.key_epoch = max(record.key_epoch for record in records)
+    return latest
+
+
+def restored_incarnation(facts: Facts, domain: str) -> int:
+    """Returns the incarnation started by the latest recorded restore of a domain's controller, or 0."""
+    record = latest_record(facts, domain)
+    return record.incarnation if record is not None else 0
+
+
+def has_unrecorded_restore(facts: Facts, identity: Identity) -> bool:
+    """Returns whether a controller has started a new incarnation after a restore, but has not yet recorded the
+    restore.
+    """
+    state = committed_state(facts)
+    restore_incarnation = _last_restore(state, identity)
+    if not restore_incarnation:
+        return False
+    writes = facts.siblings(rollback_record_key(identity.domain, identity.controller))
+    is_in_tree = state.authority.path_of(identity.domain) is not None
+    return is_in_tree and all(
+        write.iter_body().incarnation < restore_incarnation for write in writes
+    )
+
+
+def _last_restore(state: FederationState, identity: Identity) -> int:
+    """Returns the latest incarnation that was started by a restore and may have no valid record, or 0."""
+    revoked_incarnation = state.validity.restrictions.revoked_incarnation(identity.controller)
+    if identity.incarnation > revoked_incarnation + 1:
+        return identity.incarnation
+    if not revoked_incarnation or identity.incarnation <= revoked_incarnation:
+        return 0
+    # A revocation invalidates any restore record that the parent had not seen. That must not end recovery mode.
+    invalidated_incarnations = (
+        stream.origin.incarnation
+        for stream, stream_state in state.own_streams().items()
+        if (stream.domain, stream.lane) == (identity.domain, Lane.CONTROL)
+        and not stream_state.applied
+    )
+    return max(
+        (
+            incarnation
+            for incarnation in invalidated_incarnations
+            if incarnation % INCARNATIONS_PER_BLOCK != 1
+        ),
+        default=0,
+    )
+
+
+def build_rollback_record(
+    facts: Facts, domain: str, incarnation: int, now_ms: int
+) -> facts_pb2.LogRolledBack:
+    """Builds the rollback record for a controller that is starting a new incarnation.
+
+    Args:
+        facts: The replicated state, which may contain a previous rollback record.
+        domain: The controller's domain.
+        incarnation: The new incarnation number.
+        now_ms: The current time, in milliseconds since the epoch.
+    """
+    record = facts_pb2.LogRolledBack(incarnation=incarnation)
+    record.time.FromMilliseconds(now_ms)
+    record.start_time.CopyFrom(record.time)
+    if (previous := latest_record(facts, domain)) is not None:
+        record.key_epoch = previous.key_epoch
+        if not previous.HasField("end_time"):
+            record.start_time.CopyFrom(previous.start_time)
+        if now_ms - previous.time.ToMilliseconds() < REPEAT_WINDOW_MS:
+            record.repeats = previous.repeats + 1
+    return record
+
+
+def pause_s(state: FederationState, key: Key[facts_pb2.LogRolledBack]) -> float:
+    """Returns how many seconds to wait before starting the next incarnation.
+
+    The backoff slows two clones that keep rolling each other back to one rollback per minute.
+    """
+    previous = state.winner(key)
+    excess_repeats = (
+        previous.iter_body().repeats - MAX_REPEATS_PER_RESTORE if previous is not None else 0
+    )
+    return min(MAX_PAUSE_S, 2.0**excess_repeats) if excess_repeats > 0 else 0.0
+
+
+def format_dropped_event(event: facts_pb2.DroppedEvent) -> str:
+    """Describes a dropped event so that an operator can redo the change."""
+    write_time = Timestamp(seconds=min(hlc_to_ms(event.stamp) // 1000, _LAST_SECOND))
+    return (
+        f"{event.aspect} of {event.subject}, by {event.principal} at {event.controller}, "
+        f"{write_time.ToJsonString()}"
+    )
+
+
+def format_dropped_count(dropped: facts_pb2.DroppedEvents) -> str:
+    """Formats the number of dropped events for display."""
+    return f"{dropped.count} or more" if dropped.count >= MAX_TRACKED_EVENTS else str(dropped.count)

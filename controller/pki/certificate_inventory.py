@@ -1,0 +1,119 @@
+"""Lists a replica's own certificates and those of its connected machines, for expiry monitoring.
+
+The attention queue decides which of them are close to expiry.
+"""
+
+from __future__ import annotations
+
+import heapq
+import shlex
+from collections.abc import Callable, Iterator, Mapping
+
+from cryptography import x509
+
+from controller.auth.client_identity import CertificateAuthenticator
+from controller.auth.identities import ClientIdentity
+from controller.config.sections import ControllerConfig
+from controller.fleet.attention.signals import CertificateSignal
+from controller.pki.renewal import ControllerCertificateRenewer
+from souverix.trust.ca import issue_time
+from souverix.trust.certificates import certificate_identity
+from souverix.trust.files import ReloadedCredentials
+from souverix.trust.identity import Kind
+
+#: Maps each kind of machine with a long-lived connection to its collection name in attention item subjects.
+MACHINE_COLLECTIONS = {Kind.CONTROLLER: "controllers", Kind.NODE: "nodes", Kind.RELAY: "relays"}
+
+#: Only this many client certificates are listed, soonest expiry first. Listing 10,000 would be too slow.
+MAX_CLIENT_CERTIFICATES = 200
+
+
+class CertificateInventory:
+    """The certificates that a replica monitors. There are none without TLS.
+
+    `renewal` is None if the replica's certificate is renewed manually. `children` returns a mapping from child
+    controller ID to domain.
+    """
+
+    def __init__(
+        self,
+        config: ControllerConfig,
+        authenticator: CertificateAuthenticator | None,
+        renewal: ControllerCertificateRenewer | None,
+        children: Callable[[], Mapping[str, str]],
+    ) -> None:
+        self._children = children
+        self._config = config
+        self._authenticator = authenticator
+        self._renewal = renewal
+
+    def current(self) -> list[CertificateSignal]:
+        """Returns the certificates in use. If one is being replaced, only the longer-lived of the two is included."""
+        if self._authenticator is None:
+            return []
+        return [
+            *self._own_certificates(self._authenticator.credentials),
+            *self._child_cas(self._authenticator),
+            *_client_certificates(self._authenticator),
+        ]
+
+    def _own_certificates(self, credentials: ReloadedCredentials) -> Iterator[CertificateSignal]:
+        controller = self._config.controller
+        inspect = f"souverixctl pki inspect {shlex.quote(str(credentials.files.certificate))}"
+        leaf = credentials.current.leaf
+        yield CertificateSignal(
+            controller.domain,
+            f"controllers/{controller.id}",
+            issue_time(leaf),
+            leaf.not_valid_after_utc,
+            inspect,
+            "" if self._renewal is None else self._renewal.blocker(),
+        )
+        for certificate in credentials.current.ca_chain:
+            yield _describe_ca(certificate, inspect)
+
+    def _child_cas(self, authenticator: CertificateAuthenticator) -> Iterator[CertificateSignal]:
+        for domain in self._children().values():
+            if published := authenticator.published_cas(domain):
+                yield _describe_ca(
+                    max(published, key=lambda ca: ca.not_valid_after_utc),
+                    f"souverixctl get rotation {domain}",
+                )
+
+
+def _client_certificates(authenticator: CertificateAuthenticator) -> Iterator[CertificateSignal]:
+    newest: dict[tuple[Kind, str], ClientIdentity] = {}
+    for client in authenticator.active_clients():
+        identity = client.identity
+        known = newest.get((identity.kind, identity.name))
+        if identity.kind in MACHINE_COLLECTIONS and (
+            known is None or known.not_after < client.not_after
+        ):
+            newest[identity.kind, identity.name] = client
+    for client in heapq.nsmallest(
+        MAX_CLIENT_CERTIFICATES, newest.values(), key=lambda identity: identity.not_after
+    ):
+        yield CertificateSignal(
+            client.domain,
+            f"{MACHINE_COLLECTIONS[client.identity.kind]}/{client.identity.name}",
+            client.issue_time,
+            client.not_after,
+            _next_step(client),
+        )
+
+
+def _describe_ca(certificate: x509.Certificate, next_step: str) -> CertificateSignal:
+    identity = certificate_identity(certificate)
+    return CertificateSignal(
+        identity.domain,
+        f"{'roots' if identity.is_root else 'authorities'}/{identity.domain}",
+        issue_time(certificate),
+        certificate.not_valid_after_utc,
+        next_step,
+    )
+
+
+def _next_step(client: ClientIdentity) -> str:
+    if client.identity.kind is Kind.CONTROLLER:
+        return "souverixctl get peers"
+    return f"souverixctl describe node {client.identity.name}"

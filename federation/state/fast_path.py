@@ -1,0 +1,97 @@
+"""The fast path for merging a run of events, which handles nearly all events in a backlog.
+
+A write is *plain* if it simply sets the only value of its key in the current authority term, is not involved in a
+conflict, and does not affect replication itself. All other writes take the slow path, where `federation.state.run_applier`
+checks them and `FederationState` merges them individually. Both paths produce the same state.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from typing import Protocol
+
+from federation.events.aspects import AUDIT, DECLARED, EXISTENCE
+from federation.events.codec import Write
+from federation.events.identifiers import StreamId, as_key
+from federation.events.merge import Siblings, merge
+from federation.rules.authority import AuthorityTable
+from federation.rules.streams import StreamState
+from federation.rules.validity import ValidityChecker
+from federation.state.applied import TRANSITION_ASPECTS, AppliedCommit, AuditItem, as_audit_item
+from federation.state.requests import IdempotencyCache
+from federation.state.table import SubjectTable
+
+#: Aspects that the replication core itself interprets, and that always take the slow path.
+CORE_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.HasField("core"))
+
+
+class MergeTarget(Protocol):
+    """The parts of `FederationState` that the fast path uses."""
+
+    table: SubjectTable
+    streams: dict[StreamId, StreamState]
+    authority: AuthorityTable
+    validity: ValidityChecker
+    requests: IdempotencyCache
+    audits: deque[AuditItem]
+    audits_seen: int
+
+
+def merge_plain(
+    state: MergeTarget, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
+) -> Iterator[Write]:
+    """Merges the writes that qualify for the fast path, and yields the rest, in stream order.
+
+    The caller must merge each yielded write before resuming the generator.
+
+    Args:
+        state: The state to update.
+        stream: The stream that the writes belong to.
+        writes: The stream's next unapplied writes.
+        applied: Collects the changes. Consecutive fast-path writes to one key are reported once.
+    """
+    if state.validity.truncations:
+        yield from writes
+        return
+    domain, origin, _ = stream
+    term, last_applied = state.authority.term_of(domain), state.streams[stream].applied
+    get_aspects, changed_keys = state.table.mutable_aspects, applied.keys
+    values: Siblings
+    for write in writes:
+        _, sequence, _, subject, aspect, _, seen_term, request, _, unconfirmed, resolves, raw, _ = (
+            write
+        )
+        if seen_term != term or unconfirmed or resolves or aspect in CORE_ASPECTS:
+            yield write
+            term = state.authority.term_of(domain)
+            continue
+        if aspect is AUDIT:
+            item = as_audit_item((stream, sequence, raw))
+            state.audits.append(item)
+            state.audits_seen += 1
+            applied.audits.append(item)
+            continue
+        aspects = get_aspects(domain, subject)
+        previous = aspects.get(aspect)
+        if previous is None:
+            values, is_reported = (write,), False
+        else:
+            values = merge(previous, write)
+            if values is previous or len(values) + len(previous) > 2:
+                yield write
+                continue
+            is_reported = previous[0].sequence > last_applied and previous[0].origin == origin
+        if aspect.contested:
+            # Another controller may have deleted the subject concurrently (see `federation.state.deletions`).
+            existence = aspects.get(EXISTENCE)
+            if existence and (len(existence) > 1 or existence[0].origin != origin):
+                yield write
+                continue
+        aspects[aspect] = values
+        if not is_reported:
+            changed_keys.append(as_key((domain, subject, aspect)))
+        if aspect in TRANSITION_ASPECTS:
+            applied.transitions.append((as_key((domain, subject, aspect)), write))
+        if request:
+            state.requests.add(stream, write, applied.offset)

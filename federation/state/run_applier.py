@@ -1,0 +1,138 @@
+"""Applies received runs in stream order, and tracks the streams that are blocked on missing control records."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from federation.events.codec import Write
+from federation.events.identifiers import Lane, StreamId
+from federation.rules.acceptance import PENDING_REASONS, check_event, check_run, find_anchor_key
+from federation.rules.authority import AuthorityTable
+from federation.rules.keys import KeyRing
+from federation.rules.streams import ReceivedRun, StreamState
+from federation.rules.validity import FINAL_REASONS, ValidityChecker
+from federation.state.applied import AppliedCommit
+
+
+class MergeFunctions(NamedTuple):
+    """The fast and slow merge functions. Both report their changes in the `AppliedCommit`."""
+
+    #: Merges the writes that qualify for the fast path, and yields the rest (see `federation.state.fast_path`).
+    plain: Callable[[StreamId, Iterable[Write], AppliedCommit], Iterator[Write]]
+    #: Merges a single write of any kind.
+    single: Callable[[StreamId, Write, AppliedCommit], None]
+
+
+@dataclass(slots=True)
+class RunApplier:
+    """Checks and applies received runs.
+
+    The streams of the local `controller` skip the acceptance checks, because their events were validated when they were
+    written. Methods that can block return the reason, or an empty string on success.
+    """
+
+    controller: str
+    keys: KeyRing
+    authority: AuthorityTable
+    validity: ValidityChecker
+    #: Streams to recheck whenever control records change.
+    blocked: set[StreamId] = field(default_factory=set)
+
+    def advance(
+        self, stream: StreamId, state: StreamState, applied: AppliedCommit, merges: MergeFunctions
+    ) -> None:
+        """Applies a stream's waiting runs in order, until none remain or one is blocked.
+
+        Args:
+            stream: The stream's ID.
+            state: The stream's position and waiting runs, which are updated in place.
+            applied: Collects the changed keys and newly quarantined streams.
+            merges: The functions that merge accepted events into the state.
+        """
+        waiting = state.waiting
+        if not waiting:
+            return
+        previous_reason, state.quarantine_reason = state.quarantine_reason, ""
+        while waiting:
+            reason = self._apply_run(stream, state, waiting[0], applied, merges)
+            state.waiting_reason = reason
+            if reason:
+                break
+            waiting.popleft()
+        else:
+            self.blocked.discard(stream)
+            return
+        self.blocked.add(stream)
+        if reason not in PENDING_REASONS:
+            state.quarantine_reason = reason
+            if reason != previous_reason:
+                applied.quarantined.append((stream, reason))
+            if reason in FINAL_REASONS:
+                waiting.clear()
+                self.blocked.discard(stream)
+
+    def _apply_run(
+        self,
+        stream: StreamId,
+        state: StreamState,
+        run: ReceivedRun,
+        applied: AppliedCommit,
+        merges: MergeFunctions,
+    ) -> str:
+        is_local = stream.origin.controller == self.controller
+        last = run.seal.sequence
+        base_sequence = last - len(run.writes)
+        term_of = self.authority.term_of
+        is_restricted = self.validity.restrictions.affects(stream)
+        while (applied_count := state.applied - base_sequence) < len(run.writes):
+            end, is_certified = last, False
+            if is_restricted:
+                segment = self.validity.next_segment(stream, state, run)
+                if segment.reason:
+                    return segment.reason
+                if segment.skipped:
+                    state.skip_to(segment.last)
+                    continue
+                end, is_certified = segment.last, segment.is_certified
+            if is_certified:
+                state.record_signing_key("")
+            elif not is_local and (reason := self._check_signer(stream, state, run, applied_count)):
+                key_id = find_anchor_key(
+                    stream, run.seal, run.writes[applied_count:], self.keys, self.authority
+                )
+                if not key_id:
+                    return reason
+                state.record_signing_key(key_id)
+                end = state.applied + 1
+            writes = filter(None, run.writes[applied_count : end - base_sequence])
+            for write in merges.plain(stream, writes, applied):
+                state.applied = write.sequence - 1
+                if not is_local and (
+                    stream.lane is Lane.CONTROL or write.term > term_of(stream.domain)
+                ):
+                    reason = check_event(stream, write, run.seal, self.keys, self.authority)
+                    if reason:
+                        return reason
+                state.applied += 1
+                merges.single(stream, write, applied)
+            state.applied = end
+        return ""
+
+    def _check_signer(
+        self, stream: StreamId, state: StreamState, run: ReceivedRun, applied_count: int
+    ) -> str:
+        """Checks the run's signing key for the events that follow the first `applied_count`."""
+        reason = check_run(
+            stream,
+            run.seal,
+            run.writes[applied_count],
+            state.applied + 1,
+            self.keys,
+            self.authority,
+            verified=run.verified,
+        )
+        if not reason:
+            state.record_signing_key(run.seal.key_id)
+        return reason

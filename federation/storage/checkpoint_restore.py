@@ -1,0 +1,255 @@
+"""Restores the state from a checkpoint written by `federation.storage.checkpoint`.
+
+The subject table is not included, because the store restores it separately.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from google.protobuf.message import DecodeError
+
+from federation.errors import CorruptStore, InvalidWrite
+from federation.events.aspects import CONFLICT, KEY_SUCCESSION, RUN_DECISION, STREAM_SEALED
+from federation.events.codec import aspect_by_name, stream_from_message
+from federation.events.identifiers import Dot, Key, StreamId
+from federation.rules.restrictions import KnownInvalidations
+from federation.rules.streams import ReceivedRun, StreamState
+from federation.rules.truncation import Truncation
+from federation.state.applied import AuditItem
+from federation.state.conflicts import UnrecordedConflict
+from federation.state.requests import RequestOutcome
+from federation.state.state import FederationState
+from federation.storage.stored_writes import unpack_writes
+from souverix.internal.v1 import snapshot_pb2
+from souverix.v1 import authority_pb2
+
+
+def restore(state: FederationState, parts: Mapping[str, bytes]) -> dict[StreamId, int]:
+    """Loads a checkpoint into a new state, and returns the stream numbers used in part names.
+
+    Raises:
+        CorruptStore: If a part is missing or unreadable.
+    """
+    try:
+        return _Restorer(state, parts).run()
+    except (DecodeError, InvalidWrite, KeyError, ValueError, IndexError) as error:
+        raise CorruptStore(f"failed to read checkpoint: {error}") from error
+
+
+class _Restorer:
+    def __init__(self, state: FederationState, parts: Mapping[str, bytes]) -> None:
+        self._state = state
+        self._parts = parts
+        self._names_by_kind: dict[str, list[str]] = {}
+        for name in sorted(parts):
+            self._names_by_kind.setdefault(name.partition("/")[0], []).append(name)
+
+    def run(self) -> dict[StreamId, int]:
+        state = self._state
+        position = snapshot_pb2.Position.FromString(self._parts["position"])
+        state.next_offset, state.clock = position.next_offset, position.clock
+        self._restore_authorities()
+        numbers = self._restore_streams()
+        for part in self._read_parts("index", snapshot_pb2.StreamIndexPart):
+            index = state.streams[stream_from_message(part.stream)].index
+            if len(index) != part.first:
+                raise CorruptStore(
+                    f"checkpoint has a corrupt stream index: expected run {len(index)}, got run {part.first}"
+                )
+            counts = (column.events for column in part.counts)
+            index.extend([part.last_sequence, part.offset, part.time_ms, part.stamp, *counts])
+        for part in self._read_parts("control", snapshot_pb2.ControlOffsetsPart):
+            state.control_offsets.extend(part.offsets)
+        self._restore_timestamp_caps()
+        self._restore_conflicts()
+        self._restore_confirmations()
+        for lost in self._read_parts("lost", snapshot_pb2.LostChanges):
+            state.lost_changes.update((entry.domain, entry.subject) for entry in lost.subjects)
+        for dropped in self._read_parts("dropped", snapshot_pb2.AllDroppedEvents):
+            state.dropped.restore(dropped)
+        self._restore_requests()
+        self._restore_audits()
+        return numbers
+
+    def _read_parts(self, kind: str, message_type: Any) -> Iterable[Any]:
+        """Parses and yields the parts of one kind, sorted by name."""
+        for name in self._names_by_kind.get(kind, ()):
+            yield message_type.FromString(self._parts[name])
+
+    def _restore_authorities(self) -> None:
+        state = self._state
+        for part in self._read_parts("authority", snapshot_pb2.Authorities):
+            for record in part.records:
+                copy = authority_pb2.AuthorityRecord()
+                copy.CopyFrom(record)
+                state.authority.put(copy)
+            for domain in part.retirements:
+                state.authority.retire(domain)
+            state.term_start_stamps.update(part.tenure_start)
+            state.authority.highest_terms.update(part.highest_terms)
+            state.keys.roots.genesis_hash = part.genesis_hash
+            for root in part.root_chain.successions:
+                state.keys.roots.add(root)
+            for grant in part.grants:
+                state.keys.add_grant(grant)
+            for succession in part.successions:
+                state.keys.add_successor(succession)
+            state.validity.preload(_invalidations_from_message(part.foreknown))
+            state.validity.restore(
+                _invalidations_from_message(part.bounds), needs_rebuild=part.outdated
+            )
+
+    def _restore_streams(self) -> dict[StreamId, int]:
+        state = self._state
+        numbers = {}
+        for name in self._names_by_kind.get("stream", ()):
+            part = snapshot_pb2.StoredPosition.FromString(self._parts[name])
+            stream = stream_from_message(part.stream)
+            numbers[stream] = int(name.partition("/")[2])
+            state.streams[stream] = StreamState(
+                part.received,
+                part.chain_hash,
+                part.applied,
+                waiting_reason=part.waiting_reason,
+                quarantine_reason=part.quarantine_reason,
+                keys=[(key_use.first_sequence, key_use.key_id) for key_use in part.keys],
+                skipped=[(span.first_sequence, span.last_sequence) for span in part.skipped],
+            )
+            if part.blocked:
+                state.blocked.add(stream)
+        for run in self._read_parts("waiting", snapshot_pb2.WaitingRun):
+            self._restore_waiting_run(run)
+        for part in self._read_parts("evidence", snapshot_pb2.AllEvidence):
+            for evidence in part.streams:
+                runs = {run.chain_hash: run for run in evidence.runs}
+                state.evidence[stream_from_message(evidence.stream)] = runs
+        return numbers
+
+    def _restore_waiting_run(self, run: snapshot_pb2.WaitingRun) -> None:
+        stream = stream_from_message(run.stream)
+        first = run.seal.sequence - len(run.events) + 1
+        writes = [
+            self._state.decoder.decode(stream, sequence, raw)
+            for sequence, raw in enumerate(run.events, first)
+        ]
+        waiting = self._state.streams[stream].waiting
+        waiting.append(ReceivedRun(run.seal, writes, run.verified, run.follows, tuple(run.events)))
+
+    def _restore_timestamp_caps(self) -> None:
+        timestamp_caps = self._state.timestamp_caps
+        for all_caps in self._read_parts("admissions", snapshot_pb2.AllAdmissions):
+            for part in all_caps.streams:
+                stream = stream_from_message(part.stream)
+                if part.ranges:
+                    timestamp_caps.ranges[stream] = [
+                        (cap.first_sequence, cap.last_sequence, cap.received_stamp)
+                        for cap in part.ranges
+                    ]
+                if part.unadmitted:
+                    timestamp_caps.uncapped[stream] = list(part.unadmitted)
+
+    def _restore_conflicts(self) -> None:
+        conflicts, decoder = self._state.conflicts, self._state.decoder
+        for part in self._read_parts("recorded", snapshot_pb2.RecordedConflict):
+            [write] = unpack_writes(part.record, decoder)
+            conflicts.add_record(
+                part.key.conflict_id,
+                _key_from_message(part.key),
+                write,
+                self._decode_dots(write.body_as(CONFLICT).siblings),
+            )
+        for part in self._read_parts("due", snapshot_pb2.DueConflict):
+            siblings = unpack_writes(part.siblings, decoder)
+            conflicts.restore_unrecorded(
+                UnrecordedConflict(
+                    _key_from_message(part.key),
+                    part.key.conflict_id,
+                    self._decode_dots(part.dots),
+                    {write.dot: write for write in siblings},
+                    set(self._decode_dots(part.gone)),
+                )
+            )
+        for part in self._read_parts("open", snapshot_pb2.OpenConflicts):
+            for key in part.keys:
+                conflicts.open_keys[_key_from_message(key)] = key.conflict_id
+
+    def _restore_confirmations(self) -> None:
+        confirmations = self._state.confirmations
+        for all_confirmations in self._read_parts("confirmations", snapshot_pb2.Confirmations):
+            for part in all_confirmations.streams:
+                stream = stream_from_message(part.stream)
+                if part.reached:
+                    confirmations.confirmed_sequences[stream] = part.reached
+                if part.waiting:
+                    confirmations.unconfirmed[stream] = {
+                        Key(
+                            stream.domain, write.subject, aspect_by_name(write.aspect)
+                        ): write.sequence
+                        for write in part.waiting
+                    }
+
+    def _restore_requests(self) -> None:
+        requests = self._state.requests
+        for part in self._read_parts("requests", snapshot_pb2.RequestsPart):
+            if not requests.total_count:
+                requests.evicted_count = part.first
+            streams = [stream_from_message(stream) for stream in part.streams]
+            for request in part.requests:
+                stream = streams[request.stream]
+                outcome = RequestOutcome(
+                    request.subject,
+                    request.aspect,
+                    stream,
+                    request.sequence,
+                    request.offset,
+                    request.request_digest,
+                )
+                requests.restore(request.digest, outcome)
+
+    def _restore_audits(self) -> None:
+        state = self._state
+        for part in self._read_parts("audit", snapshot_pb2.AuditPart):
+            if not state.audits:
+                state.audits_seen = part.first
+            streams = [stream_from_message(stream) for stream in part.streams]
+            for entry in part.entries:
+                state.audits.append(AuditItem(streams[entry.origin], entry.sequence, entry.event))
+            state.audits_seen += len(part.entries)
+
+    def _decode_dots(self, messages: Iterable[Any]) -> tuple[Dot, ...]:
+        origin = self._state.decoder.intern_origin
+        return tuple(Dot(origin(m.controller, m.incarnation), m.sequence) for m in messages)
+
+
+def _invalidations_from_message(part: snapshot_pb2.Bounds) -> KnownInvalidations:
+    invalidations = KnownInvalidations()
+    for aspect, bodies in (
+        (STREAM_SEALED, part.sealed),
+        (RUN_DECISION, part.decisions),
+        (KEY_SUCCESSION, part.successions),
+    ):
+        for body in bodies:
+            invalidations.add(aspect, body.SerializeToString(deterministic=True))
+    invalidations.contradicted.update(stream_from_message(stream) for stream in part.contradicted)
+    invalidations.truncations.update(
+        Truncation(
+            entry.offset,
+            stream_from_message(entry.truncation.stream),
+            entry.truncation.last_sequence,
+            entry.truncation.dropped_sequence,
+            entry.truncation.dropped_hash,
+            entry.incarnation,
+            entry.peer,
+            entry.truncation.adopted_offset
+            if entry.truncation.HasField("adopted_offset")
+            else None,
+        )
+        for entry in part.truncations
+    )
+    return invalidations
+
+
+def _key_from_message(key: snapshot_pb2.ConflictKey) -> Key:
+    return Key(key.domain, key.subject, aspect_by_name(key.aspect))

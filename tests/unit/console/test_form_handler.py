@@ -1,0 +1,102 @@
+"""A form does what its page shows, also after a prepared link or a step back."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from souverix.client import AsyncClient, BadInput, ClientError, Context
+from souverix.console.form_handler import FormHandler
+from souverix.trust.secret_values import PREFIX
+from souverix.v1 import enrollment_pb2, node_pb2, policy_pb2
+
+
+class Controller(AsyncClient):
+    """Has a policy with a secret and a node with a label of two lines, and creates tokens."""
+
+    def __init__(self) -> None:
+        super().__init__(Context(server="127.0.0.1:1"))
+        self.written_count = 0
+
+    async def call(self, request: Any) -> Any:
+        if isinstance(request, policy_pb2.GetPolicyRequest):
+            policy = policy_pb2.Policy(name=request.name, etag="1")
+            policy.spec.components["app"].configuration["key"] = f"{PREFIX}x"
+            return policy_pb2.GetPolicyResponse(policy=policy)
+        if isinstance(request, node_pb2.GetNodeRequest):
+            spec = node_pb2.NodeSpec(labels={"note": "x\nrole=core"})
+            return node_pb2.GetNodeResponse(node=node_pb2.Node(name=request.name, spec=spec))
+        if isinstance(request, enrollment_pb2.CreateJoinTokenRequest):
+            self.written_count += not request.validate_only
+            return enrollment_pb2.CreateJoinTokenResponse()
+        raise ClientError("offline")
+
+    async def fetch_all(self, request: Any, limit: int = 0) -> Any:
+        raise ClientError("offline")
+
+
+async def opened(action: str, **form: str) -> Any:
+    answer: Any = await FormHandler(Controller()).handle(
+        action, {"back": "/", **form}, is_submitted=False
+    )
+    return answer.view.values
+
+
+@pytest.mark.parametrize(
+    ("action", "form"),
+    [
+        ("quarantine", {"name": "nodes/a\nattention/b"}),
+        ("quarantine", {"name": "nodes/", "domain": "d"}),
+        ("restart", {"filter": "kind = RELAY"}),
+        ("restore-value", {"name": "conflicts/a\nconflicts/b", "winner": "c"}),
+        ("create-policy", {"name": "nodes/a", "domain": "d"}),
+    ],
+)
+async def test_a_link_cannot_hide_a_target(action: str, form: dict[str, str]) -> None:
+    with pytest.raises(BadInput, match="which resources to change"):
+        await opened(action, **form)
+
+
+async def test_a_node_is_named_under_any_prefix() -> None:
+    assert (await opened("ping", name="attention/b"))["sheet"]["names"] == ["b"]
+
+
+async def test_a_link_cannot_put_a_value_out_of_sight() -> None:
+    page = await opened("create-policy", domain="d", priority="no", config="\n" * 20 + "a=1")
+    assert page["form"]["config"] == "a=1"
+    assert "priority" not in [
+        each.field.name for each in page["sheet"]["inputs"] if each.is_collapsed
+    ]
+
+
+async def test_a_number_that_is_too_large_stays_in_its_form() -> None:
+    page = await opened("add-node", domain="d", uses="9" * 30)
+    assert "out of range" in json.dumps(page["sheet"]["errors"])
+
+
+@pytest.mark.parametrize("line", ["other=(secret)", "key = (secret)"])
+async def test_the_word_for_a_secret_never_replaces_one(line: str) -> None:
+    form = (await opened("edit-policy", name="domains/d/policies/p"))["form"]
+    page = await opened("edit-policy", **form | {"config": line})
+    assert "cannot be renamed" in page["sheet"]["alert"]
+    assert "--config" not in page["sheet"]["lines"][0]
+
+
+async def test_a_label_of_two_lines_does_not_become_two_labels() -> None:
+    form = (await opened("edit-node", name="nodes/a"))["form"]
+    page = await opened("edit-node", **form | {"region": "west"})
+    assert page["sheet"]["lines"] == ["souverixctl set node a --region west"]
+    page = await opened("edit-node", **form | {"label": f"{form['label']}\nsite=quay"})
+    assert "would alter" in page["sheet"]["alert"]
+    assert "--label" not in page["sheet"]["lines"][0]
+
+
+async def test_the_same_form_with_other_values_is_no_repetition() -> None:
+    form_handler = FormHandler(controller := Controller())
+    for node in ("a", "a", "b"):
+        form = {"domain": "d", "node": node, "form_id": "1", "back": "/"}
+        form["previewed"] = (await opened("add-node", **form))["sheet"]["previewed"]
+        await form_handler.handle("add-node", form, is_submitted=True)
+    assert controller.written_count == 2

@@ -1,0 +1,116 @@
+"""People who sign a token with the key of their certificate: who is accepted, where, and for how long."""
+
+from __future__ import annotations
+
+import base64
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+import grpc
+import jwt
+import pytest
+
+from controller.auth.active_calls import ClientRejected
+from controller.auth.client_identity import CertificateAuthenticator
+from controller.auth.identities import ClientIdentity
+from controller.auth.users import UserAuthenticator
+from souverix.trust.certificate_tokens import MAX_TOKEN_LIFETIME, sign_token
+from souverix.trust.certificates import to_der
+from souverix.trust.files import Credentials, ReloadedCredentials
+from souverix.trust.identity import Kind
+from tests.certificates import CertificateTree
+from tests.federation_fixture import controller_below, root_controller
+
+
+class Call:
+    """What a gRPC context says of a call with a token."""
+
+    def __init__(self, token: str) -> None:
+        self._token = token
+
+    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
+        return (("authorization", f"Bearer {self._token}"),)
+
+
+class Region:
+    """The people of region-a's controller, which accepts no provider's tokens."""
+
+    def __init__(self, tree: CertificateTree) -> None:
+        self.tree = tree
+        self.now = tree.made_at
+        held = ReloadedCredentials(tree.controller("region-a"))
+        state = controller_below(root_controller(), "region-a-control", "region-a").state
+        self.certificates = CertificateAuthenticator(held, state, lambda: self.now)
+        self.people = UserAuthenticator(self.certificates, None, "region-a", lambda: self.now)
+
+    def leaf(self, domain: str = "region-a", kind: Kind = Kind.USER) -> Credentials:
+        return self.tree.leaf(domain, kind, "alice").read()
+
+    def refusal(self, token: str) -> str:
+        with pytest.raises(ClientRejected) as refused:
+            self.people.authenticate(Call(token))
+        return refused.value.reason
+
+
+@pytest.fixture
+def region(certificate_tree: CertificateTree) -> Region:
+    return Region(certificate_tree)
+
+
+def test_the_caller_is_the_owner_of_the_certificate_for_an_hour(region: Region) -> None:
+    token = sign_token(region.leaf("global"), "region-a", region.now)
+    proof = region.people.authenticate(Call(token))
+    assert (proof.principal, proof.domain) == ("user:alice", "global")
+    assert proof.not_after - region.now <= MAX_TOKEN_LIFETIME + timedelta(minutes=1)
+    region.now += MAX_TOKEN_LIFETIME + timedelta(minutes=2)
+    assert region.refusal(token) == "TOKEN_EXPIRED"
+
+
+def test_a_token_is_for_one_domain(region: Region) -> None:
+    token = sign_token(region.leaf(), "region-b", region.now)
+    assert region.refusal(token) == "TOKEN_AUDIENCE_MISMATCH"
+
+
+def test_machines_and_strangers_are_refused(region: Region) -> None:
+    machine = sign_token(region.leaf(kind=Kind.NODE), "region-a", region.now)
+    assert region.refusal(machine) == "TOKEN_IDENTITY_MISSING"
+    stranger = sign_token(region.leaf("region-b"), "region-a", region.now)
+    assert region.refusal(stranger) == "CERTIFICATE_ISSUER_UNKNOWN"
+    assert region.refusal("eyJhbGciOiJFUzI1NiJ9.e30.") == "TOKEN_ISSUER_UNKNOWN"
+
+
+def test_a_token_is_refused_with_its_certificate(region: Region) -> None:
+    def revoke(_: ClientIdentity) -> None:
+        raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, "CERTIFICATE_REVOKED", "")
+
+    token = sign_token(region.leaf(), "region-a", region.now)
+    region.certificates.checks.append(revoke)
+    assert region.refusal(token) == "CERTIFICATE_REVOKED"
+
+
+def test_only_the_owner_of_the_certificate_can_sign(region: Region) -> None:
+    """Certificates are no secrets: whoever has seen one can put it in a token."""
+    seen, own = region.leaf(), region.leaf()
+    forged = sign_token(replace(own, certificates=seen.certificates), "region-a", region.now)
+    assert region.refusal(forged) == "TOKEN_SIGNATURE_INVALID"
+
+
+def test_a_token_cannot_live_longer_or_choose_its_algorithm(region: Region) -> None:
+    held = region.leaf()
+    good = sign_token(held, "region-a", region.now)
+    header, claims = (
+        jwt.get_unverified_header(good),
+        jwt.decode(good, options={"verify_signature": False}),
+    )
+
+    def signed(key: Any, algorithm: str, more: dict[str, Any]) -> str:
+        return jwt.encode(claims | more, key, algorithm, {**header, "alg": algorithm})
+
+    assert (
+        region.refusal(signed(held.key, "ES256", {"exp": claims["exp"] + 1}))
+        == "TOKEN_LIFETIME_TOO_LONG"
+    )
+    shared = base64.b64encode(to_der(held.leaf))
+    assert region.refusal(signed(shared, "HS256", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"
+    assert region.refusal(signed("", "none", {})) == "TOKEN_ALGORITHM_UNSUPPORTED"

@@ -1,0 +1,91 @@
+"""What needed attention at a past time is what was listed then."""
+
+from __future__ import annotations
+
+import time
+
+import grpc
+import pytest
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from controller.rpc import history as node_past
+from federation.events.aspects import ACTUAL_STATE
+from souverix.v1 import attention_pb2, node_pb2, policy_pb2
+from tests.clock import Clock
+from tests.components import running_app
+from tests.unit.controller.features.attention.attention_steps import (
+    DISCONNECTED,
+    LIVE,
+    acknowledging,
+    create,
+    items,
+    items_when,
+    link,
+    report,
+)
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.single_controllers import refusal
+
+ANY_STATE = [attention_pb2.ATTENTION_STATE_OPEN, attention_pb2.ATTENTION_STATE_ACKNOWLEDGED]
+
+
+async def moment() -> Timestamp:
+    """A time between two commits."""
+    await Clock.running().advance(seconds=0.01)
+    then = Timestamp()
+    then.FromNanoseconds(time.time_ns())
+    await Clock.running().advance(seconds=0.01)
+    return then
+
+
+def told(item: attention_pb2.AttentionItem) -> attention_pb2.AttentionItem:
+    """An item without what depends on the time of the answer."""
+    for field in ("score", "score_parts", "as_of_time"):
+        item.ClearField(field)
+    return item
+
+
+async def test_items_of_the_past_are_those_that_were_listed_then(root: Controller) -> None:
+    await create(root, "gone", "drifts", "later")
+    await link(root, "gone", DISCONNECTED)
+    policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
+    policy.spec.components["app"].target_version = "2.0"
+    await root.stub.CreatePolicy(policy)
+    await report(root, "drifts", ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0")))
+    [lost, _] = await items_when(root, lambda found: len(found) == 2)
+    await root.stub.MarkAttentionItem(acknowledging(lost))
+    then, before = await moment(), await items(root, states=ANY_STATE)
+
+    await link(root, "gone", LIVE, ago_s=0)
+    await link(root, "later", DISCONNECTED)
+    await report(root, "drifts", ACTUAL_STATE, node_pb2.ActualState(components=running_app("2.0")))
+    await items_when(root, lambda found: [each.resource for each in found] == ["nodes/later"])
+    await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/drifts"))
+
+    past = await items(root, states=ANY_STATE, as_of_time=then)
+    assert list(map(told, past)) == list(map(told, before))
+    assert {each.state for each in past} == set(ANY_STATE)
+
+
+async def test_kinds_that_are_not_in_the_log_are_named(root: Controller) -> None:
+    request = attention_pb2.ListAttentionItemsRequest(as_of_time=await moment())
+    reply = await root.stub.ListAttentionItems(request)
+    assert reply.complete
+    assert attention_pb2.ATTENTION_KIND_DISK_FULL in reply.unknown_kinds
+    assert attention_pb2.ATTENTION_KIND_NODE_DRIFT not in reply.unknown_kinds
+
+
+async def test_times_and_domains_out_of_reach_are_refused(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await create(root, "n1")
+    request = attention_pb2.ListAttentionItemsRequest(as_of_time=Timestamp(seconds=1))
+    code, info, text = await refusal(root.stub.ListAttentionItems(request))
+    assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
+    assert "starts after the requested time" in text
+    request.as_of_time.CopyFrom(await moment())
+    for limit in ("MAX_PAST_NODES", "MAX_PAST_SUBJECTS"):
+        with monkeypatch.context() as patched:
+            patched.setattr(node_past, limit, 0)
+            code, info, _ = await refusal(root.stub.ListAttentionItems(request))
+        assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_QUERY_TOO_LARGE")

@@ -1,0 +1,78 @@
+"""What a backup has, and what it leaves out."""
+
+from __future__ import annotations
+
+import io
+from dataclasses import replace
+from pathlib import Path
+
+from controller.config.sections import (
+    BackupSection,
+)
+from controller.features.backup.builder import BackupBuilder, BackupSources
+from souverix.formats.backup.reader import BackupReader
+from souverix.payloads.files import RETAINED
+from souverix.trust.documents import sha256_digest
+from souverix.trust.keys import EncryptionKey
+from tests.unit.controller.features.backup.backup_sources import OTHER, OWN, append, sources
+
+__all__ = ["sources"]
+
+
+async def members(maker: BackupBuilder, key: EncryptionKey | None) -> dict[str, bytes]:
+    await maker.prepare()
+    file = io.BytesIO(b"".join([piece async for piece in maker.chunks()]))
+    return {each.name: each.content(1 << 20) for each in BackupReader(file, key).members()}
+
+
+async def test_secrets_leave_the_host_only_for_the_key_in_the_configuration(
+    sources: BackupSources,
+) -> None:
+    secret = "files/trust.signing_key"
+    assert secret in await members(BackupBuilder(sources), OWN)
+    public_key = OTHER.public_key().public_bytes_raw()
+    assert secret not in await members(BackupBuilder(sources, public_key), OTHER)
+    config = replace(sources.replica.config, backup=BackupSection())
+    sources.replica.config = config
+    plain = BackupBuilder(sources)
+    [left_out] = (await plain.prepare()).omissions
+    assert left_out.subject == "trust.signing_key"
+    assert secret not in await members(plain, None)
+
+
+async def test_what_is_damaged_on_disk_spoils_no_backup(
+    sources: BackupSources, tmp_path: Path
+) -> None:
+    good, bad = b"good", b"bad"
+    for data in (good, bad):
+        await sources.blobs.put(sha256_digest(data), data)
+        draft = sources.payloads.open_partial(sha256_digest(data))
+        draft.append(data, len(data))
+        sources.payloads.finish(draft, RETAINED)
+        draft.close()
+    name = sha256_digest(bad).removeprefix("sha256:")
+    for path in (tmp_path / "values" / name[:2] / name, tmp_path / "payloads" / RETAINED / name):
+        path.write_bytes(b"rot")
+    found = await members(BackupBuilder(sources), OWN)
+    assert [data for name, data in found.items() if name.startswith("blobs/")] == [good]
+    assert [data for name, data in found.items() if name.startswith("payloads/")] == [good]
+
+
+async def test_the_log_ends_where_it_ended_when_the_backup_began(sources: BackupSources) -> None:
+    maker, log = BackupBuilder(sources), sources.replica.log
+    manifest = await maker.prepare()
+    head = await log.head()
+    assert (manifest.commits, manifest.log_hash) == (3, head.hash)
+    await append(log, b"four")
+    file = io.BytesIO(b"".join([piece async for piece in maker.chunks()]))
+    [segment] = [m.name for m in BackupReader(file, OWN).members() if m.name.startswith("log/")]
+    assert segment == f"log/{0:016x}-{3:016x}-{head.hash.hex()}.segment"
+
+
+async def test_a_foreign_file_among_the_payloads_spoils_no_backup(
+    sources: BackupSources, tmp_path: Path
+) -> None:
+    (tmp_path / "payloads" / RETAINED).mkdir(parents=True, exist_ok=True)
+    (tmp_path / "payloads" / RETAINED / ".nfs0001").touch()
+    found = await members(BackupBuilder(sources), OWN)
+    assert not [name for name in found if name.startswith("payloads/")]

@@ -1,0 +1,262 @@
+"""How reports, other declarations and time advance a step."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.fleet.assignment.record import serialize_outline
+from controller.fleet.assignment.states import StepPhase
+from controller.fleet.assignment.stepping import StartResult, start_job_step
+from controller.fleet.assignment.tracking import HEARTBEAT_RECHECK_MS, needs_tracking
+from controller.fleet.connectivity.spectrum import VISIT_COMPLETE
+from controller.fleet.facts import timestamp
+from controller.fleet.rollouts.runs import DomainRun
+from federation.events.aspects import ACTUAL_STATE, DELIVERY, LINK_STATE, NODE_ASSIGNMENT
+from souverix.internal.v1.facts_pb2 import RolloutRun
+from souverix.v1 import command_pb2, connectivity_pb2
+from souverix.v1.connectivity_pb2 import LinkState
+from tests.federation_fixture import ROOT
+from tests.unit.controller.fleet.assignment.assigned_node import (
+    DOWN,
+    SOAK_MS,
+    V1,
+    V2,
+    V3,
+    Site,
+    running,
+    spec,
+    updating,
+)
+
+DAY_MS = 86_400_000
+
+
+def soaked() -> Site:
+    site = updating()
+    site.report(V2)
+    site.follow(SOAK_MS)
+    assert site.state() is StepPhase.SUCCEEDED
+    return site
+
+
+def test_deadlines_lead_to_the_end_of_the_soak_which_needs_a_heartbeat() -> None:
+    site = updating()
+    site.report(V2)
+    soak_end_ms = site.node.record.steps[0].update_time.ToMilliseconds() + SOAK_MS
+    assert site.follow(SOAK_MS // 2).deadline_ms == soak_end_ms
+    assert (
+        site.follow(SOAK_MS, is_heard=False).deadline_ms == site.root.now_ms + HEARTBEAT_RECHECK_MS
+    )
+    site.follow()
+    assert (site.state(), site.follow().deadline_ms) == (StepPhase.SUCCEEDED, None)
+
+
+@pytest.mark.parametrize("has_completed", [False, True])
+def test_a_late_failure_counts_only_until_the_rollout_has_completed(has_completed: bool) -> None:
+    site = soaked()
+    site.promote()
+    run = RolloutRun(target=site.node.record.steps[0].revision, has_completed=has_completed)
+    key = DomainRun(ROOT, ROOT, "policies/base").key_in(ROOT)
+    site.submit(lambda proposal: proposal.write(*key, run, principal="controller:root"))
+    assert (
+        needs_tracking(serialize_outline(site.node.record), site.node.assignments) != has_completed
+    )
+    site.report(V2, DOWN)
+    assert site.state() is (StepPhase.SUCCEEDED if has_completed else StepPhase.STUCK)
+
+
+def test_a_late_failure_counts_only_against_the_policy_of_its_component() -> None:
+    site, modem = soaked(), {"modem": spec("3.1")}
+    site.report(V2 | {"modem": spec("3.0")})
+    site.edit(modem, "modem")
+    site.step("modem")
+    site.report(V2 | modem)
+    site.follow(SOAK_MS)
+    actual = ACTUAL_STATE.message()
+    actual.CopyFrom(site.node.report.actual)
+    actual.components[1].health = actual.runtime.health = DOWN
+    site.write(ACTUAL_STATE, actual)
+    site.follow()
+    assert (site.state(), site.state("modem")) == (StepPhase.SUCCEEDED, StepPhase.STUCK)
+
+
+def test_a_node_that_loses_the_target_no_longer_counts_as_updated() -> None:
+    site = soaked()
+    site.report(V1)
+    assert site.state() is StepPhase.DRIFTED
+
+
+def test_lagging_behind_another_source_is_not_a_failure() -> None:
+    site = soaked()
+    site.override(sip=spec(port=1))
+    site.report(V2)
+    assert site.state() is StepPhase.SUCCEEDED
+
+
+def test_a_step_also_waits_for_values_that_another_source_adds() -> None:
+    site = updating()
+    site.override(sip=spec(port=1))
+    site.report(V2)
+    assert site.state() is StepPhase.UPDATING
+    site.report({"sip": spec("2.0", port=1)})
+    assert site.state() is StepPhase.SOAKING
+
+
+def test_a_repair_by_an_override_frees_the_slot_but_proves_nothing() -> None:
+    site = updating()
+    site.report(V2, DOWN)
+    site.override(sip=spec("3.0"))
+    site.follow()
+    assert site.state() is StepPhase.STUCK
+    site.report(V3)
+    assert site.state() is StepPhase.INCONCLUSIVE
+
+
+def test_an_overridden_step_keeps_its_slot_while_the_agent_can_still_fall_back() -> None:
+    site = updating()
+    site.report(V2)
+    actual = ACTUAL_STATE.message()
+    actual.CopyFrom(site.node.report.actual)
+    actual.components[0].updates.add(
+        state="UPDATE_STATE_SOAKING", attempt=site.sent().terms.attempt
+    )
+    site.write(ACTUAL_STATE, actual)
+    site.override(sip=spec("3.0"))
+    site.follow()
+    assert site.state() is StepPhase.SOAKING
+    site.report(V3)
+    assert site.state() is StepPhase.INCONCLUSIVE
+
+
+def test_a_failed_step_keeps_its_pin() -> None:
+    site = updating()
+    site.report(V1, fell_back=True)
+    site.follow(DAY_MS)
+    assert (site.state(), site.node.rendered.components) == (StepPhase.FAILED, V2)
+
+
+def test_a_failed_repair_keeps_the_slot() -> None:
+    site = updating()
+    site.report(V2, DOWN)
+    site.edit(V3)
+    assert site.step(has_free_slot=False) is StartResult.KEPT_SLOT
+    site.report(V2, DOWN, fell_back=True)
+    assert site.state() is StepPhase.STUCK
+
+
+def test_a_component_that_was_already_down_is_not_the_revisions_failure() -> None:
+    site = running()
+    site.report(V1, DOWN)
+    site.edit(V2)
+    site.step()
+    site.report(V2, DOWN)
+    assert site.state() is StepPhase.EXCUSED
+
+
+@pytest.mark.parametrize("goes_down", [False, True])
+def test_another_policys_bad_value_excuses_a_fallback_but_not_an_outage(goes_down: bool) -> None:
+    site = updating()
+    site.report(V1, fell_back=True)
+    site.edit({"sip": spec(port=1)}, "site")
+    site.step("site")
+    if goes_down:
+        site.report({"sip": spec("2.0", port=1)}, DOWN)
+    else:
+        site.report(V1, fell_back=True)
+    assert site.state("site") is (StepPhase.STUCK if goes_down else StepPhase.EXCUSED)
+
+
+def test_a_node_that_disconnects_while_soaking_is_silent_until_it_returns() -> None:
+    site = updating()
+    site.report(V2)
+    site.connect("AUTONOMOUS")
+    site.follow(DAY_MS)
+    assert (site.state(), site.follow().is_changed) == (StepPhase.SILENT, False)
+    site.connect()
+    site.follow()
+    assert site.state() is StepPhase.SOAKING
+
+
+def test_a_soak_that_started_in_the_future_restarts_now() -> None:
+    site = updating()
+    site.report(V2)
+    site.follow(-DAY_MS)
+    site.follow(SOAK_MS)
+    assert site.state() is StepPhase.SUCCEEDED
+
+
+def start_job(site: Site, revision: str = "1") -> StartResult:
+    node = site.node
+    started = start_job_step(
+        node, "domains/global/jobs/restart", revision, "c1",
+        wave=0, is_wave_by_id=True, expire_ms=1, now_ms=site.root.now_ms,
+    )  # fmt: skip
+    site.write(NODE_ASSIGNMENT, node.record)
+    return started
+
+
+def test_a_command_with_a_lost_result_frees_its_slot_and_is_repeated_only_by_a_retry() -> None:
+    site = running()
+    start_job(site)
+    assert StepPhase(site.follow(DAY_MS).record.steps[0].state) is StepPhase.FAILED
+    assert start_job(site) is StartResult.NOTHING
+    assert start_job(site, revision="2") is StartResult.TOOK_SLOT
+
+
+@pytest.mark.parametrize(
+    ("result", "expected"), [("FAILED", StepPhase.FAILED), ("SUCCEEDED", StepPhase.SOAKING)]
+)
+def test_a_recovered_node_is_judged_by_its_command_result(result: str, expected: StepPhase) -> None:
+    site = running()
+    start_job(site)
+    delivery = command_pb2.Delivery(command_id="c1", node="n1", state=f"DELIVERY_STATE_{result}")
+    site.write(DELIVERY, delivery, "commands/c1/n1")
+    site.report(V1, DOWN)
+    assert StepPhase(site.node.record.steps[0].state) is StepPhase.STUCK
+    site.report(V1)
+    assert StepPhase(site.node.record.steps[0].state) is expected
+
+
+def test_an_excused_failure_prevents_promotion_without_a_canary_until_the_node_recovers() -> None:
+    site = running()
+    site.report(V1, DOWN)
+    site.edit(V2)
+    site.step()
+    site.report(V2, DOWN)
+    site.follow()
+    assert site.standing().has_failed
+    site.report(V2)
+    assert (site.state(), site.standing().has_failed) == (StepPhase.INCONCLUSIVE, False)
+
+
+def test_an_override_ends_the_step_of_a_node_that_connects_at_intervals() -> None:
+    site = updating()
+    site.override(sip=spec("1.0"))
+    link = LinkState(mode="CONNECTIVITY_MODE_EDGE_CACHED", sync_interval={"seconds": 3600})
+    site.write(LINK_STATE, link)
+    site.follow(SOAK_MS)
+    assert site.state() is StepPhase.UPDATING
+    link.MergeFrom(LinkState(reason=VISIT_COMPLETE, last_seen_time=timestamp(site.root.now_ms)))
+    site.write(LINK_STATE, link)
+    site.follow()
+    assert site.state() is StepPhase.INCONCLUSIVE
+
+
+def test_hiding_only_the_value_that_broke_a_node_does_not_make_it_a_successful_canary() -> None:
+    site = running()
+    site.edit({"sip": spec("2.0", port=0)})
+    site.step()
+    site.report({"sip": spec("2.0", port=0)}, DOWN)
+    site.override(sip=spec(port=1))
+    site.report({"sip": spec("2.0", port=1)})
+    assert site.state() is StepPhase.INCONCLUSIVE
+
+
+def test_an_overridden_step_ends_although_a_wrong_clock_has_dated_the_link() -> None:
+    site = updating()
+    link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
+    link.since.FromMilliseconds(site.root.now_ms + DAY_MS)
+    site.write(LINK_STATE, link)
+    site.override(sip=spec("1.0"))
+    site.follow(SOAK_MS)
+    assert site.state() is StepPhase.INCONCLUSIVE

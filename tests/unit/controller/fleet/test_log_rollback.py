@@ -1,0 +1,61 @@
+"""A copy of a controller that runs beside the original is told from a backup that was put back, and slowed down."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from controller.features.attention.checks.controllers import check_log_rollback
+from controller.features.attention.conditions import Condition
+from controller.features.attention.state_check import CheckContext
+from controller.fleet import log_rollback
+from controller.fleet.attention.rules import AttentionLimits, Severity
+from federation.writes.proposal import Proposal
+from tests.federation_fixture import ROOT, MemoryController, root_controller
+
+HOUR_MS = 3_600_000
+
+
+def go_on(controller: MemoryController, times: int) -> None:
+    """Records so many times that the log was set back."""
+    key = log_rollback.rollback_record_key(ROOT, controller.name)
+    for incarnation in range(2, 2 + times):
+        record = log_rollback.build_rollback_record(
+            controller.state, ROOT, incarnation, controller.now_ms
+        )
+        write = partial(Proposal.write, body=record, principal="controller:root")
+        controller.submit(partial(write, domain=ROOT, subject=key.subject, aspect=key.aspect))
+
+
+def item_of(controller: MemoryController) -> Condition:
+    context = CheckContext(controller.state, AttentionLimits(), ROOT, controller.now_ms)
+    [condition] = check_log_rollback.evaluate(context, ROOT).conditions
+    return condition
+
+
+def test_a_backup_that_was_put_back_is_repaired_at_once() -> None:
+    root = root_controller()
+    go_on(root, 2)
+    assert log_rollback.pause_s(root.state, log_rollback.rollback_record_key(ROOT, root.name)) == 0
+    assert "recovers missing events from its peers" in item_of(root).message
+    assert item_of(root).severity is Severity.LOW
+
+
+def test_two_copies_that_set_each_other_back_are_slowed_down_and_told_of() -> None:
+    root = root_controller()
+    key = log_rollback.rollback_record_key(ROOT, root.name)
+    pauses = []
+    for _ in range(14):
+        go_on(root, 1)
+        pauses.append(log_rollback.pause_s(root.state, key))
+    assert pauses == sorted(pauses)
+    assert pauses[-1] == log_rollback.MAX_PAUSE_S
+    assert "a clone of the controller may be running" in item_of(root).message
+    assert item_of(root).severity is Severity.HIGH
+
+
+def test_what_happened_an_hour_ago_counts_no_more() -> None:
+    root = root_controller()
+    go_on(root, 14)
+    root.now_ms += HOUR_MS
+    go_on(root, 1)
+    assert log_rollback.pause_s(root.state, log_rollback.rollback_record_key(ROOT, root.name)) == 0

@@ -1,0 +1,123 @@
+"""Which certificates a replica knows of: its own, those it rests on, those of who is linked; and that the attention
+queue tells of those that end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from datetime import timedelta
+from pathlib import Path
+
+from controller.auth.client_identity import CertificateAuthenticator
+from controller.config.sections import (
+    CaSection,
+    ControllerConfig,
+    ControllerSection,
+    TlsSection,
+    TrustSection,
+)
+from controller.features.attention.feed import AttentionFeed
+from controller.features.attention.probes.credentials import CERTIFICATE_EXPIRING
+from controller.fleet.attention.signals import CertificateSignal, Signals
+from controller.pki.certificate_inventory import CertificateInventory
+from controller.pki.issuing import Issuer
+from controller.pki.key_store import KeyStore
+from controller.pki.renewal import ControllerCertificateRenewer
+from controller.scheduling.steady_clock import utc_now
+from souverix.trust.certificates import to_pem
+from souverix.trust.files import ReloadedCredentials, TrustFiles
+from souverix.trust.identity import Kind as Principal
+from tests.certificates import CertificateTree
+from tests.federation_fixture import root_controller
+from tests.unit.controller.single_controllers import root_served
+
+DOMAIN = "edge-zone-a1"
+
+
+def held_by(
+    files: TrustFiles, data_dir: Path | None = None
+) -> tuple[CertificateInventory, CertificateAuthenticator]:
+    directory = files.certificate.parent
+    config = ControllerConfig(
+        ControllerSection(f"{DOMAIN}-control", DOMAIN, directory),
+        TrustSection("00" * 32, directory / "key.pem"),
+        tls=TlsSection(str(directory)),
+    )
+    authenticator = CertificateAuthenticator(ReloadedCredentials(files), root_controller().state)
+    renewal = None
+    if data_dir is not None:
+        store = KeyStore(data_dir)
+        issuer = Issuer(CaSection(), DOMAIN, authenticator, store)
+        renewal = ControllerCertificateRenewer(issuer, authenticator.credentials, store)
+    return CertificateInventory(config, authenticator, renewal, dict), authenticator
+
+
+def test_without_tls_there_are_none(certificate_tree: CertificateTree) -> None:
+    held, _ = held_by(certificate_tree.controller(DOMAIN))
+    assert held.current()
+    config = ControllerConfig(
+        ControllerSection("c", DOMAIN, Path()), TrustSection("00" * 32, Path("key.pem"))
+    )
+    assert CertificateInventory(config, None, None, dict).current() == []
+
+
+async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_are_known(
+    certificate_tree: CertificateTree,
+) -> None:
+    held, authenticator = held_by(certificate_tree.controller(DOMAIN))
+    older = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", life=timedelta(hours=2))
+    newer = certificate_tree.leaf(DOMAIN, Principal.NODE, "n1", life=timedelta(hours=9))
+    person = certificate_tree.leaf(DOMAIN, Principal.USER, "alice")
+    async with contextlib.AsyncExitStack() as calls:
+        for files in (newer, older, person):
+            client = authenticator.authenticate_pem(to_pem([files.read().leaf]))
+            await calls.enter_async_context(authenticator.track(client))
+        found = {each.subject: each for each in held.current()}
+    assert set(found) == {
+        f"controllers/{DOMAIN}-control", f"authorities/{DOMAIN}", "authorities/region-a", "authorities/global",
+        "roots/global", "nodes/n1",
+    }  # fmt: skip
+    assert found["nodes/n1"].not_after - utc_now() > timedelta(hours=8)
+    assert "nodes/n1" not in {each.subject for each in held.current()}
+
+
+def test_a_directory_that_cannot_be_written_is_told_of_before_the_certificate_is_due(
+    certificate_tree: CertificateTree, tmp_path: Path
+) -> None:
+    files = certificate_tree.controller(DOMAIN)
+    assert held_by(files, tmp_path)[0].current()[0].problem == ""
+    own = held_by(files, tmp_path / "gone")[0].current()[0]
+    assert f"{tmp_path / 'gone'} is not writable" in own.problem
+
+
+async def test_a_certificate_that_ends_is_an_item_of_attention(
+    certificate_tree: CertificateTree, tmp_path: Path
+) -> None:
+    issued = certificate_tree.made_at - timedelta(minutes=4)
+    files = certificate_tree.leaf(
+        DOMAIN,
+        Principal.CONTROLLER,
+        f"{DOMAIN}-control",
+        at=issued,
+        life=timedelta(minutes=4, seconds=40),
+    )
+    held, _ = held_by(files)
+    async with root_served(tmp_path / "root") as root:
+        signals = Signals()
+        signals.provide(CertificateSignal, held.current)
+        feed = AttentionFeed(root.replica, list, signals)
+        task = asyncio.create_task(feed.run())
+        try:
+            async with asyncio.timeout(60):
+                while not list(feed.queue.items()):
+                    await feed.wait_for_change(1.0)
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+        [item] = feed.queue.items()
+    assert (item.kind, item.domain, item.subject) == (
+        CERTIFICATE_EXPIRING,
+        DOMAIN,
+        f"controllers/{DOMAIN}-control",
+    )

@@ -1,0 +1,85 @@
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from controller.readmodel.changes import Changes
+from controller.replica.read_your_writes import WriteArrivalWaiter
+from federation.state.state import FederationState
+from souverix.v1 import node_pb2, policy_pb2, receipt_pb2
+from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
+from tools.lab.waiting import DEADLINE_S
+
+CREATE = "/souverix.v1.PolicyService/CreatePolicy"
+BATCH = "/souverix.v1.NodeService/BatchCreateNodes"
+
+
+class Waiting:
+    """The root's replica, which has not heard yet what its region wrote."""
+
+    def __init__(self) -> None:
+        self.root = root_controller()
+        self.region = controller_below(self.root, "region-a-control", "region-a")
+        self.state: FederationState = self.root.replayed()
+        self.changes = Changes()
+        self.arrivals = WriteArrivalWaiter(self.state, self.changes)
+
+    def hear(self) -> None:
+        """Takes in what the region wrote."""
+        self.root.receive_from(self.region)
+        for commit in self.root.commits[self.state.next_offset :]:
+            self.changes.publish(self.state.apply(commit.offset, commit))
+
+
+@pytest.fixture
+def waiting() -> Waiting:
+    return Waiting()
+
+
+def receipt_of(writer: MemoryController, sequence: int) -> receipt_pb2.WriteReceipt:
+    return receipt_pb2.WriteReceipt(
+        domain="region-a",
+        controller=writer.name,
+        incarnation=1,
+        positions=[
+            receipt_pb2.WritePosition(domain="region-a", lane="LANE_CONTROL", sequence=sequence)
+        ],
+    )
+
+
+async def test_the_response_waits_until_its_events_are_in_effect_here(waiting: Waiting) -> None:
+    write = waiting.region.write_policy("region-a", "v1")
+    response = policy_pb2.CreatePolicyResponse(
+        receipt=receipt_of(waiting.region, write.sequence)
+    ).SerializeToString()
+    wait_for_write = asyncio.create_task(
+        waiting.arrivals.wait_for_write(CREATE, response, DEADLINE_S)
+    )
+    await asyncio.sleep(0)
+    assert not wait_for_write.done()
+
+    waiting.hear()
+
+    assert await wait_for_write == response
+
+
+async def test_events_that_do_not_come_in_time_are_said_to_be_on_their_way(
+    waiting: Waiting,
+) -> None:
+    write = waiting.region.write_policy("region-a", "v1")
+    response = node_pb2.BatchCreateNodesResponse()
+    for number in (write.sequence, write.sequence + 1):
+        response.results.add(receipt=receipt_of(waiting.region, number))
+
+    told = await waiting.arrivals.wait_for_write(BATCH, response.SerializeToString(), 0.0)
+
+    results = node_pb2.BatchCreateNodesResponse.FromString(told).results
+    assert [result.receipt.arrival_pending for result in results] == [True, True]
+
+
+async def test_a_write_that_changed_nothing_is_not_awaited(waiting: Waiting) -> None:
+    response = policy_pb2.CreatePolicyResponse(
+        receipt=receipt_pb2.WriteReceipt(domain=ROOT, controller="region-a-control")
+    ).SerializeToString()
+    assert await waiting.arrivals.wait_for_write(CREATE, response, None) == response

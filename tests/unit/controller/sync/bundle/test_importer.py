@@ -1,0 +1,180 @@
+"""Bundles are held against the roots that are known here before any event is looked at."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import time
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from controller.errors.exceptions import ServiceError
+from controller.pki.signing import Ed25519Signer
+from controller.replica.blobs import BlobStore
+from controller.sync.bundle.exporter import ExportOptions, open_exporter
+from controller.sync.bundle.importer import BundleImporter
+from controller.sync.bundle.ledger import BundleLedger
+from controller.sync.bundle.peers import get_bundle_peer
+from federation.events.aspects import POLICY
+from federation.events.identifiers import Key
+from federation.rules.root_succession import sign_succession
+from souverix.payloads.files import PayloadStore
+from souverix.payloads.transfers import Payloads
+from souverix.v1 import controller_pb2, policy_pb2, signing_key_pb2
+from tests.federation_fixture import ROOT
+from tests.unit.controller.harness import Controller
+from tests.unit.controller.unlinked_federation import Federation, federation_in
+from tests.unit.formats.bundle_files import manifest_of, with_manifest
+
+Chain = Sequence[signing_key_pb2.RootSuccession]
+ZONE, ZONE_CONTROL = "zone", "zone-control"
+DAY_MS = 86_400_000
+
+
+def payloads_in(directory: Path) -> Payloads:
+    return Payloads(PayloadStore(directory, 2**40), None)
+
+
+@dataclass
+class Gap:
+    """The root's controller, the roots it knows, and a zone that is told of it by file."""
+
+    directory: Path
+    federation: Federation
+    top: Controller
+    zone: Controller
+    roots: list[Ed25519Signer]
+    chain: Chain
+
+    async def start_zone(self, root: Ed25519Signer, chain: Chain = ()) -> None:
+        """Starts the zone with a root of its own, and what leads from there to the genesis."""
+        path = ""
+        if chain:
+            path = str(self.directory / "root-chain.bin")
+            data = signing_key_pb2.RootChain(successions=chain).SerializeToString()
+            await asyncio.to_thread(Path(path).write_bytes, data)
+        trust = dataclasses.replace(
+            self.zone.config.trust, root_public_key=root.public_key.hex(), root_chain=path
+        )
+        self.zone.config = dataclasses.replace(self.zone.config, trust=trust)
+        await self.zone.start()
+
+    async def carried(self, chain: Chain | None = None, ahead_ms: int = 0) -> Path:
+        """A bundle for the zone, by a clock that runs so far ahead; with another chain, its exporter is in hostile
+        hands.
+        """
+        replica, now_ms = self.top.replica, int(time.time() * 1000) + ahead_ms
+        peer = get_bundle_peer(replica.config, replica.state, ZONE_CONTROL)
+        order = ExportOptions(peer, now_ms, now_ms + DAY_MS, None, None, {})
+        blobs = BlobStore(self.directory / "values")
+        payloads = payloads_in(self.directory / "payloads")
+        export = open_exporter(replica, blobs, payloads, self.top.signer, order, self.directory)
+        async with export as exporter:
+            [volume] = await exporter.run()
+            data = await asyncio.to_thread(volume.read_bytes)
+        if chain is not None:
+            manifest = manifest_of(data)
+            del manifest.root_chain[:]
+            manifest.root_chain.extend(chain)
+            data = with_manifest(data, manifest, self.top.signer)
+        path = self.directory / "carried.svxb"
+        await asyncio.to_thread(path.write_bytes, data)
+        return path
+
+    async def imported(self, path: Path, *, check_only: bool = False) -> int:
+        """What becomes of a bundle at the zone. Raises as `Importer.run`."""
+        ledger, blobs = BundleLedger(self.directory / "ledger"), BlobStore(self.directory / "in")
+        now_ms = int(time.time() * 1000)
+        payloads = payloads_in(self.directory / "payloads-in")
+        importer = BundleImporter(self.zone.replica, blobs, payloads, ledger, None, now_ms)
+        return (await importer.run(path, check_only=check_only)).outcome
+
+    async def refused(self, chain: Chain | None = None) -> str:
+        """The reason for which a bundle is refused; nothing of it may be there afterwards."""
+        before = self.zone.state.next_offset
+        with pytest.raises(ServiceError) as error:
+            await self.imported(await self.carried(chain))
+        assert self.zone.state.next_offset == before
+        return error.value.reason
+
+
+@pytest.fixture
+async def gap(tmp_path: Path) -> AsyncIterator[Gap]:
+    """A federation whose root was rotated twice."""
+    async with federation_in(tmp_path) as federation:
+        top = await federation.start_root()
+        zone = federation.add(ZONE_CONTROL, ZONE, top.name)
+        await top.declare(zone.domain, ROOT, zone.name, master=zone.name, signer=zone.signer)
+        assert zone.config.parent is not None
+        parent = dataclasses.replace(zone.config.parent, public_key=top.signer.public_key.hex())
+        zone.config = dataclasses.replace(zone.config, parent=parent)
+        roots = [federation.root, Ed25519Signer.generate(), Ed25519Signer.generate()]
+        chain = await federation.rotate_root(top, roots[1])
+        chain = [*chain, sign_succession(chain, chain[0].genesis_hash, roots[1], roots[2])]
+        yield Gap(tmp_path, federation, top, zone, roots, chain)
+
+
+async def test_a_bundle_says_the_chain_and_brings_it_as_facts(gap: Gap) -> None:
+    await gap.start_zone(gap.roots[0])
+    path = await gap.carried()
+    data = await asyncio.to_thread(path.read_bytes)
+    assert list(manifest_of(data).root_chain) == gap.chain[:1]
+    assert await gap.imported(path) == controller_pb2.IMPORT_OUTCOME_APPLIED
+    roots = gap.zone.state.keys.roots
+    assert list(roots.successions) == gap.chain[:1]
+    assert gap.zone.state.authority.path_of(ZONE) == (ROOT, ZONE)
+
+
+async def test_a_bundle_by_a_clock_that_ran_ahead_does_not_make_later_ones_expire(gap: Gap) -> None:
+    await gap.start_zone(gap.roots[0])
+    ahead = await gap.carried(ahead_ms=365 * DAY_MS)
+    assert await gap.imported(ahead) == controller_pb2.IMPORT_OUTCOME_APPLIED
+    again = await asyncio.to_thread(ahead.read_bytes)
+    await gap.top.write(Key(ZONE, "policies/p", POLICY), policy_pb2.PolicySpec())
+    assert await gap.imported(await gap.carried()) == controller_pb2.IMPORT_OUTCOME_APPLIED
+    await asyncio.to_thread(ahead.write_bytes, again)
+    assert await gap.imported(ahead) == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
+
+
+async def test_a_chain_that_is_longer_than_what_is_known_is_good_and_teaches_nothing(
+    gap: Gap,
+) -> None:
+    await gap.start_zone(gap.roots[0])
+    assert await gap.imported(await gap.carried(gap.chain)) == controller_pb2.IMPORT_OUTCOME_APPLIED
+    assert list(gap.zone.state.keys.roots.successions) == gap.chain[:1]
+
+
+async def test_an_exporter_that_has_not_heard_of_all_is_believed(gap: Gap) -> None:
+    await gap.start_zone(gap.roots[2], gap.chain)
+    for shorter in ((), gap.chain[:1]):
+        path = await gap.carried(shorter)
+        assert await gap.imported(path, check_only=True) == controller_pb2.IMPORT_OUTCOME_VALID
+    assert await gap.imported(await gap.carried()) == controller_pb2.IMPORT_OUTCOME_APPLIED
+    assert gap.zone.state.authority.path_of(ZONE) == (ROOT, ZONE)
+
+
+async def test_a_later_root_without_its_chain_is_told_where_to_find_it(gap: Gap) -> None:
+    await gap.start_zone(gap.roots[1])
+    assert await gap.refused() == "BUNDLE_ROOT_CHAIN_NEEDED"
+
+
+async def test_a_fork_of_the_known_chain_is_refused(gap: Gap) -> None:
+    await gap.start_zone(gap.roots[0])
+    await gap.imported(await gap.carried())
+    thief = Ed25519Signer.generate()
+    fork = [sign_succession([], gap.chain[0].genesis_hash, gap.roots[0], thief)]
+    assert await gap.refused(fork) == "BUNDLE_ROOT_CHAIN_FORKED"
+
+
+async def test_roots_of_strangers_are_refused(gap: Gap) -> None:
+    thief = Ed25519Signer.generate()
+    named = gap.chain[0].genesis_hash
+    await gap.start_zone(gap.roots[1], gap.chain[:1])
+    by_the_old_root = [sign_succession([], named, gap.roots[0], thief)]
+    of_another_genesis = [sign_succession([], bytes(32), gap.roots[0], gap.roots[1])]
+    of_nobody = [sign_succession([], named, thief, Ed25519Signer.generate())]
+    for chain in (by_the_old_root, of_another_genesis, of_nobody):
+        assert await gap.refused(chain) == "BUNDLE_ROOT_CHAIN_FOREIGN"
