@@ -1,6 +1,4 @@
-"""The signed messages are as docs/design/node-protocol.md and docs/design/node-protocol.md describe
-them.
-"""
+"""The signed messages match the formats in docs/design/node-protocol.md."""
 
 from __future__ import annotations
 
