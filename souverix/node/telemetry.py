@@ -30,13 +30,13 @@ RELAYED_NODES = Metric(
     "souverix.relay.nodes", "gauge", "{node}", "Nodes that are connected through the relay"
 )
 BUFFERED_REPORTS = Metric(
-    "souverix.relay.kept.reports",
+    "souverix.relay.buffered.reports",
     "gauge",
     "{report}",
     "Reports buffered by the relay while the controller is unreachable",
 )
 BUFFERED_BYTES = Metric(
-    "souverix.relay.kept.size", "gauge", "By", "Size of the reports buffered by the relay"
+    "souverix.relay.buffered.size", "gauge", "By", "Size of the reports buffered by the relay"
 )
 RELAY_METRICS = (RELAYED_NODES, BUFFERED_REPORTS, BUFFERED_BYTES)
 

@@ -67,11 +67,11 @@ def test_an_agent_redials_at_once_if_leadership_ends_during_its_handshake(
     prove = Identification.verify_proof
 
     async def lose_leadership_once(identification: Identification, *arguments: Any) -> None:
-        monkeypatch.setattr(Identification, "prove", prove)
+        monkeypatch.setattr(Identification, "verify_proof", prove)
         await prove(identification, *arguments)
         await identification.journal.close()
 
-    monkeypatch.setattr(Identification, "prove", lose_leadership_once)
+    monkeypatch.setattr(Identification, "verify_proof", lose_leadership_once)
     node = fleet.add_node("edge-1")
     fleet.advance(seconds=15)
 

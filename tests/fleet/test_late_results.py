@@ -25,14 +25,14 @@ class SlowCommands:
 
 @pytest.fixture
 def slow(monkeypatch: pytest.MonkeyPatch) -> SlowCommands:
-    commands, output_of = SlowCommands(), vars(Commands)["_output_of"]
+    commands, output_of = SlowCommands(), vars(Commands)["_run_handler"]
 
     async def run_slowly(*arguments: Any) -> Any:
         commands.runs += 1
         await commands.finish.wait()
         return await output_of(*arguments)
 
-    monkeypatch.setattr(Commands, "_output_of", run_slowly)
+    monkeypatch.setattr(Commands, "_run_handler", run_slowly)
     return commands
 
 

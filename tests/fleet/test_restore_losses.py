@@ -137,7 +137,7 @@ def test_lost_artifact_content_is_reported_until_it_is_uploaded_again(
     digests = {sha256_digest(file.read_bytes()) for file in (payload, sbom)}
     assert missing_digests(root) == missing_digests(zone) == digests
     assert "content missing" in root.ctl("get artifacts").out
-    assert "SBOM_NOT_HELD" in str(artifact(root))
+    assert "SBOM_NOT_STORED" in str(artifact(root))
     assert item.next_step in root.ctl("get rollout global/app -o json").json["rollout"]["reason"]
 
     wrong_file = root.ctl("create content global/app", backup, code=ExitCode.USAGE)
@@ -147,7 +147,7 @@ def test_lost_artifact_content_is_reported_until_it_is_uploaded_again(
 
     assert not root.attention("ARTIFACT_CONTENT_MISSING")
     assert not missing_digests(zone)
-    assert "SBOM_NOT_HELD" not in str(artifact(root))
+    assert "SBOM_NOT_STORED" not in str(artifact(root))
     assert item.next_step not in root.ctl("get rollout global/app -o json").out
 
 

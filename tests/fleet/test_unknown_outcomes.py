@@ -65,7 +65,7 @@ def test_a_bundle_import_that_fails_while_it_applies_events(fleet: Fleet) -> Non
 def test_a_bulk_change_separates_unknown_outcomes_from_rejections(fleet: Fleet) -> None:
     fleet.add_node("edge-1")
 
-    with patch.object(Writer, "_receipt", side_effect=RuntimeError("broken")):
+    with patch.object(Writer, "_build_receipt", side_effect=RuntimeError("broken")):
         output = fleet.root.ctl(
             "set lifecycle quarantine --domain global --reason test --exit-condition test --yes -o json",
             code=ExitCode.FAILED,

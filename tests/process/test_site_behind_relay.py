@@ -106,7 +106,7 @@ def test_a_site_returns_by_itself_after_all_its_certificates_have_expired_and_en
     wait_until(
         lambda: "when it cannot reach a controller" in site.log("edge-1"), "a failed recovery"
     )
-    wait_until(lambda: "enrollment_not_carried" in site.log(RELAY), "the relay's word of it")
+    wait_until(lambda: "enrollment_not_forwarded" in site.log(RELAY), "the relay's word of it")
     for link in links:
         link.heal()
     site.wait_until_live("edge-1")

@@ -109,7 +109,7 @@ class Site:
 
     def ends(self, at: str, user: str) -> list[audit_pb2.AuditRecord]:
         request = audit_pb2.ListAuditEntriesRequest(
-            domain=ZONE, principal=f"user:{user}", reason="TUNNEL_ENDED"
+            domain=ZONE, principal=f"user:{user}", reason="TUNNEL_CLOSED"
         )
         with client_of(self.federation, at) as client:
             return [

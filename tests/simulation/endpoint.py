@@ -341,13 +341,14 @@ class Endpoint:
                 replica.forgot(outcome.forgotten_incarnation)
             else:
                 self.close("this replica is behind its log")
-        elif outcome.here:
+        elif outcome.local_truncations:
             replica.submit(
-                lambda p: truncate(p, outcome.here, peer, outcome.adopted_offset), _ignore
+                lambda p: truncate(p, outcome.local_truncations, peer, outcome.adopted_offset),
+                _ignore,
             )
-        elif outcome.there:
+        elif outcome.peer_truncations:
             demand = sync_pb2.Truncate()
-            for stream, last in outcome.there.items():
+            for stream, last in outcome.peer_truncations.items():
                 demand.streams.add(stream=stream_to_message(stream), sequence=last)
             self._perform([Send(sync_pb2.Frame(truncate=demand))])
         else:

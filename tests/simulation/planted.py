@@ -217,7 +217,7 @@ def _leave_old_versions(original: Callable[..., Any]) -> Callable[..., Any]:
         if with_parent:
             found.adopted_offset = None
         else:
-            found.there.clear()
+            found.peer_truncations.clear()
         return found
 
     return compare
@@ -296,13 +296,13 @@ PLANTED: dict[str, PlantedBug] = {
     "only-master-lifted": PlantedBug("I6", AuthorityTable, "rank_term", _lift_only_the_master),
     "admissions-ignored": PlantedBug("I7", TimestampCaps, "effective_stamp", _ignore_admissions),
     "clock-never-set-back": PlantedBug("I7", HybridClock, "tick", _never_set_back),
-    "own-future-stands": PlantedBug("I7", TimestampCaps, "note_clock_set_back", _always(None)),
+    "own-future-stands": PlantedBug("I7", TimestampCaps, "handle_clock_regression", _always(None)),
     "apply-twice": PlantedBug("I9", RunApplier, "_apply_run", _apply_last_twice),
     "requests-forgotten": PlantedBug("I9", Proposal, "earlier_request", _always(None)),
-    "passed-on-forgotten": PlantedBug("I9", ForwardedRequests, "master_of", _always(None)),
-    "no-way-is-doubt": PlantedBug("I9", ForwardedRequests, "not_executed", _always(None)),
+    "passed-on-forgotten": PlantedBug("I9", ForwardedRequests, "forwarded_to", _always(None)),
+    "no-way-is-doubt": PlantedBug("I9", ForwardedRequests, "cancel_attempt", _always(None)),
     "seals-unverified": PlantedBug("I10", KeyRing, "is_seal_valid", _always(True)),
-    "old-keys-good": PlantedBug("I10", KeyRing, "_is_ended", _always(False)),
+    "old-keys-good": PlantedBug("I10", KeyRing, "_is_retired_before", _always(False)),
     "sealed-goes-on": PlantedBug("I10", StreamRestrictions, "limit", _always(None)),
     "void-stands": PlantedBug("I10", ValidityChecker, "_has_invalid_events", _always(False)),
     "versions-refused": PlantedBug(
@@ -317,7 +317,9 @@ PLANTED: dict[str, PlantedBug] = {
     "audit-lost": PlantedBug("I12", clients_module, "write_audit", _audit_only_here),
     "not-reappended": PlantedBug("I16", Proposal, "reappend", _always(None)),
     "old-versions-return": PlantedBug("I17", fork_search_module, "compare", _leave_old_versions),
-    "slots-granted-twice": PlantedBug("I18", Ledger, "free", rollout_bugs.forget_granted_slots),
+    "slots-granted-twice": PlantedBug(
+        "I18", Ledger, "free_slots", rollout_bugs.forget_granted_slots
+    ),
     "slots-never-freed": PlantedBug("I19", run_module, "free_written_off", _always(None)),
     "retired-keep-slots": PlantedBug(
         "I19", run_module, "free_written_off", rollout_bugs.keep_retired_slots
@@ -343,7 +345,10 @@ PLANTED: dict[str, PlantedBug] = {
         "I28", membership, "drop_steps", rollout_bugs.leave_steps_behind
     ),
     "hidden-pinned-early": PlantedBug(
-        "I29", rollout_nodes.RolloutNodes, "_classes_of", rollout_bugs.pin_hidden_revisions_early
+        "I29",
+        rollout_nodes.RolloutNodes,
+        "_group_into_classes",
+        rollout_bugs.pin_hidden_revisions_early,
     ),
     "pauses-ignored": PlantedBug(
         "I29", rollout_nodes, "choose_revision", rollout_bugs.ignore_pauses

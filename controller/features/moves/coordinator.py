@@ -101,7 +101,7 @@ class MoveCoordinator(Reconciler[int]):
             # The coordinator signs the copies, so this audit entry is the only record of the original writers.
             writers = sorted({write.origin.controller for _, write in late_writes})
             record = audit_pb2.AuditRecord(
-                action="move.late_writes_carried",
+                action="move.late_writes_copied",
                 resource=f"domains/{move.successor}",
                 details={"source": move.source, "writers": summarize_names(writers, MAX_LISTED)},
             )

@@ -283,7 +283,7 @@ def _build_conflict_audit_record(record: facts_pb2.ConflictRecord) -> audit_pb2.
         is_later = reason == conflict_pb2.WIN_REASON_LATER_WRITE
         message += " by last-write-wins" if is_later else f" because {details['why']}"
     if omitted_count:
-        details["values_left_out"] = str(omitted_count)
+        details["values_omitted"] = str(omitted_count)
     return audit_pb2.AuditRecord(
         action="conflict.recorded",
         resource=f"domains/{record.domain}/{record.subject}",

@@ -112,7 +112,7 @@ class RolloutReports(ServicePart):
             reply.next_page_token = page.token(sort_key(page_positions[-1]))
         desired = DesiredStates(state)
         reply.nodes.extend(
-            domains[domain_indexes[position]].node(
+            domains[domain_indexes[position]].describe_node(
                 indexes[position], NODE_STATES[states[position]], desired
             )
             for position in page_positions

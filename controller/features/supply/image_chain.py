@@ -20,7 +20,7 @@ from souverix.v1 import artifact_pb2, release_pb2
 
 #: Finding reasons.
 IMAGE_MISMATCH: Final = "IMAGE_MISMATCH"
-IMAGE_NOT_HELD: Final = "IMAGE_NOT_HELD"
+IMAGE_NOT_STORED: Final = "IMAGE_NOT_STORED"
 
 #: Timeout for reading one platform's image metadata, in seconds. The wait blocks other artifacts and the client.
 READ_TIMEOUT_S: Final = 5.0
@@ -58,7 +58,7 @@ class ImageChainVerifier:
                     "controller"
                 )
                 return artifact_pb2.Finding(
-                    evidence=evidence, reason=IMAGE_NOT_HELD, message=message
+                    evidence=evidence, reason=IMAGE_NOT_STORED, message=message
                 )
             if message := await asyncio.to_thread(
                 _describe_mismatch, spec.digest, content, documents

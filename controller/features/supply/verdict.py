@@ -134,7 +134,7 @@ def _verify_sbom(evaluation: ArtifactEvaluation, evidence: str, digest: str) -> 
     """Checks that an SBOM is valid and matches its digest. Its signature is checked with the envelopes."""
     document = evaluation.blobs.get(digest)
     if document is None:
-        evaluation.reject(evidence, "SBOM_NOT_HELD", "the SBOM is not stored on this controller")
+        evaluation.reject(evidence, "SBOM_NOT_STORED", "the SBOM is not stored on this controller")
     elif sha256_digest(document) != digest:
         evaluation.reject(evidence, "SBOM_MISMATCH", "the SBOM does not match its digest")
     else:
@@ -153,7 +153,7 @@ def _load_envelope(evaluation: ArtifactEvaluation, envelope: artifact_pb2.Signed
         return envelope.document
     document = evaluation.blobs.get(envelope.blob.digest)
     if document is None or sha256_digest(document) != envelope.blob.digest:
-        raise BadDocument("ENVELOPE_NOT_HELD", "the envelope is not stored on this controller")
+        raise BadDocument("ENVELOPE_NOT_STORED", "the envelope is not stored on this controller")
     return document
 
 
@@ -296,7 +296,7 @@ def _prove_sbom(
     sbom = subject.sbom
     if sbom.digest not in evaluation.valid_sboms:
         raise BadDocument(
-            "SBOM_NOT_HELD",
+            "SBOM_NOT_STORED",
             "cannot check the SBOM attestation, because the artifact's SBOM is missing or invalid",
         )
     if statement.predicate_type != REFERENCE_TYPE:

@@ -13,7 +13,7 @@ from functools import partial
 
 from controller.features.supply.image_chain import (
     IMAGE_MISMATCH,
-    IMAGE_NOT_HELD,
+    IMAGE_NOT_STORED,
     ImageChainVerifier,
 )
 from controller.features.supply.summaries import sign_summary
@@ -55,7 +55,7 @@ from souverix.v1 import artifact_pb2, observation_pb2
 #: clock changes.
 MAX_RECHECK_INTERVAL_S = 30.0
 
-_MISSING_BLOB_REASONS = ("SBOM_NOT_HELD", "ENVELOPE_NOT_HELD")
+_MISSING_BLOB_REASONS = ("SBOM_NOT_STORED", "ENVELOPE_NOT_STORED")
 
 
 class ArtifactVerifier(Reconciler[tuple[str, str]]):
@@ -98,7 +98,7 @@ class ArtifactVerifier(Reconciler[tuple[str, str]]):
             if callable(outcome):
                 return outcome
         missing_image = next(
-            (finding for finding in verdict.findings if finding.reason == IMAGE_NOT_HELD), None
+            (finding for finding in verdict.findings if finding.reason == IMAGE_NOT_STORED), None
         )
         if spec is not None and missing_image is not None and self.has_authority(domain):
             # Poll, because a payload's arrival does not produce a commit.

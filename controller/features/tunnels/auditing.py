@@ -80,7 +80,7 @@ async def audit_tunnel(
 
     start_s, outcome = time.monotonic(), "internal error"
     try:
-        await write("TUNNEL_BEGAN", request.port or request.logs.component or "agent log")
+        await write("TUNNEL_OPENED", request.port or request.logs.component or "agent log")
         yield
         outcome = "complete"
     except (TunnelError, AccessDenied) as error:
@@ -104,5 +104,5 @@ async def audit_tunnel(
         details["from_node_bytes"] = str(hop.from_node_bytes)
         sizes = f"{hop.to_node_bytes} bytes sent to the node, {hop.from_node_bytes} received"
         await run_uninterrupted(
-            write("TUNNEL_ENDED", f"closed after {details['duration_s']} s, {sizes}: {outcome}")
+            write("TUNNEL_CLOSED", f"closed after {details['duration_s']} s, {sizes}: {outcome}")
         )

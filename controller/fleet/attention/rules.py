@@ -43,7 +43,7 @@ class AttentionLimits:
     """The thresholds that raise attention items. Keep the `AttentionKind` comments in the API in sync with them."""
 
     #: How long a node may stay RETURNING or REPLAYING. A busy node replays a minute of backlog in seconds.
-    return_stuck_after_s: float = 900.0
+    reconnect_stuck_after_s: float = 900.0
     #: How long an update may take.
     update_stuck_after_s: float = 2 * 3600.0
     #: How long decommissioning may take. A week leaves operators time to work through the checklist.
@@ -70,7 +70,7 @@ class AttentionLimits:
     #: Maximum age of the oldest unacknowledged event.
     controller_behind_s: float = 900.0
     #: Maximum clock skew between controllers. A remote timestamp never advances the local clock by more than this.
-    controller_clock_off_s: float = 0.5
+    controller_clock_skew_s: float = 0.5
     #: How long an event stream may be blocked. A missing grant normally arrives within seconds of a sync session
     #: starting.
     stream_waits_after_s: float = 600.0

@@ -173,7 +173,7 @@ async def _fetch_listing(
 
 async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: str) -> PageView:
     kind = all_resources()[kind_name]
-    resource = kind.resource_in(await client.call(kind.get_request(name)))
+    resource = kind.extract_resource(await client.call(kind.get_request(name)))
     values = {
         "kind": kind,
         "domain": domain,

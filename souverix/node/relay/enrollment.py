@@ -154,7 +154,7 @@ class EnrollmentTunnel:
             )
         except OSError as error:
             self._leader_until_s = -math.inf
-            self._log.warning("enrollment_not_carried", cause=f"{route}: {error}")
+            self._log.warning("enrollment_not_forwarded", cause=f"{route}: {error}")
             return
         try:
             upstream_writer.write(hello)
@@ -182,7 +182,7 @@ class EnrollmentTunnel:
                         )
                 except grpc.aio.AioRpcError as error:
                     self._leader = None
-                    self._log.warning("enrollment_not_carried", cause=format_rpc_error(error))
+                    self._log.warning("enrollment_not_forwarded", cause=format_rpc_error(error))
                 self._leader_until_s = time.monotonic() + (
                     LEADER_TTL_S if self._leader else RETRY_S
                 )

@@ -8,7 +8,7 @@ from souverix.formats.data_directory import DirectoryFormat, UnsupportedFormat
 from souverix.node.errors import StateDirUnusable
 
 STATE_FORMAT = DirectoryFormat(
-    version=1,
+    version=2,
     data_files=("agent.db", "relay.db"),
     start_over="enroll this machine again with `souverix-node join`",
 )

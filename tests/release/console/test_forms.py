@@ -302,7 +302,7 @@ def enrollment(stage: Stage, node: str) -> enrollment_pb2.Enrollment:
 
 
 def tunnels_ended(stage: Stage) -> int:
-    request = audit_pb2.ListAuditEntriesRequest(domain=HARBOUR, reason="TUNNEL_ENDED")
+    request = audit_pb2.ListAuditEntriesRequest(domain=HARBOUR, reason="TUNNEL_CLOSED")
     return len(stage.client(HARBOUR_ADMIN).fetch_all(request).entries)
 
 

@@ -58,9 +58,10 @@ def _repair(parent: Replica, child: Replica) -> bool:
         result = _search(parent, search, offset)
     if result.forgotten_incarnation:
         parent.forgot(result.forgotten_incarnation)
-    elif result.here:
+    elif result.local_truncations:
         parent.submit(
-            lambda p: truncate(p, result.here, peer, result.adopted_offset), lambda *_: None
+            lambda p: truncate(p, result.local_truncations, peer, result.adopted_offset),
+            lambda *_: None,
         )
     elif streams := _search(
         child, plan_bundle_truncations(child.state, versions.rejected.values())

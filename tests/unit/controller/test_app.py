@@ -179,7 +179,7 @@ async def test_the_search_for_sboms_at_a_start_loads_no_node_into_memory(
         await until(lambda: replica.is_leader and replica.state.authority.records, "the genesis")
         await create_nodes(laid_out.address("global"), ids)
     with patch.object(
-        LiveSboms, "claim_of", autospec=True, side_effect=LiveSboms.read_host_claim
+        LiveSboms, "read_host_claim", autospec=True, side_effect=LiveSboms.read_host_claim
     ) as look:
         async with run_replica(config) as replica:
             await until(lambda: replica.is_leader and look.call_count >= len(ids), "the search")

@@ -328,4 +328,8 @@ def test_a_child_cannot_replace_its_parents_stream_with_a_replaced_key(
     fork = sync_pb2.StreamPosition(sequence=common)
     result = read_on(search, root.read, sync_pb2.ForkFound(streams=[fork]))
 
-    assert (result.forgotten_incarnation, result.here, result.there) == (0, {}, {stream: common})
+    assert (result.forgotten_incarnation, result.local_truncations, result.peer_truncations) == (
+        0,
+        {},
+        {stream: common},
+    )

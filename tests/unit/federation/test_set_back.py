@@ -210,7 +210,7 @@ def test_a_child_keeps_no_version_that_was_given_up_if_the_parents_arrives_durin
             connected(region, root)
             assert region.state.received(stream) >= held.sequence
         outcome = read_on(search, region.read, found)
-    assert outcome.there == {stream: fork}
+    assert outcome.peer_truncations == {stream: fork}
 
 
 def test_a_child_has_no_other_version_if_its_events_and_more_arrive_during_the_search(

@@ -120,7 +120,7 @@ def test_without_receipts_no_more_than_a_window_is_sent() -> None:
     sent_bytes = sender.send(command(100_000), 0.0).ByteSize()
     while (message := sender.next_frame(0.0)) is not None:
         sent_bytes += message.ByteSize()
-    assert not sender.has_room
+    assert not sender.has_capacity
     assert INITIAL_WINDOW_BYTES / 2 < sent_bytes < INITIAL_WINDOW_BYTES + sender.fragment_bytes
 
 
@@ -132,7 +132,7 @@ def test_a_quiet_link_asks_for_no_receipts() -> None:
 def test_frames_pass_whole_before_the_handshake() -> None:
     sender: Any = Flow(ConnectResponse, PathEstimate(), new_reassembler(MAX_BYTES))
     assert sender.send(command(100_000), 0.0) == command(100_000)
-    assert sender.has_room
+    assert sender.has_capacity
 
 
 @pytest.mark.parametrize("change", ["data", "size", "early frame", "gap"])

@@ -52,7 +52,7 @@ NODE_RECONNECT_STUCK = AttentionKind(
 
 
 def _members_by_mode(fleet: NodeBatch) -> Iterator[GroupMembers]:
-    since_ms, limit_s = fleet.column("mode_since_ms"), fleet.limits.return_stuck_after_s
+    since_ms, limit_s = fleet.column("mode_since_ms"), fleet.limits.reconnect_stuck_after_s
     yield GroupMembers(
         NODE_AUTONOMOUS, fleet.any_of("mode", Mode.AUTONOMOUS), since_ms, includes_relay=True
     )
@@ -80,7 +80,7 @@ def _members_by_mode(fleet: NodeBatch) -> Iterator[GroupMembers]:
 def check_mode(node: CheckedNode) -> Iterator[Condition]:
     """Checks whether a node is offline or is taking too long to reconnect."""
     link, since_ms = node.value_with_time(LINK_STATE, "since")
-    backlog, limit_s = link.backlog_messages, node.limits.return_stuck_after_s
+    backlog, limit_s = link.backlog_messages, node.limits.reconnect_stuck_after_s
     backlog_note = (
         f"; {backlog} report{'' if backlog == 1 else 's'} queued on the node" if backlog else ""
     )

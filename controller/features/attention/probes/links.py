@@ -80,10 +80,10 @@ def check_peer(
             _GET_PEERS_COMMAND,
             extent,
         )
-    if peer.skew_ms is not None and abs(peer.skew_ms) > limits.controller_clock_off_s * 1000:
+    if peer.skew_ms is not None and abs(peer.skew_ms) > limits.controller_clock_skew_s * 1000:
         direction = "ahead of" if peer.skew_ms > 0 else "behind"
         message = (
-            f"the peer's clock is more than {limits.controller_clock_off_s:g}s {direction} this "
+            f"the peer's clock is more than {limits.controller_clock_skew_s:g}s {direction} this "
             "controller's clock"
         )
         yield Condition(

@@ -276,7 +276,7 @@ def read_sbom(data: bytes) -> Sbom:
         return read_contents({"specVersion": spdx.SPEC_VERSION}, _collect_components(items))
     if not isinstance(document, dict) or document.get("bomFormat") != "CycloneDX":
         raise BadDocument(
-            "SBOM_NO_CYCLONEDX",
+            "SBOM_FORMAT_UNKNOWN",
             'the document is neither CycloneDX nor SPDX 2.3: expected bomFormat "CycloneDX" or an '
             "spdxVersion field",
         )

@@ -97,7 +97,7 @@ async def test_a_full_replica_stops_no_upload_and_is_named(
     await replicas.in_step("r1")
     monkeypatch.setattr(content, "NOTICE_AFTER_S", 0)
     with monkeypatch.context() as patched:
-        patched.setattr(second.payloads.store, "make_room", refuse)
+        patched.setattr(second.payloads.store, "ensure_space", refuse)
         assert (await upload(stub, b"large")).pending_replicas == {"r2": "the disk is full"}
         listed = await stub.ListReplicas(replica_pb2.ListReplicasRequest())
         assert [each.missing_content for each in listed.replicas] == ["", "the disk is full"]
@@ -200,7 +200,7 @@ async def test_copying_switches_to_a_renewed_certificate_without_a_warning(
         expiries.append(client.not_after)
         return client
 
-    monkeypatch.setattr(authenticator, "of_call", record_expiry)
+    monkeypatch.setattr(authenticator, "authenticate", record_expiry)
     await until(lambda: expiries, "a call with the old certificate")
     caplog.clear()
     key = new_tls_key()

@@ -47,14 +47,14 @@ def _without(*modules: Any) -> Callable[[], AbstractContextManager[Any]]:
 @contextmanager
 def _tokens_name_any_event() -> Iterator[None]:
     async def event(reader: Any, ref: Any) -> Any:
-        past = await reader.event_at(ref.stream, ref.dot.sequence)
+        past = await reader.read_event_at(ref.stream, ref.dot.sequence)
         return past and past._replace(ref=ref)
 
     def walk(reader: Any, starts: Any, sees: Any) -> Any:
         return HistoryWalk(reader, starts, is_always_visible)
 
     with (
-        patch.object(node_past.HistoryReader, "event", event),
+        patch.object(node_past.HistoryReader, "read_event", event),
         patch.object(node_history, "HistoryWalk", walk),
     ):
         yield
@@ -75,7 +75,7 @@ def _refusals_name_domains() -> AbstractContextManager[Any]:
     ) -> Any:
         return denial(authorizer, action, role, principal, domains, domains)
 
-    return patch.object(Authorizer, "denial", naming)
+    return patch.object(Authorizer, "find_denial", naming)
 
 
 _OPERATOR = {"who": "operator", "at": "region"}

@@ -268,7 +268,7 @@ def test_a_line_begins_when_its_first_was_issued_without_the_allowance_for_clock
     late = renewed(watched, first)
     watched.region.now += timedelta(hours=2)
     for shown in (first, late):
-        assert watched.call(shown).began_s == int(at.astimezone(UTC).timestamp())
+        assert watched.call(shown).lineage_start_s == int(at.astimezone(UTC).timestamp())
 
 
 # More active calls than one iteration of the event loop may check.

@@ -111,7 +111,7 @@ class Site:
         return f"127.0.0.1:{port}"
 
     def note_modes(self, applied: Any) -> None:
-        for key in applied.of(LINK_STATE):
+        for key in applied.keys_for(LINK_STATE):
             node = key.subject.removeprefix("nodes/")
             self.modes.setdefault(node, []).append(link_state(self.served, node).mode)
 

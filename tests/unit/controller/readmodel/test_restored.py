@@ -366,7 +366,7 @@ async def test_a_revocation_just_before_the_end_counts_in_the_next_life(tmp_path
     life.follow()
     life = Life(await life.end(), fleet.controller)
     # Among many nodes, the probes would miss this one.
-    with patch.object(LiveColumns, "_probe"):
+    with patch.object(LiveColumns, "_spot_check"):
         await life.begin()
     life.settle()
     await life.end()

@@ -209,7 +209,7 @@ def test_a_node_that_is_cut_off_is_dated_by_the_transition_else_by_its_event(
 @pytest.mark.parametrize("mode", [Mode.RETURNING, Mode.REPLAYING])
 def test_a_return_is_stuck_after_a_while(node: Node, mode: Mode) -> None:
     node.link(mode, backlog_messages=50)
-    due_ms = START_MS + ms(LIMITS.return_stuck_after_s)
+    due_ms = START_MS + ms(LIMITS.reconnect_stuck_after_s)
     assert node.check(due_ms - 1) == CheckResult((), due_ms)
     stuck = node.only(NODE_RECONNECT_STUCK, due_ms)
     assert (stuck.since_ms, stuck.extent) == (START_MS, 50.0)

@@ -39,7 +39,7 @@ from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 LIMITS = AttentionLimits(
     flaps=3,
     flap_window_s=600,
-    return_stuck_after_s=200,
+    reconnect_stuck_after_s=200,
     update_stuck_after_s=200,
     decommission_stuck_after_s=200,
     waiver_notice_s=300,

@@ -208,7 +208,7 @@ async def test_values_too_large_for_one_record_stay_readable_while_they_stand(pa
     assert [each.value["version"] for each in conflict.values] == ["from-zone", "from-above"]
     assert conflict.values[0].value["display_name"] == large
     [audit] = pair.zone.audited("conflict.recorded")
-    assert audit.details["values_left_out"] == "1"
+    assert audit.details["values_omitted"] == "1"
 
 
 async def test_desired_state_is_restored_under_autonomy_only_with_the_right_to_deploy_versions(

@@ -93,7 +93,7 @@ async def test_time_before_the_log_is_unknown_and_said(
     async def gone(self: HistoryReader, place: Any) -> None:
         """The log starts after all events but the last."""
 
-    monkeypatch.setattr(HistoryReader, "event", gone)
+    monkeypatch.setattr(HistoryReader, "read_event", gone)
     ((node,), summary) = await reported(root)
     assert node.earlier_events_missing
     assert hours(node) == (16, 0, 8)

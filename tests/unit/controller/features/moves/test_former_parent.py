@@ -100,7 +100,7 @@ async def test_a_former_parent_that_does_not_confirm_is_shown_and_copied_until_t
     monkeypatch.setattr(move_probes, "CONFIRM_WITHIN_MS", 0)
     await write_versions(unconfirmed["a"], "late")
     await until(lambda: all(is_copied(root, "late")), "the late copies")
-    assert writers_in(root, "move.late_writes_carried") == {"a-control"}
+    assert writers_in(root, "move.late_writes_copied") == {"a-control"}
     assert (await move_when(root, "DONE")).open_writers == ["a-control"]
     assert "writes by a-control in zone" in await causes(root, kind)
     again = {"domain": "zone-b", "parent": "global", "successor": "zone-c"}

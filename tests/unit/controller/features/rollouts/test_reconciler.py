@@ -144,7 +144,7 @@ async def test_a_draft_that_has_waited_writes_nothing_after_a_transfer(
         await start(controller)
         draft = await RolloutReconciler(replica, Links()).reconcile(run)
     assert callable(draft)
-    with patch.object(replica.state.authority, "is_decided_by", return_value=False):
+    with patch.object(replica.state.authority, "is_master_of_record", return_value=False):
         await replica.journal().submit(draft)
         assert run.key_in(ROOT).read(replica.state) is None
     await replica.journal().submit(draft)

@@ -202,7 +202,7 @@ async def test_uploaded_sbom_counts_towards_the_verdict(
     [
         (b"", "DOCUMENT_NO_JSON"),
         (b"{" * 100_000, "DOCUMENT_TOO_DEEP"),
-        (bom().replace(b"CycloneDX", b"Cyclone", 1), "SBOM_NO_CYCLONEDX"),
+        (bom().replace(b"CycloneDX", b"Cyclone", 1), "SBOM_FORMAT_UNKNOWN"),
         (bom()[:-1] + b', "version": 1, "version": 2}', "DOCUMENT_AMBIGUOUS"),
         (bom()[:-1] + b', "extra": 1}', "SBOM_INVALID"),
     ],

@@ -178,7 +178,7 @@ def test_sbom_is_proved_by_a_statement_that_names_it(builder: CryptoSigner, way:
     assert artifact_pb2.REQUIREMENT_SBOM in found.fulfilled
     not_held = verify_artifact(artifact, believed, None, NOW_MS)
     assert artifact_pb2.REQUIREMENT_SBOM not in not_held.fulfilled
-    assert "SBOM_NOT_HELD" in reasons(not_held)
+    assert "SBOM_NOT_STORED" in reasons(not_held)
 
 
 def test_sbom_that_is_not_the_one_named_contradicts(builder: CryptoSigner) -> None:

@@ -112,12 +112,12 @@ async def test_an_artifact_that_names_a_foreign_sbom_is_not_verified_with_it(
         return {finding.reason for finding in verdict.findings}
 
     sbom = await upload(top, ADMIN, THEIRS)
-    assert "SBOM_NOT_HELD" in await findings("named")
+    assert "SBOM_NOT_STORED" in await findings("named")
     code, _, _ = await refusal(download(top, ALICE))
     assert code is grpc.StatusCode.NOT_FOUND
 
     await upload(top, ALICE, OURS)
-    assert "SBOM_NOT_HELD" not in await findings("uploaded")
+    assert "SBOM_NOT_STORED" not in await findings("uploaded")
     assert await download(top, ALICE) == DOCUMENT
 
 

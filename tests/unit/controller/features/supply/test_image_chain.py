@@ -88,7 +88,7 @@ async def test_an_image_is_verified_once_its_documents_are_there(
     monkeypatch.setattr(verifier, "MAX_RECHECK_INTERVAL_S", 0.05)
     await verify_controller(root, SIGNER)
     verdict = (await create(root, signed(content(SIGNED, "amd64")))).verdict
-    assert (verdict.state, verdict.findings[-1].reason) == (UNVERIFIABLE, "IMAGE_NOT_HELD")
+    assert (verdict.state, verdict.findings[-1].reason) == (UNVERIFIABLE, "IMAGE_NOT_STORED")
     await upload(root)
     await artifact_when(root, lambda artifact: artifact.verdict.state == VERIFIED)
 

@@ -96,7 +96,7 @@ def test_an_envelope_in_a_blob_counts_only_if_it_is_held() -> None:
         verify_artifact(release, TRUST, blobs, NOW_MS).findings[0].reason
         for blobs in ({blob.digest: document}, {blob.digest: other}, {})
     ]
-    assert reasons == ["VALID", "ENVELOPE_NOT_HELD", "ENVELOPE_NOT_HELD"]
+    assert reasons == ["VALID", "ENVELOPE_NOT_STORED", "ENVELOPE_NOT_STORED"]
 
 
 def test_a_chain_may_come_in_any_order_but_not_with_a_gap() -> None:

@@ -93,8 +93,8 @@ def test_error_far_down_a_long_list_is_found() -> None:
 
 def test_other_formats_and_versions_are_refused() -> None:
     assert reason(b'{"spdxVersion": "SPDX-2.2"}') == "SBOM_VERSION_UNKNOWN"
-    assert reason(b'{"@context": "https://spdx.org/rdf/3.0.1"}') == "SBOM_NO_CYCLONEDX"
-    assert reason(b"[]") == "SBOM_NO_CYCLONEDX"
+    assert reason(b'{"@context": "https://spdx.org/rdf/3.0.1"}') == "SBOM_FORMAT_UNKNOWN"
+    assert reason(b"[]") == "SBOM_FORMAT_UNKNOWN"
     assert reason(b'{"bomFormat": "CycloneDX", "specVersion": "9.9"}') == "SBOM_VERSION_UNKNOWN"
     assert reason(b'{"bomFormat": "CycloneDX", "specVersion": [1]}') == "SBOM_VERSION_UNKNOWN"
 
