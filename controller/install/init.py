@@ -78,7 +78,7 @@ def init_command(
     """Create a federation with DOMAIN as its root, and start the root controller on this host.
 
     Prints a join token that the first administrator can exchange for a certificate within 24 hours. Afterwards, move
-    the `offline_files` directory to offline storage.
+    the `offline` directory to offline storage.
 
     By default, the controller runs a managed etcd for its event log, so etcd must be installed.
 

@@ -127,7 +127,9 @@ EXPORT_COLUMNS: Columns = {
     "DOMAIN": lambda report: report.stream.domain,
     "ORIGIN": _format_stream_origin,
     "LANE": lambda report: report.stream.lane.name.lower(),
-    "VERIFIED": lambda report: f"1 to {report.proved}" if report.proved else "nothing",
+    "VERIFIED": lambda report: (
+        f"1 to {report.verified_events}" if report.verified_events else "nothing"
+    ),
     "EVENTS": lambda report: str(report.events),
     "CHECKPOINTS": lambda report: str(report.seals),
     "REASON": lambda report: f"{report.reason}, {report.where}" if report.reason else "",
