@@ -1,4 +1,6 @@
-"""The gate: every role at every method, lists narrowed, certificates and forwarders bounding what bindings give."""
+"""Tests RBAC for every role and method, list scoping, and the limits that certificates and forwarding put on role
+bindings.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +116,9 @@ STANDING_ALONE = (Role.LOG_READER, Role.PORT_FORWARDER)
 
 
 @pytest.mark.parametrize("role", [None, *BINDABLE_ROLES])
-def test_every_role_at_every_method(federation: Federation, role: Role | None) -> None:
+def test_every_method_allows_only_the_required_roles(
+    federation: Federation, role: Role | None
+) -> None:
     if role is not None:
         federation.bind("user:alice", role, ROOT if role is Role.FLEET_ADMIN else REGION)
     for method in FOR_USERS:
@@ -130,7 +134,7 @@ def test_every_role_at_every_method(federation: Federation, role: Role | None) -
         assert got == (enough and within), method
 
 
-def test_a_role_elsewhere_gives_nothing_here(federation: Federation) -> None:
+def test_role_in_another_domain_grants_no_access(federation: Federation) -> None:
     federation.bind("user:alice", Role.DOMAIN_ADMIN, OTHER)
     for method, rule in METHODS.items():
         if rule.scope in (ScopeRule.DOMAIN, ScopeRule.NAME):
@@ -139,12 +143,12 @@ def test_a_role_elsewhere_gives_nothing_here(federation: Federation) -> None:
             )
 
 
-def test_a_method_that_is_in_no_table_is_denied_to_all(federation: Federation) -> None:
+def test_method_without_access_rule_is_denied_to_everyone(federation: Federation) -> None:
     configured = Caller("user:configured", "test")
     assert not allowed(federation.authorizer, "/souverix.new.v1.NewService/Do", None, configured)
 
 
-def test_an_admin_of_the_configuration_may_do_everything_but_look_into_nodes(
+def test_configured_admin_can_call_all_methods_except_node_access(
     federation: Federation,
 ) -> None:
     configured = Caller("user:configured", "test")
@@ -155,7 +159,7 @@ def test_an_admin_of_the_configuration_may_do_everything_but_look_into_nodes(
     )
 
 
-def test_a_denial_names_role_scope_and_next_step(federation: Federation) -> None:
+def test_denial_reports_role_scope_and_remedy(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, REGION)
     method = "/souverix.v1.PolicyService/CreatePolicy"
     with pytest.raises(AccessDenied) as caught:
@@ -172,7 +176,7 @@ def test_a_denial_names_role_scope_and_next_step(federation: Federation) -> None
     )
 
 
-def test_a_deleted_binding_gives_nothing(federation: Federation) -> None:
+def test_deleted_binding_grants_no_access(federation: Federation) -> None:
     federation.bind("user:alice", Role.OPERATOR, REGION, exists=False)
     method = "/souverix.v1.NodeService/UpdateNode"
     assert not allowed(federation.authorizer, method, request_of(method, ZONE), alice())
@@ -181,7 +185,7 @@ def test_a_deleted_binding_gives_nothing(federation: Federation) -> None:
 LIST = "/souverix.v1.PolicyService/ListPolicies"
 
 
-def test_a_list_of_everything_is_narrowed_to_the_callers_part(federation: Federation) -> None:
+def test_unscoped_list_is_restricted_to_the_callers_subtree(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, REGION)
     request = request_of(LIST, "")
 
@@ -190,27 +194,29 @@ def test_a_list_of_everything_is_narrowed_to_the_callers_part(federation: Federa
     assert (request.domain, request.include_subtree) == (REGION, True)
 
 
-def test_who_sees_two_parts_must_name_one(federation: Federation) -> None:
+def test_caller_with_two_subtrees_must_specify_one(federation: Federation) -> None:
     federation.bind("user:alice", Role.VIEWER, ZONE)
     federation.bind("user:alice", Role.OPERATOR, OTHER)
     with pytest.raises(AccessDenied, match=r"one of these domains: edge-a1, region-b$"):
         federation.authorizer.authorize(LIST, request_of(LIST, ""), alice())
 
 
-def test_a_list_without_subtrees_is_not_narrowed_but_refused(federation: Federation) -> None:
+def test_list_without_subtree_support_is_denied_instead_of_restricted(
+    federation: Federation,
+) -> None:
     federation.bind("user:alice", Role.VIEWER, REGION)
     method = "/souverix.v1.NodeService/ListReconnects"
     with pytest.raises(AccessDenied, match="specify one of these domains: region-a"):
         federation.authorizer.authorize(method, request_of(method, ""), alice())
 
 
-def test_who_sees_all_is_shown_all(federation: Federation) -> None:
+def test_list_is_unrestricted_for_caller_with_global_access(federation: Federation) -> None:
     request = request_of(LIST, "")
     federation.authorizer.authorize(LIST, request, Caller("user:configured", "test"))
     assert request.domain == ""
 
 
-def test_a_certificate_bounds_what_bindings_give(federation: Federation) -> None:
+def test_certificate_limits_the_scope_of_role_bindings(federation: Federation) -> None:
     federation.bind("user:alice", Role.FLEET_ADMIN, ROOT)
     method = "/souverix.v1.PolicyService/CreatePolicy"
     for domain, good in ((ZONE, True), (REGION, False), (OTHER, False), (ROOT, False)):
@@ -218,7 +224,7 @@ def test_a_certificate_bounds_what_bindings_give(federation: Federation) -> None
         assert allowed(federation.authorizer, method, request, alice(issued_by=ZONE)) == good
 
 
-def test_an_authority_of_a_sibling_can_name_nobody_here(federation: Federation) -> None:
+def test_sibling_ca_cannot_issue_identities_with_local_access(federation: Federation) -> None:
     federation.bind("user:alice", Role.DOMAIN_ADMIN, REGION)
     method = "/souverix.v1.PolicyService/CreatePolicy"
     assert not allowed(
@@ -226,7 +232,7 @@ def test_an_authority_of_a_sibling_can_name_nobody_here(federation: Federation) 
     )
 
 
-def test_a_forwarder_is_believed_within_its_subtree_only(federation: Federation) -> None:
+def test_forwarder_is_trusted_only_within_its_subtree(federation: Federation) -> None:
     federation.bind("user:alice", Role.FLEET_ADMIN, ROOT)
     method = "/souverix.v1.PolicyService/CreatePolicy"
     by_zone = alice(issued_by=ROOT, via=("edge-a1-control",))
@@ -237,7 +243,7 @@ def test_a_forwarder_is_believed_within_its_subtree_only(federation: Federation)
 
 
 @pytest.mark.parametrize("kind", ["user", "controller", "node", "relay"])
-def test_streams_of_machines_are_for_their_kind_of_certificate(
+def test_machine_streams_require_the_matching_certificate_kind(
     federation: Federation, kind: str
 ) -> None:
     caller = Caller(f"{kind}:x", "test", None, (), ROOT)
@@ -245,7 +251,7 @@ def test_streams_of_machines_are_for_their_kind_of_certificate(
     assert admitted == {method for method in FOR_MACHINES if kind in METHODS[method].machines}
 
 
-def test_a_write_is_held_to_the_domain_it_turned_out_to_be_of(federation: Federation) -> None:
+def test_write_is_authorized_against_its_resolved_domain(federation: Federation) -> None:
     federation.bind("user:alice", Role.OPERATOR, REGION)
     method = "/souverix.v1.AttentionService/MarkAttentionItem"
     federation.authorizer.check_domain(method, alice(), ZONE)
@@ -253,7 +259,7 @@ def test_a_write_is_held_to_the_domain_it_turned_out_to_be_of(federation: Federa
         federation.authorizer.check_domain(method, alice(), OTHER)
 
 
-def test_a_part_of_a_method_may_need_a_higher_role(federation: Federation) -> None:
+def test_handler_can_require_a_higher_role_than_its_method(federation: Federation) -> None:
     federation.bind("user:alice", Role.OPERATOR, REGION)
     action = "/souverix.v1.NodeService/TransitionNode with REPLACE_HARDWARE"
     with pytest.raises(AccessDenied, match="with REPLACE_HARDWARE requires the domain-admin role"):
@@ -262,7 +268,7 @@ def test_a_part_of_a_method_may_need_a_higher_role(federation: Federation) -> No
     federation.authorizer.require(Role.DOMAIN_ADMIN, action, alice(), ZONE)
 
 
-def test_nothing_is_asked_where_roles_are_not_enforced(federation: Federation) -> None:
+def test_everything_is_allowed_when_rbac_is_disabled(federation: Federation) -> None:
     authorizer = Authorizer(federation.root.state, ROOT)
     assert all(
         allowed(authorizer, method, request_of(method, ZONE), alice()) for method in FOR_USERS

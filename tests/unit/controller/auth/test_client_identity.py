@@ -1,4 +1,4 @@
-"""Whom a server lets in behind TLS: judged by the known authorities, at a given time, also while a call goes on."""
+"""Tests mTLS client authentication against the trusted CAs, including during long-running RPCs."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def region(certificate_tree: CertificateTree) -> Region:
     return Region(certificate_tree)
 
 
-def test_members_of_the_own_domain_and_of_those_above_are_known(region: Region) -> None:
+def test_clients_of_local_and_ancestor_domains_are_authenticated(region: Region) -> None:
     for domain in ("region-a", "global"):
         client = region.authenticator.authenticate(SecuredCall(leaf(region, domain)))
         assert (client.identity.domain, client.identity.principal) == (domain, "user:alice")
 
 
-def test_successors_of_the_own_authority_and_of_those_above_are_known_beside_them(
+def test_successors_of_local_and_ancestor_cas_are_also_trusted(
     region: Region,
 ) -> None:
     """By what is stated above: before the own chain is another, and after it, until they are left out."""
@@ -85,7 +85,7 @@ def test_successors_of_the_own_authority_and_of_those_above_are_known_beside_the
     assert known() == [False, True, False, True]
 
 
-def test_members_of_a_domain_below_are_known_once_its_authority_was_stated(region: Region) -> None:
+def test_child_domain_clients_are_authenticated_once_their_ca_is_published(region: Region) -> None:
     zone = region.tree.authorities["edge-zone-a1"]
     node = leaf(region, "edge-zone-a1", Kind.NODE, "n1")
     assert region.refusal(node) == "CERTIFICATE_ISSUER_UNKNOWN"
@@ -96,7 +96,7 @@ def test_members_of_a_domain_below_are_known_once_its_authority_was_stated(regio
     assert region.refusal(node) == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
-def test_certificates_of_a_retired_domain_count_no_more(region: Region) -> None:
+def test_certificates_of_a_retired_domain_are_rejected(region: Region) -> None:
     controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
     node = leaf(region, "edge-zone-a1", Kind.NODE, "n1")
@@ -110,7 +110,7 @@ def test_certificates_of_a_retired_domain_count_no_more(region: Region) -> None:
     assert region.refusal(newcomer) == "DOMAIN_RETIRED"
 
 
-def test_an_authority_that_names_another_domain_is_not_taken_for_its(region: Region) -> None:
+def test_ca_cannot_impersonate_another_domain(region: Region) -> None:
     """Zone a1's authority, in hostile hands, makes one that calls itself zone a2's: TLS would be content."""
     zone = region.tree.authorities["edge-zone-a1"]
     controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
@@ -123,7 +123,7 @@ def test_an_authority_that_names_another_domain_is_not_taken_for_its(region: Reg
     assert region.refusal(files.read()) == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
-def test_times_are_those_of_the_clock_that_is_given(region: Region) -> None:
+def test_validity_is_checked_against_the_injected_clock(region: Region) -> None:
     shown = leaf(region, "region-a", life=timedelta(hours=1))
     assert region.authenticator.authenticate(SecuredCall(shown))
     region.now += timedelta(hours=2)
@@ -132,11 +132,11 @@ def test_times_are_those_of_the_clock_that_is_given(region: Region) -> None:
     assert region.refusal(shown) == "CERTIFICATE_NOT_YET_VALID"
 
 
-def test_no_certificate_is_refused(region: Region) -> None:
+def test_client_without_certificate_is_rejected(region: Region) -> None:
     assert region.refusal(None) == "CERTIFICATE_MISSING"
 
 
-async def test_a_call_that_goes_on_ends_with_its_certificate(region: Region) -> None:
+async def test_running_rpc_is_aborted_when_its_certificate_expires(region: Region) -> None:
     client = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
     region.now = client.not_after - timedelta(seconds=0.05)
     with pytest.raises(ClientRejected) as refused:
@@ -145,7 +145,7 @@ async def test_a_call_that_goes_on_ends_with_its_certificate(region: Region) -> 
     assert refused.value.reason == "CERTIFICATE_EXPIRED"
 
 
-async def test_a_call_that_goes_on_ends_when_its_authority_is_withdrawn(region: Region) -> None:
+async def test_running_rpc_is_aborted_when_its_ca_is_withdrawn(region: Region) -> None:
     controller_below(region.controller, "edge-zone-a1-control", "edge-zone-a1")
     region.state_authority("edge-zone-a1", region.tree.authorities["edge-zone-a1"].certificate)
     zone = region.authenticator.authenticate(
@@ -159,7 +159,7 @@ async def test_a_call_that_goes_on_ends_when_its_authority_is_withdrawn(region: 
     assert refused.value.reason == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
-async def test_a_call_that_goes_on_ends_when_a_further_check_refuses_it(region: Region) -> None:
+async def test_running_rpc_is_aborted_when_an_additional_check_fails(region: Region) -> None:
     client = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
     refused_names: set[str] = set()
 
@@ -175,14 +175,14 @@ async def test_a_call_that_goes_on_ends_when_a_further_check_refuses_it(region: 
             await asyncio.Event().wait()
 
 
-async def test_another_timeout_within_a_call_stays_one(region: Region) -> None:
+async def test_unrelated_timeout_in_a_tracked_rpc_propagates_unchanged(region: Region) -> None:
     client = region.authenticator.authenticate(SecuredCall(leaf(region, "region-a")))
     with pytest.raises(TimeoutError):
         async with region.authenticator.track(client), asyncio.timeout(0):
             await asyncio.Event().wait()
 
 
-def test_the_caller_is_whom_the_certificate_names_and_metadata_counts_for_nothing(
+def test_caller_identity_comes_from_the_certificate_and_ignores_metadata(
     region: Region,
 ) -> None:
     call: Any = SecuredCall(leaf(region, "region-a"))
@@ -194,7 +194,7 @@ def test_the_caller_is_whom_the_certificate_names_and_metadata_counts_for_nothin
     assert get_caller(call).principal == "user:anonymous", "unjudged, and still not user:admin"
 
 
-def test_a_name_that_is_claimed_must_be_the_certificates(region: Region) -> None:
+def test_claimed_name_must_match_the_certificate(region: Region) -> None:
     check_client(Kind.RELAY, "r1", "region-a")
     shown = leaf(region, "region-a", Kind.RELAY, "r1")
     with identity_scope(region.authenticator.authenticate(SecuredCall(shown))):
@@ -218,7 +218,7 @@ def refusal_of(region: Region, shown: Credentials, within: timedelta = timedelta
     return refused.value.reason
 
 
-def test_a_certificate_that_ended_counts_for_as_long_as_it_is_let(region: Region) -> None:
+def test_expired_certificate_is_accepted_within_the_grace_period(region: Region) -> None:
     node = leaf(region, "region-a", Kind.NODE, "n1", life=timedelta(hours=1))
     assert region.authenticator.authenticate_der(to_der(node.leaf)).identity.name == "n1"
     region.now += timedelta(days=30)
@@ -230,7 +230,7 @@ def test_a_certificate_that_ended_counts_for_as_long_as_it_is_let(region: Region
     )
 
 
-def test_a_certificate_made_by_a_clock_that_ran_ahead_counts_for_as_long_as_it_is_let(
+def test_future_dated_certificate_is_accepted_within_the_grace_period(
     region: Region,
 ) -> None:
     node = leaf(region, "region-a", Kind.NODE, "n1")
@@ -243,7 +243,7 @@ def test_a_certificate_made_by_a_clock_that_ran_ahead_counts_for_as_long_as_it_i
     )
 
 
-def test_one_that_ended_must_be_of_the_known_authority_all_the_same(region: Region) -> None:
+def test_expired_certificate_still_requires_a_trusted_ca(region: Region) -> None:
     sibling = region.tree.authorities["region-b"]
     false = authority_below(sibling, "region-a", region.now)
     files = region.tree.leaf("region-a", Kind.NODE, "n1", authority=false, life=timedelta(hours=1))
@@ -251,7 +251,7 @@ def test_one_that_ended_must_be_of_the_known_authority_all_the_same(region: Regi
     assert refusal_of(region, files.read(), timedelta(days=2)) == "CERTIFICATE_ISSUER_UNKNOWN"
 
 
-def test_further_checks_are_made_of_what_is_sent(region: Region) -> None:
+def test_additional_checks_apply_to_certificates_sent_in_requests(region: Region) -> None:
     """As of a revocation, which must end renewals, too."""
 
     def refuse(client: Any) -> None:

@@ -1,4 +1,4 @@
-"""Which certificates of the domain that a controller served before its move still count."""
+"""Tests which certificates of a controller's former domain remain valid after a domain move."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def leaf(authority: IssuingCa, kind: Kind = Kind.NODE) -> x509.Certificate:
     return authority.issue(new_tls_key().public_key(), kind, "n1", NOW)
 
 
-def test_only_machines_of_the_authority_that_has_moved_count() -> None:
+def test_only_machine_certificates_from_the_moved_ca_are_accepted() -> None:
     former = former_domains(fact("zone-b", SUCCESSOR))
     assert former.find_issuer(leaf(ZONE)) == ZONE.certificate
     assert former.find_issuer(leaf(ZONE, Kind.USER)) is None
@@ -51,14 +51,14 @@ def test_only_machines_of_the_authority_that_has_moved_count() -> None:
     assert [each.certificate for each in former.withdrawn_cas("zone")] == [REPLACED.certificate]
 
 
-def test_a_rotation_after_the_move_withdraws_the_former_authority_too() -> None:
+def test_rotation_after_a_move_also_withdraws_the_former_ca() -> None:
     other = authority_below(GLOBAL, "zone-b", NOW).certificate
     former = former_domains(fact("zone-b", other, SUCCESSOR))
     assert former.find_issuer(leaf(ZONE)) is None
     assert ZONE.certificate in [each.certificate for each in former.withdrawn_cas("zone")]
 
 
-def test_a_key_that_was_pinned_before_the_move_is_that_of_the_same_machine() -> None:
+def test_machine_identities_include_the_identity_before_the_move() -> None:
     moved = certificate_identity(leaf(IssuingCa(ZONE.key, (SUCCESSOR, *GLOBAL.certificates))))
     identities = former_domains(fact("zone-b", SUCCESSOR)).all_identities(moved)
     assert identities == {str(moved), str(certificate_identity(leaf(ZONE)))}

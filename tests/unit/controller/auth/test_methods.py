@@ -1,4 +1,4 @@
-"""The access rules of the contract."""
+"""Tests the access rules declared in the API schema."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ def test_every_method_has_a_rule() -> None:
     assert METHODS.keys() == SERVED.keys()
 
 
-def test_a_write_needs_more_than_the_role_viewer() -> None:
+def test_writes_require_a_higher_role_than_viewer() -> None:
     for name, method in SERVED.items():
         if "request_id" in method.input_type.fields_by_name:
             assert METHODS[name].role >= Role.OPERATOR, name
 
 
-def test_a_request_that_names_a_domain_needs_the_role_there() -> None:
+def test_request_with_a_domain_requires_the_role_in_that_domain() -> None:
     there = (
         ScopeRule.DOMAIN,
         ScopeRule.LISTED,

@@ -1,6 +1,4 @@
-"""People by token at a listener: how a token is shown, what ends calls that go on, and what never reaches machines'
-streams.
-"""
+"""Tests OIDC authentication: token parsing, aborting running RPCs, and excluding tokens from machine streams."""
 
 from __future__ import annotations
 
@@ -76,7 +74,7 @@ def listener(tmp_path: Path) -> Listener:
     return Listener(tmp_path)
 
 
-def test_the_caller_is_whom_the_token_names_bounded_by_the_domain_that_took_it(
+def test_caller_identity_comes_from_the_token_and_is_scoped_to_the_accepting_domain(
     listener: Listener,
 ) -> None:
     call: Any = Call(shown(listener.token()))
@@ -91,11 +89,11 @@ def test_the_caller_is_whom_the_token_names_bounded_by_the_domain_that_took_it(
 
 
 @pytest.mark.parametrize("scheme", ["bearer", "BEARER"])
-def test_the_scheme_is_not_told_by_case(listener: Listener, scheme: str) -> None:
+def test_authorization_scheme_is_case_insensitive(listener: Listener, scheme: str) -> None:
     assert listener.people.authenticate(Call(shown(listener.token(), scheme)))
 
 
-def test_what_is_not_one_token_is_refused(listener: Listener) -> None:
+def test_anything_but_a_single_token_is_rejected(listener: Listener) -> None:
     good = listener.token()
     assert listener.refusal() == "TOKEN_MISSING"
     for entry in (good, f"Basic {good}", "Bearer", "", "Bearer \u00fc", b"Bearer \xff"):
@@ -103,7 +101,7 @@ def test_what_is_not_one_token_is_refused(listener: Listener) -> None:
     assert listener.refusal(shown(good), shown(good)) == "TOKEN_MALFORMED"
 
 
-def test_a_token_is_judged_anew_when_it_has_ended(listener: Listener) -> None:
+def test_expired_token_is_validated_again(listener: Listener) -> None:
     token = listener.token()
     first, second = (listener.people.authenticate(Call(shown(token))) for _ in range(2))
     assert first.groups is second.groups
@@ -111,7 +109,7 @@ def test_a_token_is_judged_anew_when_it_has_ended(listener: Listener) -> None:
     assert listener.refusal(shown(token)) == "TOKEN_EXPIRED"
 
 
-def test_a_token_is_no_certificate(listener: Listener) -> None:
+def test_token_cannot_substitute_for_a_certificate(listener: Listener) -> None:
     """A name that fits does not make it one."""
     with identity_scope(listener.people.authenticate(Call(shown(listener.token("n1"))))):
         for ask in (current_client, lambda: check_client(Kind.NODE, "n1", "region-a")):
@@ -120,7 +118,7 @@ def test_a_token_is_no_certificate(listener: Listener) -> None:
             assert refused.value.reason == "CERTIFICATE_MISSING"
 
 
-async def test_a_call_that_goes_on_ends_with_its_token(listener: Listener) -> None:
+async def test_running_rpc_is_aborted_when_its_token_expires(listener: Listener) -> None:
     bearer = listener.people.authenticate(Call(shown(listener.token())))
     listener.now = bearer.not_after - timedelta(seconds=0.05)
     with pytest.raises(ClientRejected) as refused:
@@ -129,7 +127,7 @@ async def test_a_call_that_goes_on_ends_with_its_token(listener: Listener) -> No
     assert refused.value.reason == "TOKEN_EXPIRED"
 
 
-async def test_a_key_that_is_taken_out_ends_the_calls_that_stand_on_it_and_no_others(
+async def test_removing_a_key_aborts_only_the_rpcs_that_depend_on_it(
     listener: Listener, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(module, "RELOAD_INTERVAL_S", 0.01)
@@ -154,7 +152,7 @@ async def test_a_key_that_is_taken_out_ends_the_calls_that_stand_on_it_and_no_ot
     await asyncio.gather(following, return_exceptions=True)
 
 
-async def test_a_broken_file_changes_nothing_and_is_told_once(
+async def test_invalid_file_is_ignored_and_reported_once(
     listener: Listener, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(module, "RELOAD_INTERVAL_S", 0.01)

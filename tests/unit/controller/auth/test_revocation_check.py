@@ -1,5 +1,5 @@
-"""Bearers of revoked certificates: refused, ended while a call goes on, remembered when they knock. Real certificates;
-the clock stands until it is moved.
+"""Tests that clients with revoked certificates are rejected, disconnected and tracked. Uses real certificates and a
+fake clock.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ def test_a_certificate_is_revoked_by_its_fingerprint_or_its_serial_number(watche
     assert watched.call(third).identity.name == "n1"
 
 
-def test_a_domain_speaks_of_what_its_own_authority_issued_and_of_nothing_else(
+def test_domain_can_revoke_only_certificates_issued_by_its_own_ca(
     watched: Watched,
 ) -> None:
     shown = leaf(watched.region, "region-a")
@@ -119,7 +119,7 @@ def test_a_domain_speaks_of_what_its_own_authority_issued_and_of_nothing_else(
     assert watched.call(shown).identity.name == "alice"
 
 
-def test_of_an_identity_what_was_issued_before_counts_no_more_and_new_ones_do(
+def test_identity_revocation_affects_only_earlier_certificates(
     watched: Watched,
 ) -> None:
     made_at = watched.region.tree.made_at
@@ -131,7 +131,7 @@ def test_of_an_identity_what_was_issued_before_counts_no_more_and_new_ones_do(
     assert watched.call(watched.node(at=watched.region.now + timedelta(seconds=1)))
 
 
-def test_a_revoked_authority_takes_all_that_rests_on_it_along(watched: Watched) -> None:
+def test_revoking_a_ca_revokes_all_certificates_under_it(watched: Watched) -> None:
     """The zone's authority is revoked in the region, which issued it."""
     node, own = watched.node(), leaf(watched.region, "region-a")
     watched.call(node)
@@ -141,7 +141,7 @@ def test_a_revoked_authority_takes_all_that_rests_on_it_along(watched: Watched) 
     assert watched.call(own).identity.name == "alice"
 
 
-def test_a_refusal_says_when_by_whom_and_why(watched: Watched) -> None:
+def test_rejection_reports_revocation_time_author_and_reason(watched: Watched) -> None:
     shown = watched.node()
     watched.revoke(ZONE, fingerprint=fingerprint(shown.leaf))
     with pytest.raises(
@@ -152,7 +152,7 @@ def test_a_refusal_says_when_by_whom_and_why(watched: Watched) -> None:
     assert refused.value.metadata["revocation"].startswith(f"domains/{ZONE}/revocations/sha256-")
 
 
-async def test_a_call_that_goes_on_ends_when_its_certificate_is_revoked(watched: Watched) -> None:
+async def test_running_rpc_is_aborted_when_its_certificate_is_revoked(watched: Watched) -> None:
     mine, other = watched.call(watched.node()), watched.call(watched.node("n2"))
     authenticator = watched.region.authenticator
     with pytest.raises(ClientRejected) as refused:  # noqa: PT012 what happens meanwhile ends it
@@ -163,7 +163,7 @@ async def test_a_call_that_goes_on_ends_when_its_certificate_is_revoked(watched:
     assert not list(watched.revoked_callers.recent()), "it was ended, and has not called again"
 
 
-def test_who_goes_on_calling_is_remembered_until_it_gives_up(watched: Watched) -> None:
+def test_revoked_caller_is_tracked_until_it_stops_retrying(watched: Watched) -> None:
     shown = watched.node()
     now = watched.region.now
     watched.revoke(ZONE, identity=identity("node:n1", now + timedelta(seconds=1)))
@@ -184,7 +184,7 @@ def test_who_goes_on_calling_is_remembered_until_it_gives_up(watched: Watched) -
     assert not list(watched.revoked_callers.recent())
 
 
-def test_a_certificate_that_was_shown_to_another_is_judged_the_same(watched: Watched) -> None:
+def test_indirectly_presented_certificate_is_also_checked(watched: Watched) -> None:
     authenticator, shown = watched.region.authenticator, watched.node()
     pem = shown.chain_pem.split(b"-----END")[0] + b"-----END CERTIFICATE-----\n"
     assert authenticator.authenticate_pem(b"words before it\n" + pem).identity.name == "n1"
@@ -205,7 +205,7 @@ def renewed(watched: Watched, *earlier: Credentials, name: str = "n1") -> Creden
     ).read()
 
 
-def test_what_was_renewed_from_a_revoked_certificate_is_revoked_with_it(watched: Watched) -> None:
+def test_revocation_extends_to_renewals_of_the_certificate(watched: Watched) -> None:
     first = watched.node()
     second = renewed(watched, first)
     third = renewed(watched, first, second)
@@ -243,14 +243,14 @@ def test_reencoding_a_certificate_does_not_evade_its_revocation(
         assert watched.region.refusal(each) == "CERTIFICATE_REVOKED"
 
 
-def test_a_certificate_of_another_tool_can_be_revoked_by_its_plain_hash(watched: Watched) -> None:
+def test_third_party_certificate_can_be_revoked_by_its_plain_hash(watched: Watched) -> None:
     issued = reencode(watched.node())
     watched.revoke(ZONE, fingerprint=issued.leaf.fingerprint(hashes.SHA256()).hex())
     for each in (issued, renewed(watched, issued)):
         assert watched.region.refusal(each) == "CERTIFICATE_REVOKED"
 
 
-def test_a_renewal_is_no_way_round_the_revocation_of_an_identity(watched: Watched) -> None:
+def test_renewal_does_not_evade_identity_revocation(watched: Watched) -> None:
     """A zone that had not heard of it renewed later than until when the identity was revoked."""
     made_at = watched.region.tree.made_at
     first = watched.node()
@@ -261,7 +261,7 @@ def test_a_renewal_is_no_way_round_the_revocation_of_an_identity(watched: Watche
     assert watched.call(watched.node(at=watched.region.now)), "what is issued anew is good"
 
 
-def test_a_line_begins_when_its_first_was_issued_without_the_allowance_for_clocks(
+def test_lineage_starts_at_first_issuance_without_clock_skew_allowance(
     watched: Watched,
 ) -> None:
     at, first = watched.region.tree.made_at, watched.node()
@@ -330,7 +330,7 @@ async def test_a_recheck_runs_in_slices_and_verifies_one_certificate_per_issuer(
     assert not any(call.done() for call in calls)
 
 
-async def test_a_ca_withdrawn_during_a_recheck_ends_all_its_calls(
+async def test_withdrawing_a_ca_during_a_recheck_aborts_all_its_rpcs(
     watched: Watched, calls: list[asyncio.Task[str]]
 ) -> None:
     watched.region.authenticator.recheck()
@@ -340,7 +340,7 @@ async def test_a_ca_withdrawn_during_a_recheck_ends_all_its_calls(
     assert set(reasons) == {"CERTIFICATE_ISSUER_UNKNOWN"}
 
 
-async def test_revoking_a_reissued_ca_ends_calls_that_started_under_its_predecessor(
+async def test_revoking_a_reissued_ca_aborts_rpcs_started_under_its_predecessor(
     watched: Watched, calls: list[asyncio.Task[str]]
 ) -> None:
     watched.revoke("region-a", fingerprint=reissue_zone_ca(watched))
@@ -348,7 +348,7 @@ async def test_revoking_a_reissued_ca_ends_calls_that_started_under_its_predeces
     assert set(reasons) == {"CERTIFICATE_REVOKED"}
 
 
-async def test_calls_that_finish_during_a_recheck_are_skipped(
+async def test_rpcs_that_finish_during_a_recheck_are_skipped(
     watched: Watched, calls: list[asyncio.Task[str]]
 ) -> None:
     check = Mock()

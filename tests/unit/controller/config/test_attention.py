@@ -1,4 +1,4 @@
-"""The section [attention]: its defaults are the rules', what is set counts, what cannot be is refused by name."""
+"""Tests defaults, overrides and validation of the [attention] section."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ def load(tmp_path: Path, text: str) -> AttentionSection:
     return load_config(path).attention
 
 
-def test_what_is_not_set_is_as_the_rules_say(tmp_path: Path) -> None:
+def test_unset_values_use_the_rule_defaults(tmp_path: Path) -> None:
     section = load(tmp_path, "")
     assert section.weights() == AttentionWeights()
 
 
-def test_what_is_set_counts(tmp_path: Path) -> None:
+def test_configured_values_override_defaults(tmp_path: Path) -> None:
     section = load(
         tmp_path,
         """
@@ -84,6 +84,6 @@ def test_what_is_set_counts(tmp_path: Path) -> None:
         ('[[attention.domains]]\ndomain = "a"\nweight = nan', "attention.domains[0].weight is nan"),
     ],
 )
-def test_what_cannot_be_is_refused_by_name(tmp_path: Path, text: str, named: str) -> None:
+def test_invalid_setting_is_rejected_with_its_name(tmp_path: Path, text: str, named: str) -> None:
     with pytest.raises(ConfigError, match=named.replace("[", r"\[").replace("]", r"\]")):
         load(tmp_path, text)

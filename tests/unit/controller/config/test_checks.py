@@ -1,4 +1,4 @@
-"""What a configuration may not say is refused with the place of the setting."""
+"""Tests that invalid configuration is rejected with the path of the offending setting."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ from tests.unit.controller.written_config import ROOT, ZONE, loaded
         ("localhost:7401", "region-a.example:7401", "is not a loopback address"),
     ],
 )
-def test_value_that_cannot_be_is_refused_with_its_place(
+def test_invalid_value_is_rejected_with_its_path(
     tmp_path: Path, old: str, new: str, says: str
 ) -> None:
     assert ZONE.count(old) == 1
@@ -96,14 +96,14 @@ def test_a_child_cannot_have_two_downstream_sections(tmp_path: Path) -> None:
         loaded(tmp_path, ZONE + again)
 
 
-def test_only_the_root_has_a_genesis_and_only_the_others_a_parent(tmp_path: Path) -> None:
+def test_only_the_root_has_a_genesis_and_only_children_have_a_parent(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="genesis"):
         loaded(tmp_path, ROOT.replace('genesis = "genesis.pb"', ""))
     with pytest.raises(ConfigError, match="genesis"):
         loaded(tmp_path, ROOT + '\n[parent]\ncontroller = "x"\naddresses = ["127.0.0.1:1"]\n')
 
 
-def test_only_the_root_states_the_authority_of_its_own_domain(tmp_path: Path) -> None:
+def test_only_the_root_configures_its_own_trusted_ca(tmp_path: Path) -> None:
     named = 'certificate_authority = "known.pem"\n'
     root = loaded(tmp_path, ROOT.replace("[trust]\n", f"[trust]\n{named}"))
     assert root.trust.certificate_authority.endswith("known.pem")
@@ -122,7 +122,7 @@ def test_only_the_root_states_the_authority_of_its_own_domain(tmp_path: Path) ->
         ("enforce", None, True),
     ],
 )
-def test_roles_are_enforced_by_tls_unless_it_is_said_otherwise(
+def test_rbac_is_enabled_by_default_with_tls(
     mode: str, tls: TlsSection | None, enforced: bool
 ) -> None:
     config = ControllerConfig(
@@ -148,14 +148,16 @@ def test_roles_are_enforced_by_tls_unless_it_is_said_otherwise(
         ),
     ],
 )
-def test_an_authority_needs_bounds_and_tls(tmp_path: Path, authority: str, says: str) -> None:
+def test_ca_section_requires_valid_settings_and_tls(
+    tmp_path: Path, authority: str, says: str
+) -> None:
     tls = "" if "[tls]" in says else '[tls]\ndirectory = "tls"\n'
     with pytest.raises(ConfigError, match=r"\bca\b|tls") as refused:
         loaded(tmp_path, f"{ZONE}\n{tls}[ca]\n{authority}\n")
     assert says in str(refused.value)
 
 
-def test_an_enrollment_listener_is_of_use_with_an_authority_only(tmp_path: Path) -> None:
+def test_enrollment_listener_requires_a_ca(tmp_path: Path) -> None:
     listening = ZONE.replace("[listen]", '[listen]\nenrollment_address = "127.0.0.1:7501"')
     with pytest.raises(ConfigError, match="requires"):
         loaded(tmp_path, listening)
@@ -181,14 +183,14 @@ def with_people(old: str = "", new: str = "") -> str:
     return text.replace(old, new)
 
 
-def test_people_by_token_are_configured_with_defaults(tmp_path: Path) -> None:
+def test_token_authentication_has_defaults(tmp_path: Path) -> None:
     oidc = loaded(tmp_path, with_people()).access.oidc
     assert oidc is not None
     assert (oidc.name_claim, oidc.groups_claim) == ("sub", "groups")
     assert oidc.rules.max_life == timedelta(hours=12)
 
 
-def test_people_can_be_without_a_provider(tmp_path: Path) -> None:
+def test_user_listener_does_not_require_an_oidc_provider(tmp_path: Path) -> None:
     text = with_people(PEOPLE, '[tls]\ndirectory = "tls"\n')
     assert loaded(tmp_path, text).access.oidc is None
 
@@ -212,7 +214,7 @@ def test_people_can_be_without_a_provider(tmp_path: Path) -> None:
         ("jwks =", "algorithms = []\njwks =", "unknown setting access.oidc.algorithms;"),
     ],
 )
-def test_people_by_token_are_configured_whole_or_not_at_all(
+def test_incomplete_token_authentication_settings_are_rejected(
     tmp_path: Path, old: str, new: str, says: str
 ) -> None:
     with pytest.raises(ConfigError) as refused:

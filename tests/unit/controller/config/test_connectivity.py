@@ -1,4 +1,4 @@
-"""The section [connectivity]: what is set counts, for all and for a domain, and what cannot be is refused."""
+"""Tests global and per-domain thresholds in the [connectivity] section."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from controller.config.sections import ConfigError
 from tests.unit.controller.written_config import ROOT, loaded
 
 
-def test_thresholds_of_connectivity_are_set_for_all_and_for_a_domain(tmp_path: Path) -> None:
+def test_thresholds_can_be_set_globally_and_per_domain(tmp_path: Path) -> None:
     text = """
 [connectivity]
 autonomous_after_s = 3
@@ -39,8 +39,6 @@ delayed_rtt_s = 4.5
         ),
     ],
 )
-def test_thresholds_of_connectivity_that_make_no_sense_are_refused(
-    tmp_path: Path, text: str, cause: str
-) -> None:
+def test_invalid_thresholds_are_rejected(tmp_path: Path, text: str, cause: str) -> None:
     with pytest.raises(ConfigError, match=cause):
         loaded(tmp_path, f"{ROOT}\n{text}\n")

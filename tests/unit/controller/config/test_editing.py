@@ -1,4 +1,4 @@
-"""Settings are changed in the text of a file."""
+"""Tests in-place editing of configuration files."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from controller.config.editing import with_settings
 
 
-def test_comments_stay_with_what_they_are_about() -> None:
+def test_comments_stay_with_their_settings() -> None:
     text = '[log]\nkind = "sqlite"\n\n# Mine.\n[tls]\ndirectory = "/x"\n'
     changes: dict[str, dict[str, str | None]] = {
         "log": {"kind": "etcd", "member_address": "a:1"},
@@ -29,7 +29,7 @@ def test_comments_stay_with_what_they_are_about() -> None:
         'log.access.ca = "x"\n[tls]\n',
     ],
 )
-def test_every_form_of_a_table_can_be_changed(text: str) -> None:
+def test_every_toml_table_syntax_can_be_edited(text: str) -> None:
     changed = with_settings(text, {"log": {"kind": "etcd", "member_address": "a:1"}})
     expected = {"kind": "etcd", "member_address": "a:1", "access": {"ca": "x"}}
     assert tomllib.loads(changed)["log"] == expected

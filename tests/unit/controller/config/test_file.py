@@ -1,4 +1,4 @@
-"""Reading a configuration file: what is not given has defaults, and a mistake is refused with its place."""
+"""Tests configuration file loading, defaults and error locations."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from controller.config.sections import ConfigError
 from tests.unit.controller.written_config import ROOT, ZONE, loaded
 
 
-def test_little_is_required_and_the_rest_has_defaults(tmp_path: Path) -> None:
+def test_minimal_configuration_gets_defaults(tmp_path: Path) -> None:
     config = loaded(tmp_path, ROOT)
     assert config.controller.id == "global-control"
     assert config.controller.replica == "r1"
@@ -79,7 +79,9 @@ def test_example_of_each_authority_level_is_read() -> None:
         ),
     ],
 )
-def test_mistake_is_refused_with_its_place(tmp_path: Path, old: str, new: str, says: str) -> None:
+def test_invalid_configuration_is_rejected_with_its_location(
+    tmp_path: Path, old: str, new: str, says: str
+) -> None:
     assert ZONE.count(old) == 1
     with pytest.raises(ConfigError) as refused:
         loaded(tmp_path, ZONE.replace(old, new))
@@ -87,7 +89,7 @@ def test_mistake_is_refused_with_its_place(tmp_path: Path, old: str, new: str, s
     assert "controller.toml" in str(refused.value)
 
 
-def test_file_that_is_missing_or_no_toml_is_refused(tmp_path: Path) -> None:
+def test_missing_or_malformed_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read"):
         load_config(tmp_path / "none.toml")
     with pytest.raises(ConfigError, match="is not valid TOML"):

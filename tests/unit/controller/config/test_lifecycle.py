@@ -1,4 +1,4 @@
-"""The section [lifecycle]: who moves nodes on, for all and for a domain."""
+"""Tests global and per-domain control of automatic transitions in the [lifecycle] section."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from controller.config.sections import ConfigError
 from tests.unit.controller.written_config import ZONE, loaded
 
 
-def test_who_moves_nodes_on_is_told_for_all_and_by_domain(tmp_path: Path) -> None:
+def test_automatic_transitions_can_be_configured_globally_and_per_domain(tmp_path: Path) -> None:
     text = (
         ZONE
         + """
@@ -47,7 +47,7 @@ enrollment = "automatic"
         ),
     ],
 )
-def test_a_wrong_lifecycle_section_is_refused(tmp_path: Path, lines: str, says: str) -> None:
+def test_invalid_lifecycle_section_is_rejected(tmp_path: Path, lines: str, says: str) -> None:
     with pytest.raises(ConfigError) as refused:
         loaded(tmp_path, ZONE + "\n[lifecycle]\n" + lines)
     assert says in str(refused.value)

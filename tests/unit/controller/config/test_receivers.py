@@ -1,4 +1,4 @@
-"""Nothing leaves a controller in clear, except to its own host."""
+"""Tests receiver settings. Plaintext is allowed only to the local host."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_receivers_are_read(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_would_leave_in_clear_or_twice_is_refused(
+def test_plaintext_remote_and_duplicate_receivers_are_rejected(
     tmp_path: Path, more: str, says: str
 ) -> None:
     with pytest.raises(ConfigError) as refused:

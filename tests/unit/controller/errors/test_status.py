@@ -66,7 +66,7 @@ def retry_ms_of(status: status_pb2.Status) -> int | None:
         (log_errors.CommitTooLarge("x"), Code.INVALID_ARGUMENT, "TOO_LARGE"),
     ],
 )
-def test_error_the_caller_must_act_on_has_its_code_and_no_retry(
+def test_permanent_error_has_a_status_code_and_no_retry_delay(
     error: Exception, code: grpc.StatusCode, reason: str
 ) -> None:
     status = error_to_status(error)
@@ -83,7 +83,7 @@ def test_error_the_caller_must_act_on_has_its_code_and_no_retry(
         (log_errors.LogUnavailable("x"), Code.UNAVAILABLE, "LOG_UNAVAILABLE"),
     ],
 )
-def test_error_that_passes_says_when_to_try_again(
+def test_transient_error_includes_a_retry_delay(
     error: Exception, code: grpc.StatusCode, reason: str
 ) -> None:
     status = error_to_status(error)
@@ -91,12 +91,12 @@ def test_error_that_passes_says_when_to_try_again(
     assert retry_ms_of(status) == DEFAULT_RETRY_MS
 
 
-def test_a_replica_that_is_not_the_leader_says_what_to_do_whatever_the_cause() -> None:
+def test_not_leader_error_always_includes_a_remedy() -> None:
     status = error_to_status(JournalClosed("the leadership is lost"))
     assert status.message.startswith("the leadership is lost; retry, or connect to another replica")
 
 
-def test_a_malformed_request_names_its_field() -> None:
+def test_malformed_request_error_identifies_the_field() -> None:
     status = error_to_status(core.InvalidField("name", "is required"))
     bad = detail(status, error_details_pb2.BadRequest)
     assert isinstance(bad, error_details_pb2.BadRequest)
@@ -104,7 +104,7 @@ def test_a_malformed_request_names_its_field() -> None:
     assert (violation.field, violation.description) == ("name", "name is required")
 
 
-def test_every_error_of_the_core_has_a_code_and_a_stable_reason() -> None:
+def test_every_federation_error_has_a_code_and_a_stable_reason() -> None:
     kinds = [
         kind
         for _, kind in inspect.getmembers(core, inspect.isclass)
@@ -126,18 +126,18 @@ def test_service_error_carries_its_own_status() -> None:
     assert retry_ms_of(status) == 250
 
 
-def test_status_of_another_controller_is_passed_on_as_it_is() -> None:
+def test_status_from_another_controller_is_forwarded_unchanged() -> None:
     made = error_to_status(core.EtagMismatch("read again", subject="policies/p1"))
     error = ForwardedStatus(made.code, made.message, made.SerializeToString())
     assert error_to_status(error) == made
 
 
-def test_status_without_details_is_passed_on_too() -> None:
+def test_status_without_details_is_forwarded() -> None:
     status = error_to_status(ForwardedStatus(Code.UNAVAILABLE.value[0], "gone", b""))
     assert (code_of(status), status.message) == (Code.UNAVAILABLE, "gone")
 
 
-def test_text_of_an_unknown_error_is_not_told() -> None:
+def test_message_of_an_unexpected_error_is_not_exposed() -> None:
     status = error_to_status(RuntimeError("password=hunter2"))
     assert code_of(status) is Code.INTERNAL
     assert "hunter2" not in status.message

@@ -1,4 +1,4 @@
-"""What is said of disks that take no writes."""
+"""Tests the reporting of full and read-only disks."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from controller.eventlog.disk import MIN_FREE_DISK_BYTES, DiskSpace, get_disk_sp
         (DiskSpace(MIN_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES, True), "remount it read-write"),
     ],
 )
-def test_a_refusal_names_the_next_step(disk: DiskSpace, words: str) -> None:
+def test_write_error_includes_a_remedy(disk: DiskSpace, words: str) -> None:
     assert words in disk.unwritable_reason()
     assert bool(disk.unwritable_reason()) == bool(words)
 
 
-def test_the_room_of_a_directory_is_that_of_its_disk(tmp_path: Path) -> None:
+def test_directory_reports_the_free_space_of_its_disk(tmp_path: Path) -> None:
     disk = get_disk_space(tmp_path)
     assert 0 < disk.free_bytes <= disk.total_bytes

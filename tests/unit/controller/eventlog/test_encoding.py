@@ -24,7 +24,7 @@ NONCE = bytes(range(NONCE_BYTES))
     st.binary(min_size=HASH_BYTES, max_size=HASH_BYTES),
     st.binary(min_size=NONCE_BYTES, max_size=NONCE_BYTES),
 )
-def test_a_head_is_read_as_it_was_stored(offset: int, chain_hash: bytes, nonce: bytes) -> None:
+def test_head_round_trips(offset: int, chain_hash: bytes, nonce: bytes) -> None:
     head = Head(offset, chain_hash, nonce)
     assert decode_head(encode_head(head)) == head
 
@@ -32,18 +32,18 @@ def test_a_head_is_read_as_it_was_stored(offset: int, chain_hash: bytes, nonce: 
 @pytest.mark.parametrize(
     "stored", [b"", b"\x01", bytes(57), encode_head(Head(0, EMPTY_HASH, NONCE))[:-1]]
 )
-def test_an_unreadable_head_is_refused(stored: bytes) -> None:
+def test_unreadable_head_is_rejected(stored: bytes) -> None:
     with pytest.raises(LogCorrupt, match="failed to parse the log head"):
         decode_head(stored)
 
 
-def test_the_head_of_a_pre_release_log_is_refused() -> None:
+def test_head_of_a_prerelease_log_is_rejected() -> None:
     with pytest.raises(LogRequestRejected, match=r"pre-release build.*a different log\.prefix"):
         decode_head(b"\x01" + encode_head(Head(0, EMPTY_HASH, NONCE))[1:])
 
 
 @given(st.lists(st.binary(max_size=50), max_size=8), st.integers(0, 8))
-def test_a_chain_is_verified_from_any_offset_on(commits: list[bytes], first: int) -> None:
+def test_chain_can_be_verified_from_any_offset(commits: list[bytes], first: int) -> None:
     head = Head(0, EMPTY_HASH, NONCE)
     stored = []
     for commit in commits:
@@ -55,23 +55,23 @@ def test_a_chain_is_verified_from_any_offset_on(commits: list[bytes], first: int
     assert taken == list(enumerate(commits))[first:]
 
 
-def test_a_commit_that_follows_another_past_is_refused() -> None:
+def test_commit_from_a_different_history_is_rejected() -> None:
     chain = ChainVerifier(0)
     chain.verify_next(0, encode_commit(EMPTY_HASH, b"one"))
     with pytest.raises(LogCorrupt, match="hash chain mismatch at commit 1"):
         chain.verify_next(1, encode_commit(EMPTY_HASH, b"two"))
 
 
-def test_a_gap_is_refused() -> None:
+def test_gap_is_rejected() -> None:
     with pytest.raises(LogCorrupt, match="commit 3 is missing: the next stored commit is 4"):
         ChainVerifier(3).verify_next(4, encode_commit(EMPTY_HASH, b"one"))
 
 
-def test_a_truncated_commit_is_refused() -> None:
+def test_truncated_commit_is_rejected() -> None:
     with pytest.raises(LogCorrupt, match="commit 0 is truncated"):
         ChainVerifier(0).verify_next(0, b"short")
 
 
-def test_the_hash_before_a_commit_stands_with_it() -> None:
+def test_commit_stores_the_previous_hash() -> None:
     before = hashlib.sha256(b"past").digest()
     assert extract_previous_hash(encode_commit(before, b"one")) == before

@@ -12,7 +12,7 @@ LAYOUT = KeyLayout("/souverix/global")
 
 
 @given(st.integers(0, 2**62), st.integers(0, 2**62))
-def test_keys_sort_as_offsets_do(one: int, other: int) -> None:
+def test_keys_sort_in_offset_order(one: int, other: int) -> None:
     assert (one < other) == (LAYOUT.commit_key(one) < LAYOUT.commit_key(other))
     assert LAYOUT.parse_offset(LAYOUT.commit_key(one)) == one
 
@@ -22,12 +22,12 @@ def test_an_offset_has_16_hex_digits() -> None:
 
 
 @pytest.mark.parametrize("name", [b"", b"1", b"00000000000000FF", b"-000000000000001", b"notes"])
-def test_a_foreign_key_among_the_commits_is_named(name: bytes) -> None:
+def test_unexpected_key_among_commits_is_reported(name: bytes) -> None:
     with pytest.raises(LogCorrupt, match="unexpected etcd key"):
         LAYOUT.parse_offset(LAYOUT.commits + name)
 
 
-def test_refusals_and_outages_are_told_apart() -> None:
+def test_rejections_are_distinguished_from_outages() -> None:
     with pytest.raises(LogRequestRejected), as_log_errors():
         raise AccessDenied("no")
     with pytest.raises(LogUnavailable), as_log_errors():

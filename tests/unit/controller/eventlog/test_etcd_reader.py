@@ -10,37 +10,37 @@ def noted(first: int, *sizes: int) -> CommitSizes:
     return known
 
 
-def test_as_many_commits_fit_as_their_sizes_allow() -> None:
+def test_commit_count_is_limited_by_total_size() -> None:
     assert noted(0, 10, 20, 30, 40).count_fitting(1, 50) == 2
     assert noted(0, 10, 20, 30, 40).count_fitting(0, 1000) == 4
 
 
-def test_one_commit_fits_however_large_it_is() -> None:
+def test_oversized_commit_fits_on_its_own() -> None:
     assert noted(0, 10, 2000).count_fitting(1, 100) == 1
 
 
-def test_no_more_fit_than_a_page_takes() -> None:
+def test_commit_count_is_limited_by_page_size() -> None:
     assert noted(0, *[1] * (MAX_PAGE_COMMITS + 1)).count_fitting(0, 1 << 20) == MAX_PAGE_COMMITS
 
 
-def test_sizes_that_were_not_seen_are_not_known() -> None:
+def test_unrecorded_sizes_are_unknown() -> None:
     known = noted(5, 10, 20)
     assert [known.count_fitting(offset, 100) for offset in (4, 5, 6, 7)] == [0, 2, 1, 0]
 
 
-def test_a_commit_noted_again_changes_nothing() -> None:
+def test_recording_a_commit_is_idempotent() -> None:
     known = noted(5, 10, 20)
     known.record(5, 99)
     assert known.count_fitting(5, 30) == 2
 
 
-def test_a_commit_far_from_those_known_begins_anew() -> None:
+def test_noncontiguous_commit_resets_recorded_sizes() -> None:
     known = noted(5, 10, 20)
     known.record(9, 7)
     assert [known.count_fitting(offset, 100) for offset in (5, 9)] == [0, 1]
 
 
-def test_what_is_forgotten_is_not_known() -> None:
+def test_evicted_sizes_are_unknown() -> None:
     known = noted(0, 10, 20)
     known.clear()
     assert known.count_fitting(0, 100) == 0

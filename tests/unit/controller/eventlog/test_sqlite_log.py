@@ -1,4 +1,4 @@
-"""What the SQLite log does beyond the contract of all logs."""
+"""Tests behaviour specific to the SQLite event log."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def log(tmp_path: Path) -> AsyncIterator[SqliteLog]:
     await opened.close()
 
 
-async def test_the_identity_is_that_of_the_creation(log: SqliteLog, tmp_path: Path) -> None:
+async def test_log_identity_is_fixed_at_creation(log: SqliteLog, tmp_path: Path) -> None:
     again = SqliteLog(tmp_path / "log.db", "uuid-2")
     await again.open(bytes(16))
     assert again.identity == log.identity == "uuid-1"
@@ -57,7 +57,7 @@ async def test_each_commit_is_synced_before_it_is_acknowledged(log: SqliteLog) -
     assert await pragma(log, "synchronous") == full
 
 
-async def test_a_file_of_another_format_is_refused(tmp_path: Path) -> None:
+async def test_unsupported_file_format_is_rejected(tmp_path: Path) -> None:
     with sqlite3.connect(tmp_path / "log.db") as connection:
         connection.execute("PRAGMA user_version = 99")
     connection.close()
@@ -67,7 +67,7 @@ async def test_a_file_of_another_format_is_refused(tmp_path: Path) -> None:
     await log.close()
 
 
-async def test_a_file_that_is_no_database_is_told_so(tmp_path: Path) -> None:
+async def test_non_database_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "log.db").write_bytes(b"not a database, and long enough to be sure" * 100)
     log = SqliteLog(tmp_path / "log.db", "uuid")
     with pytest.raises(LogCorrupt, match="restore it"):
@@ -75,7 +75,7 @@ async def test_a_file_that_is_no_database_is_told_so(tmp_path: Path) -> None:
     await log.close()
 
 
-async def test_calls_before_opening_and_after_closing_are_refused(tmp_path: Path) -> None:
+async def test_calls_before_open_and_after_close_are_rejected(tmp_path: Path) -> None:
     log = SqliteLog(tmp_path / "log.db", "uuid")
     with pytest.raises(LogUnavailable, match="not open"):
         await log.head()
@@ -109,7 +109,7 @@ def fail_commits(monkeypatch: pytest.MonkeyPatch) -> FailingCommit:
     return arrange
 
 
-async def test_a_commit_that_the_disk_did_not_confirm_is_found_to_stand_once(
+async def test_commit_is_stored_exactly_once_after_a_transient_disk_error(
     log: SqliteLog, fail_commits: FailingCommit
 ) -> None:
     lease = await log.campaign("a", 5)
@@ -119,7 +119,7 @@ async def test_a_commit_that_the_disk_did_not_confirm_is_found_to_stand_once(
     assert await log.read(0, 100) == [(0, b"one")]
 
 
-async def test_a_disk_that_never_confirms_leaves_the_outcome_unknown(
+async def test_persistent_disk_error_leaves_the_outcome_unknown(
     log: SqliteLog, fail_commits: FailingCommit
 ) -> None:
     lease = await log.campaign("a", 5)
@@ -128,7 +128,7 @@ async def test_a_disk_that_never_confirms_leaves_the_outcome_unknown(
         await log.append(lease.leadership, await log.head(), b"one")
 
 
-async def test_a_full_disk_refuses_commits_until_there_is_room(log: SqliteLog) -> None:
+async def test_full_disk_rejects_commits_until_space_is_freed(log: SqliteLog) -> None:
     lease = await log.campaign("a", 5)
     head = await log.append(lease.leadership, await log.head(), b"before")
     pages = await pragma(log, "page_count")
@@ -142,7 +142,7 @@ async def test_a_full_disk_refuses_commits_until_there_is_room(log: SqliteLog) -
     assert await log.read(0, 100) == [(0, b"before"), (1, b"after")]
 
 
-async def test_an_election_that_could_not_be_written_down_is_by_the_first_commit(
+async def test_election_on_a_read_only_disk_is_persisted_by_the_first_commit(
     log: SqliteLog, tmp_path: Path
 ) -> None:
     first = await log.campaign("a", 5)
@@ -165,14 +165,14 @@ async def test_an_election_that_could_not_be_written_down_is_by_the_first_commit
     await other.close()
 
 
-async def test_a_path_that_cannot_be_a_database_is_told_so(tmp_path: Path) -> None:
+async def test_unusable_database_path_is_reported(tmp_path: Path) -> None:
     log = SqliteLog(tmp_path, "uuid")
     with pytest.raises(LogRequestRejected, match="owner and permissions"):
         await log.open(NONCE)
     await log.close()
 
 
-async def test_a_log_that_is_closed_while_it_opens_keeps_no_connection(tmp_path: Path) -> None:
+async def test_closing_during_open_leaks_no_connection(tmp_path: Path) -> None:
     log = SqliteLog(tmp_path / "log.db", "uuid")
     opening = asyncio.create_task(log.open(NONCE))
     await asyncio.sleep(0)

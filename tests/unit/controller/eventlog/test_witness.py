@@ -43,7 +43,7 @@ def test_a_crash_before_the_replacement_leaves_the_old_witness(tmp_path: Path) -
         '{"identity": "c", "next_offset": 1, "hash": "00", "nonce": "00"}',
     ],
 )
-def test_an_unreadable_witness_is_refused_with_the_next_step(tmp_path: Path, text: str) -> None:
+def test_unreadable_witness_is_rejected_with_a_remedy(tmp_path: Path, text: str) -> None:
     path = tmp_path / "witness"
     path.write_text(text)
     with pytest.raises(LogCorrupt, match="delete this file to accept the log in its current state"):

@@ -1,4 +1,4 @@
-"""The archive's directory holds whole segments only, and tells whose they are."""
+"""Tests that the archive directory lists only complete segments of its own log."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ COMMITS = [(0, b"one"), (1, b"two")]
 SEGMENT = build_segment(NONCE, EMPTY_HASH, COMMITS)
 
 
-def test_a_directory_that_is_not_there_holds_nothing_and_is_made_on_demand(tmp_path: Path) -> None:
+def test_missing_directory_is_empty_and_created_on_demand(tmp_path: Path) -> None:
     directory = ArchiveDirectory(tmp_path / "a" / "b")
     assert directory.segments(NONCE) == []
     directory.write(SEGMENT, COMMITS)
@@ -29,7 +29,7 @@ def test_a_directory_that_is_not_there_holds_nothing_and_is_made_on_demand(tmp_p
     ]
 
 
-def test_segments_of_other_logs_and_other_files_are_left_out(tmp_path: Path) -> None:
+def test_segments_of_other_logs_and_unrelated_files_are_ignored(tmp_path: Path) -> None:
     directory = ArchiveDirectory(tmp_path)
     directory.write(SEGMENT, COMMITS)
     directory.write(build_segment(bytes(16), EMPTY_HASH, COMMITS[:1]), COMMITS[:1])
@@ -39,14 +39,14 @@ def test_segments_of_other_logs_and_other_files_are_left_out(tmp_path: Path) -> 
     assert directory.segments(NONCE) == [SEGMENT]
 
 
-def test_writing_again_changes_nothing(tmp_path: Path) -> None:
+def test_write_is_idempotent(tmp_path: Path) -> None:
     directory = ArchiveDirectory(tmp_path)
     directory.write(SEGMENT, COMMITS)
     directory.write(SEGMENT, COMMITS)
     assert directory.segments(NONCE) == [SEGMENT]
 
 
-def test_a_full_disk_leaves_no_draft_behind(
+def test_full_disk_leaves_no_temporary_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(_: int) -> None:
@@ -59,7 +59,7 @@ def test_a_full_disk_leaves_no_draft_behind(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_damaged_segment_is_named_with_the_next_step(tmp_path: Path) -> None:
+def test_corrupt_segment_error_includes_the_file_and_a_remedy(tmp_path: Path) -> None:
     directory = ArchiveDirectory(tmp_path)
     directory.write(SEGMENT, COMMITS)
     path = directory.segment_path(SEGMENT)

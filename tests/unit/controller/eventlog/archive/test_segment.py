@@ -1,4 +1,4 @@
-"""A segment's bytes either prove to be commits of the log, or are refused."""
+"""Tests encoding and integrity checks of archive segments."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def encoded(commits: list[CommitAt]) -> bytes:
     st.integers(0, 2**63),
     st.integers(1),
 )
-def test_what_was_written_is_read(bodies: list[bytes], first: int, max_bytes: int) -> None:
+def test_segment_round_trips(bodies: list[bytes], first: int, max_bytes: int) -> None:
     commits = [(first + number, body) for number, body in enumerate(bodies)]
     content = decode_segment(encoded(commits))
     assert content.segment == build_segment(NONCE, BEFORE, commits)
@@ -47,7 +47,7 @@ def test_what_was_written_is_read(bodies: list[bytes], first: int, max_bytes: in
 
 
 @given(st.data())
-def test_no_change_of_a_single_byte_goes_unnoticed(data: st.DataObject) -> None:
+def test_every_single_byte_change_is_detected(data: st.DataObject) -> None:
     commits = [(7 + number, b"commit %d" % number) for number in range(9)]
     whole = encoded(commits)
     at = data.draw(st.integers(0, len(whole) - 1))
@@ -62,19 +62,19 @@ def test_no_change_of_a_single_byte_goes_unnoticed(data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize("kept", [0, 5, HEADER_BYTES - 1, HEADER_BYTES, HEADER_BYTES + 9, -1])
-def test_what_is_cut_short_is_refused(kept: int) -> None:
+def test_truncated_segment_is_rejected(kept: int) -> None:
     whole = encoded([(0, b"one" * 30), (1, b"two" * 30)])
     with pytest.raises(LogCorrupt):
         decode_segment(whole[:kept])
 
 
-def test_what_would_fill_memory_is_refused() -> None:
+def test_oversized_content_is_rejected() -> None:
     whole = encoded([(0, b"one")])
     bomb = zstandard.ZstdCompressor().compress(bytes(64 * 1024 * 1024))
     with pytest.raises(LogCorrupt, match="exceeds the maximum size"):
         decode_segment(whole[:HEADER_BYTES] + bomb)
 
 
-def test_other_files_are_no_segments() -> None:
+def test_other_file_formats_are_rejected() -> None:
     with pytest.raises(LogCorrupt, match="not a log segment"):
         decode_header(b"SQLite format 3\0" * 20)

@@ -23,7 +23,7 @@ def test_loopback_needs_no_tls(endpoint: str, address: str) -> None:
     assert EtcdAccess([endpoint]).addresses() == (address,)
 
 
-def test_elsewhere_needs_tls() -> None:
+def test_remote_endpoint_requires_tls() -> None:
     with pytest.raises(EtcdRequestRejected, match="configure the etcd TLS files"):
         EtcdAccess(["etcd.example:2379"]).addresses()
     assert EtcdAccess(["https://etcd.example:2379"], TLS).addresses() == ("etcd.example:2379",)
@@ -40,7 +40,7 @@ def test_the_scheme_must_agree_with_the_tls_settings(endpoint: str, tls: TlsFile
 
 
 @pytest.mark.parametrize("endpoint", ["", "127.0.0.1", "127.0.0.1:", ":2379", "127.0.0.1:etcd"])
-def test_an_endpoint_is_host_and_port(endpoint: str) -> None:
+def test_endpoint_requires_host_and_port(endpoint: str) -> None:
     with pytest.raises(EtcdRequestRejected, match="expected host:port"):
         EtcdAccess([endpoint]).addresses()
 
@@ -50,7 +50,7 @@ def test_at_least_one_endpoint_is_needed() -> None:
         EtcdAccess([]).addresses()
 
 
-def test_a_missing_certificate_file_is_named(tmp_path: Path) -> None:
+def test_missing_certificate_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(EtcdRequestRejected, match=r"cannot read .*ca\.pem"):
         TlsFiles(tmp_path / "ca.pem").read()
 

@@ -9,5 +9,5 @@ from controller.eventlog.etcd.client import prefix_end
     ("prefix", "end"),
     [(b"a", b"b"), (b"/log/", b"/log0"), (b"a\xff\xff", b"b"), (b"\xff", b"\0"), (b"", b"\0")],
 )
-def test_a_prefix_ends_before_the_next_key_without_it(prefix: bytes, end: bytes) -> None:
+def test_prefix_range_ends_at_the_first_key_without_the_prefix(prefix: bytes, end: bytes) -> None:
     assert prefix_end(prefix) == end

@@ -7,11 +7,11 @@ from controller.eventlog.etcd.errors import LossyVersion
 
 
 @pytest.mark.parametrize("version", ["3.5.0", "3.5.1", "3.5.2", "3.5.2+git"])
-def test_versions_that_lose_data_are_refused(version: str) -> None:
+def test_etcd_versions_with_data_loss_bugs_are_rejected(version: str) -> None:
     with pytest.raises(LossyVersion, match=r"install 3\.5\.3 or newer"):
         require_safe_version(version)
 
 
 @pytest.mark.parametrize("version", ["3.4.23", "3.4.99", "3.5.3", "3.5.30", "3.6.0"])
-def test_versions_before_and_after_are_taken(version: str) -> None:
+def test_unaffected_etcd_versions_are_accepted(version: str) -> None:
     require_safe_version(version)

@@ -1,4 +1,4 @@
-"""What a caller may conclude from each way in which a call can fail."""
+"""Tests the classification of etcd RPC failures."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from controller.eventlog.etcd.errors import (
         ),
     ],
 )
-def test_a_status_is_read_for_what_it_allows_to_conclude(
+def test_grpc_status_maps_to_the_expected_error_class(
     code: StatusCode, details: str, meaning: type[EtcdError]
 ) -> None:
     failure = translate_error(AioRpcError(code, Metadata(), Metadata(), details))

@@ -1,4 +1,4 @@
-"""For how long a lease is believed in. The lease's clock moves only when a test moves it."""
+"""Tests how long a lease is considered valid, using a fake clock."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ async def kept_alive(etcd: Etcd, *, until_s: float, ttl_s: float = TTL_S) -> Asy
         await lease.abandon()
 
 
-async def test_validity_counts_from_when_the_grant_was_asked_for(etcd: Etcd) -> None:
+async def test_validity_is_measured_from_the_grant_request(etcd: Etcd) -> None:
     lease = Lease(Mock(spec=EtcdConnection), 7, int(TTL_S), sent_s=10.0)
     etcd.now_s = 109.0
     assert lease.valid
@@ -93,7 +93,7 @@ async def test_validity_counts_from_when_the_grant_was_asked_for(etcd: Etcd) -> 
     assert not lease.valid
 
 
-async def test_an_answered_ping_prolongs_the_lease_from_when_it_was_sent(etcd: Etcd) -> None:
+async def test_keepalive_extends_the_lease_from_its_send_time(etcd: Etcd) -> None:
     etcd.takes_s = 20.0
     async with kept_alive(etcd, until_s=40.0) as lease:
         etcd.pings[1].answer.set()
@@ -104,7 +104,7 @@ async def test_an_answered_ping_prolongs_the_lease_from_when_it_was_sent(etcd: E
         assert not lease.valid
 
 
-async def test_a_lease_once_lost_is_not_revived_by_a_late_answer(etcd: Etcd) -> None:
+async def test_late_response_does_not_revive_a_lost_lease(etcd: Etcd) -> None:
     etcd.takes_s = 50.0
     async with kept_alive(etcd, until_s=40.0) as lease:
         etcd.pings[1].answer.set()
@@ -113,7 +113,7 @@ async def test_a_lease_once_lost_is_not_revived_by_a_late_answer(etcd: Etcd) -> 
         assert not lease.valid
 
 
-async def test_a_lease_that_the_server_has_ended_is_lost_at_once(etcd: Etcd) -> None:
+async def test_lease_expired_by_the_server_is_lost_immediately(etcd: Etcd) -> None:
     etcd.ttl_s = 0
     async with kept_alive(etcd, until_s=100.0) as lease:
         etcd.pings[1].answer.set()
@@ -121,7 +121,7 @@ async def test_a_lease_that_the_server_has_ended_is_lost_at_once(etcd: Etcd) -> 
         assert not lease.valid
 
 
-async def test_an_older_answer_that_comes_last_takes_nothing_back(etcd: Etcd) -> None:
+async def test_out_of_order_response_does_not_shorten_the_lease(etcd: Etcd) -> None:
     etcd.takes_s = 20.0
     async with kept_alive(etcd, until_s=90.0, ttl_s=SHORT_TTL_S) as lease:
         etcd.pings[2].answer.set()
@@ -132,7 +132,7 @@ async def test_an_older_answer_that_comes_last_takes_nothing_back(etcd: Etcd) ->
         assert lease.valid
 
 
-async def test_an_answer_after_the_ping_was_given_up_still_prolongs_the_lease(etcd: Etcd) -> None:
+async def test_response_to_an_abandoned_keepalive_still_extends_the_lease(etcd: Etcd) -> None:
     async with kept_alive(etcd, until_s=50.0, ttl_s=SHORT_TTL_S) as lease:
         await etcd.pings[2].arrived.wait()
         etcd.pings[1].answer.set()

@@ -50,7 +50,7 @@ def policy_in(domain: str) -> policy_pb2.CreatePolicyRequest:
     )
 
 
-async def test_a_binding_lets_its_members_do_what_nobody_else_may(enforced: Controller) -> None:
+async def test_binding_grants_access_only_to_its_members(enforced: Controller) -> None:
     code, info, text = await refusal(enforced.stub.CreatePolicy(policy_in("region-a"), **ALICE))
     assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "ACCESS_DENIED")
     assert dict(info.metadata)["role"] == "domain-admin"
@@ -70,7 +70,7 @@ async def test_a_binding_lets_its_members_do_what_nobody_else_may(enforced: Cont
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_a_denial_names_the_grant_so_that_a_shell_takes_it_as_it_is(
+async def test_denial_includes_a_shell_quoted_grant_command(
     enforced: Controller,
 ) -> None:
     """Also for names with signs that a shell would act on, as identity providers make them."""
@@ -88,7 +88,7 @@ async def test_a_denial_names_the_grant_so_that_a_shell_takes_it_as_it_is(
     assert (role, created.policy.update_principal) == ("domain-admin", name)
 
 
-async def test_a_binding_taken_back_takes_the_right_and_ends_streams(enforced: Controller) -> None:
+async def test_deleting_a_binding_revokes_access_and_closes_streams(enforced: Controller) -> None:
     binding = await grant(enforced, options_pb2.ROLE_VIEWER, "region-a")
     watch = enforced.stub.WatchPolicies(policy_pb2.WatchPoliciesRequest(), **ALICE)
     async with asyncio.timeout(DEADLINE_S):
@@ -108,7 +108,9 @@ async def test_a_binding_taken_back_takes_the_right_and_ends_streams(enforced: C
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_lists_and_watches_show_the_callers_part(enforced: Controller) -> None:
+async def test_lists_and_watches_are_restricted_to_the_callers_subtree(
+    enforced: Controller,
+) -> None:
     await grant(enforced, options_pb2.ROLE_VIEWER, "region-a")
     for domain in ("global", "region-a", "region-b"):
         await enforced.stub.CreatePolicy(policy_in(domain), **ADMIN)
@@ -124,7 +126,7 @@ async def test_lists_and_watches_show_the_callers_part(enforced: Controller) -> 
     assert [domain.id for domain in domains.domains] == ["region-a"]
 
 
-async def test_nobody_gives_more_than_it_has(enforced: Controller) -> None:
+async def test_caller_cannot_grant_more_than_its_own_role(enforced: Controller) -> None:
     await grant(enforced, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
     more = access_pb2.CreateRoleBindingRequest(
         domain="region-a",
@@ -140,7 +142,7 @@ async def test_nobody_gives_more_than_it_has(enforced: Controller) -> None:
     assert (await enforced.stub.CreateRoleBinding(more, **ALICE)).binding.id == "b2"
 
 
-async def test_nobody_raises_a_binding_above_its_own_role(enforced: Controller) -> None:
+async def test_caller_cannot_raise_a_binding_above_its_own_role(enforced: Controller) -> None:
     await grant(enforced, options_pb2.ROLE_DOMAIN_ADMIN, "region-a")
     fleet_admins = access_pb2.CreateRoleBindingRequest(
         domain="global",
@@ -178,7 +180,7 @@ async def test_nobody_raises_a_binding_above_its_own_role(enforced: Controller) 
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_denials_are_audited_reads_too(enforced: Controller) -> None:
+async def test_denials_are_audited_including_reads(enforced: Controller) -> None:
     await refusal(
         enforced.stub.ListPolicies(policy_pb2.ListPoliciesRequest(domain="region-a"), **ALICE)
     )
@@ -187,7 +189,7 @@ async def test_denials_are_audited_reads_too(enforced: Controller) -> None:
     assert record.action == "souverix.v1.PolicyService/ListPolicies"
 
 
-async def test_bad_bindings_are_refused_by_field(enforced: Controller) -> None:
+async def test_invalid_binding_error_identifies_the_field(enforced: Controller) -> None:
     for spec, field in (
         (access_pb2.RoleBindingSpec(members=["user:a"]), "spec.role"),
         (access_pb2.RoleBindingSpec(role=options_pb2.ROLE_VIEWER), "spec.members"),
@@ -205,7 +207,7 @@ async def test_bad_bindings_are_refused_by_field(enforced: Controller) -> None:
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_writes_of_bindings_keep_the_conventions(enforced: Controller) -> None:
+async def test_binding_writes_follow_api_conventions(enforced: Controller) -> None:
     before = enforced.replica.state.next_offset
     await grant(enforced, options_pb2.ROLE_VIEWER, "region-a", validate_only=True)
     assert enforced.replica.state.next_offset == before
@@ -231,7 +233,7 @@ async def test_writes_of_bindings_keep_the_conventions(enforced: Controller) -> 
     assert got.binding == one
 
 
-async def test_callers_can_ask_who_they_are_and_what_they_may(enforced: Controller) -> None:
+async def test_callers_can_query_their_identity_and_permissions(enforced: Controller) -> None:
     await grant(enforced, options_pb2.ROLE_OPERATOR, "region-a")
     me = await enforced.stub.WhoAmI(access_pb2.WhoAmIRequest(), **ALICE)
     assert (me.principal, me.enforced) == ("user:alice", True)
@@ -251,7 +253,7 @@ async def test_callers_can_ask_who_they_are_and_what_they_may(enforced: Controll
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_without_enforcement_everybody_may(root: Controller) -> None:
+async def test_everything_is_allowed_when_rbac_is_disabled(root: Controller) -> None:
     await root.stub.CreatePolicy(policy_in("global"))
     me = await root.stub.WhoAmI(access_pb2.WhoAmIRequest())
     assert (me.enforced, list(me.grants)) == (False, [])

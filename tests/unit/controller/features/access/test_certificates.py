@@ -1,4 +1,4 @@
-"""A replica follows its certificate files: what is new is shown, what is broken changes nothing and is told once."""
+"""Tests that a replica reloads changed certificate files and ignores invalid ones."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def said(caplog: pytest.LogCaptureFixture, text: str) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_renewed_certificate_is_shown_and_told(
+async def test_renewed_certificate_is_served_and_reported(
     followed: Followed, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -72,7 +72,7 @@ async def test_a_renewed_certificate_is_shown_and_told(
     assert fingerprint(shown) == fingerprint(followed.held.current.leaf) != fingerprint(before)
 
 
-async def test_a_broken_file_changes_nothing_and_is_told_once(
+async def test_invalid_file_is_ignored_and_reported_once(
     followed: Followed, caplog: pytest.LogCaptureFixture
 ) -> None:
     before = followed.held.current

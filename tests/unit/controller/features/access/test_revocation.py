@@ -1,4 +1,4 @@
-"""Revocations by calls: what is written, listed and refused, and what follows for a node that leaves service."""
+"""Tests RevocationService, and the revocation of decommissioned nodes."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def revoke(served: Controller, request: revocation_pb2.RevokeCertificateRe
     return (await served.stub.RevokeCertificate(request, **ADMIN)).revocation
 
 
-async def test_a_certificate_itself_says_whose_it_is_and_until_when(
+async def test_owner_and_expiry_are_read_from_the_certificate(
     controller: Controller, certificate_tree: CertificateTree
 ) -> None:
     leaf = certificate_tree.leaf("region-a", Kind.USER, "bob").read().leaf
@@ -85,7 +85,7 @@ async def test_a_certificate_itself_says_whose_it_is_and_until_when(
     assert "not of global" in text
 
 
-async def test_the_revocation_of_a_machines_certificate_outlives_what_was_renewed_from_it(
+async def test_machine_certificate_revocation_outlives_its_renewals(
     controller: Controller, certificate_tree: CertificateTree
 ) -> None:
     leaf = certificate_tree.leaf("region-a", Kind.NODE, "n1").read().leaf
@@ -102,7 +102,7 @@ async def test_the_revocation_of_a_machines_certificate_outlives_what_was_renewe
     assert (await revoke(controller, by_number)).spec.expire_time == end
 
 
-async def test_an_authority_is_revoked_where_it_was_issued_and_the_root_nowhere(
+async def test_ca_is_revoked_in_its_issuing_domain_and_the_root_ca_cannot_be_revoked(
     controller: Controller, certificate_tree: CertificateTree
 ) -> None:
     region = to_der(certificate_tree.authorities["region-a"].certificate)
@@ -122,7 +122,7 @@ async def test_an_authority_is_revoked_where_it_was_issued_and_the_root_nowhere(
     assert "rotate the root CA instead" in text
 
 
-async def test_of_an_identity_the_latest_time_counts(controller: Controller) -> None:
+async def test_latest_identity_revocation_takes_precedence(controller: Controller) -> None:
     before_s = time.time()
     first = await revoke(controller, of_node())
     revoked_s = first.spec.certificates.identity.issued_before.seconds
@@ -144,7 +144,7 @@ async def test_of_an_identity_the_latest_time_counts(controller: Controller) -> 
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_lists_show_what_is_in_force(controller: Controller) -> None:
+async def test_list_returns_active_revocations(controller: Controller) -> None:
     now_s = int(time.time())
     await revoke(controller, of_node("n1"))
     await revoke(controller, of_node("n2", domain=ROOT))
@@ -187,7 +187,7 @@ async def test_lists_show_what_is_in_force(controller: Controller) -> None:
         ),
     ],
 )
-async def test_what_cannot_be_revoked_is_refused(
+async def test_invalid_revocation_target_is_rejected(
     controller: Controller, fields: dict[str, Any], field: str
 ) -> None:
     request = revoking(**fields)
@@ -195,7 +195,9 @@ async def test_what_cannot_be_revoked_is_refused(
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_nothing_is_written_to_try_out_or_of_what_has_expired(controller: Controller) -> None:
+async def test_nothing_is_written_for_a_dry_run_or_an_expired_certificate(
+    controller: Controller,
+) -> None:
     tried = await controller.stub.RevokeCertificate(of_node(validate_only=True), **ADMIN)
     assert tried.revocation.id == "identity-node-n1"
     assert not tried.receipt.domain
@@ -206,7 +208,7 @@ async def test_nothing_is_written_to_try_out_or_of_what_has_expired(controller: 
     assert not listed.revocations
 
 
-async def test_a_repeat_of_a_request_is_the_first_once_more(controller: Controller) -> None:
+async def test_retried_request_returns_the_original_result(controller: Controller) -> None:
     request = of_node(request_id="r1")
     first = await controller.stub.RevokeCertificate(request, **ADMIN)
     again = await controller.stub.RevokeCertificate(request, **ADMIN)
@@ -214,7 +216,7 @@ async def test_a_repeat_of_a_request_is_the_first_once_more(controller: Controll
     assert again.revocation == first.revocation
 
 
-async def test_only_who_runs_the_domain_may_revoke(controller: Controller) -> None:
+async def test_only_domain_admins_can_revoke(controller: Controller) -> None:
     code, info, _ = await refusal(controller.stub.RevokeCertificate(of_node(), **ALICE))
     assert (code, info.metadata["role"]) == (grpc.StatusCode.PERMISSION_DENIED, "domain-admin")
     spec = access_pb2.RoleBindingSpec(role=options_pb2.ROLE_DOMAIN_ADMIN, members=["user:alice"])
@@ -226,7 +228,7 @@ async def test_only_who_runs_the_domain_may_revoke(controller: Controller) -> No
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_a_domain_holds_so_many_and_what_is_revoked_can_be_again(
+async def test_per_domain_limit_applies_only_to_new_revocations(
     controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(entries, "MAX_ACTIVE_REVOCATIONS", 2)
@@ -238,7 +240,9 @@ async def test_a_domain_holds_so_many_and_what_is_revoked_can_be_again(
     await revoke(controller, of_node("n3", domain=ROOT))
 
 
-async def test_a_zone_that_is_cut_off_revokes_its_own_and_not_what_is_above(tmp_path: Path) -> None:
+async def test_disconnected_zone_can_revoke_its_own_certificates_but_not_upstream_ones(
+    tmp_path: Path,
+) -> None:
     """It is not even master of its domain, and has no autonomy: what is lost there is told there."""
     async with zone_served(tmp_path, authority_pb2.Autonomy(), "global-control") as (zone, _):
         made = await zone.stub.RevokeCertificate(of_node(domain=""))
@@ -248,7 +252,9 @@ async def test_a_zone_that_is_cut_off_revokes_its_own_and_not_what_is_above(tmp_
         assert (code, info.reason) == (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE")
 
 
-async def test_who_goes_on_calling_is_raised(controller: Controller) -> None:
+async def test_continued_use_of_a_revoked_certificate_raises_an_attention_item(
+    controller: Controller,
+) -> None:
     callers = RevokedCallers(controller.replica.steady_clock.now_ms)
     controller.host.signals.provide(RevokedCaller, callers.recent)
     callers.record_rejection("region-a", "controller:region-a-control", "it was revoked")
@@ -268,7 +274,7 @@ async def test_who_goes_on_calling_is_raised(controller: Controller) -> None:
     ("node_kind", "principal"),
     [(node_pb2.NODE_KIND_UNSPECIFIED, "node:n1"), (node_pb2.NODE_KIND_RELAY, "relay:n1")],
 )
-async def test_a_node_that_leaves_service_has_its_certificates_revoked_first(
+async def test_decommissioning_first_revokes_the_nodes_certificates(
     controller: Controller,
     certificate_tree: CertificateTree,
     node_kind: node_pb2.NodeKind,

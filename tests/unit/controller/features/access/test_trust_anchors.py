@@ -1,4 +1,4 @@
-"""A file begins the fact of a domain's authority. From then on, the log counts."""
+"""Tests that a file initializes the domain's CA record, after which the event log takes precedence."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ async def test_an_edited_file_changes_nothing_and_is_reported(top: Top) -> None:
     assert (top.known(ROOT), top.statements()) == (before, count)
 
 
-async def test_a_file_that_cannot_begin_the_fact_is_an_error_that_names_it(top: Top) -> None:
+async def test_unusable_ca_file_is_rejected_with_its_path(top: Top) -> None:
     file = CaFile(ROOT, top.certificates.authority_file(ROOT))
     zone = authority_below(top.authority(ROOT), "zone", top.now)
     many = [top.authority(ROOT)] * (MAX_CAS + 1)

@@ -1,4 +1,4 @@
-"""What the receiver of a webhook is told: each change once, whatever happens in between."""
+"""Tests that a webhook receiver is notified of each change once, despite restarts and failures."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class Told:
         return found
 
 
-def test_an_item_is_told_when_it_begins_gets_worse_and_ends() -> None:
+def test_alert_is_sent_when_an_item_starts_escalates_and_ends() -> None:
     messages = Told()
     messages.put(1)
     messages.settle()
@@ -97,7 +97,7 @@ def test_an_item_is_told_when_it_begins_gets_worse_and_ends() -> None:
     assert messages.sent() == []
 
 
-def test_what_is_over_soon_is_not_told() -> None:
+def test_short_lived_item_sends_no_alert() -> None:
     messages = Told()
     messages.put(1)
     messages.look()
@@ -110,7 +110,7 @@ def test_what_is_over_soon_is_not_told() -> None:
     assert messages.sent() == []
 
 
-def test_a_restart_repeats_nothing_and_misses_no_end() -> None:
+def test_restart_neither_repeats_alerts_nor_misses_resolutions() -> None:
     messages = Told()
     messages.put(1, 2)
     messages.settle()
@@ -137,7 +137,7 @@ def test_a_message_keeps_its_id_until_it_is_accepted() -> None:
     assert messages.announced.next_message() == message
 
 
-def test_many_nodes_are_one_message_until_the_last_has_recovered() -> None:
+def test_nodes_share_one_alert_until_the_last_one_recovers() -> None:
     messages = Told()
     messages.put(1, 2, 3, 4)
     messages.settle()
@@ -160,7 +160,7 @@ def test_many_nodes_are_one_message_until_the_last_has_recovered() -> None:
     ]
 
 
-def test_what_ended_before_the_receiver_heard_of_it_is_not_told() -> None:
+def test_item_that_ends_before_delivery_sends_no_alert() -> None:
     messages = Told()
     messages.put(1, 2)
     messages.settle()
@@ -193,7 +193,7 @@ def test_a_postponed_message_lets_other_items_go_first() -> None:
     ]
 
 
-def test_without_room_a_beginning_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_alert_is_deferred_while_the_record_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     messages = Told()
     messages.put(1)
     messages.settle()
@@ -208,7 +208,7 @@ def test_without_room_a_beginning_waits(monkeypatch: pytest.MonkeyPatch) -> None
     assert messages.sent() == [(WebhookEventType.STARTED, "nodes/n2")]
 
 
-def test_a_more_severe_item_gets_through_a_full_record() -> None:
+def test_more_severe_item_is_sent_even_if_the_record_is_full() -> None:
     announced = Announcements(receivers_pb2.WebhookRecord(), DELAY_S)
     for severity in Severity:
         items = [

@@ -21,7 +21,7 @@ def entry(**record: object) -> audit_pb2.AuditEntry:
     return made
 
 
-def test_a_message_has_its_length_and_the_header_of_rfc_5424() -> None:
+def test_message_has_a_length_prefix_and_an_rfc_5424_header() -> None:
     told = entry(principal="user:alice", outcome=audit_pb2.AUDIT_OUTCOME_DENIED)
     length, message = encode_audit_entry(told).decode("ascii").split(" ", 1)
     assert len(message) == int(length)
@@ -35,12 +35,12 @@ def test_a_message_has_its_length_and_the_header_of_rfc_5424() -> None:
     assert document["record"]["principal"] == "user:alice"
 
 
-def test_text_beyond_ascii_survives() -> None:
+def test_non_ascii_text_is_preserved() -> None:
     message = encode_audit_entry(entry(message="Schlüssel ✓\nneu")).decode("ascii")
     assert json.loads(message[message.index("{") :])["record"]["message"] == "Schlüssel ✓\nneu"
 
 
-def test_an_entry_that_is_too_long_is_shortened_and_says_so() -> None:
+def test_oversized_entry_is_truncated_and_flagged() -> None:
     told = entry(action="test", message="m" * 20_000, details={"key": "d" * 20_000})
     message = encode_audit_entry(told)
     assert len(message) < MAX_MESSAGE_BYTES

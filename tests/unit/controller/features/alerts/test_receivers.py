@@ -1,4 +1,4 @@
-"""A fault of an export does not reach the controller."""
+"""Tests that an export failure does not crash the controller."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Failing:
         await asyncio.Event().wait()
 
 
-async def test_an_export_that_fails_is_counted_and_started_again(
+async def test_failed_export_is_counted_and_restarted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(receivers, "RESTART_DELAY_S", 0.01)

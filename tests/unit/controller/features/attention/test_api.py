@@ -1,4 +1,4 @@
-"""The attention queue by calls: items appear, are ordered, marked and watched, and end with their causes."""
+"""Tests AttentionService: raising, ordering, marking, watching and resolving items."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def forged(place: str) -> str:
     return encode_token(query_digest(attention_pb2.ListAttentionItemsRequest()), place)
 
 
-async def test_a_cut_off_node_is_an_item_until_it_is_back(root: Controller) -> None:
+async def test_disconnected_node_has_an_item_until_it_reconnects(root: Controller) -> None:
     await create(root, "n1")
     await link(root, "n1", DISCONNECTED)
     item = await the_item(root)
@@ -86,7 +86,7 @@ async def test_a_cut_off_node_is_an_item_until_it_is_back(root: Controller) -> N
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_drift_and_health_come_with_their_facts_and_go(root: Controller) -> None:
+async def test_drift_and_health_items_follow_the_node_records(root: Controller) -> None:
     await create(root, "n1")
     desired = node_pb2.DesiredState(components=app("2.0.0"))
     await root.stub.UpdateNode(
@@ -106,7 +106,7 @@ async def test_drift_and_health_come_with_their_facts_and_go(root: Controller) -
     assert await items(root) == []
 
 
-async def test_lists_are_narrowed_paged_and_ordered_by_score(root: Controller) -> None:
+async def test_lists_are_filtered_paginated_and_ordered_by_score(root: Controller) -> None:
     request = domain_pb2.CreateDomainRequest(domain_id="edge-a1")
     request.spec.parent = ROOT
     await root.stub.CreateDomain(request)
@@ -131,9 +131,7 @@ async def test_lists_are_narrowed_paged_and_ordered_by_score(root: Controller) -
     assert await items(root, states=[attention_pb2.ATTENTION_STATE_SNOOZED]) == []
 
 
-async def test_a_long_list_leaves_out_no_item(
-    root: Controller, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_long_list_omits_no_items(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
     many = [
         QueueItem(NODE_DISCONNECTED, ROOT, f"nodes/n{n}", Severity.HIGH, 0, "", "", id=f"{n:016}")
         for n in range(1001)
@@ -146,7 +144,7 @@ async def test_a_long_list_leaves_out_no_item(
     assert first.total_size == len(many)
 
 
-async def test_many_nodes_of_one_cause_are_one_item(root: Controller) -> None:
+async def test_nodes_with_the_same_cause_are_grouped_into_one_item(root: Controller) -> None:
     nodes = [f"n{number:02}" for number in range(25)]
     await create(root, *nodes)
     for number, node in enumerate(nodes):
@@ -190,7 +188,7 @@ async def test_an_item_is_acknowledged_reopened_and_snoozed(root: Controller) ->
     assert again.state == attention_pb2.ATTENTION_STATE_OPEN
 
 
-async def test_a_mark_does_not_speak_for_the_next_occurrence(root: Controller) -> None:
+async def test_mark_does_not_apply_to_the_next_occurrence(root: Controller) -> None:
     await create(root, "n1")
     await link(root, "n1", DISCONNECTED)
     item = await the_item(root)
@@ -202,7 +200,7 @@ async def test_a_mark_does_not_speak_for_the_next_occurrence(root: Controller) -
     assert not new.HasField("mark")
 
 
-async def test_a_mark_is_taken_back_when_its_cause_has_ended(root: Controller) -> None:
+async def test_mark_is_withdrawn_when_its_item_is_resolved(root: Controller) -> None:
     """What governs a node may be older than the first occurrence: its time alone does not tell them apart."""
     await create(root, "n1")
     desired = node_pb2.DesiredState(components=app("2.0.0"))
@@ -278,13 +276,15 @@ async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
         (attention_pb2.ListAttentionItemsRequest(page_token=forged("1")), "page_token"),
     ],
 )
-async def test_bad_input_is_refused_by_field(root: Controller, request_: Any, field: str) -> None:
+async def test_invalid_input_error_identifies_the_field(
+    root: Controller, request_: Any, field: str
+) -> None:
     method = type(request_).__name__.removesuffix("Request")
     code, info, _ = await refusal(getattr(root.stub, method)(request_))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_quarantine_and_maintenance_make_and_hide_items(root: Controller) -> None:
+async def test_quarantine_and_maintenance_raise_and_suppress_items(root: Controller) -> None:
     await create(root, "n1")
     for transition in ("ENROLL", "ACTIVATE"):
         await root.stub.TransitionNode(
@@ -313,7 +313,7 @@ async def test_quarantine_and_maintenance_make_and_hide_items(root: Controller) 
     assert "firmware 2.1.3" in kinds[attention_pb2.ATTENTION_KIND_NODE_QUARANTINED]
 
 
-async def test_a_controller_that_cannot_be_reached_is_an_item_of_who_misses_it(
+async def test_unreachable_controller_raises_an_item_at_its_peer(
     root: Controller,
 ) -> None:
     zone = MemoryController("edge-a1-control", "edge-a1", Ed25519Signer.generate())
@@ -349,7 +349,7 @@ async def test_a_controller_that_cannot_be_reached_is_an_item_of_who_misses_it(
     assert await items(root) == []
 
 
-async def test_a_linked_controller_far_behind_is_an_item(root: Controller) -> None:
+async def test_lagging_connected_controller_raises_an_item(root: Controller) -> None:
     debt = SyncDebt(60_000, 50_000, {"message": 50_000}, 0.0, None)
     view = PeerView(
         "edge-a1-control", "edge-a1", PeerRole.CHILD, SyncPhase.SYNCING, "", None, debt, 30_000,
@@ -365,7 +365,7 @@ async def test_a_linked_controller_far_behind_is_an_item(root: Controller) -> No
     await items_when(root, lambda found: not found)
 
 
-async def test_a_watch_shows_what_is_there_then_changes_and_can_go_on(root: Controller) -> None:
+async def test_watch_sends_current_items_then_changes_and_can_resume(root: Controller) -> None:
     await create(root, "n1", "n2")
     await link(root, "n1", DISCONNECTED)
     await the_item(root)
@@ -400,7 +400,7 @@ async def test_a_watch_shows_what_is_there_then_changes_and_can_go_on(root: Cont
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "RESUME_TOKEN_EXPIRED")
 
 
-async def test_a_measured_date_that_leaves_its_limit_appears_without_a_new_report(
+async def test_measured_date_that_exceeds_its_limit_raises_an_item_without_a_new_report(
     root: Controller,
 ) -> None:
     await create(root, "n1")

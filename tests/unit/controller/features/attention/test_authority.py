@@ -1,4 +1,4 @@
-"""Contradictions of masters: open conflicts, rival authority, hanging transfers, late writes."""
+"""Tests attention items for open conflicts, conflicting authority records, stuck transfers and late writes."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def move_authority(by: MemoryController, domain: str, master: str) -> None:
     by.submit(lambda p: p.write(*key, record, principal="user:x"))
 
 
-def test_a_conflict_is_one_once_it_is_recorded_and_until_it_is_over() -> None:
+def test_conflict_has_an_item_from_recording_until_resolution() -> None:
     root, zone = tree()
     key = Key(ZONE, "policies/p1", POLICY)
     root.write_policy(ZONE, "v1")
@@ -83,7 +83,7 @@ def test_a_conflict_is_one_once_it_is_recorded_and_until_it_is_over() -> None:
     assert check_conflict(zone.state, key) == CheckResult()
 
 
-def test_a_conflict_with_a_deletion_says_whether_the_resource_exists() -> None:
+def test_conflict_with_a_deletion_reports_whether_the_resource_exists() -> None:
     root, zone = tree()
     key = Key(ZONE, "policies/p1", EXISTENCE)
     zone.submit(lambda p: p.write(*key, facts_pb2.Existence(exists=False), principal="user:x"))
@@ -99,7 +99,7 @@ def test_a_conflict_with_a_deletion_says_whether_the_resource_exists() -> None:
     )
 
 
-def test_rival_records_of_authority_are_who_thinks_they_are_master() -> None:
+def test_conflicting_authority_records_report_both_masters_of_record() -> None:
     """The zone's authority was moved while it was cut off, and both masters moved that of the cell below it."""
     root, zone = tree()
     cell = "cell-1"
@@ -116,7 +116,7 @@ def test_rival_records_of_authority_are_who_thinks_they_are_master() -> None:
     assert found.message.endswith("one-control takes precedence")
 
 
-def test_a_planned_transfer_hangs_after_a_while() -> None:
+def test_planned_transfer_is_reported_as_stuck_after_a_timeout() -> None:
     root, _ = tree()
     key = Key(ZONE, f"domains/{ZONE}", AUTHORITY)
     winner = root.state.winner(key)
@@ -132,7 +132,7 @@ def test_a_planned_transfer_hangs_after_a_while() -> None:
     assert "edge-a1-control has not transferred authority to global-control" in found.message
 
 
-def test_late_writes_of_a_superseded_master_are_shown_for_a_time() -> None:
+def test_late_writes_of_a_superseded_master_are_reported_temporarily() -> None:
     root, _ = tree()
     told = audit_pb2.AuditRecord(
         action="superseded.write",

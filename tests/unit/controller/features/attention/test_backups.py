@@ -1,4 +1,4 @@
-"""When the scheduled backups of a controller need attention."""
+"""Tests attention items for scheduled backups."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ NOW_S = 1_800_000_000.0
         (BackupSignal(NOW_S, DAY_S, "the disk is full"), "failed: the disk is full"),
     ],
 )
-def test_failed_and_late_backups_are_items(backups: BackupSignal, said: str) -> None:
+def test_failed_and_overdue_backups_raise_items(backups: BackupSignal, said: str) -> None:
     found = list(check_backups("a-control", "a", backups, int(NOW_S * 1000)))
     assert bool(found) == bool(said)
     for condition in found:

@@ -1,4 +1,4 @@
-"""Certificates near their end: from when on, how bad, and what is said of renewals that fail."""
+"""Tests attention items for expiring certificates and failed renewals."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def judged(life: timedelta, at: timedelta, problem: str = "") -> list[Condition]
     ("life", "notice"),
     [(timedelta(hours=24), timedelta(hours=4)), (timedelta(days=1095), timedelta(days=30))],
 )
-def test_a_certificate_is_told_of_in_the_last_sixth_of_its_life_and_at_most_a_month_before_its_end(
+def test_expiry_is_reported_in_the_last_sixth_of_the_lifetime_capped_at_one_month(
     life: timedelta, notice: timedelta
 ) -> None:
     assert judged(life, life - notice - timedelta(minutes=1)) == []
@@ -42,6 +42,6 @@ def test_a_certificate_is_told_of_in_the_last_sixth_of_its_life_and_at_most_a_mo
     assert "expired at" in over.message
 
 
-def test_a_renewal_that_fails_is_told_of_at_once() -> None:
+def test_failed_renewal_is_reported_immediately() -> None:
     [found] = judged(timedelta(days=7), timedelta(days=1), "tls cannot be written")
     assert found.message.endswith("cannot be renewed: tls cannot be written")

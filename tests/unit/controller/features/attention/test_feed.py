@@ -1,5 +1,5 @@
-"""The queue of a running controller: made anew from its log it is what it was, policies reach nodes nobody touched,
-time brings items and ends them, and marks that another controller passes on are written as that one saw the item.
+"""Tests how a running controller updates its attention queue after log replay, policy changes, timers and forwarded
+marks.
 """
 
 from __future__ import annotations
@@ -162,7 +162,7 @@ async def troubled(root: Controller) -> None:
     await write(root, "commands/c1/old", DELIVERY, delivery)
 
 
-async def test_made_anew_from_the_log_the_queue_is_what_it_was(root: Controller) -> None:
+async def test_queue_rebuilt_from_the_log_is_identical(root: Controller) -> None:
     async with fed(root) as live:
         await troubled(root)
         await until(lambda: len(kinds_of(live)) == 11)
@@ -189,7 +189,7 @@ def dated(feed: AttentionFeed) -> list[QueueItem]:
     return sorted(items, key=lambda item: item.id)
 
 
-async def test_a_policy_reaches_nodes_that_nobody_touched(root: Controller) -> None:
+async def test_policy_change_rechecks_unmodified_nodes(root: Controller) -> None:
     await create(root, "n1", "n2")
     for node in ("n1", "n2"):
         await write(
@@ -215,7 +215,7 @@ async def test_a_policy_reaches_nodes_that_nobody_touched(root: Controller) -> N
         await until(lambda: kinds_of(feed) == {})
 
 
-async def test_time_brings_items_and_ends_them(root: Controller) -> None:
+async def test_items_are_raised_and_resolved_as_time_passes(root: Controller) -> None:
     await create(root, "n1")
     desired = node_pb2.DesiredState(components=app("2.0.0"))
     await write(root, "nodes/n1", DESIRED_STATE, desired)
@@ -232,7 +232,7 @@ async def test_time_brings_items_and_ends_them(root: Controller) -> None:
         await until(lambda: kinds_of(feed) == {"nodes/n1": {NODE_DRIFT}})
 
 
-async def test_a_backlog_that_a_linked_node_keeps_is_an_item(root: Controller) -> None:
+async def test_persistent_backlog_on_a_connected_node_raises_an_item(root: Controller) -> None:
     await create(root, "n2")
     now_s = time.monotonic()
     table = root.replica.connectivity
@@ -243,7 +243,7 @@ async def test_a_backlog_that_a_linked_node_keeps_is_an_item(root: Controller) -
         await until(lambda: kinds_of(feed) == {})
 
 
-async def test_a_mark_that_another_controller_passes_on_is_written_as_it_saw_the_item(
+async def test_forwarded_mark_uses_the_forwarders_view_of_the_item(
     root: Controller,
 ) -> None:
     zone = MemoryController(f"{ZONE}-control", ZONE, Ed25519Signer.generate())

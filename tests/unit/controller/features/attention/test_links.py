@@ -1,4 +1,4 @@
-"""Links between controllers, their clocks and debts, streams that wait or are refused, backlogs."""
+"""Tests attention items for controller links, clock skew, sync debt, blocked event streams and backlogs."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def hop(seen_by: MemoryController, domain: str, now_ms: int | None = None) -> Ch
     return check_parent_link.evaluate(context, domain)
 
 
-def test_a_link_that_is_down_is_told_of_at_every_distance_under_one_name() -> None:
+def test_lost_link_is_reported_with_the_same_subject_at_every_ancestor() -> None:
     root, region, zone = tree()
     assert hop(region, ZONE) == CheckResult()
     record_link(region, zone.name, ZONE, down=True)
@@ -89,7 +89,7 @@ def test_a_link_that_is_down_is_told_of_at_every_distance_under_one_name() -> No
     assert hop(region, ZONE) == CheckResult()
 
 
-def test_below_the_cut_it_is_the_controller_above_that_is_missed() -> None:
+def test_disconnected_child_reports_its_parent_as_unreachable() -> None:
     _, region, zone = tree()
     record_link(zone, region.name, ZONE, down=True)
     (found,) = hop(zone, ZONE).conditions
@@ -97,7 +97,7 @@ def test_below_the_cut_it_is_the_controller_above_that_is_missed() -> None:
     assert hop(zone, REGION) == CheckResult()
 
 
-def test_a_controller_that_syncs_at_intervals_is_missed_after_two_and_a_manual_one_never() -> None:
+def test_periodic_peer_is_reported_after_two_intervals_and_manual_peer_never() -> None:
     _, region, zone = tree()
     key = Key(ZONE, f"domains/{ZONE}", AUTHORITY)
     winner = region.state.winner(key)
@@ -115,11 +115,11 @@ def test_a_controller_that_syncs_at_intervals_is_missed_after_two_and_a_manual_o
     assert hop(region, ZONE, due_ms * 2) == CheckResult()
 
 
-def test_a_linked_controller_that_is_level_and_on_time_is_no_news() -> None:
+def test_peer_in_sync_without_clock_skew_raises_no_item() -> None:
     assert list(check_peer(PeerSignals("c", 1000, 10, 400), ROOT, LIMITS, 0)) == []
 
 
-def test_debt_and_clock_of_a_linked_controller() -> None:
+def test_sync_debt_and_clock_skew_of_a_peer_are_reported() -> None:
     peer = PeerSignals("c", 60_000, 8 * LIMITS.controller_backlog + 5, -700)
     debt, clock = check_peer(peer, ROOT, LIMITS, 100_000)
     assert (debt.kind, debt.since_ms, debt.extent) == (CONTROLLER_SYNC_DEBT, 40_000, 8.0)
@@ -135,7 +135,7 @@ def test_debt_and_clock_of_a_linked_controller() -> None:
         (LimitSignal(ZONE, 1.2, ("5 events are used up",)), Severity.HIGH),
     ],
 )
-def test_a_child_near_its_limit_is_told_of_before_it_waits(
+def test_child_near_its_limit_is_reported_before_it_is_throttled(
     signal: LimitSignal, severity: Severity | None
 ) -> None:
     found = list(check_limits(signal, REGION, 0))
@@ -149,7 +149,7 @@ def test_a_child_near_its_limit_is_told_of_before_it_waits(
         assert all(reason in each.message for reason in signal.throttle_reasons)
 
 
-def test_a_stream_that_waits_for_its_key_is_told_of_after_a_while() -> None:
+def test_stream_waiting_for_its_key_is_reported_after_a_timeout() -> None:
     root = root_controller()
     stranger = MemoryController("edge-a1-control", ZONE, root.root_signer)
     elder = controller_below(root, "region-a-control", REGION)
@@ -170,7 +170,7 @@ def test_a_stream_that_waits_for_its_key_is_told_of_after_a_while() -> None:
     assert "cannot be applied yet" in found[0].message
 
 
-def test_refused_runs_are_told_of() -> None:
+def test_rejected_runs_are_reported() -> None:
     root, _, _ = tree()
     stream, held = next(iter(root.state.streams.items()))
     root.state.evidence[stream] = {
@@ -200,7 +200,7 @@ def test_a_backlog_belongs_to_the_nodes_domain() -> None:
     )
 
 
-def test_a_configured_root_that_was_followed_is_told_of_until_it_is_exchanged() -> None:
+def test_superseded_root_key_is_reported_until_the_configuration_is_updated() -> None:
     root = root_controller()
     zone = controller_below(root, f"{ZONE}-control", ZONE)
     assert not list(check_root(zone.state, zone.name, ZONE, zone.now_ms))

@@ -1,4 +1,4 @@
-"""What a mark speaks for: one occurrence, as bad and as large as it was, until it is taken back."""
+"""Tests that a mark applies to one occurrence of an item, at its original severity and size, until it is withdrawn."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ def test_an_item_without_a_mark_is_open() -> None:
     assert get_mark_state(None, ITEM, NOW_MS) is OPEN
 
 
-def test_a_mark_speaks_for_its_occurrence_only() -> None:
+def test_mark_applies_only_to_its_occurrence() -> None:
     assert get_mark_state(SEEN, ITEM, NOW_MS) is ACKNOWLEDGED
     assert get_mark_state(SEEN, replace(ITEM, since_ms=NOW_MS), NOW_MS) is OPEN
 
 
-def test_a_mark_does_not_speak_for_what_became_worse_or_much_larger() -> None:
+def test_mark_does_not_apply_once_the_item_escalates_or_grows_significantly() -> None:
     assert get_mark_state(SEEN, replace(ITEM, severity=Severity.HIGH), NOW_MS) is OPEN
     assert get_mark_state(SEEN, replace(ITEM, severity=Severity.LOW), NOW_MS) is ACKNOWLEDGED
     group = new_mark(GROUP, None, ACKNOWLEDGED, "power cut", 0, NOW_MS)
@@ -49,26 +49,26 @@ def test_a_mark_does_not_speak_for_what_became_worse_or_much_larger() -> None:
     assert get_mark_state(group, replace(GROUP, nodes=20), NOW_MS) is OPEN
 
 
-def test_a_mark_on_many_lasts_while_one_of_them_is_still_in_trouble() -> None:
+def test_group_mark_lasts_while_any_original_member_is_affected() -> None:
     group = new_mark(GROUP, None, ACKNOWLEDGED, "power cut", 0, NOW_MS)
     assert get_mark_state(group, replace(GROUP, since_ms=NOW_MS), NOW_MS) is ACKNOWLEDGED
     assert get_mark_state(group, replace(GROUP, since_ms=NOW_MS + 1), NOW_MS) is OPEN
 
 
-def test_where_no_fact_dates_the_beginning_a_mark_counts_until_it_is_taken_back() -> None:
+def test_mark_on_an_item_without_a_recorded_start_lasts_until_withdrawn() -> None:
     hot = replace(ITEM, kind=NODE_UNHEALTHY)
     mark = new_mark(hot, None, ACKNOWLEDGED, "fan ordered", 0, NOW_MS)
     assert get_mark_state(mark, replace(hot, since_ms=NOW_MS + 5), NOW_MS) is ACKNOWLEDGED
     assert get_mark_state(build_withdrawal(mark), hot, NOW_MS) is OPEN
 
 
-def test_a_snoozed_item_is_open_again_when_its_time_is_over() -> None:
+def test_item_reopens_when_its_snooze_expires() -> None:
     mark = new_mark(ITEM, None, SNOOZED, "tonight", 1000, NOW_MS)
     assert get_mark_state(mark, ITEM, NOW_MS + 999) is SNOOZED
     assert get_mark_state(mark, ITEM, NOW_MS + 1000) is OPEN
 
 
-def test_a_mark_is_taken_back_once() -> None:
+def test_mark_is_withdrawn_only_once() -> None:
     mark = new_mark(ITEM, SEEN, OPEN, "wrong node", 0, NOW_MS)
     assert get_mark_state(mark, ITEM, NOW_MS) is OPEN
     for held in (None, mark, build_withdrawal(SEEN)):
@@ -76,7 +76,7 @@ def test_a_mark_is_taken_back_once() -> None:
             new_mark(ITEM, held, OPEN, "", 0, NOW_MS)
 
 
-def test_a_mark_keeps_what_it_was_made_for() -> None:
+def test_mark_stores_the_kind_subject_and_occurrence_of_its_item() -> None:
     assert (SEEN.kind, SEEN.subject) == (
         attention_pb2.ATTENTION_KIND_NODE_DISCONNECTED,
         "nodes/n1",
@@ -89,12 +89,12 @@ def test_a_mark_keeps_what_it_was_made_for() -> None:
 
 
 @pytest.mark.parametrize("span_ms", [0, -1, MAX_SNOOZE_S * 1000 + 1])
-def test_a_snooze_has_bounds(span_ms: int) -> None:
+def test_snooze_duration_is_limited(span_ms: int) -> None:
     with pytest.raises(InvalidWrite):
         check_mark(SNOOZED, "why", span_ms)
 
 
-def test_a_mark_says_why() -> None:
+def test_mark_requires_a_reason() -> None:
     with pytest.raises(InvalidWrite):
         check_mark(ACKNOWLEDGED, "", 0)
     check_mark(OPEN, "", 0)

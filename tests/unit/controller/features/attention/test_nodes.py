@@ -1,4 +1,4 @@
-"""The checks of nodes, on the facts of a log: each kind appears, is dated, and ends. Nothing is made up."""
+"""Tests when each node check raises and resolves a condition, and which start time it reports."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ def ms(duration_s: float) -> int:
     return int(duration_s * 1000)
 
 
-def test_a_node_that_is_new_or_fine_has_no_problem(node: Node) -> None:
+def test_new_or_healthy_node_has_no_conditions(node: Node) -> None:
     assert node.check() == CheckResult()
     node.link(Mode.LIVE)
     node.enter(LifecycleStage.ACTIVE)
@@ -180,7 +180,7 @@ def test_a_node_that_is_new_or_fine_has_no_problem(node: Node) -> None:
     assert node.check() == CheckResult()
 
 
-def test_a_node_that_is_deleted_or_unknown_has_no_problem(node: Node) -> None:
+def test_deleted_or_unknown_node_has_no_conditions(node: Node) -> None:
     node.link(Mode.DISCONNECTED)
     node.put(EXISTENCE, facts_pb2.Existence(exists=False))
     assert node.check() == CheckResult()
@@ -195,7 +195,7 @@ def test_a_node_that_is_deleted_or_unknown_has_no_problem(node: Node) -> None:
         (Mode.DISCONNECTED, NODE_DISCONNECTED, Severity.HIGH),
     ],
 )
-def test_a_node_that_is_cut_off_is_dated_by_the_transition_else_by_its_event(
+def test_disconnection_uses_the_transition_time_or_else_the_event_time(
     node: Node, mode: Mode, kind: AttentionKind, severity: Severity
 ) -> None:
     node.link(mode, reason="connection_lost", evidence="no link for 12 s", backlog_messages=7)
@@ -207,7 +207,7 @@ def test_a_node_that_is_cut_off_is_dated_by_the_transition_else_by_its_event(
 
 
 @pytest.mark.parametrize("mode", [Mode.RETURNING, Mode.REPLAYING])
-def test_a_return_is_stuck_after_a_while(node: Node, mode: Mode) -> None:
+def test_reconnect_is_reported_as_stuck_after_a_timeout(node: Node, mode: Mode) -> None:
     node.link(mode, backlog_messages=50)
     due_ms = START_MS + ms(LIMITS.reconnect_stuck_after_s)
     assert node.check(due_ms - 1) == CheckResult((), due_ms)
@@ -215,7 +215,7 @@ def test_a_return_is_stuck_after_a_while(node: Node, mode: Mode) -> None:
     assert (stuck.since_ms, stuck.extent) == (START_MS, 50.0)
 
 
-def test_a_link_that_comes_and_goes_is_flapping_until_it_has_been_quiet(node: Node) -> None:
+def test_link_is_reported_as_flapping_until_it_stabilizes(node: Node) -> None:
     for number in range(LIMITS.flaps):
         assert node.check() == CheckResult()
         node.root.now_ms = START_MS + number * 60_000
@@ -226,7 +226,7 @@ def test_a_link_that_comes_and_goes_is_flapping_until_it_has_been_quiet(node: No
     assert node.check(quiet_ms) == CheckResult()
 
 
-def test_changes_of_connectivity_are_read_only_while_the_last_is_recent(node: Node) -> None:
+def test_connectivity_history_is_read_only_after_a_recent_change(node: Node) -> None:
     node.link(Mode.LIVE)
     node.check(START_MS + ms(LIMITS.flap_window_s) + 1)
     assert node.history_reads == 0
@@ -234,7 +234,7 @@ def test_changes_of_connectivity_are_read_only_while_the_last_is_recent(node: No
     assert node.history_reads == 1
 
 
-def test_health_by_report_and_by_lifecycle(node: Node) -> None:
+def test_health_is_derived_from_reports_and_lifecycle(node: Node) -> None:
     node.root.now_ms += HOUR_MS
     node.report(runtime={"health": "RUNTIME_HEALTH_DEGRADED", "health_reason": "hot"})
     found = node.only(NODE_UNHEALTHY)
@@ -251,7 +251,7 @@ def test_health_by_report_and_by_lifecycle(node: Node) -> None:
     assert node.only(NODE_UNHEALTHY).message == "health OK, but still in phase DEGRADED: fan"
 
 
-def test_a_low_battery_is_shown_until_it_is_charged_and_no_battery_is_not_low(node: Node) -> None:
+def test_low_battery_is_reported_until_charged_and_missing_battery_is_ignored(node: Node) -> None:
     node.report(runtime={"battery_pct": 0})
     assert node.only(NODE_BATTERY_LOW).message == "battery level is 0%"
     node.report(runtime={"battery_pct": 15})
@@ -260,7 +260,7 @@ def test_a_low_battery_is_shown_until_it_is_charged_and_no_battery_is_not_low(no
     assert node.kinds() == set()
 
 
-def test_drift_names_fields_and_counts_the_rest(node: Node) -> None:
+def test_drift_lists_some_fields_and_counts_the_rest(node: Node) -> None:
     node.desire("2.0.0", configuration=dict.fromkeys("abcd", 1))
     node.report(
         components=running_app("1.0.0", document_to_struct(dict.fromkeys("abcd", 2))),
@@ -274,7 +274,7 @@ def test_drift_names_fields_and_counts_the_rest(node: Node) -> None:
     assert found.extent == pytest.approx(13 / 5)
 
 
-def test_drift_is_dated_by_the_declaration_however_often_the_node_reports(node: Node) -> None:
+def test_drift_starts_at_the_declaration_regardless_of_later_reports(node: Node) -> None:
     node.desire("2.0.0")
     node.root.now_ms += HOUR_MS
     node.report(components=running_app("1.0.0"), report_time=timestamp(START_MS))
@@ -288,7 +288,7 @@ def test_drift_is_dated_by_the_declaration_however_often_the_node_reports(node: 
     assert node.only(NODE_DRIFT).since_ms == START_MS + HOUR_MS
 
 
-def test_a_measured_value_is_named_with_its_limit_and_dated_by_when_it_left_it(node: Node) -> None:
+def test_out_of_range_value_is_reported_with_its_limit_and_start_time(node: Node) -> None:
     node.limit_certificate_end()
     end = datetime.fromtimestamp((START_MS + 25 * HOUR_MS) / 1000, UTC).isoformat()
     node.report(components=[{"name": "gateway", "values": {"certificate_end": end}}])
@@ -299,7 +299,7 @@ def test_a_measured_value_is_named_with_its_limit_and_dated_by_when_it_left_it(n
     assert f"drifted fields: measured.gateway.certificate_end ({end}; {limit});" in found.message
 
 
-def test_drift_is_dated_by_what_decides_it_whatever_else_is_declared(node: Node) -> None:
+def test_drift_start_time_ignores_unrelated_declarations(node: Node) -> None:
     def declare(policy: str, **spec: Any) -> int:
         """Writes a policy an hour later. Returns since when the node then drifts."""
         node.root.now_ms += HOUR_MS
@@ -314,7 +314,7 @@ def test_drift_is_dated_by_what_decides_it_whatever_else_is_declared(node: Node)
     assert declare("deciding", components=app("2.1.0"), priority=1) == node.root.now_ms
 
 
-def test_the_first_waiver_that_ends_and_still_accepts_something_is_announced(node: Node) -> None:
+def test_earliest_expiring_waiver_that_still_covers_drift_is_reported(node: Node) -> None:
     node.desire("2.0.0")
     node.report(components=running_app("1.0.0"))
     notice_ms = START_MS + HOUR_MS
@@ -335,7 +335,7 @@ def test_the_first_waiver_that_ends_and_still_accepts_something_is_announced(nod
     assert node.only(NODE_DRIFT, end_ms)
 
 
-def test_a_refused_release_is_shown_once_whatever_is_desired(node: Node) -> None:
+def test_rejected_release_is_reported_once_regardless_of_desired_state(node: Node) -> None:
     update = {"version": "6.6", "state": "UPDATE_STATE_FAILED"}
     refused = {"rejected": {"version": "6.6", "reason": "it is not signed"}}
     component = {"name": "gateway", "updates": [update], "verification": refused}
@@ -346,7 +346,7 @@ def test_a_refused_release_is_shown_once_whatever_is_desired(node: Node) -> None
     assert node.kinds() == {found.kind, NODE_DRIFT}
 
 
-def test_a_failed_configuration_is_not_blamed_on_the_version_that_runs(node: Node) -> None:
+def test_failed_configuration_is_not_blamed_on_the_running_version(node: Node) -> None:
     update = {"version": "1.0", "previous_version": "1.0", "state": "UPDATE_STATE_STUCK"}
     node.report(components=[{"name": "web", "version": "1.0", "updates": [update]}])
     assert (
@@ -354,7 +354,7 @@ def test_a_failed_configuration_is_not_blamed_on_the_version_that_runs(node: Nod
     )
 
 
-def test_a_failed_update_is_shown_while_it_matters(node: Node) -> None:
+def test_failed_update_is_reported_while_still_relevant(node: Node) -> None:
     def report(state: str) -> list[Condition]:
         update = {
             "version": "2.0.1",
@@ -382,7 +382,9 @@ def test_a_failed_update_is_shown_while_it_matters(node: Node) -> None:
     assert node.kinds() == set()
 
 
-def test_quarantine_says_why_and_how_to_leave_it_and_hides_drift_and_health(node: Node) -> None:
+def test_quarantine_reports_reason_and_exit_condition_and_suppresses_drift_and_health(
+    node: Node,
+) -> None:
     node.desire("2.0.0")
     node.report(components=running_app("1.0.0"), runtime={"health": "RUNTIME_HEALTH_FAILED"})
     node.enter(
@@ -395,9 +397,7 @@ def test_quarantine_says_why_and_how_to_leave_it_and_hides_drift_and_health(node
 
 
 @pytest.mark.parametrize("stage", [stage for stage in LifecycleStage if stage not in IN_SERVICE])
-def test_a_node_that_somebody_works_on_needs_no_attention(
-    node: Node, stage: LifecycleStage
-) -> None:
+def test_node_in_maintenance_needs_no_attention(node: Node, stage: LifecycleStage) -> None:
     node.desire("2.0.0")
     node.report(components=running_app("1.0.0"), runtime={"health": "RUNTIME_HEALTH_FAILED"})
     for _ in range(LIMITS.flaps):
@@ -407,7 +407,7 @@ def test_a_node_that_somebody_works_on_needs_no_attention(
     assert node.kinds() == set()
 
 
-def test_maintenance_beyond_its_end(node: Node) -> None:
+def test_overdue_maintenance_is_reported(node: Node) -> None:
     node.enter(LifecycleStage.MAINTENANCE_SCHEDULED)
     assert node.check() == CheckResult()
     node.enter(LifecycleStage.MAINTENANCE_SCHEDULED, expire_time=timestamp(START_MS + 5))
@@ -426,7 +426,7 @@ def test_maintenance_beyond_its_end(node: Node) -> None:
         ),
     ],
 )
-def test_stages_that_last_too_long(
+def test_stuck_lifecycle_stages_are_reported(
     node: Node, stage: LifecycleStage, kind: AttentionKind, limit_s: float
 ) -> None:
     began_ms = START_MS - ms(limit_s)
@@ -435,13 +435,13 @@ def test_stages_that_last_too_long(
     assert node.only(kind).since_ms == began_ms
 
 
-def test_a_wipe_that_is_not_confirmed_is_raised_at_once(node: Node) -> None:
+def test_unconfirmed_wipe_is_reported_immediately(node: Node) -> None:
     node.enter(LifecycleStage.DECOMMISSIONING_EMERGENCY, 5, wipe_not_confirmed=True)
     found = node.only(WIPE_NOT_CONFIRMED)
     assert (found.since_ms, found.severity) == (5, Severity.HIGH)
 
 
-def test_a_node_that_two_domains_claim_is_dated_by_the_later_claim(node: Node) -> None:
+def test_node_claimed_by_two_domains_is_reported_from_the_later_claim(node: Node) -> None:
     node.root.declare("edge-a1", ROOT)
     node.root.now_ms += 5
     moved = facts_pb2.Placement(domain="edge-a1", epoch=2, moved_from_domain=ROOT)
@@ -450,7 +450,7 @@ def test_a_node_that_two_domains_claim_is_dated_by_the_later_claim(node: Node) -
     assert node.only(NODE_CLAIMED_TWICE).since_ms == START_MS + 5
 
 
-def test_a_refused_agent_is_shown_in_every_stage_until_it_is_resolved(node: Node) -> None:
+def test_rejected_agent_is_reported_in_every_stage_until_resolved(node: Node) -> None:
     incident = reconnect_pb2.ReconnectIncident(
         kind=reconnect_pb2.INCIDENT_KIND_WRONG_KEY, evidence="key ab", time=timestamp(START_MS - 5)
     )
@@ -474,14 +474,14 @@ def test_a_refused_agent_is_shown_in_every_stage_until_it_is_resolved(node: Node
         (0, True),
     ],
 )
-def test_a_clock_that_is_off_is_told_from_a_report_that_came_late(
+def test_clock_skew_is_distinguished_from_a_delayed_report(
     node: Node, clock_ms: int, is_off: bool
 ) -> None:
     node.report(report_time=timestamp(clock_ms))
     assert node.kinds() == ({NODE_CLOCK_SKEW} if is_off else set())
 
 
-def test_a_failed_attestation_is_shown_whoever_works_on_the_node(node: Node) -> None:
+def test_failed_attestation_is_reported_even_during_maintenance(node: Node) -> None:
     finding = {"register": "agent.program", "reason": "FINDING_REASON_BASELINE_MISMATCH"}
     node.attest("FAILED", transition_time=timestamp(5), findings=[finding])
     for stage in (
@@ -497,7 +497,7 @@ def test_a_failed_attestation_is_shown_whoever_works_on_the_node(node: Node) -> 
     assert node.kinds() == set()
 
 
-def test_a_node_in_service_that_must_attest_and_is_not_verified(node: Node) -> None:
+def test_active_node_without_required_attestation_is_reported(node: Node) -> None:
     node.attest("EXPIRED", transition_time=timestamp(7))
     found = node.only(ATTESTATION_MISSING)
     assert (found.severity, found.since_ms) == (Severity.MEDIUM, 7)

@@ -1,4 +1,4 @@
-"""Commands that ended badly: counted by outcome, shown for a time, and gone when an answer turns out well."""
+"""Tests attention items for commands that did not succeed."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Command:
         return self._sources.evaluate(self._source)[1]
 
 
-def test_a_command_that_failed_at_some_nodes_is_one_condition() -> None:
+def test_command_that_failed_on_several_nodes_raises_one_condition() -> None:
     command = Command()
     for number in range(4):
         command.deliver(f"n{number}", FAILED, NOW_MS - number)
@@ -55,7 +55,7 @@ def test_a_command_that_failed_at_some_nodes_is_one_condition() -> None:
     assert result.requeue_at_ms == END_MS
 
 
-def test_it_is_shown_for_a_time() -> None:
+def test_failed_command_is_reported_temporarily() -> None:
     command = Command()
     command.deliver("n1", EXPIRED)
     assert command.check(END_MS - 1).conditions
@@ -63,7 +63,7 @@ def test_it_is_shown_for_a_time() -> None:
     assert command.check() == CheckResult()
 
 
-def test_a_delivery_without_a_time_is_dated_by_its_event_and_a_good_end_takes_it_off() -> None:
+def test_delivery_defaults_to_its_event_time_and_success_clears_the_condition() -> None:
     command = Command()
     command.deliver("n1", FAILED, 0)
     assert command.check().conditions[0].since_ms == START_MS

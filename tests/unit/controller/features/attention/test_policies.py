@@ -1,4 +1,4 @@
-"""Attention items for policies appear and end with the commits that cause them."""
+"""Tests that commits raise and resolve attention items for policies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What becomes one item and what is taken together, what ends, and that neither order nor repetition matters."""
+"""Tests grouping and resolution of attention items, independent of update order and repetition."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def a_queue(*told: Condition, group_threshold: int = 3) -> AttentionQueue:
     )
 
 
-def test_a_condition_is_an_item_until_it_ends() -> None:
+def test_condition_has_an_item_until_it_is_resolved() -> None:
     queue = a_queue()
     put(queue, condition(1))
     (item,) = shown(queue)
@@ -70,7 +70,7 @@ def test_a_condition_is_an_item_until_it_ends() -> None:
     assert not queue.is_active(condition(1).cause)
 
 
-def test_the_same_again_is_no_change_and_another_is() -> None:
+def test_only_a_different_condition_changes_the_item() -> None:
     queue = a_queue()
     put(queue, condition(1))
     before = queue.revision
@@ -81,7 +81,7 @@ def test_the_same_again_is_no_change_and_another_is() -> None:
     assert queue.item_revision(item.id) > before
 
 
-def test_many_are_one_item_dated_by_the_oldest_and_as_bad_as_the_worst() -> None:
+def test_group_has_the_earliest_start_and_highest_severity_of_its_members() -> None:
     queue = a_queue()
     put(queue, *(condition(n, 100 - n) for n in range(8)))
     put(queue, condition(8, 500, severity=Severity.CRITICAL))
@@ -97,7 +97,7 @@ def test_many_are_one_item_dated_by_the_oldest_and_as_bad_as_the_worst() -> None
     assert queue.is_active(condition(4).cause)
 
 
-def test_members_come_and_go_without_making_the_group_wrong() -> None:
+def test_group_stays_correct_as_members_are_added_and_removed() -> None:
     queue = a_queue()
     for _ in range(60):
         put(queue, *(condition(n, 100 + n) for n in range(6)))
@@ -110,7 +110,7 @@ def test_members_come_and_go_without_making_the_group_wrong() -> None:
     assert (group.since_ms, group.nodes) == (101, 5)
 
 
-def test_a_group_that_shrinks_is_told_one_by_one_again() -> None:
+def test_shrinking_group_splits_into_individual_items() -> None:
     told = [condition(n, 10 + n) for n in range(5)]
     queue = a_queue(*told)
     put(queue, *told)
@@ -125,7 +125,7 @@ def test_a_group_that_shrinks_is_told_one_by_one_again() -> None:
     ]
 
 
-def test_what_cannot_be_told_again_keeps_its_words() -> None:
+def test_conditions_that_cannot_be_recomputed_retain_their_messages() -> None:
     links = [
         Condition(
             NODE_SYNC_DEBT,
@@ -146,7 +146,7 @@ def test_what_cannot_be_told_again_keeps_its_words() -> None:
     assert sorted(item.message for item in shown(queue)) == ["debt 0", "debt 1"]
 
 
-def test_what_no_fact_dates_keeps_the_time_it_was_first_seen() -> None:
+def test_condition_without_a_recorded_start_keeps_its_first_seen_time() -> None:
     queue = a_queue()
     put(queue, condition(1, 10, NODE_UNHEALTHY))
     put(queue, condition(1, 900, NODE_UNHEALTHY))
@@ -155,7 +155,7 @@ def test_what_no_fact_dates_keeps_the_time_it_was_first_seen() -> None:
     assert [i.since_ms for i in queue.items() if i.kind is NODE_DRIFT] == [900]
 
 
-def test_a_node_that_moves_takes_its_item_along() -> None:
+def test_item_moves_with_its_node() -> None:
     queue = a_queue()
     put(queue, condition(1))
     moved = Condition(
@@ -165,7 +165,7 @@ def test_a_node_that_moves_takes_its_item_along() -> None:
     assert [item.domain for item in queue.items()] == ["edge-a2"]
 
 
-def test_ended_items_are_remembered_up_to_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_of_resolved_items_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queue_module, "MAX_ENDED", 2)
     queue = a_queue()
     for node in range(4):
@@ -188,7 +188,7 @@ steps = st.lists(
 
 
 @given(steps, st.randoms(use_true_random=False))
-def test_items_depend_on_the_last_word_of_each_source_alone(
+def test_items_depend_only_on_the_latest_conditions_from_each_source(
     history: list[tuple[int, AttentionKind | None, int, Severity]], chance: random.Random
 ) -> None:
     """Lived through, rebuilt from what stands, in whatever order: the same items, but for what no fact dates."""
@@ -228,7 +228,7 @@ def queue_of(current: dict[str, Condition], group_threshold: int) -> AttentionQu
     return AttentionQueue(lambda source: [current[source]], group_threshold)
 
 
-def test_a_relay_that_is_away_is_one_item_until_it_is_back() -> None:
+def test_offline_relay_has_one_item_until_it_reconnects() -> None:
     relay, stays_away, returns, direct = (
         away(0, kind=NODE_DISCONNECTED),
         away(1, 0),
@@ -260,7 +260,7 @@ def test_a_relay_that_is_away_is_one_item_until_it_is_back() -> None:
     ),
     st.integers(1, 4),
 )
-def test_each_node_that_is_away_counts_once_whatever_came_before(
+def test_each_offline_node_is_counted_once_regardless_of_history(
     steps: list[tuple[int, int | None, AttentionKind | None]], group_threshold: int
 ) -> None:
     current: dict[str, Condition] = {}
@@ -279,7 +279,7 @@ def test_each_node_that_is_away_counts_once_whatever_came_before(
 
 
 @pytest.mark.parametrize("group_threshold", [1, 20])
-def test_a_relay_is_as_severe_as_the_nodes_behind_it(group_threshold: int) -> None:
+def test_relay_item_has_the_severity_of_the_nodes_behind_it(group_threshold: int) -> None:
     urgent = replace(away(1, 0), severity=Severity.HIGH)
     current = {each.subject: each for each in (away(0), urgent, away(2, 0), away(3))}
     queue = queue_of(current, group_threshold)

@@ -1,4 +1,4 @@
-"""Full disks as items of attention."""
+"""Tests attention items for low disk space and etcd quota."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TOTAL = 100 * GIB
         (DiskSignal(GIB // 20, GIB), Severity.HIGH, "less than 5% free space"),
     ],
 )
-def test_disk_that_is_full_or_soon_will_be_is_told_of(
+def test_full_or_nearly_full_disk_is_reported(
     disk: DiskSignal, severity: Severity, words: str
 ) -> None:
     [found] = check_disk("zone-control", "zone", disk, 7)
@@ -35,7 +35,7 @@ def test_disk_that_is_full_or_soon_will_be_is_told_of(
 
 
 @pytest.mark.parametrize("disk", [DiskSignal(2 * GIB, TOTAL), DiskSignal(GIB // 2, GIB)])
-def test_disk_with_room_is_not_told_of(disk: DiskSignal) -> None:
+def test_disk_with_free_space_is_not_reported(disk: DiskSignal) -> None:
     assert not list(check_disk("zone-control", "zone", disk, 7))
 
 
@@ -58,14 +58,14 @@ def test_no_etcd_quota_warning(store: StoreUsage) -> None:
     assert not list(check_quota("zone-control", "zone", store, 2, 7))
 
 
-def test_an_unreported_quota_is_assumed() -> None:
+def test_default_quota_is_assumed_if_etcd_reports_none() -> None:
     store = StoreUsage(int(1.7 * GIB), 0, is_quota_unknown=True)
     [found] = check_quota("zone-control", "zone", store, 2.0, 7)
     assert "80% of an assumed quota of 2 GiB (set log.assumed_quota_gib" in found.message
     assert not list(check_quota("zone-control", "zone", store, 8.0, 7))
 
 
-def test_store_of_the_log_speaks_for_itself() -> None:
+def test_log_store_error_is_reported_even_with_free_disk_space() -> None:
     disk = DiskSignal(2 * GIB, TOTAL, log_error="its etcd has no room")
     [found] = check_disk("zone-control", "zone", disk, 7)
     assert found.subject == "controllers/zone-control/log"

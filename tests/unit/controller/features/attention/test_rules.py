@@ -1,4 +1,4 @@
-"""What an item weighs: each factor by itself, the worked example of the document, weights of domains."""
+"""Tests attention item scoring: individual factors, the documented examples and domain weights."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def score(
     return compute_score(weights or AttentionWeights(), kind, severity, age_s, nodes, extent, PATH)
 
 
-def test_every_kind_of_the_protocol_is_declared_exactly_once() -> None:
+def test_every_api_kind_is_declared_exactly_once() -> None:
     assert sorted(kind.number for kind in find_declarations(AttentionKind)) == sorted(KIND_NAMES)
 
 
@@ -40,11 +40,11 @@ def test_every_kind_has_a_weight_and_can_describe_a_group() -> None:
         assert "{" not in kind.group_next_step.format(domain="edge-a1")
 
 
-def test_the_id_of_an_item_stays_the_same_because_marks_in_the_log_name_it() -> None:
+def test_item_id_is_stable_because_marks_reference_it() -> None:
     assert item_id(Cause(NODE_DRIFT, "edge-a1", "nodes/n1")) == "5d666bfeffd380fc"
 
 
-def test_the_examples_of_the_document_weigh_what_it_says() -> None:
+def test_documented_examples_have_the_documented_scores() -> None:
     many = score(NODE_DISCONNECTED, Severity.HIGH, 6 * HOUR_S, 412)
     one = score(NODE_DRIFT, Severity.MEDIUM, HOUR_S, 1, 2.0)
     masters = score(AUTHORITY_MISMATCH, Severity.CRITICAL, 0.0, 0)
@@ -56,7 +56,7 @@ def test_the_examples_of_the_document_weigh_what_it_says() -> None:
     assert twice.value == pytest.approx(2 * many.value)
 
 
-def test_age_raises_the_score_up_to_a_cap_and_a_future_beginning_does_not_lower_it() -> None:
+def test_age_raises_the_score_up_to_a_cap_and_a_future_start_does_not_lower_it() -> None:
     assert score(age_s=0).age == 1.0
     assert score(age_s=4 * HOUR_S).age == 2.0
     assert score(age_s=1e9).age == 3.0
@@ -68,7 +68,7 @@ def test_nodes_and_extent_raise_the_score_slowly() -> None:
     assert [score(extent=x).extent for x in (0.1, 1.0, 100.0)] == [1.0, 1.0, 3.0]
 
 
-def test_the_nearest_domain_with_a_weight_decides() -> None:
+def test_nearest_domain_weight_takes_precedence() -> None:
     weights = AttentionWeights(domains={"global": 3.0, "region-a": 2.0})
     assert score(weights=weights).domain == 2.0
     assert score(weights=AttentionWeights(domains={"edge-zone-b1": 9.0})).domain == 1.0

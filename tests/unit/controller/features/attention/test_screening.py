@@ -1,4 +1,4 @@
-"""The items that come from the columns are those that checking each node by its facts gives."""
+"""Tests that vectorized screening produces the same items as checking each node individually."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def without_first_seen(items: set[QueueItem]) -> set[QueueItem]:
 
 @examples(percent=14)
 @given(seed=st.integers(0, 100_000))
-def test_after_each_commit_the_items_are_those_of_the_plain_checks(seed: int) -> None:
+def test_items_match_per_node_checks_after_every_commit(seed: int) -> None:
     async def compare() -> None:
         fleet = ReportingFleet(seed, nodes=5)
         fed = Fed(fleet.controller)
@@ -142,7 +142,7 @@ def test_after_each_commit_the_items_are_those_of_the_plain_checks(seed: int) ->
 
 @examples(percent=14)
 @given(seed=st.integers(0, 100_000))
-def test_a_feed_that_lags_and_one_that_starts_late_come_to_the_same_items(seed: int) -> None:
+def test_lagging_and_late_starting_feeds_converge(seed: int) -> None:
     async def compare() -> None:
         fleet = ReportingFleet(seed, nodes=6)
         fed = Fed(fleet.controller)
@@ -175,7 +175,7 @@ def report(health: Any = node_pb2.RUNTIME_HEALTH_OK, battery_pct: int = 50) -> t
     return ACTUAL_STATE, node_pb2.ActualState(components=running_app("1.0.0"), runtime=runtime)
 
 
-async def test_changes_for_many_nodes_make_groups_without_reading_the_nodes() -> None:
+async def test_bulk_changes_form_groups_without_reading_individual_nodes() -> None:
     controller = tree()
     fed = Fed(controller)
     fed.write(NODES, EXISTS, PLACED, report())
@@ -207,7 +207,7 @@ async def test_a_probe_that_becomes_due_does_not_make_the_items_incomplete() -> 
             assert fed.feed.is_complete
 
 
-async def test_a_report_that_only_a_check_has_seen_is_not_kept() -> None:
+async def test_item_does_not_retain_a_report_that_the_read_model_skipped() -> None:
     fed = Fed(tree())
     fed.write(NODES[:1], EXISTS, PLACED, report())
     async with running(fed, fed.feed):

@@ -1,4 +1,4 @@
-"""AttestationService, and what of attestation shows elsewhere: the twin, lists, history, attention, release."""
+"""Tests AttestationService, and attestation in twins, lists, history, attention items and quarantine release."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ async def listed(controller: Controller, condition: str) -> list[str]:
     return [node.id for node in reply.nodes]
 
 
-async def test_a_policy_is_written_read_and_joined(controller: Controller) -> None:
+async def test_policy_is_written_read_and_merged(controller: Controller) -> None:
     reply = await set_policy(
         controller, Spec(pinned_registers=["agent.program"], interval=Duration(seconds=600))
     )
@@ -145,13 +145,11 @@ async def test_a_policy_is_written_read_and_joined(controller: Controller) -> No
         (Spec(max_age=Duration(seconds=10**9)), "spec.max_age"),
     ],
 )
-async def test_a_policy_that_cannot_be_is_refused(
-    controller: Controller, spec: Spec, field: str
-) -> None:
+async def test_invalid_policy_is_rejected(controller: Controller, spec: Spec, field: str) -> None:
     await refuses(grpc.StatusCode.INVALID_ARGUMENT, set_policy(controller, spec), field=field)
 
 
-async def test_a_demand_is_a_fact_and_each_is_of_another_time(controller: Controller) -> None:
+async def test_each_trigger_is_recorded_with_a_distinct_time(controller: Controller) -> None:
     request = attestation_pb2.AttestNodeRequest(name="nodes/n1", reason="look", request_id="one")
     first = await controller.stub.AttestNode(request)
     assert (await read(controller)).trigger.reason == "look"
@@ -180,7 +178,7 @@ async def test_the_twin_shows_the_verdict_its_age_and_a_score(controller: Contro
     assert not other.trust.HasField("trust_score")
 
 
-async def test_nodes_are_found_by_their_attestation_which_runs_out_by_itself(
+async def test_nodes_can_be_filtered_by_attestation_state_which_expires_automatically(
     controller: Controller,
 ) -> None:
     await record(controller, 2, "n1")
@@ -197,7 +195,7 @@ async def test_nodes_are_found_by_their_attestation_which_runs_out_by_itself(
     assert node.trust.runtime_attestation.integrity_state == EXPIRED
 
 
-async def test_history_holds_the_states_and_not_the_renewals(controller: Controller) -> None:
+async def test_history_contains_state_changes_but_not_renewals(controller: Controller) -> None:
     for number in (1, 1, 2, 1):
         await record(controller, number)
     reply = await controller.stub.ListNodeEvents(
@@ -226,7 +224,7 @@ async def accept(controller: Controller, digest: str, **fields: Any) -> Any:
     )
 
 
-async def test_what_was_looked_at_is_accepted_and_nothing_else(controller: Controller) -> None:
+async def test_accepting_measurements_requires_their_current_digest(controller: Controller) -> None:
     await set_policy(controller, Spec(pinned_registers=["r"]))
     await refuses(grpc.StatusCode.FAILED_PRECONDITION, accept(controller, value(1)))
     failed = await record(controller, 2)
@@ -246,7 +244,7 @@ async def test_what_was_looked_at_is_accepted_and_nothing_else(controller: Contr
     assert held.HasField("trigger")
 
 
-async def test_what_a_rule_forbids_cannot_be_accepted(controller: Controller) -> None:
+async def test_measurements_forbidden_by_a_rule_cannot_be_accepted(controller: Controller) -> None:
     rule = attestation_pb2.RegisterRule(register="r", allowed=[value(1)])
     await set_policy(controller, Spec(rules=[rule]))
     failed = await record(controller, 2)
@@ -276,7 +274,7 @@ async def until_items(controller: Controller, *kinds: int) -> list[Any]:
     return await items(controller)
 
 
-async def test_a_failure_and_a_verification_that_ran_out_are_raised(controller: Controller) -> None:
+async def test_failed_and_expired_attestations_raise_items(controller: Controller) -> None:
     await set_policy(controller, Spec(pinned_registers=["r"]))
     await record(controller, 2)
     failed = attention_pb2.ATTENTION_KIND_ATTESTATION_FAILED
@@ -289,7 +287,7 @@ async def test_a_failure_and_a_verification_that_ran_out_are_raised(controller: 
     await until_items(controller)
 
 
-async def test_nothing_is_raised_where_nothing_is_to_follow(controller: Controller) -> None:
+async def test_no_item_is_raised_if_the_failure_action_is_nothing(controller: Controller) -> None:
     nothing = attestation_pb2.FAILURE_ACTION_NOTHING
     await set_policy(controller, Spec(pinned_registers=["r"], on_failure=nothing))
     await record(controller, 2)
@@ -315,7 +313,7 @@ async def quarantine(controller: Controller) -> None:
     await write(controller, LIFECYCLE, held)
 
 
-async def test_release_asks_for_a_verification_since(controller: Controller) -> None:
+async def test_quarantine_release_requires_a_new_verification(controller: Controller) -> None:
     await record(controller, 1)
     await record(controller, 2)
     await quarantine(controller)
@@ -330,7 +328,7 @@ async def test_release_asks_for_a_verification_since(controller: Controller) -> 
     assert freed.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
 
 
-async def test_other_hardware_is_no_way_out_of_a_quarantine(controller: Controller) -> None:
+async def test_replacing_hardware_does_not_bypass_quarantine(controller: Controller) -> None:
     await record(controller, 1)
     await record(controller, 2)
     await quarantine(controller)
@@ -346,7 +344,7 @@ async def test_other_hardware_is_no_way_out_of_a_quarantine(controller: Controll
     assert moved.phase == lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING
 
 
-async def test_release_may_be_forced_with_a_reason(controller: Controller) -> None:
+async def test_quarantine_release_can_be_forced_with_a_reason(controller: Controller) -> None:
     await record(controller, 2)
     await quarantine(controller)
     await refuses(
@@ -358,7 +356,7 @@ async def test_release_may_be_forced_with_a_reason(controller: Controller) -> No
     assert freed.phase == lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
 
 
-async def test_whoever_gives_an_agents_key_up_gives_up_its_attesters(
+async def test_resetting_the_agent_key_also_resets_the_attester_key(
     controller: Controller,
 ) -> None:
     await write(controller, AGENT_KEY, reconnect_pb2.AgentKey(public_key=KEY))
@@ -373,7 +371,7 @@ async def test_whoever_gives_an_agents_key_up_gives_up_its_attesters(
     assert [each.register for each in held.registers] == ["r"]
 
 
-async def test_silence_of_a_node_is_told(controller: Controller) -> None:
+async def test_unresponsive_node_is_listed_as_unknown(controller: Controller) -> None:
     made = build_next_record(
         None,
         AttestationVerdict(AttestationEvidence.SILENT),
@@ -387,7 +385,7 @@ async def test_silence_of_a_node_is_told(controller: Controller) -> None:
     assert await listed(controller, "attestation = UNKNOWN") == ["n1"]
 
 
-async def test_an_operator_demands_and_does_not_decide(tmp_path: Path) -> None:
+async def test_operator_can_trigger_attestation_but_not_decide_the_outcome(tmp_path: Path) -> None:
     section = AccessSection("enforce", ("user:admin",))
     async with root_served(tmp_path, access=section) as controller:
         await controller.stub.CreateNode(

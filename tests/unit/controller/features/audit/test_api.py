@@ -91,7 +91,7 @@ def edit_commit(at: Controller, offset: int, change: Any) -> None:
         connection.execute("UPDATE commits SET stored = ? WHERE log_offset = ?", (edited, offset))
 
 
-async def test_entries_are_listed_newest_first_over_streams_and_pages(
+async def test_entries_are_listed_newest_first_across_streams_and_pages(
     federation: Federation, top: Controller
 ) -> None:
     await audit(top, 0)
@@ -107,7 +107,7 @@ async def test_entries_are_listed_newest_first_over_streams_and_pages(
     assert await listed(top, 1, domain="edge-zone-a1") == ["nodes/n4", "nodes/n2", "nodes/n1"]
 
 
-async def test_entries_that_come_late_are_listed_at_their_time(
+async def test_late_entries_are_ordered_by_their_timestamp(
     federation: Federation, top: Controller
 ) -> None:
     """As a restored controller takes back what its peers hold, or one that was cut off brings what it has."""
@@ -136,7 +136,7 @@ async def test_several_entries_of_one_commit_are_listed_once_each(top: Controlle
         assert await listed(top, page_size) == expected
 
 
-async def test_entries_written_meanwhile_neither_repeat_nor_hide_others(
+async def test_concurrent_writes_do_not_duplicate_or_skip_entries(
     top: Controller,
 ) -> None:
     for number in range(4):
@@ -161,7 +161,7 @@ async def test_entries_no_longer_in_memory_are_read_from_the_log(
     assert await listed(top, 4) == [f"nodes/n{n}" for n in (5, 4, 3, 2, 1, 0)]
 
 
-async def test_filters_match_exactly_and_a_long_search_goes_on_with_a_token(
+async def test_filters_match_exactly_and_a_long_search_continues_with_a_token(
     top: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(6):
@@ -183,7 +183,7 @@ async def test_filters_match_exactly_and_a_long_search_goes_on_with_a_token(
     ]
 
 
-async def test_a_token_of_another_query_or_of_nobody_is_refused(top: Controller) -> None:
+async def test_invalid_or_mismatched_page_token_is_rejected(top: Controller) -> None:
     for number in range(3):
         await audit(top, number)
     request = audit_pb2.ListAuditEntriesRequest(page_size=1)
@@ -249,7 +249,7 @@ async def test_a_follower_that_reconnects_misses_nothing(
     assert await follow(live, 1) == ["nodes/n21"]
 
 
-async def test_an_intact_log_is_verified_with_every_seal_of_every_lane(
+async def test_intact_log_verifies_with_all_seals_in_all_lanes(
     federation: Federation, top: Controller
 ) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
@@ -279,7 +279,7 @@ async def test_an_intact_log_is_verified_with_every_seal_of_every_lane(
 
 
 @pytest.mark.parametrize("place", ["first", "middle", "last"])
-async def test_a_byte_changed_in_the_stored_log_is_found_and_named(
+async def test_modified_byte_in_the_stored_log_is_detected_and_located(
     top: Controller, place: str
 ) -> None:
     for number in range(8):
@@ -295,7 +295,7 @@ async def test_a_byte_changed_in_the_stored_log_is_found_and_named(
     assert steps[-1].summary.corrupt_streams == 2
 
 
-async def test_a_byte_changed_outside_all_events_is_found_by_the_logs_own_chain(
+async def test_modified_byte_outside_events_is_detected_by_the_commit_chain(
     top: Controller,
 ) -> None:
     for number in range(3):
@@ -305,7 +305,7 @@ async def test_a_byte_changed_outside_all_events_is_found_by_the_logs_own_chain(
     assert set(faults(steps)) == {LOG}
 
 
-async def test_a_forged_history_with_hashes_made_right_is_found_by_its_seals(
+async def test_forged_history_with_recomputed_hashes_is_detected_by_seals(
     top: Controller,
 ) -> None:
     await audit(top, 1, message="alice did it")
@@ -345,7 +345,7 @@ async def hash_of_stream_before(top: Controller, run: Any) -> bytes:
     return chain_hash
 
 
-async def test_commits_taken_out_are_missed(top: Controller) -> None:
+async def test_removed_commits_are_detected(top: Controller) -> None:
     for number in range(4):
         await audit(top, number)
     with closing(sqlite3.connect(top.log_path)) as connection, connection:
@@ -356,7 +356,7 @@ async def test_commits_taken_out_are_missed(top: Controller) -> None:
     assert "could not be read from the log" in found[AUDIT]
 
 
-async def test_verifications_are_bounded_in_number(
+async def test_concurrent_verifications_are_limited(
     top: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.features.audit.api.MAX_VERIFICATIONS", 1)

@@ -1,5 +1,7 @@
-"""Each security decision that a call can bring about leaves an audit entry that says who, what, on what, from where and
-how it ended. docs/security/audit.md has the table; what machines bring about is tested where it is decided.
+"""Tests that every security decision triggered by an RPC is audited with principal, action, resource, source and
+outcome.
+
+See docs/security/audit.md. Decisions triggered by machines are tested with the components that make them.
 """
 
 from __future__ import annotations
@@ -217,7 +219,7 @@ def entries(controller: Controller, since: int) -> list[audit_pb2.AuditRecord]:
 
 
 @pytest.mark.parametrize("name", DECISIONS)
-async def test_a_decision_is_on_record_with_who_what_where_and_why(
+async def test_security_decision_has_a_complete_audit_entry(
     enforced: Controller, name: str
 ) -> None:
     decision = DECISIONS[name]

@@ -1,4 +1,4 @@
-"""Every writing method of the contract leaves an entry with who, action, resource, changes, reason and way."""
+"""Tests that every write RPC is audited with principal, action, resource, changes, reason and origin."""
 
 from __future__ import annotations
 
@@ -348,7 +348,7 @@ async def test_each_write_has_a_complete_entry(tmp_path: Path, builder: CryptoSi
     assert check.checked == WRITES - OF_MOVES - OF_REPLICAS - OF_CERTIFICATES
 
 
-async def test_each_write_of_a_move_has_a_complete_entry(
+async def test_each_domain_move_write_has_a_complete_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -367,7 +367,7 @@ async def test_each_write_of_a_move_has_a_complete_entry(
     assert check.checked == OF_MOVES
 
 
-async def test_each_write_of_certificates_has_a_complete_entry(
+async def test_each_certificate_write_has_a_complete_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(renewal, "RENEWABLE_AT", 0.0)

@@ -1,4 +1,4 @@
-"""What an auditor asks the log, and what the log must not tell."""
+"""Tests typical audit queries, and the data that the audit log must not expose."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def asked(place: Controller, user: str = "", **filters: Any) -> list[audit
     return records
 
 
-async def test_one_command_tells_who_changed_a_policy_from_what_to_what_and_why(
+async def test_one_command_shows_the_author_diff_and_reason_of_a_policy_change(
     top: Controller,
 ) -> None:
     at = ("--server", top.address, "--principal", "user:tester")
@@ -105,7 +105,9 @@ async def test_one_command_tells_who_changed_a_policy_from_what_to_what_and_why(
     assert "visible to you matches 'north/radoi'" in mistyped.err
 
 
-async def test_a_mistyped_person_or_action_differs_from_a_quiet_day(top: Controller) -> None:
+async def test_mistyped_user_or_action_is_distinguished_from_an_empty_result(
+    top: Controller,
+) -> None:
     ask = ("get", "audit", "--server", top.address, "--principal", "user:nora", "--on=2020-02-25")
     assert (await ctl(*ask, "--by=tester", "--action=grant")).exit_code == ExitCode.OK
     for by, action, wrong in (("tetser", "grant", "'tetser'"), ("tester", "grnat", "'grnat'")):
@@ -113,7 +115,7 @@ async def test_a_mistyped_person_or_action_differs_from_a_quiet_day(top: Control
         assert (ran.exit_code, wrong in ran.err) == (ExitCode.NOT_FOUND, True)
 
 
-async def test_the_person_who_is_asked_about_is_not_the_caller(top: Controller) -> None:
+async def test_principal_filter_does_not_change_the_caller(top: Controller) -> None:
     ask = ("get", "audit", "--server", top.address, "--principal", "user:nora")
     assert "user:tester" in (await ctl(*ask)).out
     assert "user:tester" in (await ctl(*ask, "--by", "tester")).out
@@ -121,14 +123,14 @@ async def test_the_person_who_is_asked_about_is_not_the_caller(top: Controller) 
     assert "match on Tuesday, 2020-02-25 (UTC)" in (await ctl(*ask, "--on", "2020-02-25")).err
 
 
-async def test_a_mistyped_policy_is_no_all_clear(top: Controller) -> None:
+async def test_mistyped_policy_is_distinguished_from_an_empty_result(top: Controller) -> None:
     at = ("--server", top.address, "--principal", "user:tester")
     for view in ("drift", "compliance"):
         assert "no matching nodes" in (await ctl("get", view, "--policy", "radoi", *at)).err
         assert "no matching nodes" not in (await ctl("get", view, *at)).err
 
 
-def test_a_weekday_is_the_last_one_before_today() -> None:
+def test_weekday_resolves_to_its_last_occurrence_before_today() -> None:
     start, end = (each.ToDatetime(UTC) for each in parse_day("Tuesday"))
     assert (start.weekday(), end - start) == (1, timedelta(days=1))
     assert timedelta() <= datetime.now(UTC) - end < timedelta(days=7, minutes=1)
@@ -166,7 +168,7 @@ async def test_a_period_is_read_from_the_log_in_pages(
     assert "must be after" in await refusal(top, "ListAuditEntries", start_time=end, end_time=end)
 
 
-async def test_a_watch_has_the_filters_of_a_list(top: Controller) -> None:
+async def test_watch_supports_the_list_filters(top: Controller) -> None:
     request = audit_pb2.WatchAuditEntriesRequest(resource="s1", action="delete")
     watch = top.stub.WatchAuditEntries(request, metadata=PRINCIPAL)
     assert (await watch.read()).bookmark
@@ -187,14 +189,14 @@ async def test_each_node_of_the_largest_batch_is_found(top: Controller) -> None:
     assert len(encode_audit_entry(entry)) < MAX_MESSAGE_BYTES
 
 
-async def test_the_operator_of_a_zone_learns_nothing_of_another(top: Controller) -> None:
+async def test_zone_operator_cannot_see_entries_of_another_zone(top: Controller) -> None:
     await call(top, "IssueCommand", targets={"nodes": ["n1", "s1"]}, action={"ping": {}})
     [issued] = await asked(top, "user:nora", action="issue")
     assert [each.new_value for each in issued.changes if each.field == "command.nodes"] == ["n1"]
     assert "NOT_FOUND" in await refusal(top, "ListAuditEntries", "user:nora", resource="s1")
 
 
-async def test_an_entry_holds_no_observation(top: Controller) -> None:
+async def test_entry_excludes_data_reported_by_nodes(top: Controller) -> None:
     def decide(proposal: Any) -> None:
         proposal.write(
             "north", "nodes/n1", INVENTORY, INVENTORY.message(hostname="kept"), principal="node:n1"
@@ -205,7 +207,7 @@ async def test_an_entry_holds_no_observation(top: Controller) -> None:
     assert not (await asked(top))[0].changes
 
 
-def test_secrets_are_hidden_and_a_long_value_is_cut_around_its_change() -> None:
+def test_secrets_are_redacted_and_long_values_are_truncated_around_the_change() -> None:
     def spec(n: int) -> policy_pb2.PolicySpec:
         secret = f"souverix-secret:north/0a/1b:c-_{n}"
         document = {
@@ -257,7 +259,7 @@ async def test_reads_of_logs_and_blobs_are_audited_once_for_each_reader(top: Con
     assert [each.verb for each in await asked(top, resource=blob.digest)] == ["download", "upload"]
 
 
-async def test_reason_and_way_survive_forwarding_and_a_cut(tmp_path: Path) -> None:
+async def test_reason_and_origin_survive_forwarding_and_a_partition(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         root, zone = tree.add("global"), tree.add("zone", "global", master="global-control")
         await tree.start()
@@ -284,7 +286,7 @@ async def send(top: Controller, method: str, who: Any = PRINCIPAL, **fields: Any
     return await getattr(top.stub, method)(request_for(method, fields), metadata=who)
 
 
-async def test_the_largest_grant_names_every_member(top: Controller) -> None:
+async def test_entry_for_the_largest_grant_lists_every_member(top: Controller) -> None:
     members = [f"user:{n:0100}@example.org" for n in range(MAX_MEMBERS)]
     spec = {"role": "ROLE_OPERATOR", "members": members}
     await send(top, "CreateRoleBinding", domain="north", binding_id="all", spec=spec)
@@ -292,7 +294,7 @@ async def test_the_largest_grant_names_every_member(top: Controller) -> None:
     assert [each.new_value for each in grant.changes if "members" in each.field] == members
 
 
-async def test_a_long_list_shows_what_came_and_what_went(top: Controller) -> None:
+async def test_diff_of_a_long_list_shows_additions_and_removals(top: Controller) -> None:
     same = [f"tag-number-{n}" for n in range(30)]
     for tags in (["a", *same, "y"], ["b", *same, "z"]):
         node = {"name": "nodes/n1", "spec": {"tags": tags}}
@@ -301,7 +303,7 @@ async def test_a_long_list_shows_what_came_and_what_went(top: Controller) -> Non
     assert [(each.old_value, each.new_value) for each in changes] == [("", "b, z"), ("a, y", "")]
 
 
-async def test_padding_in_one_field_hides_no_other(top: Controller) -> None:
+async def test_padding_one_field_cannot_hide_other_changes(top: Controller) -> None:
     spec = {
         "components": {
             "app": {"configuration": {f"k{n}": n for n in range(500)}},
@@ -320,7 +322,7 @@ async def test_padding_in_one_field_hides_no_other(top: Controller) -> None:
     assert record.ByteSize() < 2 * entries.MAX_RESOURCE_CHARS
 
 
-async def test_a_command_to_many_domains_is_in_the_log_of_each(
+async def test_multi_domain_command_is_audited_in_each_domain(
     top: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     names = [f"d{n}" for n in range(20)]
@@ -341,20 +343,22 @@ async def test_a_command_to_many_domains_is_in_the_log_of_each(
     assert [each.verb for each in await asked(top, resource=issued.name)] == ["issue", "override"]
 
 
-async def test_a_refused_item_of_a_batch_is_audited(top: Controller) -> None:
+async def test_rejected_batch_item_is_audited(top: Controller) -> None:
     items = [{"domain": "north", "node_id": each} for each in ("n1", "n2", "N 3")]
     await send(top, "BatchCreateNodes", NORA, items=items)
     refused = await asked(top, principal="nora", outcome="AUDIT_OUTCOME_REJECTED")
     assert {each.resource for each in refused} == {"nodes/n1", "nodes/N 3"}
 
 
-async def test_a_denied_creation_names_what_was_to_be_created(top: Controller) -> None:
+async def test_denied_creation_records_the_intended_resource(top: Controller) -> None:
     with pytest.raises(grpc.aio.AioRpcError, match=r"requires the \S+ role"):
         await send(top, "CreatePolicy", NORA, domain="north", policy_id="mine", spec={})
     assert [each.reason for each in await asked(top, resource="north/mine")] == ["ACCESS_DENIED"]
 
 
-async def test_a_denied_look_into_another_zone_is_found_under_the_node(top: Controller) -> None:
+async def test_denied_access_to_a_node_in_another_zone_is_recorded_under_that_node(
+    top: Controller,
+) -> None:
     spec = {"role": "ROLE_LOG_READER", "members": ["user:nora"]}
     await send(top, "CreateRoleBinding", domain="north", binding_id="logs", spec=spec)
     told = set()

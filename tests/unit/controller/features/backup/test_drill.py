@@ -1,4 +1,4 @@
-"""A restore on trial, which runs on the disk of the backups."""
+"""Tests restore drills, which run on the backup disk."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.unit.controller.written_config import ROOT
 __all__ = ["sources"]
 
 
-async def test_a_trial_writes_no_private_key(sources: BackupSources, tmp_path: Path) -> None:
+async def test_drill_writes_no_private_key(sources: BackupSources, tmp_path: Path) -> None:
     configuration, place = tmp_path / "controller.toml", tmp_path / "trial"
     text = ROOT.replace("global-control", "a-control").replace('"global"', '"a"')
     configuration.write_text(text)

@@ -1,4 +1,4 @@
-"""Scheduled backups: what is in their directory, and what a failure does."""
+"""Tests retention and failure handling of scheduled backups."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ async def test_only_its_owner_can_read_a_backup(leader: Compacting, directory: P
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
 
 
-async def test_a_backup_from_a_clock_that_was_ahead_does_not_displace_new_ones(
+async def test_future_dated_backup_does_not_displace_new_ones(
     leader: Compacting, directory: Path
 ) -> None:
     misdated = earlier(directory, 2999)
@@ -87,7 +87,7 @@ async def test_a_backup_from_a_clock_that_was_ahead_does_not_displace_new_ones(
     assert file != misdated
 
 
-async def test_to_keep_fewer_backups_makes_room_for_the_next_one(
+async def test_lowering_retention_frees_space_before_the_next_backup(
     leader: Compacting, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(schedule, "RESERVED_BYTES", 1 << 62)
@@ -96,7 +96,7 @@ async def test_to_keep_fewer_backups_makes_room_for_the_next_one(
     assert backups(directory) == [newest]
 
 
-async def test_no_failure_of_a_backup_ends_the_controller(
+async def test_backup_failure_never_stops_the_controller(
     leader: Compacting, directory: Path
 ) -> None:
     def fail() -> BackupBuilder:

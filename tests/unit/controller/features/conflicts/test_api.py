@@ -38,7 +38,7 @@ def restore(conflict: conflict_pb2.Conflict, controller: str, **fields: Any) -> 
     )
 
 
-async def test_the_master_of_record_alone_records_a_conflict_with_all_values_and_audits_it(
+async def test_only_the_master_of_record_records_and_audits_a_conflict_with_all_values(
     pair: Pair,
 ) -> None:
     conflict = await pair.disagree()
@@ -56,7 +56,7 @@ async def test_the_master_of_record_alone_records_a_conflict_with_all_values_and
     assert (await pair.get(pair.top, conflict.name)) == conflict
 
 
-async def test_a_loser_is_restored_by_a_write_that_saw_all_and_the_conflict_is_over(
+async def test_restoring_a_losing_value_supersedes_all_values_and_resolves_the_conflict(
     pair: Pair,
 ) -> None:
     conflict = await pair.disagree()
@@ -91,13 +91,13 @@ async def test_a_restoration_is_forwarded_to_the_master_of_record(
     assert pair.zone.state.winner(POLICY).iter_body().version == "from-above"  # type: ignore[union-attr]
 
 
-async def test_without_autonomy_no_value_is_restored_in_the_masters_place(pair: Pair) -> None:
+async def test_restoring_on_behalf_of_the_master_requires_autonomy(pair: Pair) -> None:
     conflict = await pair.disagree()
     with pytest.raises(AuthorityError, match="is unreachable"):
         await pair.top.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
 
 
-async def test_bad_restorations_are_refused_with_the_reason(pair: Pair) -> None:
+async def test_invalid_restorations_are_rejected_with_a_reason(pair: Pair) -> None:
     conflict = await pair.disagree()
     call = pair.zone.api.restore_conflict_value
     with pytest.raises(InvalidWrite, match="has no value of stranger"):
@@ -126,7 +126,7 @@ async def test_bad_restorations_are_refused_with_the_reason(pair: Pair) -> None:
     assert pair.zone.state.siblings(POLICY) == held
 
 
-async def test_a_restored_placement_takes_the_next_epoch(pair: Pair) -> None:
+async def test_restored_placement_gets_the_next_epoch(pair: Pair) -> None:
     key = Key("edge-zone-a1", "nodes/n1", PLACEMENT)
     conflict = await pair.disagree(
         key,
@@ -163,7 +163,7 @@ async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: Pai
     assert await listed(domain="global") == []
 
 
-async def test_a_page_of_blobs_ends_before_it_is_too_large_for_a_message(
+async def test_page_of_blobs_stays_within_the_message_size_limit(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(3):
@@ -198,7 +198,9 @@ async def test_a_watch_shows_open_conflicts_then_new_and_resolved_ones(pair: Pai
         }
 
 
-async def test_values_too_large_for_one_record_stay_readable_while_they_stand(pair: Pair) -> None:
+async def test_values_too_large_for_the_conflict_record_stay_readable_while_current(
+    pair: Pair,
+) -> None:
     large = "x" * (150 * 1024)
     conflict = await pair.disagree(
         POLICY,
@@ -211,7 +213,7 @@ async def test_values_too_large_for_one_record_stay_readable_while_they_stand(pa
     assert audit.details["values_omitted"] == "1"
 
 
-async def test_desired_state_is_restored_under_autonomy_only_with_the_right_to_deploy_versions(
+async def test_restoring_desired_state_offline_requires_autonomy_to_deploy_versions(
     tmp_path: Path,
 ) -> None:
     async with federation_in(tmp_path) as federation:
@@ -240,7 +242,7 @@ async def test_desired_state_is_restored_under_autonomy_only_with_the_right_to_d
         assert reply.receipt.unconfirmed
 
 
-async def test_conflicts_of_the_past_are_those_that_were_listed_then(pair: Pair) -> None:
+async def test_historical_conflicts_match_the_list_at_that_time(pair: Pair) -> None:
     async def listed(**fields: Any) -> list[conflict_pb2.Conflict]:
         request = conflict_pb2.ListConflictsRequest(**fields)
         return list((await pair.zone.api.list_conflicts(request, as_caller())).conflicts)

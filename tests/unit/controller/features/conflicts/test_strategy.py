@@ -1,4 +1,4 @@
-"""The conflict strategy of a domain, as clients set it and see its effect."""
+"""Tests setting a domain's conflict strategy, and its effect."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def disagree(pair: Pair) -> conflict_pb2.Conflict:
 
 
 @pytest.mark.parametrize(("asked", "given"), [(None, LAST_WRITE_WINS), (MASTER_WINS, MASTER_WINS)])
-async def test_a_new_domain_has_last_write_wins_unless_it_names_a_strategy(
+async def test_new_domain_defaults_to_last_write_wins(
     pair: Pair, asked: domain_pb2.ConflictStrategy | None, given: domain_pb2.ConflictStrategy
 ) -> None:
     spec = domain_pb2.DomainSpec(parent=ZONE, conflict_strategy=asked)
@@ -57,7 +57,7 @@ async def test_a_new_domain_has_last_write_wins_unless_it_names_a_strategy(
     assert made.spec.conflict_strategy == made.effective_conflict_strategy == given
 
 
-async def test_an_update_that_names_no_strategy_keeps_it(pair: Pair) -> None:
+async def test_update_without_a_strategy_preserves_it(pair: Pair) -> None:
     changed = await update(pair.zone, "spec", display_name="Zone")
     assert changed.effective_conflict_strategy == LAST_WRITE_WINS
 
@@ -69,7 +69,7 @@ async def test_an_update_that_names_no_strategy_keeps_it(pair: Pair) -> None:
         (MASTER_WINS, "zone", conflict_pb2.WIN_REASON_MASTER_WINS),
     ],
 )
-async def test_a_conflict_says_why_its_winner_won_also_when_it_is_over(
+async def test_conflict_reports_its_win_reason_even_after_resolution(
     pair: Pair, strategy: domain_pb2.ConflictStrategy, winner: str, why: conflict_pb2.WinReason
 ) -> None:
     await update(pair.zone, conflict_strategy=strategy)

@@ -27,7 +27,7 @@ async def create(
     return created
 
 
-async def test_created_domain_stands_in_the_tree_under_its_parents_master(root: Controller) -> None:
+async def test_created_domain_inherits_the_master_of_record_of_its_parent(root: Controller) -> None:
     request = domain_pb2.CreateDomainRequest(
         domain_id="region-a",
         spec=domain_pb2.DomainSpec(parent="global", kind=domain_pb2.DOMAIN_KIND_REGION),
@@ -43,7 +43,7 @@ async def test_created_domain_stands_in_the_tree_under_its_parents_master(root: 
     assert reply.receipt.domain == "region-a"
 
 
-async def test_domain_id_is_never_used_again(root: Controller) -> None:
+async def test_domain_id_is_never_reused(root: Controller) -> None:
     await create(root, "region-a")
     await root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/region-a"))
 
@@ -55,7 +55,7 @@ async def test_domain_id_is_never_used_again(root: Controller) -> None:
     assert code is grpc.StatusCode.ALREADY_EXISTS
 
 
-async def test_domain_needs_a_parent_that_is_known(root: Controller) -> None:
+async def test_domain_requires_an_existing_parent(root: Controller) -> None:
     for parent, wanted in (
         ("", grpc.StatusCode.INVALID_ARGUMENT),
         ("nowhere", grpc.StatusCode.FAILED_PRECONDITION),
@@ -67,7 +67,7 @@ async def test_domain_needs_a_parent_that_is_known(root: Controller) -> None:
         assert code is wanted
 
 
-async def test_validated_domain_is_shown_and_not_written(root: Controller) -> None:
+async def test_validate_only_returns_the_domain_without_writing_it(root: Controller) -> None:
     reply = await root.stub.CreateDomain(
         domain_pb2.CreateDomainRequest(
             domain_id="d1",
@@ -117,7 +117,7 @@ async def test_update_replaces_all_but_the_parent_and_the_conflict_strategy(
     assert reply.domain.etag != created.etag
 
 
-async def test_rules_for_nodes_are_inherited_until_a_domain_declares_its_own(
+async def test_node_rules_are_inherited_unless_overridden(
     root: Controller,
 ) -> None:
     correct = domain_pb2.DRIFT_CORRECTION_CORRECT
@@ -169,7 +169,7 @@ async def test_rules_for_nodes_are_inherited_until_a_domain_declares_its_own(
         ),
     ],
 )
-async def test_rules_of_domains_are_checked(
+async def test_domain_rules_are_validated(
     root: Controller, field: str, spec: domain_pb2.DomainSpec
 ) -> None:
     changed = domain_pb2.Domain(name="domains/global", spec=spec)
@@ -193,7 +193,7 @@ async def test_only_a_child_can_be_limited(root: Controller) -> None:
         assert info.metadata["field"] == "spec.child_limits[0].domain"
 
 
-async def test_a_domain_without_a_controller_of_its_own_cannot_keep_data(root: Controller) -> None:
+async def test_domain_without_its_own_controller_cannot_restrict_data(root: Controller) -> None:
     await create(root, "a")
     spec = domain_pb2.DomainSpec(restricted_data=[data_policy_pb2.DATA_KIND_BLOBS])
     for domain, expected in [("a", grpc.StatusCode.INVALID_ARGUMENT), ("global", None)]:
@@ -206,7 +206,7 @@ async def test_a_domain_without_a_controller_of_its_own_cannot_keep_data(root: C
             assert (code, info.metadata["field"]) == (expected, "spec.restricted_data")
 
 
-async def test_domain_that_holds_something_is_not_deleted(root: Controller) -> None:
+async def test_nonempty_domain_cannot_be_deleted(root: Controller) -> None:
     await create(root, "a")
     await create(root, "b", "a")
     delete_a = domain_pb2.DeleteDomainRequest(name="domains/a")
@@ -226,7 +226,7 @@ async def test_domain_that_holds_something_is_not_deleted(root: Controller) -> N
     assert [d.id for d in listed.domains] == ["global"]
 
 
-async def test_root_is_not_deleted(root: Controller) -> None:
+async def test_root_cannot_be_deleted(root: Controller) -> None:
     code, _, _ = await refusal(
         root.stub.DeleteDomain(domain_pb2.DeleteDomainRequest(name="domains/global"))
     )
@@ -234,7 +234,7 @@ async def test_root_is_not_deleted(root: Controller) -> None:
     assert code is grpc.StatusCode.FAILED_PRECONDITION
 
 
-async def test_list_shows_parents_before_children_and_pages(root: Controller) -> None:
+async def test_list_is_paginated_with_parents_before_children(root: Controller) -> None:
     await create(root, "region-b")
     await create(root, "region-a")
     await create(root, "edge-z", "region-a")
@@ -249,7 +249,7 @@ async def test_list_shows_parents_before_children_and_pages(root: Controller) ->
     assert second.next_page_token == ""
 
 
-async def test_counts_follow_the_subtree(root: Controller) -> None:
+async def test_counts_include_the_subtree(root: Controller) -> None:
     await create(root, "region-a")
     await create(root, "edge-z", "region-a")
     await root.stub.BatchCreateNodes(
@@ -283,7 +283,7 @@ async def test_autonomy_never_creates_domains(tmp_path: Path) -> None:
         assert (code, info.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "NOT_MASTER_OF_RECORD")
 
 
-async def test_freshness_of_another_controllers_domain_is_its_last_word(
+async def test_remote_domain_is_only_as_fresh_as_the_last_update_from_its_controller(
     tmp_path: Path, clock: Clock
 ) -> None:
     async with zone_served(tmp_path, full_autonomy()) as (zone, _):
@@ -299,7 +299,7 @@ async def test_freshness_of_another_controllers_domain_is_its_last_word(
         assert above.as_of_time.ToNanoseconds() < own.as_of_time.ToNanoseconds()
 
 
-async def test_domains_are_watched_and_a_resumed_watch_names_the_deleted(root: Controller) -> None:
+async def test_resumed_watch_reports_deleted_domains(root: Controller) -> None:
     async with asyncio.timeout(DEADLINE_S):
         await create(root, "region-a")
         request = domain_pb2.WatchDomainsRequest()
@@ -321,7 +321,7 @@ async def test_domains_are_watched_and_a_resumed_watch_names_the_deleted(root: C
     assert deleted.deleted == "domains/region-b"
 
 
-async def test_a_deleted_domain_leaves_the_subtree_also_before_any_node_was_listed(
+async def test_deleted_domain_leaves_the_subtree_even_before_nodes_are_first_listed(
     root: Controller,
 ) -> None:
     tree = root.replica.nodes.tree

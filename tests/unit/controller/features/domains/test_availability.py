@@ -1,4 +1,4 @@
-"""The times of a node add up to the period, whatever was recorded."""
+"""Tests that a node's up, down and unknown durations always add up to the period."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def tally(*transitions: tuple[int, Mode]) -> AvailabilityTally:
     return counted
 
 
-def test_times_are_those_between_transitions() -> None:
+def test_durations_are_measured_between_transitions() -> None:
     counted = tally(
         (10, Mode.LIVE), (1_100, Mode.AUTONOMOUS), (1_150, Mode.DISCONNECTED), (1_300, Mode.RETURNING),
         (1_310, Mode.LIVE), (1_900, Mode.AUTONOMOUS),
@@ -30,12 +30,12 @@ def test_times_are_those_between_transitions() -> None:
     assert counted.outages == 2
 
 
-def test_an_outage_that_began_before_counts_its_time_only() -> None:
+def test_outage_that_started_before_the_period_adds_only_its_downtime() -> None:
     counted = tally((10, Mode.LIVE), (900, Mode.AUTONOMOUS), (1_200, Mode.LIVE))
     assert (counted.up_ms, counted.down_ms, counted.outages) == (800, 200, 0)
 
 
-def test_what_came_after_the_period_does_not_count() -> None:
+def test_transitions_after_the_period_are_ignored() -> None:
     counted = tally((10, Mode.LIVE), (2_500, Mode.AUTONOMOUS), (2_600, Mode.LIVE))
     assert (counted.up_ms, counted.down_ms, counted.outages) == (1_000, 0, 0)
 
@@ -49,7 +49,7 @@ def test_unknown_time_is_neither_up_nor_down() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 3_000), st.sampled_from(Mode))))
-def test_no_time_counts_twice_even_if_clocks_differ(transitions: list[tuple[int, Mode]]) -> None:
+def test_clock_skew_does_not_cause_double_counting(transitions: list[tuple[int, Mode]]) -> None:
     counted = tally(*transitions)
     total_ms = counted.up_ms + counted.down_ms + counted.unknown_ms
     assert total_ms == END - counted.counted_from_ms

@@ -1,4 +1,4 @@
-"""The report on availability, from recorded transitions in a real log."""
+"""Tests availability reports built from transitions in a real event log."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def hours(node: availability_pb2.NodeAvailability) -> tuple[float, float, float]
     return tuple(span.ToSeconds() / 3600 for span in (node.up, node.down, node.unknown))  # type: ignore[return-value]
 
 
-async def test_times_are_counted_between_the_transitions_of_the_period(root: Controller) -> None:
+async def test_durations_are_measured_between_transitions_in_the_period(root: Controller) -> None:
     await went(root, LIVE, -100)
     await went(root, AUTONOMOUS, 6, LIVE)
     await went(root, LIVE, 8, AUTONOMOUS)
@@ -64,7 +64,7 @@ async def test_times_are_counted_between_the_transitions_of_the_period(root: Con
     assert (summary.nodes, summary.incomplete_nodes) == (1, 0)
 
 
-async def test_a_node_counts_from_its_first_contact_until_its_deletion(root: Controller) -> None:
+async def test_node_is_measured_from_first_contact_until_deletion(root: Controller) -> None:
     assert (await reported(root))[0] == []
     await went(root, LIVE, 20)
     ((node,), _) = await reported(root)
@@ -73,7 +73,7 @@ async def test_a_node_counts_from_its_first_contact_until_its_deletion(root: Con
     assert [hours(each) for each in (await reported(root))[0]] == [(4, 0, 0)]
 
 
-async def test_more_transitions_than_are_kept_at_hand_are_all_counted(root: Controller) -> None:
+async def test_transitions_beyond_the_in_memory_history_are_counted(root: Controller) -> None:
     await went(root, LIVE, -1)
     for hour in range(200):
         await went(root, AUTONOMOUS, hour + 0.5, LIVE)
@@ -83,7 +83,7 @@ async def test_more_transitions_than_are_kept_at_hand_are_all_counted(root: Cont
     assert node.outages == 200
 
 
-async def test_time_before_the_log_is_unknown_and_said(
+async def test_time_before_the_log_starts_is_reported_as_unknown(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await went(root, LIVE, -10)
@@ -100,7 +100,7 @@ async def test_time_before_the_log_is_unknown_and_said(
     assert summary.incomplete_nodes == 1
 
 
-async def test_a_period_that_is_none_is_refused(root: Controller) -> None:
+async def test_invalid_period_is_rejected(root: Controller) -> None:
     request = availability_pb2.ReportAvailabilityRequest(end_time=timestamp(START_MS))
     code, info, _ = await refusal(root.stub.ReportAvailability(request).read())
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "start_time")

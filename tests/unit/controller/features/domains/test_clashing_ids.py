@@ -1,4 +1,6 @@
-"""Two zones have given the same id. At the root, the people of one neither see nor change what is the other's."""
+"""Tests that an ID collision between two zones does not let users of one zone read or modify the other's resources at
+the root.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +97,7 @@ async def enforce(top: Controller, domain: str) -> None:
     await top.stub.CreatePolicy(request, **ADMIN)
 
 
-async def test_an_edge_at_the_loser_is_no_edge_of_the_owner(tree: Tree) -> None:
+async def test_edge_of_the_losing_node_does_not_attach_to_the_id_owner(tree: Tree) -> None:
     top, ours = tree["global"], tree[OURS]
     isolated = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
     await record(top, Key(OTHER, GATEWAY, LIFECYCLE), isolated)
@@ -113,7 +115,7 @@ async def test_an_edge_at_the_loser_is_no_edge_of_the_owner(tree: Tree) -> None:
     assert "nodes/own" in str(await ours.stub.GetImpact(impact, **ALICE))
 
 
-async def test_forwarded_writes_mean_the_node_of_the_zone(tree: Tree) -> None:
+async def test_forwarded_write_targets_the_node_in_the_originating_zone(tree: Tree) -> None:
     top, ours = tree["global"], tree[OURS]
     await hand_to_root(tree)
     await ours.stub.AttestNode(attestation_pb2.AttestNodeRequest(name=GATEWAY), **ALICE)
@@ -121,7 +123,7 @@ async def test_forwarded_writes_mean_the_node_of_the_zone(tree: Tree) -> None:
     assert not top.replica.state.winner(Key(OTHER, GATEWAY, ATTESTATION_TRIGGER))
 
 
-async def test_a_forwarded_batch_means_the_nodes_of_the_zone(tree: Tree) -> None:
+async def test_forwarded_batch_targets_the_nodes_in_the_originating_zone(tree: Tree) -> None:
     await hand_to_root(tree)
     item = node_pb2.UpdateNodeRequest(
         node={"name": GATEWAY, "spec": {"display_name": "x"}},
@@ -132,7 +134,7 @@ async def test_a_forwarded_batch_means_the_nodes_of_the_zone(tree: Tree) -> None
     assert (result.status.message, result.receipt.domain) == ("", OURS)
 
 
-async def test_the_loser_is_not_moved_out_of_an_enforced_policy(tree: Tree) -> None:
+async def test_losing_node_cannot_be_moved_out_of_an_enforced_policy(tree: Tree) -> None:
     top, ours = tree["global"], tree[OURS]
     await hand_to_root(tree)
     for domain, parent in (("strict", OURS), ("inner", "strict"), ("free", OURS)):
@@ -149,7 +151,9 @@ async def test_the_loser_is_not_moved_out_of_an_enforced_policy(tree: Tree) -> N
     assert LEAVING in message
 
 
-async def test_no_policy_of_the_zone_takes_the_loser_out_of_an_enforced_one(tree: Tree) -> None:
+async def test_zone_policy_cannot_remove_the_losing_node_from_an_enforced_policy(
+    tree: Tree,
+) -> None:
     await hand_to_root(tree)
     await enforce(tree["global"], "global")
     spec = policy_pb2.PolicySpec(components=app("mine"), enforced=True)
@@ -162,7 +166,9 @@ async def test_no_policy_of_the_zone_takes_the_loser_out_of_an_enforced_one(tree
     assert effective.decided_by["components.app.target_version"].startswith("domains/global/")
 
 
-async def test_no_policy_of_the_zone_hides_an_enforced_one_that_the_loser_names(tree: Tree) -> None:
+async def test_zone_policy_cannot_shadow_an_enforced_policy_that_the_losing_node_references(
+    tree: Tree,
+) -> None:
     await hand_to_root(tree)
     await enforce(tree["global"], "global")
     naming = node_pb2.UpdateNodeRequest(
@@ -177,7 +183,7 @@ async def test_no_policy_of_the_zone_hides_an_enforced_one_that_the_loser_names(
     assert LEAVING in message
 
 
-async def test_a_request_id_that_was_used_elsewhere_shows_nothing_of_that_request(
+async def test_reusing_a_request_id_from_another_zone_leaks_nothing(
     tree: Tree,
 ) -> None:
     top = tree["global"]
@@ -194,7 +200,9 @@ async def test_a_request_id_that_was_used_elsewhere_shows_nothing_of_that_reques
     assert "canary" not in f"{info} {message}"
 
 
-async def test_a_command_shows_nothing_of_a_foreign_one_with_its_id(tree: Tree) -> None:
+async def test_command_leaks_nothing_about_another_zones_command_with_the_same_id(
+    tree: Tree,
+) -> None:
     """An id follows from principal and request id, and each zone can have somebody of that name."""
     top, other, ours = tree.places.values()
     await create_node(other, OTHER, "canary")

@@ -1,4 +1,4 @@
-"""Sums over the members of clusters, and over the nodes of a filter."""
+"""Tests aggregates over cluster members and filtered nodes."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def domains(fleet: Controller, **query: Any) -> dict[str, domain_pb2.Domai
     return {each.id: each for each in reply.domains}
 
 
-async def test_unknown_nodes_are_counted_apart_from_the_score(fleet: Controller) -> None:
+async def test_unknown_nodes_are_counted_separately_from_the_score(fleet: Controller) -> None:
     sums = (await domains(fleet))["global"].summary.compliance
     counts = sums.compliant_node_count, sums.violating_node_count, sums.unknown_node_count
     assert (counts, sums.score) == ((1, 1, 1), 0.5)
@@ -65,7 +65,7 @@ async def test_unknown_nodes_are_counted_apart_from_the_score(fleet: Controller)
     assert not unknown["b"].summary.compliance.HasField("score")
 
 
-async def test_a_member_counts_once_on_however_many_ways_it_belongs(fleet: Controller) -> None:
+async def test_node_with_several_membership_paths_is_counted_once(fleet: Controller) -> None:
     await join(fleet, "c", from_node="bad")
     await join(fleet, "c", from_domain="d")
     await join(fleet, "d", from_domain="c")
@@ -85,7 +85,7 @@ async def test_a_member_counts_once_on_however_many_ways_it_belongs(fleet: Contr
         assert [each.id for each in (await fleet.stub.ListNodes(request)).nodes] == ["bad"]
 
 
-async def test_members_that_the_caller_does_not_see_are_left_out(fleet: Controller) -> None:
+async def test_members_hidden_from_the_caller_are_excluded(fleet: Controller) -> None:
     await join(fleet, "c", from_node="good")
     await join(fleet, "c", from_domain="b")
     await fleet.replica.nodes.catch_up()
@@ -106,13 +106,15 @@ async def test_a_watch_adds_and_removes_a_domain_with_its_matching_node(fleet: C
     call.cancel()
 
 
-async def test_a_filter_that_cannot_be_applied_is_refused(root: Controller) -> None:
+async def test_invalid_filter_is_rejected(root: Controller) -> None:
     for view, text in ((SUMMARY, "colour = red"), (None, "tags:lab")):
         request = domain_pb2.ListDomainsRequest(view=view, node_filter=text)
         assert (await refusal(root.stub.ListDomains(request)))[1].metadata["field"] == "node_filter"
 
 
-async def test_a_cut_off_member_ages_its_cluster_and_has_a_sync_debt(tmp_path: Path) -> None:
+async def test_disconnected_member_makes_its_cluster_stale_and_has_sync_debt(
+    tmp_path: Path,
+) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()

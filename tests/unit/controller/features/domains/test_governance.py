@@ -1,4 +1,4 @@
-"""Autonomy and sync are changed by a call, on live links, and settings that say something else are reported."""
+"""Tests changing autonomy and sync strategy on live links, and reporting of configuration mismatches."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def record_at(place: Controller) -> authority_pb2.AuthorityRecord:
     return place.state.authority.records["zone"]
 
 
-async def test_a_running_zone_follows_changes_of_its_autonomy_and_its_sync(tree: Tree) -> None:
+async def test_running_zone_applies_autonomy_and_sync_changes(tree: Tree) -> None:
     await tree.start()
     top, zone = tree["global"], tree["zone"]
     assert record_at(zone).autonomy == full_autonomy()
@@ -65,7 +65,7 @@ async def test_a_running_zone_follows_changes_of_its_autonomy_and_its_sync(tree:
     await until(lambda: is_autonomy_restricted(zone.replica), "the cut")
 
 
-async def test_a_zones_own_sync_counts_until_a_call_sets_one_even_if_that_comes_in_a_bundle(
+async def test_local_sync_strategy_applies_until_overridden_by_api_even_via_bundle(
     tree: Tree,
 ) -> None:
     top, zone = tree["global"], tree["zone"]
@@ -110,7 +110,7 @@ async def test_a_setting_that_differs_from_the_log_is_reported(
     )
 
 
-async def test_a_change_that_could_have_no_effect_is_refused(tree: Tree) -> None:
+async def test_change_that_cannot_take_effect_is_rejected(tree: Tree) -> None:
     controller = tree["global"]
     await controller.start()
     await until(lambda: "zone" in controller.state.authority.records, "the declaration")

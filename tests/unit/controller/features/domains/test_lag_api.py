@@ -1,4 +1,4 @@
-"""Reading how far a domain was behind."""
+"""Tests queries of a domain's sync lag history."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def now(tmp_path: Path) -> int:
     return now
 
 
-async def test_the_last_hour_is_returned_by_minutes_without_those_that_are_missing(
+async def test_last_hour_is_returned_per_minute_without_missing_points(
     zone: Controller, now: int
 ) -> None:
     reply = await zone.stub.GetDomainLag(domain_pb2.GetDomainLagRequest(domain=ROOT))
@@ -50,9 +50,7 @@ async def test_the_last_hour_is_returned_by_minutes_without_those_that_are_missi
     assert not reply.usual.HasField("waiting_events")
 
 
-async def test_a_long_time_is_returned_in_few_points_with_the_largest_values(
-    zone: Controller, now: int
-) -> None:
+async def test_long_period_is_downsampled_to_maximum_values(zone: Controller, now: int) -> None:
     request = domain_pb2.GetDomainLagRequest(domain=ROOT, max_points=10)
     request.start_time.FromSeconds((now - 2000) * 60)
     request.end_time.FromSeconds((now - 1000) * 60)
@@ -64,7 +62,7 @@ async def test_a_long_time_is_returned_in_few_points_with_the_largest_values(
         assert point.behind.seconds == now - first
 
 
-async def test_small_values_are_always_usual(zone: Controller, tmp_path: Path) -> None:
+async def test_lag_baseline_has_a_minimum(zone: Controller, tmp_path: Path) -> None:
     now = int(time.time()) // 60
     for ago in range(1500, 3100):
         LagHistory(tmp_path / "lag").add({CONTROLLER: Lag(now - ago, 0, 0)})
@@ -72,13 +70,13 @@ async def test_small_values_are_always_usual(zone: Controller, tmp_path: Path) -
     assert (reply.usual.behind.seconds, reply.usual.waiting_events) == (60, 100)
 
 
-async def test_a_domain_of_this_controller_has_no_lag(zone: Controller) -> None:
+async def test_local_domain_has_no_lag(zone: Controller) -> None:
     reply = await zone.stub.GetDomainLag(domain_pb2.GetDomainLagRequest(domain="edge-a1"))
     assert reply.controller == "edge-a1-control"
     assert not reply.points
 
 
-async def test_wrong_requests_are_refused(zone: Controller) -> None:
+async def test_invalid_requests_are_rejected(zone: Controller) -> None:
     for request, expected in (
         (domain_pb2.GetDomainLagRequest(), grpc.StatusCode.INVALID_ARGUMENT),
         (domain_pb2.GetDomainLagRequest(domain="nowhere"), grpc.StatusCode.NOT_FOUND),

@@ -1,4 +1,4 @@
-"""The files of measured replication lag: a point a minute, for 30 days."""
+"""Tests the sync lag history files, which store one point per minute for 30 days."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def history(tmp_path: Path) -> LagHistory:
     return LagHistory(tmp_path / "lag")
 
 
-def test_a_point_has_the_largest_values_of_its_minute(history: LagHistory) -> None:
+def test_point_stores_the_maximum_values_of_its_minute(history: LagHistory) -> None:
     for behind_s, waiting in ((5, 0), (0, 40), (2, 7)):
         history.add({"zone": Lag(NOW, behind_s, waiting)})
     assert history.read("zone", NOW, NOW + 1, 1) == [Lag(NOW, 5, 40)]
 
 
-def test_points_are_kept_through_a_restart(history: LagHistory, tmp_path: Path) -> None:
+def test_points_survive_a_restart(history: LagHistory, tmp_path: Path) -> None:
     history.add({"zone": Lag(NOW, 1, 1)})
     after_restart = LagHistory(tmp_path / "lag")
     after_restart.add({"zone": Lag(NOW + 1, 2, None)})
@@ -45,14 +45,14 @@ def test_minutes_that_were_not_measured_have_no_point(history: LagHistory) -> No
     assert history.read("never-measured", NOW, NOW + 10, 1) == []
 
 
-def test_longer_intervals_have_the_largest_values_within(history: LagHistory) -> None:
+def test_longer_intervals_report_their_maximum_values(history: LagHistory) -> None:
     for minute in range(NOW, NOW + 20):
         history.add({"zone": Lag(minute, minute - NOW, 100 - minute + NOW)})
     found = history.read("zone", NOW, NOW + 20, 10)
     assert found == [Lag(NOW, 9, 100), Lag(NOW + 10, 19, 90)]
 
 
-def test_a_file_does_not_grow_and_forgets_what_is_older_than_thirty_days(
+def test_file_has_a_fixed_size_and_drops_points_after_thirty_days(
     history: LagHistory, tmp_path: Path
 ) -> None:
     for minute in (NOW, NOW + 3, NOW + RETENTION_MINUTES, NOW + 2 * RETENTION_MINUTES - 1):
@@ -62,16 +62,14 @@ def test_a_file_does_not_grow_and_forgets_what_is_older_than_thirty_days(
     assert (tmp_path / "lag" / "zone").stat().st_size <= 12 * RETENTION_MINUTES
 
 
-def test_files_of_controllers_that_are_gone_are_removed(
-    history: LagHistory, tmp_path: Path
-) -> None:
+def test_files_of_removed_controllers_are_deleted(history: LagHistory, tmp_path: Path) -> None:
     history.add({"gone": Lag(NOW, 1, 1), "here": Lag(NOW, 1, 1)})
     os.utime(tmp_path / "lag" / "gone", (0, 0))
     history.open(RETENTION_MINUTES * 60 + 1)
     assert [path.name for path in (tmp_path / "lag").iterdir()] == ["here"]
 
 
-def test_what_is_usual_is_seldom_exceeded_and_does_not_count_the_last_day(
+def test_baseline_is_rarely_exceeded_and_excludes_the_last_day(
     history: LagHistory,
 ) -> None:
     first = NOW - 3 * MINUTES_PER_DAY
@@ -86,7 +84,7 @@ def test_what_is_usual_is_seldom_exceeded_and_does_not_count_the_last_day(
     assert history.compute_baseline("never-measured", NOW) is None
 
 
-def test_it_is_known_when_a_controller_was_last_in_sync(history: LagHistory) -> None:
+def test_last_in_sync_time_is_available(history: LagHistory) -> None:
     assert history.open(NOW * 60) == {}
     for minute, behind_s in ((NOW, 0), (NOW + 1, 20), (NOW + 2, 80)):
         history.add({"zone": Lag(minute, behind_s, 0)})

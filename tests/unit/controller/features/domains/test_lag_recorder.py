@@ -1,4 +1,4 @@
-"""What a controller measures of others: how long ago both had the same data, and what waits."""
+"""Tests the measurement of each peer's sync lag and pending events."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def _behind_s(lags: LagRecorder) -> int | None:
     return lags.latest[PARENT].behind_s if PARENT in lags.latest else None
 
 
-async def test_a_controller_in_sync_is_not_behind_and_one_that_is_cut_off_is(
+async def test_disconnected_controller_lags_and_synced_controller_does_not(
     zone: Controller, lags: LagRecorder
 ) -> None:
     zone.scripted.up.add(PARENT)
@@ -66,7 +66,7 @@ async def test_a_controller_that_has_not_connected_yet_is_not_measured_at_first(
     await until(lambda: PARENT in lags.latest)
 
 
-async def test_events_that_wait_for_a_peer_are_counted(zone: Controller, lags: LagRecorder) -> None:
+async def test_pending_events_for_a_peer_are_counted(zone: Controller, lags: LagRecorder) -> None:
     zone.scripted.up.add(PARENT)
     await until(lambda: PARENT in lags.latest)
     assert lags.latest[PARENT].waiting_events is None
@@ -77,7 +77,7 @@ async def test_events_that_wait_for_a_peer_are_counted(zone: Controller, lags: L
     await until(lambda: lags.latest[PARENT][1:] == (90, 120))
 
 
-async def test_a_full_disk_is_reported_and_measuring_goes_on(
+async def test_full_disk_is_reported_and_measurement_continues(
     zone: Controller,
     lags: LagRecorder,
     monkeypatch: pytest.MonkeyPatch,

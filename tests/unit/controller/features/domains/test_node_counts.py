@@ -1,4 +1,4 @@
-"""How many nodes of a domain drift and are absent: what is measured, and what is usual."""
+"""Tests the recorded counts and baselines of drifting and absent nodes."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ async def test_absent_and_drifting_nodes_are_counted(
     )
 
 
-async def test_a_domain_shows_what_it_seldom_exceeds(
+async def test_domain_reports_its_baseline_counts(
     controller: Controller, history: PointHistory[NodeCounts], counts: NodeCountRecorder
 ) -> None:
     request = domain_pb2.GetDomainRequest(

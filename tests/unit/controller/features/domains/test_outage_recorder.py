@@ -1,4 +1,4 @@
-"""The time without a leader is recorded by the next one, and is unknown in reports."""
+"""Tests that a new leader records the time without a leader, which reports show as unknown."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def begin_after(root: Controller, outage_ms: int) -> None:
         await cancel_and_wait(task)
 
 
-async def test_an_outage_is_recorded_and_a_change_of_leaders_is_not(root: Controller) -> None:
+async def test_outage_is_recorded_but_failover_is_not(root: Controller) -> None:
     await begin_after(root, MIN_OUTAGE_MS - 1_000)
     assert KEY.read(root.replica.state) is None
     await begin_after(root, 2 * MIN_OUTAGE_MS)
@@ -54,7 +54,7 @@ async def test_an_outage_is_recorded_and_a_change_of_leaders_is_not(root: Contro
     assert lasted_ms == 2 * MIN_OUTAGE_MS
 
 
-async def test_nobody_knows_how_nodes_were_during_outages(root: Controller) -> None:
+async def test_node_availability_is_unknown_during_controller_outages(root: Controller) -> None:
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", domain=ROOT))
     live = connectivity_pb2.LinkState(
         mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE,

@@ -1,4 +1,4 @@
-"""RegisterChild creates a child once, and a repeat never takes it over or undoes a later change."""
+"""Tests that RegisterChild is idempotent, and that a retry never takes over a child or undoes a later change."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def replace_ca(at: Controller, domain: str, old: IssuingCa, new: IssuingCa
     await at.write(trust_key(domain), fact)
 
 
-async def test_concurrent_repeats_register_and_audit_once(
+async def test_concurrent_retries_register_and_audit_once(
     root: Controller, pki: CertificateTree
 ) -> None:
     ca = pki.authorities["zone"]
@@ -103,7 +103,7 @@ async def test_concurrent_repeats_register_and_audit_once(
     assert (audit.principal, audit.resource) == ("user:alice", "domains/zone")
 
 
-async def test_every_setting_can_be_given_and_a_repeat_keeps_later_changes(
+async def test_all_settings_are_accepted_and_a_retry_preserves_later_changes(
     root: Controller,
 ) -> None:
     spec = domain_pb2.DomainSpec(
@@ -232,7 +232,7 @@ async def test_only_the_active_ca_of_the_parent_may_issue_a_child_ca(
     assert (await register(root, ca=authority_below(new, "zone", pki.made_at))).receipt.positions
 
 
-async def test_a_repeat_does_not_undo_a_key_rotation(tree: Tree) -> None:
+async def test_retry_does_not_undo_a_key_rotation(tree: Tree) -> None:
     root, child = tree["global"], tree["a"]
     rotated = await child.api.rotate_signing_key(signing_key_pb2.RotateSigningKeyRequest(), ALICE)
     await until(lambda: root.state.keys.is_retired(child.name, child.signer.key_id), "the rotation")
@@ -240,7 +240,7 @@ async def test_a_repeat_does_not_undo_a_key_rotation(tree: Tree) -> None:
         assert not (await register(root, "a", public_key=key)).receipt.positions
 
 
-async def test_a_repeat_revives_neither_a_revoked_nor_a_retired_child(tree: Tree) -> None:
+async def test_retry_does_not_revive_a_revoked_or_retired_child(tree: Tree) -> None:
     root = tree["global"]
     await register(root)
     revoke = signing_key_pb2.RevokeControllerRequest(

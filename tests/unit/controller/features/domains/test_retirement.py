@@ -1,4 +1,6 @@
-"""A retired domain counts nowhere, keeps its history, and its controller is refused."""
+"""Tests that a retired domain is excluded from totals, that its history is retained, and that its controller is
+rejected.
+"""
 
 from __future__ import annotations
 
@@ -104,7 +106,7 @@ async def nodes(place: Controller, **fields: Any) -> list[str]:
     return [node.id for node in reply.nodes]
 
 
-async def test_a_closed_site_counts_nowhere_and_keeps_its_history(tree: Tree) -> None:
+async def test_retired_site_is_excluded_from_totals_and_retains_its_history(tree: Tree) -> None:
     top, region = tree["global"], tree["region"]
     await close_zone(tree)
     ping = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action={"ping": {}})
@@ -164,7 +166,7 @@ async def test_a_closed_site_counts_nowhere_and_keeps_its_history(tree: Tree) ->
         assert not place.replica.nodes.columns.column("present").any()
 
 
-async def test_metrics_availability_and_the_console_leave_a_retired_zone_out(
+async def test_metrics_availability_and_console_exclude_a_retired_zone(
     tree: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     top = tree["global"]
@@ -197,7 +199,7 @@ async def test_metrics_availability_and_the_console_leave_a_retired_zone_out(
         assert await counted() == [False] * 4
 
 
-async def test_retired_ids_are_refused_where_they_are_known_with_the_next_step(tree: Tree) -> None:
+async def test_known_retired_ids_are_rejected_with_a_remedy(tree: Tree) -> None:
     top = tree["global"]
     await retire(top, "zone", force=True)
     controller = {"kind": enrollment_pb2.ENROLLMENT_KIND_CONTROLLER, "name": "zone"}
@@ -247,7 +249,7 @@ async def test_rollouts_do_not_wait_for_a_retired_zone(tree: Tree) -> None:
     assert [each.domain for each in explained.domains] == ["global", "region"]
 
 
-async def test_a_zone_that_comes_back_is_told_why_and_keeps_what_it_wrote(tree: Tree) -> None:
+async def test_reconnecting_retired_zone_gets_the_reason_and_retains_its_writes(tree: Tree) -> None:
     region, zone = tree["region"], tree["zone"]
     await close_zone(tree)
     await retire(region, "zone")
@@ -290,7 +292,7 @@ async def test_a_region_in_use_is_retired_only_by_force_and_with_its_subtree(tre
     assert id_conflict_reason(top.state, "other", "zone-control", "global")
 
 
-async def test_a_deleted_site_is_retired_and_a_new_one_with_its_name_is_refused(tree: Tree) -> None:
+async def test_deleted_site_is_retired_and_its_name_cannot_be_reused(tree: Tree) -> None:
     region, deletion = tree["region"], domain_pb2.DeleteDomainRequest(name="domains/zone")
     await region.api.delete_node(node_pb2.DeleteNodeRequest(name="nodes/n1"), ALICE)
     with pytest.raises(WrongState, match="zone-control is connected"):
@@ -309,7 +311,7 @@ async def test_a_deleted_site_is_retired_and_a_new_one_with_its_name_is_refused(
     assert not region.state.keys.has_key(newcomer.name, newcomer.signer.key_id)
 
 
-async def test_only_an_administrator_above_retires_and_conflicts_and_roles_end_with_the_zone(
+async def test_retirement_requires_an_upstream_admin_and_clears_conflicts_and_roles(
     tmp_path: Path,
 ) -> None:
     async with cut_off_zone(tmp_path) as zone:
@@ -340,7 +342,7 @@ async def test_a_domain_with_nodes_of_another_controller_needs_force(tmp_path: P
         assert await nodes(root) == []
 
 
-async def test_no_method_fails_over_what_was_retired(tree: Tree) -> None:
+async def test_no_rpc_crashes_on_a_retired_domain(tree: Tree) -> None:
     top = tree["global"]
     await close_zone(tree)
     before = timestamp(wall_clock_ms())

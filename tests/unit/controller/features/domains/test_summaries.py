@@ -48,7 +48,7 @@ def counts(messages: Any, field: str) -> dict[Any, int]:
     return {getattr(each, field): each.node_count for each in messages}
 
 
-async def test_overviews_count_a_domain_and_those_below_it(root: Controller) -> None:
+async def test_summaries_include_subdomains(root: Controller) -> None:
     await region(root)
     await register(root, "global", ["g"])
     await register(root, "region-a", ["a", "b", "c"])
@@ -83,7 +83,7 @@ async def test_overviews_count_a_domain_and_those_below_it(root: Controller) -> 
     assert reply.HasField("as_of_time")
 
 
-async def test_a_node_counts_as_ok_only_while_it_is_heard_and_a_fault_stays(
+async def test_offline_node_loses_ok_health_but_keeps_failed_health(
     root: Controller,
 ) -> None:
     failed = node_pb2.RUNTIME_HEALTH_FAILED
@@ -107,7 +107,7 @@ async def test_a_node_counts_as_ok_only_while_it_is_heard_and_a_fault_stays(
             assert counts(top.summary.healths, "health") == {shown: 1, failed: 1}
 
 
-async def test_the_domain_with_most_drift_can_come_first_and_tells_its_kind(
+async def test_domains_can_be_ordered_by_drift_and_report_its_kind(
     root: Controller,
 ) -> None:
     await region(root)
@@ -140,7 +140,7 @@ async def test_distributions_show_the_most_frequent_values_and_count_the_rest(
     assert (len(versions.values), versions.other_node_count, versions.value_count) == (32, 5, 37)
 
 
-async def test_a_watch_shows_a_domain_again_when_its_sums_change(root: Controller) -> None:
+async def test_watch_resends_a_domain_when_its_totals_change(root: Controller) -> None:
     await region(root)
     await register(root, "region-a", ["a"])
     watch = root.stub.WatchDomains(domain_pb2.WatchDomainsRequest(view=SUMMARY))
@@ -156,7 +156,7 @@ async def test_a_watch_shows_a_domain_again_when_its_sums_change(root: Controlle
     ]  # fmt: skip
 
 
-async def test_overviews_of_a_past_time_count_what_was(root: Controller) -> None:
+async def test_historical_summaries_use_historical_counts(root: Controller) -> None:
     await region(root)
     await register(root, "region-a", ["a", "b"])
     live = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
@@ -179,7 +179,7 @@ async def test_overviews_of_a_past_time_count_what_was(root: Controller) -> None
     assert found[1].as_of_time.ToMilliseconds() == then.ToMilliseconds()
 
 
-async def test_a_domain_of_a_past_time_is_as_it_was(root: Controller) -> None:
+async def test_historical_domain_matches_its_state_at_that_time(root: Controller) -> None:
     await region(root)
     await root.clock.advance(seconds=0.01)
     then = Timestamp()
@@ -203,7 +203,7 @@ async def test_a_domain_of_a_past_time_is_as_it_was(root: Controller) -> None:
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_summaries_shown_again_are_those_of_now(root: Controller) -> None:
+async def test_cached_summaries_match_freshly_computed_ones(root: Controller) -> None:
     request = domain_pb2.ListDomainsRequest(domain="global", view=SUMMARY)
 
     async def shown() -> list[tuple[str, int, int, dict[Any, int]]]:

@@ -53,7 +53,7 @@ async def authority_of(controller: Controller, domain: str) -> domain_pb2.Domain
     return authority
 
 
-async def test_a_planned_transfer_waits_for_the_release_and_ends_one_term_later(tree: Tree) -> None:
+async def test_planned_transfer_waits_for_the_release_and_increments_the_term(tree: Tree) -> None:
     begun = await tree.region.api.transfer_authority(
         transfer("region-a-control", reason="maintenance"), as_caller()
     )
@@ -74,7 +74,7 @@ async def test_a_planned_transfer_waits_for_the_release_and_ends_one_term_later(
     assert tree.zone.state.authority.records["edge-zone-a1"] == record
 
 
-async def test_a_master_below_is_released_at_once_when_it_is_the_parents_own_controller(
+async def test_transfer_from_the_parents_own_controller_completes_immediately(
     tree: Tree,
 ) -> None:
     await tree.region.api.transfer_authority(
@@ -86,7 +86,7 @@ async def test_a_master_below_is_released_at_once_when_it_is_the_parents_own_con
     assert not back.domain.authority.record.forced
 
 
-async def test_a_forced_transfer_needs_a_reason_and_is_complete_at_once(tree: Tree) -> None:
+async def test_forced_transfer_requires_a_reason_and_completes_immediately(tree: Tree) -> None:
     with pytest.raises(InvalidWrite, match="reason is required"):
         await tree.region.api.transfer_authority(
             transfer("region-a-control", force=True), as_caller()
@@ -99,7 +99,7 @@ async def test_a_forced_transfer_needs_a_reason_and_is_complete_at_once(tree: Tr
     assert done.domain.authority.record.term == 2
 
 
-async def test_a_release_given_before_a_call_off_does_not_complete_a_later_transfer(
+async def test_release_for_a_cancelled_transfer_does_not_complete_a_later_one(
     tree: Tree,
 ) -> None:
     region, zone = tree.region, tree.zone
@@ -127,7 +127,7 @@ async def test_a_release_given_before_a_call_off_does_not_complete_a_later_trans
     )
 
 
-async def test_a_release_found_after_a_restart_is_still_answered(tree: Tree) -> None:
+async def test_release_found_after_a_restart_is_still_processed(tree: Tree) -> None:
     await tree.region.api.transfer_authority(transfer("region-a-control"), as_caller())
     await tree.zone.receive_from(tree.region)
     await until(lambda: tree.zone.audited("authority.released"), "the release")
@@ -153,7 +153,9 @@ async def test_a_transfer_is_forwarded_to_the_master_of_the_parent(
     assert tree.region.state.authority.records["edge-zone-a1"].next_master == "global-control"
 
 
-async def test_autonomy_does_not_reach_to_the_authority_of_others(tree: Tree) -> None:
+async def test_autonomy_does_not_allow_transferring_another_controllers_authority(
+    tree: Tree,
+) -> None:
     await tree.top.api.transfer_authority(
         transfer("global-control", "region-a", force=True, reason="take over"), as_caller()
     )
@@ -162,7 +164,7 @@ async def test_autonomy_does_not_reach_to_the_authority_of_others(tree: Tree) ->
         await tree.region.api.transfer_authority(transfer("region-a-control"), as_caller())
 
 
-async def test_what_cannot_be_transferred_is_refused_with_the_reason(tree: Tree) -> None:
+async def test_invalid_transfer_is_rejected_with_a_reason(tree: Tree) -> None:
     call = tree.region.api.transfer_authority
     with pytest.raises(WrongState, match="is the root"):
         await tree.top.api.transfer_authority(transfer("region-a-control", "global"), as_caller())
@@ -180,7 +182,7 @@ async def test_what_cannot_be_transferred_is_refused_with_the_reason(tree: Tree)
         await call(transfer("region-a-control", etag="other"), as_caller())
 
 
-async def test_the_etag_changes_with_the_record_and_is_given_for_the_root_too(tree: Tree) -> None:
+async def test_etag_changes_with_the_record_and_exists_for_the_root(tree: Tree) -> None:
     before = await authority_of(tree.region, "edge-zone-a1")
     assert list(before.term_path) == [1, 1, 1]
     await tree.region.api.transfer_authority(
@@ -190,7 +192,7 @@ async def test_the_etag_changes_with_the_record_and_is_given_for_the_root_too(tr
     assert (await authority_of(tree.top, "global")).etag
 
 
-async def test_a_repeated_request_and_a_validation_write_nothing_more(tree: Tree) -> None:
+async def test_retry_and_validate_only_write_nothing(tree: Tree) -> None:
     region = tree.region
     only_checked = await region.api.transfer_authority(
         transfer("region-a-control", validate_only=True), as_caller()
@@ -209,7 +211,7 @@ async def test_a_repeated_request_and_a_validation_write_nothing_more(tree: Tree
     assert region.state.next_offset == offset
 
 
-async def test_the_caller_is_named_in_the_audit_log(tree: Tree) -> None:
+async def test_caller_is_recorded_in_the_audit_log(tree: Tree) -> None:
     await tree.region.api.transfer_authority(transfer("region-a-control"), as_caller("user:bob"))
     [record] = tree.region.audited("souverix.v1.DomainService/TransferAuthority")
     assert record.principal == "user:bob"

@@ -1,4 +1,4 @@
-"""Lists of endorsement keys, manufacturers and the demand, through `souverixctl` and real controllers."""
+"""Tests endorsement key lists, TPM manufacturers and the hardware key requirement through `souverixctl`."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def root(tmp_path: Path) -> AsyncIterator[Controller]:
         yield root
 
 
-async def test_a_manufacturers_file_is_imported_as_it_comes(root: Controller) -> None:
+async def test_manufacturer_file_can_be_imported_unmodified(root: Controller) -> None:
     first, second = (new_tls_key().public_key() for _ in range(2))
     pem = first.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
     padded = base64.b64encode(Manufacturer().certify(second) + b"\xff" * 9).decode()
@@ -89,7 +89,7 @@ async def test_a_manufacturers_file_is_imported_as_it_comes(root: Controller) ->
     )
 
 
-async def test_all_bad_lines_are_named_and_nothing_is_written(root: Controller) -> None:
+async def test_all_invalid_lines_are_reported_and_nothing_is_written(root: Controller) -> None:
     await run(root, "create node old --domain north")
     await run(root, "create node theirs --domain south")
     await run(root, importing(root, "south", f"boxed,{key(0)}"))
@@ -117,7 +117,7 @@ async def test_all_bad_lines_are_named_and_nothing_is_written(root: Controller) 
     assert "no endorsement keys" in await run(root, "get endorsement-keys", "alice")
 
 
-async def test_a_name_has_one_key(root: Controller) -> None:
+async def test_node_name_maps_to_one_key(root: Controller) -> None:
     requests = (
         endorsement_pb2.ImportEndorsementKeysRequest(
             domain="north", entries=[{"node": "a", "fingerprint": key(n)}]
@@ -134,7 +134,7 @@ async def test_a_name_has_one_key(root: Controller) -> None:
     assert [n for n in range(3) if key(n)[:20] in said] == [2]
 
 
-async def test_the_twin_follows_the_list_and_remembers_it(root: Controller) -> None:
+async def test_twin_reflects_the_current_and_historical_list(root: Controller) -> None:
     await run(root, importing(root, "north", f"boxed,{key(1)}"))
     await run(root, "create node boxed --domain north")
     await root.write(
@@ -159,13 +159,13 @@ async def test_the_twin_follows_the_list_and_remembers_it(root: Controller) -> N
     assert past.node.trust.key_storage == supply_chain_pb2.KEY_STORAGE_HARDWARE
 
 
-async def test_a_domain_cannot_lift_the_demand_of_one_above(root: Controller) -> None:
+async def test_domain_cannot_lift_an_inherited_requirement(root: Controller) -> None:
     await run(root, "set domain global --requires-hardware-keys")
     said = await run(root, "set domain north --no-requires-hardware-keys", "alice")
     assert "because its ancestor global requires them" in said
 
 
-async def test_a_manufacturer_counts_in_its_domain_and_below(
+async def test_manufacturer_is_trusted_in_its_domain_and_subdomains(
     root: Controller, tmp_path: Path
 ) -> None:
     manufacturer, public = Manufacturer(), new_tls_key().public_key()
@@ -188,7 +188,7 @@ async def test_a_manufacturer_counts_in_its_domain_and_below(
     assert trusting() == ["north", "south"]
 
 
-async def test_a_list_that_is_written_above_moves_with_its_site(tmp_path: Path) -> None:
+async def test_list_written_upstream_moves_with_its_site(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         for domain, parent in (("global", ""), ("a", "global"), ("b", "global"), ("zone", "a")):
             tree.add(domain, parent)
@@ -212,7 +212,7 @@ async def test_a_list_that_is_written_above_moves_with_its_site(tmp_path: Path) 
         assert [each.domain for each in hardware.iter_listings(top.state, key(1))] == ["zone-b"]
 
 
-async def test_the_join_command_is_that_of_the_zone(
+async def test_join_command_points_to_the_zone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with rotating.tree_in(tmp_path, monkeypatch) as tree:

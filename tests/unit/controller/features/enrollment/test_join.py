@@ -1,4 +1,4 @@
-"""Machines that come without a certificate that counts: who is let in, who is not and why; over real TLS."""
+"""Tests enrollment and certificate recovery over TLS for machines without a valid certificate."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def refused(call: Any) -> tuple[grpc.StatusCode, str]:
     return code, info.reason
 
 
-async def test_a_token_is_good_for_one_certificate(zone: Enrolling, tmp_path: Path) -> None:
+async def test_token_is_valid_for_one_certificate(zone: Enrolling, tmp_path: Path) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
     issued = await enroll([zone.address], zone.pinned, token, "edge-7", key)
 
@@ -66,7 +66,7 @@ async def test_a_token_is_good_for_one_certificate(zone: Enrolling, tmp_path: Pa
     assert record.principal == f"token:{token.split('.')[1]}"
 
 
-async def test_a_machine_let_in_by_a_clock_that_ran_ahead_comes_again_with_its_token(
+async def test_machine_with_a_future_dated_certificate_can_reuse_its_token(
     zone: Enrolling,
 ) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
@@ -84,7 +84,7 @@ async def test_a_machine_let_in_by_a_clock_that_ran_ahead_comes_again_with_its_t
     check_time(again.certificates[0], now)
 
 
-async def test_each_wrong_attempt_has_its_own_reason_and_is_audited(zone: Enrolling) -> None:
+async def test_each_invalid_attempt_has_a_distinct_reason_and_is_audited(zone: Enrolling) -> None:
     token, key = await zone.token(node="edge-7"), new_tls_key()
     domain, token_id, secret = token.split(".")
     good = new_csr(key)
@@ -107,7 +107,7 @@ async def test_each_wrong_attempt_has_its_own_reason_and_is_audited(zone: Enroll
     assert (await zone.enroll(token, "edge-7", key)).HasField("issued")
 
 
-async def test_a_token_that_is_over_or_taken_back_lets_nobody_in(zone: Enrolling) -> None:
+async def test_expired_or_revoked_token_is_rejected(zone: Enrolling) -> None:
     soon = enrollment_pb2.JoinTokenSpec().expire_time
     soon.FromDatetime(utc_now() + timedelta(seconds=0.3))
     short = await zone.token(expire_time=soon)
@@ -126,7 +126,7 @@ async def test_a_token_that_is_over_or_taken_back_lets_nobody_in(zone: Enrolling
     assert not listed.tokens
 
 
-async def test_of_many_that_come_with_one_token_at_once_one_is_let_in(zone: Enrolling) -> None:
+async def test_only_one_concurrent_use_of_a_token_succeeds(zone: Enrolling) -> None:
     token = await zone.token()
     outcomes = await asyncio.gather(
         *(zone.enroll(token, f"edge-{n}", new_tls_key()) for n in range(8)), return_exceptions=True
@@ -136,7 +136,7 @@ async def test_of_many_that_come_with_one_token_at_once_one_is_let_in(zone: Enro
     assert len(zone.audited("certificate.enrolled")) == 1
 
 
-async def test_the_log_knows_what_was_used_up_when_another_leader_reads_it(tmp_path: Path) -> None:
+async def test_token_usage_survives_failover(tmp_path: Path) -> None:
     federation, key = laid_out(tmp_path / "federation"), new_tls_key()
     async with enrolling(federation) as first:
         used, left = await first.token(), await first.token()
@@ -148,7 +148,7 @@ async def test_the_log_knows_what_was_used_up_when_another_leader_reads_it(tmp_p
         assert (await second.enroll(left, "edge-8", new_tls_key())).HasField("issued")
 
 
-async def test_a_token_for_any_node_lets_nobody_be_one_that_is_there(zone: Enrolling) -> None:
+async def test_unbound_token_cannot_claim_an_existing_node(zone: Enrolling) -> None:
     first = await zone.token()
     assert (await zone.enroll(first, "edge-7", new_tls_key())).HasField("issued")
     second = await zone.token()
@@ -158,7 +158,7 @@ async def test_a_token_for_any_node_lets_nobody_be_one_that_is_there(zone: Enrol
     assert (await zone.enroll(bound, "edge-7", new_tls_key())).HasField("issued")
 
 
-async def test_who_needs_approval_waits_and_is_let_in_by_a_person(zone: Enrolling) -> None:
+async def test_pending_enrollment_waits_for_user_approval(zone: Enrolling) -> None:
     token, key = await zone.token(kind=RELAY, needs_approval=True), new_tls_key()
     assert isinstance(
         await enroll([zone.address], zone.pinned, token, "relay-7", key), PendingApproval
@@ -186,7 +186,7 @@ async def test_who_needs_approval_waits_and_is_let_in_by_a_person(zone: Enrollin
     assert (code, info.reason) == (grpc.StatusCode.ABORTED, "ETAG_MISMATCH")
 
 
-async def test_who_is_rejected_is_told_why(zone: Enrolling) -> None:
+async def test_rejected_machine_receives_the_reason(zone: Enrolling) -> None:
     token, key = await zone.token(needs_approval=True), new_tls_key()
     assert (await zone.enroll(token, "edge-7", key)).HasField("pending")
     rejection = enrollment_pb2.RejectEnrollmentRequest(
@@ -198,14 +198,14 @@ async def test_who_is_rejected_is_told_why(zone: Enrolling) -> None:
     assert "not one of ours" in text
 
 
-async def test_who_fails_too_often_has_to_wait(zone: Enrolling) -> None:
+async def test_repeated_failures_are_rate_limited(zone: Enrolling) -> None:
     token = f"{DOMAIN}.aaaaaaaaaa.{'0' * 64}"
     reasons = [(await refused(zone.enroll(token, "edge-7", new_tls_key()))) for _ in range(11)]
     assert reasons[:10] == [(grpc.StatusCode.PERMISSION_DENIED, "JOIN_TOKEN_UNKNOWN")] * 10
     assert reasons[10] == (grpc.StatusCode.RESOURCE_EXHAUSTED, "ENROLLMENT_ATTEMPTS_EXCEEDED")
 
 
-async def test_a_token_is_shown_to_nobody_but_its_domains_controller(zone: Enrolling) -> None:
+async def test_token_is_sent_only_to_the_controller_of_its_domain(zone: Enrolling) -> None:
     async def verified(controller: VerifiedController, _: object) -> VerifiedController:
         return controller
 
@@ -221,7 +221,7 @@ async def test_a_token_is_shown_to_nobody_but_its_domains_controller(zone: Enrol
     assert (await call_controller([zone.address], DOMAIN, roots, verified)).roots == roots.roots
 
 
-async def test_what_it_serves_is_for_newcomers_alone(zone: Enrolling) -> None:
+async def test_enrollment_listener_and_main_api_serve_separate_services(zone: Enrolling) -> None:
     """No other service on the enrollment listener, and JoinService nowhere else."""
     mine = zone.federation.client_tls(DOMAIN)
     assert mine is not None
@@ -254,7 +254,7 @@ def expired(zone: Enrolling, name: str, days: float, kind: Kind = Kind.NODE) -> 
     return TrustFiles.in_directory(directory).read()
 
 
-async def test_a_machine_that_was_away_too_long_for_its_certificate_comes_back(
+async def test_machine_recovers_a_certificate_that_expired_while_offline(
     zone: Enrolling,
 ) -> None:
     old, key = expired(zone, "edge-7", days=60), new_tls_key()
@@ -266,7 +266,7 @@ async def test_a_machine_that_was_away_too_long_for_its_certificate_comes_back(
     assert record.details["replaces"] == fingerprint(old.leaf)
 
 
-async def test_a_recovery_must_be_proven_and_in_time(zone: Enrolling) -> None:
+async def test_recovery_requires_proof_within_the_grace_period(zone: Enrolling) -> None:
     old, late = expired(zone, "edge-7", days=1), expired(zone, "edge-8", days=91)
     person = expired(zone, "alice", days=1, kind=Kind.USER)
     stranger = expired(zone, "edge-9", days=1)
@@ -293,7 +293,7 @@ async def test_a_recovery_must_be_proven_and_in_time(zone: Enrolling) -> None:
     await until(lambda: "RECOVERY_TOO_LATE" in zone.refused(), "the refusals in the audit log")
 
 
-async def test_a_machine_that_was_replaced_gets_nothing_for_its_old_key(zone: Enrolling) -> None:
+async def test_replaced_machine_cannot_recover_with_its_old_key(zone: Enrolling) -> None:
     old = expired(zone, "edge-7", days=1)
     key = new_tls_key()
     assert (await zone.enroll(await zone.token(node="edge-7"), "edge-7", key)).HasField("issued")
@@ -301,7 +301,7 @@ async def test_a_machine_that_was_replaced_gets_nothing_for_its_old_key(zone: En
         await recover([zone.address], old, new_tls_key())
 
 
-async def test_what_was_revoked_is_not_recovered_and_a_token_brings_its_node_back(
+async def test_revoked_certificate_cannot_be_recovered_but_its_node_can_rejoin_by_token(
     zone: Enrolling,
 ) -> None:
     old = expired(zone, "edge-7", days=1)
@@ -318,7 +318,7 @@ async def test_what_was_revoked_is_not_recovered_and_a_token_brings_its_node_bac
     assert (await zone.enroll(token, "edge-7", new_tls_key())).HasField("issued")
 
 
-async def test_a_certificate_stays_revoked_when_it_has_ended(zone: Enrolling) -> None:
+async def test_certificate_stays_revoked_after_it_expires(zone: Enrolling) -> None:
     old = expired(zone, "edge-7", days=1)
     # It is over by the time at which the certificate is shown, as one would be that was stated while it was good.
     await zone.stub.RevokeCertificate(
@@ -330,7 +330,7 @@ async def test_a_certificate_stays_revoked_when_it_has_ended(zone: Enrolling) ->
     assert (await recover([zone.address], other, new_tls_key())).certificates
 
 
-async def test_a_nonce_is_good_once(zone: Enrolling) -> None:
+async def test_nonce_is_single_use(zone: Enrolling) -> None:
     old = expired(zone, "edge-7", days=1)
     begun = await zone.join.BeginRecovery(join_pb2.BeginRecoveryRequest())
     request = new_csr(new_tls_key())
@@ -371,7 +371,7 @@ def mutated(chance: random.Random, data: bytes) -> bytes:
     return bytes(changed) if changed != data else data + b"\0"
 
 
-async def test_whatever_is_sent_a_clean_status_comes_back(
+async def test_arbitrary_input_returns_a_well_formed_status(
     zone: Enrolling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Requests near to good ones: nothing takes effect, and the good one does afterwards."""

@@ -1,4 +1,4 @@
-"""Controllers and people that join with a token, and tokens for several machines; over real TLS."""
+"""Tests join tokens for controllers, users and multiple machines over TLS."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def children(parent: Enrolling) -> dict[str, str]:
     return child_controllers(parent.replica.config, parent.replica.state)
 
 
-async def test_a_child_is_a_fact_and_may_repeat_its_join_also_after_a_restart(
+async def test_joined_child_is_recorded_and_can_retry_even_after_a_restart(
     tmp_path: Path,
 ) -> None:
     federation, child = laid_out(tmp_path), Child()
@@ -129,7 +129,7 @@ async def test_a_used_token_admits_no_other_keys(parent: Enrolling) -> None:
             await other.join(token)
 
 
-async def test_the_id_of_a_retired_child_is_refused_to_everybody(parent: Enrolling) -> None:
+async def test_id_of_a_retired_child_cannot_be_reused(parent: Enrolling) -> None:
     used, spare = [await token_for(parent, CONTROLLER, name="zone-1") for _ in range(2)]
     child = Child()
     await child.join(used)
@@ -143,7 +143,7 @@ async def test_the_id_of_a_retired_child_is_refused_to_everybody(parent: Enrolli
     assert "is retired" in text
 
 
-async def test_an_id_is_given_once(parent: Enrolling) -> None:
+async def test_id_is_assigned_only_once(parent: Enrolling) -> None:
     tokens = [await token_for(parent, CONTROLLER, name="zone-1") for _ in range(2)]
     outcomes = await asyncio.gather(*(Child().join(t) for t in tokens), return_exceptions=True)
     [refused] = [each for each in outcomes if isinstance(each, BaseException)]
@@ -169,7 +169,7 @@ async def test_an_expired_token_creates_nothing(parent: Enrolling) -> None:
     assert "zone-1" not in parent.replica.state.authority.records
 
 
-async def test_a_token_goes_only_to_the_controller_that_it_names(parent: Enrolling) -> None:
+async def test_token_is_sent_only_to_its_pinned_controller(parent: Enrolling) -> None:
     token = await token_for(parent, CONTROLLER, name="zone-1")
     for wrong in ({"root_sha256": bytes(32)}, {"path": ["above"]}):
         details = join_pb2.JoinTokenDetails(**wrong)
@@ -180,7 +180,7 @@ async def test_a_token_goes_only_to_the_controller_that_it_names(parent: Enrolli
     await Child().join(token)
 
 
-async def test_a_token_of_another_kind_is_refused_and_stays_open(parent: Enrolling) -> None:
+async def test_token_of_the_wrong_kind_is_rejected_and_stays_unused(parent: Enrolling) -> None:
     for_child = await token_for(parent, CONTROLLER, name="zone-1")
     for_node = await token_for(parent, NODE)
     with pytest.raises(JoinRejected, match="JOIN_TOKEN_WRONG_KIND"):
@@ -208,14 +208,14 @@ async def test_a_token_of_another_kind_is_refused_and_stays_open(parent: Enrolli
         (NODE, {"max_uses": 10_001}, "max_uses"),
     ],
 )
-def test_a_spec_has_only_what_its_kind_can_have(
+def test_token_spec_accepts_only_the_fields_of_its_kind(
     kind: Any, spec: dict[str, Any], wrong: str
 ) -> None:
     with pytest.raises(InvalidWrite, match=f"spec.{wrong}"):
         check_spec(request_for(kind, **spec).spec)
 
 
-async def test_roles_limit_who_makes_which_token(parent: Enrolling) -> None:
+async def test_roles_limit_which_tokens_a_user_can_create(parent: Enrolling) -> None:
     await Child().join(await token_for(parent, CONTROLLER, name="zone-1"))
     for domain, name in (("zone-1", "zoe"), (DOMAIN, "gail")):
         spec = {"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": [f"user:{name}"]}
@@ -236,7 +236,7 @@ async def test_roles_limit_who_makes_which_token(parent: Enrolling) -> None:
         assert code == grpc.StatusCode.PERMISSION_DENIED, name
 
 
-async def test_a_token_ends_with_the_role_of_its_creator(parent: Enrolling) -> None:
+async def test_token_is_invalidated_when_its_creator_loses_the_role(parent: Enrolling) -> None:
     spec = {"role": options_pb2.ROLE_DOMAIN_ADMIN, "members": ["user:gail"]}
     binding = access_pb2.CreateRoleBindingRequest(domain=DOMAIN, binding_id="gail", spec=spec)
     await parent.stub.CreateRoleBinding(binding)
@@ -272,14 +272,14 @@ async def test_a_certificate_that_was_issued_on_the_host_is_audited(tmp_path: Pa
     assert entry.details["fingerprint"] == fingerprint(own.leaf)
 
 
-async def test_without_roles_nobody_gets_a_token_for_the_keys(parent: Enrolling) -> None:
+async def test_replica_tokens_require_rbac(parent: Enrolling) -> None:
     parent.replica.authorizer.enforced = False
     request = request_for(enrollment_pb2.ENROLLMENT_KIND_REPLICA, name="r2")
     _, _, text = await refusal(parent.stub.CreateJoinToken(request))
     assert "replica tokens require RBAC" in text
 
 
-async def test_a_person_gets_one_certificate_for_a_token(parent: Enrolling) -> None:
+async def test_user_gets_one_certificate_per_token(parent: Enrolling) -> None:
     token, key = await token_for(parent, USER, name="bob"), new_tls_key()
 
     def join(key: TlsKey) -> Any:
@@ -295,7 +295,7 @@ async def test_a_person_gets_one_certificate_for_a_token(parent: Enrolling) -> N
     assert len(parent.audited("certificate.enrolled")) == 1
 
 
-async def test_a_token_admits_its_number_of_machines(parent: Enrolling) -> None:
+async def test_token_admits_the_configured_number_of_machines(parent: Enrolling) -> None:
     token = await parent.token(max_uses=3)
     keys = {f"edge-{number}": new_tls_key() for number in range(5)}
     first = await parent.enroll(token, "edge-0", keys["edge-0"])

@@ -1,4 +1,4 @@
-"""A nonce counts where it was given, for a minute, once."""
+"""Tests that a nonce is valid once, for one minute, and only at its issuer."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T0_MS = 1_800_000_000_000
 CHANCE = bytes(8)
 
 
-def test_a_nonce_counts_for_a_minute_and_once() -> None:
+def test_nonce_is_single_use_and_expires_after_a_minute() -> None:
     given = NonceIssuer(b"k" * 32)
     nonce = given.issue(CHANCE, T0_MS)
     given.check(nonce, T0_MS)
@@ -25,7 +25,7 @@ def test_a_nonce_counts_for_a_minute_and_once() -> None:
         given.check(nonce, T0_MS)
 
 
-def test_what_was_not_given_here_does_not_count() -> None:
+def test_nonce_from_another_issuer_is_rejected() -> None:
     given = NonceIssuer(b"k" * 32)
     nonce = given.issue(CHANCE, T0_MS)
     later = (T0_MS + NONCE_LIFETIME_MS).to_bytes(8) + nonce[8:]
@@ -41,7 +41,7 @@ def test_what_was_not_given_here_does_not_count() -> None:
             given.check(wrong, T0_MS)
 
 
-def test_used_ones_are_forgotten_when_they_are_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_used_nonces_are_dropped_after_expiry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(attempts, "MAX_USED_NONCES", 2)
     given = NonceIssuer(b"k" * 32)
     used = [given.issue(bytes([n]) * 8, T0_MS) for n in range(4)]

@@ -1,4 +1,4 @@
-"""A relay that is enrolled as its sample settings say gets the certificate of a relay, or uses up no token."""
+"""Tests that a relay with the sample configuration either gets a relay certificate or leaves its token unused."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.controller.enrolling import RELAY, enrolling, laid_out
 SAMPLE = Path(__file__).parents[5] / "deploy/debian/conf/relay.toml"
 
 
-async def test_a_relay_refuses_the_token_of_a_node_and_leaves_it_unused(tmp_path: Path) -> None:
+async def test_relay_rejects_a_node_token_and_leaves_it_unused(tmp_path: Path) -> None:
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         settings = re.sub(r"(?m)^# (\w+ = )", r"\1", SAMPLE.read_text())
         settings = settings.replace("192.0.2.7:7444", zone.address)

@@ -1,6 +1,4 @@
-"""Certificates renewed while they are good: by whom and when, and what a machine does with the new one; over real
-TLS.
-"""
+"""Tests certificate renewal over TLS: authorization, timing and installation."""
 
 from __future__ import annotations
 
@@ -92,7 +90,7 @@ def renewer(zone: Enrolling, directory: Path, name: str, *enrollment: str) -> Re
     return Renewer(certificate, certificate.agent_tls, [address], enrollment, lambda: 0.0)
 
 
-async def test_a_machine_renews_after_two_thirds_of_the_life_and_not_before(
+async def test_machine_renews_only_after_two_thirds_of_the_lifetime(
     zone: Enrolling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(renewing, "POLL_S", 0.05)
@@ -113,7 +111,7 @@ async def test_a_machine_renews_after_two_thirds_of_the_life_and_not_before(
     assert record.details["fingerprint"] == fingerprint(renewed.leaf)
 
 
-async def test_what_a_thief_renewed_falls_with_the_certificate_it_was_renewed_from(
+async def test_revoking_a_stolen_certificate_also_revokes_its_renewals(
     zone: Enrolling,
 ) -> None:
     directory = leaf(zone, "edge-7", DAY * 0.7)
@@ -146,14 +144,14 @@ async def test_what_a_thief_renewed_falls_with_the_certificate_it_was_renewed_fr
     ]
 
 
-async def test_an_expired_certificate_is_recovered_by_the_machine_itself(zone: Enrolling) -> None:
+async def test_machine_automatically_recovers_an_expired_certificate(zone: Enrolling) -> None:
     directory = leaf(zone, "edge-7", DAY * 3)
     assert not await renewer(zone, directory, "edge-7").renew()
     assert await renewer(zone, directory, "edge-7", zone.address).renew()
     read(directory).verify(utc_now())
 
 
-async def test_a_certificate_that_begins_later_is_recovered_by_the_machine_itself(
+async def test_machine_automatically_recovers_a_future_dated_certificate(
     zone: Enrolling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after clocks of a whole site ran ahead for a while."""
@@ -175,7 +173,7 @@ async def renewed_by(zone: Enrolling) -> Credentials:
     return used.current
 
 
-async def test_a_controller_whose_certificate_begins_later_renews_it(
+async def test_controller_renews_its_future_dated_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(renewal, "CHECK_INTERVAL_S", 0.1)
@@ -187,7 +185,7 @@ async def test_a_controller_whose_certificate_begins_later_renews_it(
         assert read(own).leaf == made_ahead
 
 
-async def test_nobody_renews_for_another_but_a_relay_that_passes_it_on(zone: Enrolling) -> None:
+async def test_only_a_relay_can_forward_another_machines_renewal(zone: Enrolling) -> None:
     due, other = read(leaf(zone, "edge-7", DAY * 0.7)), read(leaf(zone, "edge-8", DAY * 0.7))
     relay = read(leaf(zone, "relay-1", DAY / 2, Kind.RELAY))
     code, info, text = await refusal(asked(zone, other, due))
@@ -201,7 +199,7 @@ async def test_nobody_renews_for_another_but_a_relay_that_passes_it_on(zone: Enr
     assert (await asked(zone, due, due)).issued.certificates
 
 
-async def test_that_no_authority_is_held_is_no_refusal_for_the_audit_log() -> None:
+async def test_missing_ca_is_not_audited_as_a_rejection() -> None:
     service = RenewalService(DOMAIN, None, None, None)
     with pytest.raises(ServiceError, match="has no CA") as caught:
         await service.renew_certificate(
@@ -211,7 +209,7 @@ async def test_that_no_authority_is_held_is_no_refusal_for_the_audit_log() -> No
     assert as_rejection(caught.value) is None
 
 
-async def test_nobody_of_a_domain_below_is_issued_a_certificate_of_this_one(
+async def test_child_domain_client_cannot_get_a_parent_domain_certificate(
     zone: Enrolling, tmp_path: Path
 ) -> None:
     """Else whoever holds the authority of a domain below could name nodes of all the others."""
@@ -242,7 +240,7 @@ async def test_nobody_of_a_domain_below_is_issued_a_certificate_of_this_one(
     assert not zone.audited("certificate.renewed")
 
 
-async def test_many_renewals_at_once_are_no_way_around_the_pace(zone: Enrolling) -> None:
+async def test_concurrent_renewals_cannot_bypass_the_rate_limit(zone: Enrolling) -> None:
     due = read(leaf(zone, "due", DAY * 0.7))
     answers = await asyncio.gather(
         *(asked(zone, due, due) for _ in range(12)), return_exceptions=True
@@ -251,7 +249,7 @@ async def test_many_renewals_at_once_are_no_way_around_the_pace(zone: Enrolling)
     assert len(zone.audited("certificate.renewed")) == 6
 
 
-async def test_renewing_all_the_time_is_refused(zone: Enrolling) -> None:
+async def test_renewals_are_rate_limited(zone: Enrolling) -> None:
     young = read(leaf(zone, "young", DAY / 10))
     assert (await refusal(asked(zone, young, young)))[1].reason == "RENEWAL_TOO_EARLY"
     due = read(leaf(zone, "due", DAY * 0.7))
@@ -260,7 +258,7 @@ async def test_renewing_all_the_time_is_refused(zone: Enrolling) -> None:
     assert (await refusal(asked(zone, due, due)))[1].reason == "RENEWAL_TOO_EARLY"
 
 
-async def test_a_controller_renews_its_own_and_follows_a_replaced_authority(
+async def test_controller_renews_its_own_certificate_and_follows_a_replaced_ca(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(renewal, "CHECK_INTERVAL_S", 0.1)
@@ -295,7 +293,7 @@ async def test_a_controller_renews_its_own_and_follows_a_replaced_authority(
         (12, 168, True, 16),
     ],
 )
-async def test_a_machine_at_intervals_renews_before_a_pause_or_comes_back_in_time(
+async def test_scheduled_machine_renews_before_going_offline_or_reconnects_before_expiry(
     zone: Enrolling, age_h: int, pause_h: int, is_renewed: bool, allowed_h: int
 ) -> None:
     directory = leaf(zone, "buoy", DAY * age_h / 24)

@@ -1,4 +1,4 @@
-"""Who is told to wipe itself, and whose confirmation counts; over real TLS."""
+"""Tests wipe orders and their confirmation over TLS."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def confirmation(shown: Credentials, key: TlsKey, order: str) -> join_pb2.Confir
     )
 
 
-async def test_only_a_node_in_an_emergency_is_told_to_wipe_itself(zone: Enrolling) -> None:
+async def test_only_emergency_decommissioning_issues_a_wipe_order(zone: Enrolling) -> None:
     lost, other = certificate(zone, "edge-7"), certificate(zone, "edge-8")
     person = certificate(zone, "edge-7", Kind.USER)
     assert await order(zone, lost) == "WIPE_NOT_REQUESTED"
@@ -79,7 +79,7 @@ async def test_only_a_node_in_an_emergency_is_told_to_wipe_itself(zone: Enrollin
         assert await order(zone, shown) == "WIPE_NOT_REQUESTED"
 
 
-async def test_a_confirmation_counts_once_and_for_its_order_only(zone: Enrolling) -> None:
+async def test_confirmation_is_accepted_once_and_only_for_its_order(zone: Enrolling) -> None:
     lost, other = certificate(zone, "edge-7"), certificate(zone, "edge-8")
     await begin_emergency(zone, "edge-7")
     await begin_emergency(zone, "edge-8")

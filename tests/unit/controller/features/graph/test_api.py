@@ -1,4 +1,4 @@
-"""Declared edges: written by the rules of all writes, held by the nearest domain that holds both ends."""
+"""Tests writes of declared edges, which belong to the nearest domain that contains both endpoints."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tools.lab.waiting import DEADLINE_S
         ),
     ],
 )
-async def test_an_edge_is_held_by_the_nearest_domain_that_holds_both_ends(
+async def test_edge_belongs_to_the_nearest_domain_containing_both_endpoints(
     root: Controller, spec: graph_pb2.RelationshipSpec, holder: str
 ) -> None:
     await fleet_of(root)
@@ -49,7 +49,7 @@ async def test_an_edge_is_held_by_the_nearest_domain_that_holds_both_ends(
     assert got.relationship == created
 
 
-async def test_a_higher_domain_may_be_named_and_one_that_does_not_hold_both_is_refused(
+async def test_explicit_domain_must_contain_both_endpoints(
     root: Controller,
 ) -> None:
     await fleet_of(root)
@@ -59,7 +59,7 @@ async def test_a_higher_domain_may_be_named_and_one_that_does_not_hold_both_is_r
     assert "zone-2" in message
 
 
-async def test_the_same_edge_is_declared_once_unless_it_is_given_another_id(
+async def test_duplicate_edge_requires_a_different_id(
     root: Controller,
 ) -> None:
     await fleet_of(root)
@@ -96,7 +96,7 @@ async def test_the_same_edge_is_declared_once_unless_it_is_given_another_id(
         (between("n1", "n2", tags=[""]), "spec.tags[0]"),
     ],
 )
-async def test_what_is_no_edge_is_refused_naming_the_field(
+async def test_invalid_edge_error_identifies_the_field(
     root: Controller, spec: graph_pb2.RelationshipSpec, field: str
 ) -> None:
     await fleet_of(root)
@@ -104,14 +104,14 @@ async def test_what_is_no_edge_is_refused_naming_the_field(
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_an_end_that_is_not_there_is_not_found(root: Controller) -> None:
+async def test_missing_endpoint_returns_not_found(root: Controller) -> None:
     await fleet_of(root)
     code, info, message = await refusal(create(root, between("n1", "n9")))
     assert (code, info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, "nodes/n9")
     assert "specify the domain" in message
 
 
-async def test_membership_leads_to_a_cluster(root: Controller) -> None:
+async def test_membership_edge_must_point_to_a_cluster(root: Controller) -> None:
     await fleet_of(root)
     spec = graph_pb2.RelationshipSpec(from_node="n1", to_domain="cluster-x", type=MEMBER)
     created = await create(root, spec)
@@ -119,7 +119,7 @@ async def test_membership_leads_to_a_cluster(root: Controller) -> None:
     assert not created.HasField("health")
 
 
-async def test_an_update_keeps_the_ends_and_obeys_etag_and_mask(root: Controller) -> None:
+async def test_update_preserves_endpoints_and_honors_etag_and_mask(root: Controller) -> None:
     await fleet_of(root)
     old = await create(root, between("n1", "n2", description="old", tags=["core"]))
     request = graph_pb2.UpdateRelationshipRequest(
@@ -142,7 +142,7 @@ async def test_an_update_keeps_the_ends_and_obeys_etag_and_mask(root: Controller
     assert "endpoints are immutable" in message
 
 
-async def test_a_deleted_edge_is_gone_and_its_id_free_again(root: Controller) -> None:
+async def test_id_of_a_deleted_edge_can_be_reused(root: Controller) -> None:
     await fleet_of(root)
     made = await create(root, between("n1", "n2"))
     stale = graph_pb2.DeleteRelationshipRequest(name=made.name, etag="other")
@@ -157,7 +157,7 @@ async def test_a_deleted_edge_is_gone_and_its_id_free_again(root: Controller) ->
     assert (await create(root, between("n1", "n2"))).name == made.name
 
 
-async def test_a_repeated_request_is_made_once_and_a_check_domains_nothing(
+async def test_retry_is_idempotent_and_validate_only_writes_nothing(
     root: Controller,
 ) -> None:
     await fleet_of(root)
@@ -225,7 +225,7 @@ async def test_lists_are_filtered_by_domain_vertex_type_and_tag_and_paged(root: 
     assert await names(root, vertex="nodes/n2") == ["one"]
 
 
-async def test_a_watch_sends_what_is_there_then_changes_and_what_is_gone(root: Controller) -> None:
+async def test_watch_sends_current_edges_then_changes_and_deletions(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2"), relationship_id="one")
     async with asyncio.timeout(DEADLINE_S):
@@ -255,7 +255,7 @@ async def test_a_watch_sends_what_is_there_then_changes_and_what_is_gone(root: C
         assert (await anext(resumed)).bookmark
 
 
-async def test_a_write_for_another_master_is_passed_on(tmp_path: Path) -> None:
+async def test_write_is_forwarded_to_the_master_of_record(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy()
     async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
         zone.scripted.up.add("global-control")
@@ -275,7 +275,7 @@ async def test_a_write_for_another_master_is_passed_on(tmp_path: Path) -> None:
         assert graph_pb2.CreateRelationshipRequest.FromString(sent) == request
 
 
-async def test_without_link_or_autonomy_a_write_is_refused(tmp_path: Path) -> None:
+async def test_write_is_rejected_without_a_link_or_autonomy(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy()
     async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
         spec = graph_pb2.RelationshipSpec(from_node="a", to_node="b", type=SIGNALING)

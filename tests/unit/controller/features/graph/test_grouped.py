@@ -1,4 +1,4 @@
-"""The graph with its nodes in groups says the same as that of single nodes."""
+"""Tests that the grouped graph is consistent with the per-node graph."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def test_each_node_is_in_one_group_whose_filter_finds_it(fleet: Controller
     }
 
 
-async def test_edges_between_two_groups_are_one_which_is_down_only_if_all_are(
+async def test_merged_edge_between_groups_is_down_only_if_all_its_edges_are(
     fleet: Controller,
 ) -> None:
     reply = await grouped(fleet)
@@ -96,7 +96,7 @@ async def test_edges_between_two_groups_are_one_which_is_down_only_if_all_are(
     ] == ("DOWN", 2)
 
 
-async def test_a_loss_spreads_from_node_to_node_and_not_through_a_group(fleet: Controller) -> None:
+async def test_failure_propagates_between_nodes_and_not_through_a_group(fleet: Controller) -> None:
     impacts = (await grouped(fleet, failing_vertex=CORES)).impacts
     assert [(i.vertex, i.node_count, i.lost_node_count, i.bypass_node_count) for i in impacts] == [
         (GATEWAYS, 2, 2, 1),
@@ -108,7 +108,7 @@ async def test_no_path_or_bypass_remains_within_a_domain_that_fails(fleet: Contr
     assert not (await grouped(fleet, failing_vertex="domains/global")).impacts
 
 
-async def test_impacts_sum_up_to_those_of_single_nodes(fleet: Controller) -> None:
+async def test_grouped_impact_equals_the_sum_of_per_node_impact(fleet: Controller) -> None:
     for vertex in ("nodes/r1", "nodes/r2", "controllers/global-control", "domains/zone-2"):
         single = (await fleet.stub.GetImpact(graph_pb2.GetImpactRequest(vertex=vertex))).impacts
         sums = Counter[tuple[int, bool]]()
@@ -133,7 +133,7 @@ async def test_nodes_without_a_relationship_are_not_read(
     assert read & {"nodes/n2", "nodes/n3"} == {"nodes/n2"}
 
 
-async def test_a_graph_that_is_too_large_says_so_and_has_no_loose_edge(
+async def test_oversized_graph_is_flagged_as_truncated_and_has_no_dangling_edges(
     fleet: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert not (await grouped(fleet)).truncated

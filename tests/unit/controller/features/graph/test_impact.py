@@ -1,4 +1,4 @@
-"""What fails with a vertex: everything that leads to it is affected, what has no other way has lost it."""
+"""Tests impact analysis. Dependents of a failed vertex are affected, and are lost if they have no alternative path."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def naive_lost(edges: set[Edge], failing: str) -> set[str]:
 
 
 @given(edges=EDGES)
-def test_affected_and_lost_are_what_naive_rules_say(edges: set[Edge]) -> None:
+def test_affected_and_lost_vertices_match_a_naive_model(edges: set[Edge]) -> None:
     found = impact(edges, "a")
     assert {each.vertex for each in found} == naive_reverse(edges, "a")
     assert {each.vertex for each in found if each.lost} == naive_lost(edges, "a")
@@ -45,12 +45,12 @@ def test_affected_and_lost_are_what_naive_rules_say(edges: set[Edge]) -> None:
         assert Edge(each.vertex, each.via, edge("a", "b").type) in edges
 
 
-def test_two_that_only_rely_on_each_other_lose_nothing() -> None:
+def test_mutually_dependent_vertices_are_affected_but_not_lost() -> None:
     found = impact({edge("b", "c"), edge("c", "b"), edge("b", "a")}, "a")
     assert [(each.vertex, each.lost) for each in found] == [("b", False), ("c", False)]
 
 
-def test_another_way_is_counted() -> None:
+def test_alternative_path_is_counted() -> None:
     edges = {edge("n", "relay"), edge("n", "other"), edge("m", "n")}
     (n, m) = impact(edges, "relay")
     assert (n.vertex, n.lost, n.remaining, n.via) == ("n", False, 1, "relay")
@@ -60,7 +60,7 @@ def test_another_way_is_counted() -> None:
     assert m.lost
 
 
-def test_depth_and_limit_bound_it() -> None:
+def test_search_respects_depth_and_limit() -> None:
     chain = {edge(f"v{i + 1}", f"v{i}") for i in range(9)}
     assert len(impact(chain, "v0", depth=3)) == 3
     found, truncated = find_affected(
@@ -69,7 +69,7 @@ def test_depth_and_limit_bound_it() -> None:
     assert (len(found), truncated) == (4, True)
 
 
-def test_what_does_not_pass_a_loss_on_ends_it() -> None:
+def test_search_stops_at_a_vertex_that_does_not_propagate_failure() -> None:
     chain = {edge("node", "child"), edge("child", "parent")}
     found, _ = find_affected(
         {"parent"}, inwards(chain), outwards(chain), lambda v: v != "child", 32

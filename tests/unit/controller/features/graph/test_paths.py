@@ -1,4 +1,4 @@
-"""Ways between two vertices: shortest first, none through a vertex twice, and a bound on the search."""
+"""Tests the bounded search for simple paths between two vertices."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SMALL = st.sets(
 
 
 @given(edges=SMALL)
-def test_all_simple_ways_are_found_shortest_first(edges: set[Edge]) -> None:
+def test_all_simple_paths_are_found_shortest_first(edges: set[Edge]) -> None:
     found, given_up = paths_between("a", "e", outwards(edges), 8, 1_000)
     assert not given_up
     expected = {
@@ -34,13 +34,13 @@ def test_all_simple_ways_are_found_shortest_first(edges: set[Edge]) -> None:
     assert [len(way) for way in found] == sorted(len(way) for way in found)
 
 
-def test_ways_lead_against_edges_where_that_is_asked_for() -> None:
+def test_paths_can_follow_edges_in_reverse_on_request() -> None:
     edges = {edge("b", "a"), edge("b", "c")}
     assert paths_between("a", "c", outwards(edges), 8, 3) == ([], False)
     assert paths_between("a", "c", both_ways(edges), 8, 3)[0] == [(edge("b", "a"), edge("b", "c"))]
 
 
-def test_the_search_is_bounded_and_says_so() -> None:
+def test_search_reports_when_it_hits_its_limit() -> None:
     names = [f"v{i}" for i in range(12)]
     edges = {edge(one, other) for one in names for other in names if one != other}
     assert paths_between("v0", "nowhere", outwards(edges), 12, 3, max_steps=500) == ([], True)

@@ -1,4 +1,4 @@
-"""Questions about the fleet graph: what is around a vertex, how healthy its edges are, what fails with what."""
+"""Tests fleet graph queries: neighbourhoods, edge health, paths and failure impact."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def health(served: Controller, edge: graph_pb2.Relationship) -> graph_pb2.
     return found
 
 
-async def test_the_tree_its_controllers_nodes_and_trust_are_in_the_graph(root: Controller) -> None:
+async def test_graph_contains_domains_controllers_nodes_and_trust_edges(root: Controller) -> None:
     await fleet_of(root)
     reply = await around(root, depth=3)
     assert reply.vertices[0].name == "domains/global"
@@ -79,7 +79,7 @@ async def test_the_tree_its_controllers_nodes_and_trust_are_in_the_graph(root: C
     assert by_name["nodes/n1"].phase == lifecycle_pb2.LIFECYCLE_PHASE_PROVISIONING
 
 
-async def test_declared_edges_join_it_and_filters_narrow_it(root: Controller) -> None:
+async def test_graph_includes_declared_edges_and_can_be_filtered(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2"))
     await create(root, between("n2", "n3", MEDIA))
@@ -108,7 +108,7 @@ async def test_declared_edges_join_it_and_filters_narrow_it(root: Controller) ->
     assert {v.kind for v in no_nodes.vertices} == {graph_pb2.VERTEX_KIND_DOMAIN}
 
 
-async def test_pages_make_up_the_whole(root: Controller) -> None:
+async def test_pages_combine_into_the_full_graph(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n3"))
     whole = await around(root, depth=5)
@@ -140,7 +140,7 @@ async def test_pages_make_up_the_whole(root: Controller) -> None:
         ({"page_size": -1}, "page_size"),
     ],
 )
-async def test_what_cannot_be_asked_is_refused(
+async def test_invalid_queries_are_rejected(
     root: Controller, fields: dict[str, Any], field: str
 ) -> None:
     code, info, _ = await refusal(around(root, **fields))
@@ -153,7 +153,7 @@ async def test_an_unknown_vertex_is_not_found(root: Controller) -> None:
         assert (code, info.metadata["subject"]) == (grpc.StatusCode.NOT_FOUND, vertex)
 
 
-async def test_health_follows_from_what_is_known_of_both_ends(root: Controller) -> None:
+async def test_edge_health_is_derived_from_both_endpoints(root: Controller) -> None:
     await fleet_of(root)
     edge = await create(root, between("n1", "n2"))
     never = await health(root, edge)
@@ -172,7 +172,7 @@ async def test_health_follows_from_what_is_known_of_both_ends(root: Controller) 
     assert (await health(root, edge)).state == DOWN
 
 
-async def test_a_nodes_own_report_and_its_isolation_count(root: Controller) -> None:
+async def test_node_reports_and_isolation_affect_edge_health(root: Controller) -> None:
     await fleet_of(root)
     edge = await create(root, between("n1", "n2"))
     for node in ("n1", "n2"):
@@ -212,7 +212,7 @@ async def test_an_edge_to_a_deleted_node_is_down_and_the_vertex_missing(root: Co
     assert "deleted" in edge.health.reason
 
 
-async def test_a_node_behind_a_relay_is_controlled_by_way_of_it(root: Controller) -> None:
+async def test_relayed_node_is_controlled_through_its_relay(root: Controller) -> None:
     await fleet_of(root)
     await add_node(root, "relay-1", "zone-1", kind=node_pb2.NODE_KIND_RELAY)
     await link(root, "relay-1", "zone-1", "LIVE")
@@ -233,7 +233,9 @@ async def test_a_node_behind_a_relay_is_controlled_by_way_of_it(root: Controller
     )
 
 
-async def test_impact_tells_who_loses_what_and_who_keeps_another_way(root: Controller) -> None:
+async def test_impact_distinguishes_lost_vertices_from_those_with_an_alternative_path(
+    root: Controller,
+) -> None:
     await fleet_of(root)
     await add_node(root, "core", "zone-2")
     await create(root, between("n1", "core"))
@@ -270,7 +272,7 @@ async def test_impact_tells_who_loses_what_and_who_keeps_another_way(root: Contr
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "edge_types")
 
 
-async def test_a_domain_fails_with_all_that_is_in_it(root: Controller) -> None:
+async def test_domain_failure_includes_all_its_members(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n3"))
     await create(root, between("n1", "n2"))
@@ -282,7 +284,7 @@ async def test_a_domain_fails_with_all_that_is_in_it(root: Controller) -> None:
     assert {i.vertex for i in whole.impacts} == {"nodes/n1", "nodes/n2", "nodes/n3"}
 
 
-async def test_paths_lead_along_what_flows_shortest_first(root: Controller) -> None:
+async def test_paths_follow_the_flow_direction_shortest_first(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2"))
     await create(root, between("n2", "n3", MEDIA))
@@ -304,7 +306,9 @@ async def test_paths_lead_along_what_flows_shortest_first(root: Controller) -> N
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "max_paths")
 
 
-async def test_what_lies_beyond_a_broken_link_is_unreachable_since(tmp_path: Path) -> None:
+async def test_vertices_beyond_a_lost_link_report_when_they_became_unreachable(
+    tmp_path: Path,
+) -> None:
     async with zone_served(tmp_path, full_autonomy()) as (zone, top):
 
         def write(p: Proposal) -> None:
@@ -342,7 +346,7 @@ async def test_what_lies_beyond_a_broken_link_is_unreachable_since(tmp_path: Pat
         assert far.HasField("unreachable_since_time")
 
 
-async def test_the_adjacency_follows_what_is_written_after_it_was_read(root: Controller) -> None:
+async def test_adjacency_index_reflects_later_writes(root: Controller) -> None:
     await fleet_of(root)
     signaling = [graph_pb2.EDGE_TYPE_SIGNALING]
     assert not (await around(root, "nodes/n1", edge_types=signaling)).edges
@@ -355,7 +359,7 @@ async def test_the_adjacency_follows_what_is_written_after_it_was_read(root: Con
     assert [e.relationship for e in reply.edges] == [made[1].name]
 
 
-async def test_the_graph_of_the_past_is_what_it_was_then(root: Controller) -> None:
+async def test_historical_graph_matches_its_state_at_that_time(root: Controller) -> None:
     await fleet_of(root)
     edge = await create(root, between("n1", "n2"))
     for node in ("n1", "n2"):

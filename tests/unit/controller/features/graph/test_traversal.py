@@ -1,4 +1,4 @@
-"""The part of a graph around a vertex: the same as a naive search finds, in one order, bounded, whatever the cycles."""
+"""Tests that neighbourhood traversal is deterministic, bounded and equal to a naive search, even with cycles."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def naive_distances(edges: set[Edge], root: str, depth: int, *, directed: bool) 
 
 
 @given(edges=EDGES, depth=st.integers(0, 6), directed=st.booleans())
-def test_it_finds_what_a_naive_search_finds(edges: set[Edge], depth: int, directed: bool) -> None:
+def test_traversal_matches_a_naive_search(edges: set[Edge], depth: int, directed: bool) -> None:
     found = find_neighborhood("a", (outwards if directed else both_ways)(edges), depth)
     expected = naive_distances(edges, "a", depth, directed=directed)
     assert dict(zip(found.vertices, found.distances, strict=True)) == expected
@@ -40,7 +40,7 @@ def test_it_finds_what_a_naive_search_finds(edges: set[Edge], depth: int, direct
 
 
 @given(edges=EDGES, limit=st.integers(1, 8))
-def test_a_limit_cuts_and_says_so(edges: set[Edge], limit: int) -> None:
+def test_limit_truncates_and_flags_the_result(edges: set[Edge], limit: int) -> None:
     whole = find_neighborhood("a", both_ways(edges), 8)
     part = find_neighborhood("a", both_ways(edges), 8, limit=limit)
     assert len(part.vertices) <= limit
@@ -48,6 +48,6 @@ def test_a_limit_cuts_and_says_so(edges: set[Edge], limit: int) -> None:
     assert set(part.vertices) <= set(whole.vertices)
 
 
-def test_what_is_not_shown_is_not_gone_through() -> None:
+def test_hidden_vertices_are_not_traversed() -> None:
     edges = both_ways([edge("a", "b"), edge("b", "c")])
     assert find_neighborhood("a", edges, 5, lambda v: v != "b").vertices == ["a"]

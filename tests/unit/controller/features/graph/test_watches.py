@@ -1,4 +1,4 @@
-"""Watches of the fleet graph: what they begin with, which changes they tell, how they are gone on with."""
+"""Tests the initial state, updates and resumption of fleet graph watches."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def edges_in(steps: list[graph_pb2.WatchGraphResponse]) -> dict[str, int]:
     }
 
 
-async def test_a_change_of_health_is_told_though_no_edge_was_written(root: Controller) -> None:
+async def test_health_change_is_sent_without_an_edge_write(root: Controller) -> None:
     await fleet_of(root)
     await create(root, between("n1", "n2"))
     for node in ("n1", "n2"):
@@ -61,7 +61,7 @@ async def test_a_change_of_health_is_told_though_no_edge_was_written(root: Contr
     assert told[-2].edge.health.reason == "nodes/n2 is DISCONNECTED"
 
 
-async def test_what_goes_is_told_edges_before_their_vertices(root: Controller) -> None:
+async def test_removed_edges_are_sent_before_their_vertices(root: Controller) -> None:
     await fleet_of(root)
     edge = await create(root, between("n1", "n2"))
     steps = watching(root, depth=1, edge_types=[graph_pb2.EDGE_TYPE_SIGNALING])
@@ -75,7 +75,7 @@ async def test_what_goes_is_told_edges_before_their_vertices(root: Controller) -
     assert told[1].removed_vertex == "nodes/n2"
 
 
-async def test_a_watch_goes_on_with_a_bookmark_where_nothing_has_changed_and_anew_where_it_has(
+async def test_resumed_watch_sends_a_bookmark_if_unchanged_and_restarts_otherwise(
     root: Controller,
 ) -> None:
     await fleet_of(root)
@@ -91,7 +91,7 @@ async def test_a_watch_goes_on_with_a_bookmark_where_nothing_has_changed_and_ane
     assert anew[-1].bookmark.resume_token != token
 
 
-async def test_tokens_of_others_are_refused(root: Controller) -> None:
+async def test_tokens_from_other_watches_are_rejected(root: Controller) -> None:
     await fleet_of(root)
     first = await until_bookmark(watching(root))
     token = first[-1].bookmark.resume_token
@@ -103,7 +103,7 @@ async def test_tokens_of_others_are_refused(root: Controller) -> None:
     assert code == grpc.StatusCode.NOT_FOUND
 
 
-async def test_a_large_graph_is_cut_and_says_so(
+async def test_large_graph_is_truncated_and_flagged(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(graph_watches, "MAX_WATCHED_VERTICES", 2)

@@ -1,4 +1,4 @@
-"""The checklist of a node: who does which step, and what a controller leaves to a person."""
+"""Tests the automatic and manual steps of the decommissioning checklist."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def confirm(step: lifecycle_pb2.DecommissionStep) -> Callable[[Proposal], None]:
     return lambda p: move(p, "n1", LifecycleTrigger.CONFIRM_DECOMMISSION_STEP, step=step)
 
 
-async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Controller) -> None:
+async def test_node_runs_its_steps_in_order_and_is_retired(controller: Controller) -> None:
     await answer(controller, 1, "SUCCEEDED")
     await answer(controller, 2, "SUCCEEDED", digest="sha256:12")
     assert [each.action.complete_step.step for each in commands(controller)] == [MOVED, EXPORTED]
@@ -87,7 +87,9 @@ async def test_a_node_does_its_steps_in_order_and_is_retired(controller: Control
     ]
 
 
-async def test_what_a_node_cannot_do_is_left_to_a_person(controller: Controller) -> None:
+async def test_steps_that_the_node_cannot_run_are_left_to_the_operator(
+    controller: Controller,
+) -> None:
     await answer(controller, 1, "REJECTED")
     await controller.clock.advance(seconds=10)
     assert stage(controller) is LifecycleStage.DECOMMISSIONING_GRACEFUL
@@ -96,7 +98,7 @@ async def test_what_a_node_cannot_do_is_left_to_a_person(controller: Controller)
     await until(lambda: stage(controller) is LifecycleStage.RETIRED)
 
 
-async def test_certificates_are_revoked_if_the_domain_has_room(
+async def test_certificates_are_revoked_unless_the_revocation_limit_is_reached(
     controller: Controller, certificate_tree: CertificateTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     revocations = controller.replica.revocations

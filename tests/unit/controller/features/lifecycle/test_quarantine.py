@@ -1,4 +1,4 @@
-"""Nodes that break the rules of their domain for too long are quarantined; all others are not."""
+"""Tests that only nodes that violate their domain's rules for too long are quarantined."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ async def test_a_node_whose_drift_stays_high_is_quarantined(controller: Controll
     await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)
 
 
-async def test_without_a_rule_or_before_its_time_nodes_stay_in_service(
+async def test_nodes_stay_in_service_without_a_rule_or_before_its_timeout(
     controller: Controller,
 ) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED))
@@ -107,7 +107,9 @@ async def test_without_a_rule_or_before_its_time_nodes_stay_in_service(
     assert stage(controller, "n1") is LifecycleStage.ACTIVE
 
 
-async def test_a_released_node_is_judged_by_new_reports(controller: Controller) -> None:
+async def test_released_node_is_quarantined_again_only_by_new_reports(
+    controller: Controller,
+) -> None:
     await submit(controller, partial(serve, node="n1", health=FAILED))
     await rule(controller, failed_after=SOON)
     await until(lambda: stage(controller, "n1") is LifecycleStage.QUARANTINED)

@@ -1,4 +1,4 @@
-"""Nodes are moved on by evidence: few commits for many, settling, restarts, operators who are quicker."""
+"""Tests automatic lifecycle transitions: batching, debouncing, failover and precedence of operator decisions."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def passed(controller: Controller) -> None:
     await until(lambda: stage(controller, node) is LifecycleStage.ACTIVE)
 
 
-async def test_a_newcomer_is_enrolled_when_admitted_and_active_when_it_reports(
+async def test_new_node_is_enrolled_on_admission_and_activated_by_its_first_report(
     controller: Controller,
 ) -> None:
     async with moving(controller, PATIENT):
@@ -91,7 +91,9 @@ async def test_a_newcomer_is_enrolled_when_admitted_and_active_when_it_reports(
     assert last.iter_body().reason == "agent reported health OK"
 
 
-async def test_a_thousand_nodes_are_moved_in_few_commits(controller: Controller) -> None:
+async def test_a_thousand_node_transitions_are_batched_into_few_commits(
+    controller: Controller,
+) -> None:
     nodes = [f"n{number}" for number in range(1000)]
     async with moving(controller, PATIENT):
         for first in range(0, 1000, 250):
@@ -107,7 +109,7 @@ async def test_a_thousand_nodes_are_moved_in_few_commits(controller: Controller)
     ]
 
 
-async def test_health_degrades_a_node_and_brings_it_back(controller: Controller) -> None:
+async def test_health_reports_degrade_and_recover_a_node(controller: Controller) -> None:
     async with moving(controller, AT_ONCE):
         await submit(controller, lambda p: appear(p, "n1"))
         await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
@@ -117,7 +119,7 @@ async def test_health_degrades_a_node_and_brings_it_back(controller: Controller)
         await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
 
 
-async def test_the_last_report_of_a_linked_node_counts_again_after_a_while(
+async def test_last_report_of_a_connected_node_is_reevaluated_after_a_delay(
     controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Health that was bad already when an operator ended a maintenance is not reported a second time."""
@@ -144,7 +146,7 @@ async def test_the_last_report_of_a_linked_node_counts_again_after_a_while(
         assert stage(controller, "away") is LifecycleStage.ACTIVE
 
 
-async def test_health_that_does_not_last_or_is_replayed_moves_nothing(
+async def test_transient_or_replayed_health_causes_no_transition(
     controller: Controller,
 ) -> None:
     async with moving(controller, PATIENT):
@@ -165,7 +167,7 @@ async def test_health_that_does_not_last_or_is_replayed_moves_nothing(
     ]
 
 
-async def test_the_next_leader_finds_what_this_one_left(controller: Controller) -> None:
+async def test_next_leader_completes_pending_transitions(controller: Controller) -> None:
     await submit(controller, lambda p: appear(p, "n1"))
     async with moving(controller, PATIENT):
         await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
@@ -176,7 +178,7 @@ async def test_the_next_leader_finds_what_this_one_left(controller: Controller) 
         await until(lambda: stage(controller) is LifecycleStage.DEGRADED)
 
 
-async def test_a_superseded_leader_moves_nothing(controller: Controller) -> None:
+async def test_superseded_leader_makes_no_transitions(controller: Controller) -> None:
     await submit(controller, lambda p: appear(p, "n1"))
     journal = controller.replica.journal()
     await journal.close()
@@ -191,7 +193,7 @@ async def test_a_superseded_leader_moves_nothing(controller: Controller) -> None
     assert controller.replica.state.next_offset == before
 
 
-async def test_what_people_decide_stands(controller: Controller) -> None:
+async def test_manual_transitions_are_not_overridden(controller: Controller) -> None:
     async with moving(controller, AT_ONCE):
         await submit(controller, *(partial(appear, node=n) for n in ("n1", "n2", "n3")))
         await until(
@@ -215,7 +217,7 @@ async def test_what_people_decide_stands(controller: Controller) -> None:
     assert stage(controller, "n3") is LifecycleStage.DEGRADED
 
 
-async def test_a_domain_may_leave_enrollment_to_people(controller: Controller) -> None:
+async def test_domain_can_require_manual_enrollment(controller: Controller) -> None:
     own = DomainLifecycleSection(domain=ROOT, enrollment="by-operator")
     async with moving(controller, LifecycleSection(domains=(own,))):
         await submit(controller, lambda p: appear(p, "n1"))

@@ -1,4 +1,4 @@
-"""What is gauged of a running replica."""
+"""Tests the gauge metrics of a running replica."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _gauged_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.features.metrics.gauges.MAX_POLL_INTERVAL_S", 0.1)
 
 
-async def test_the_nodes_of_a_running_rollout_are_gauged_until_it_ends(tmp_path: Path) -> None:
+async def test_rollout_node_counts_are_exported_until_the_rollout_ends(tmp_path: Path) -> None:
     async with root_served(tmp_path / "root") as root, gauging(root, tmp_path) as telemetry:
         read = telemetry.gauges[catalogue.ROLLOUT_NODES.name]
         await add_nodes(root, "n1", "n2")
@@ -40,7 +40,7 @@ async def test_the_nodes_of_a_running_rollout_are_gauged_until_it_ends(tmp_path:
         await until(lambda: not list(read()), "the end")
 
 
-async def test_the_certificate_that_ends_first_is_gauged_by_whose_it_is(tmp_path: Path) -> None:
+async def test_earliest_certificate_expiry_is_exported_per_subject(tmp_path: Path) -> None:
     now = utc_now()
 
     def held(subject: str, hours: int) -> CertificateSignal:
@@ -59,7 +59,7 @@ async def test_the_certificate_that_ends_first_is_gauged_by_whose_it_is(tmp_path
     assert 0 < -3600 - found["controllers"] < 60
 
 
-async def test_attention_and_the_delay_of_receivers_are_gauged(tmp_path: Path) -> None:
+async def test_attention_items_and_receiver_lag_are_exported(tmp_path: Path) -> None:
     async with root_served(tmp_path / "root") as root, gauging(root, tmp_path) as telemetry:
         items = telemetry.gauges[catalogue.ATTENTION_ITEMS.name]
         await until(lambda: list(items()) == [(1, "disk-full", "critical")])

@@ -1,4 +1,4 @@
-"""What the former parent of a moved zone can still write for its successor, and when that ends."""
+"""Tests how long writes from a moved zone's former parent are copied to the successor domain."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def writers_in(root: Controller, action: str) -> set[str]:
     return {each.details["writers"] for each in records if each.action == action}
 
 
-async def test_once_the_former_parent_has_heard_of_the_end_nothing_of_it_is_copied(
+async def test_copying_stops_once_the_former_parent_confirms_the_move(
     tree: Tree,
 ) -> None:
     await moved(tree)
@@ -93,7 +93,7 @@ async def test_once_the_former_parent_has_heard_of_the_end_nothing_of_it_is_copi
     assert writers_in(tree["global"], "move.writers_ended") == {"a-control"}
 
 
-async def test_a_former_parent_that_does_not_confirm_is_shown_and_copied_until_the_move_is_closed(
+async def test_unconfirmed_former_parent_is_reported_and_copied_from_until_the_move_closes(
     unconfirmed: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root, kind = unconfirmed["global"], attention_pb2.ATTENTION_KIND_MOVE_NOT_CLOSED
@@ -120,7 +120,7 @@ async def test_a_former_parent_that_is_retired_need_not_confirm(unconfirmed: Tre
     await closed(root)
 
 
-async def test_a_theft_that_the_former_parent_declares_late_reaches_the_successor(
+async def test_late_compromise_report_from_the_former_parent_reaches_the_successor(
     unconfirmed: Tree,
 ) -> None:
     root, now = unconfirmed["global"], datetime.now(UTC)

@@ -1,4 +1,4 @@
-"""A zone moves from region a below region b, with real controllers and sessions."""
+"""Tests moving a zone from region a to region b, with real controllers and sync sessions."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ from tests.unit.controller.linked_federation import Tree
 from tools.lab.waiting import DEADLINE_S, until
 
 
-async def test_nothing_that_was_acknowledged_is_lost_and_the_history_stays(tree: Tree) -> None:
+async def test_move_preserves_acknowledged_writes_and_history(tree: Tree) -> None:
     root, zone = tree["global"], tree["zone"]
     await call(root, "StartMove", **MOVE)
     acknowledged = ["own"]
@@ -81,7 +81,9 @@ async def test_nothing_that_was_acknowledged_is_lost_and_the_history_stays(tree:
     assert (await call(root, "StartMove", **MOVE)).move.phase == move_pb2.MOVE_PHASE_DONE
 
 
-async def test_nodes_keep_their_zones_revisions_and_swap_those_of_the_parent(tree: Tree) -> None:
+async def test_nodes_keep_zone_revisions_and_switch_to_the_new_parents_revisions(
+    tree: Tree,
+) -> None:
     root, domains = tree["global"], ("a", "b", "zone")
     for domain in domains:
         spec = {"components": {domain: {"target_version": "1"}}, "tags": ["sip"], "strategy": {}}
@@ -107,7 +109,7 @@ async def test_nodes_keep_their_zones_revisions_and_swap_those_of_the_parent(tre
     }
 
 
-async def test_a_site_moves_twice_also_directly_below_the_coordinator(tree: Tree) -> None:
+async def test_site_can_move_twice_including_directly_under_the_coordinator(tree: Tree) -> None:
     root = tree["global"]
     release = {"kind": 5, "component": "app", "version": "2.0", "digest": f"sha256:{'a' * 64}"}
     await call(tree["zone"], "CreateArtifact", domain="zone", artifact_id="app", spec=release)
@@ -129,7 +131,7 @@ async def test_a_site_moves_twice_also_directly_below_the_coordinator(tree: Tree
     assert apply_moves(tree["zone"].config) == last.config
 
 
-async def test_a_crash_at_any_step_of_the_switch_is_completed_by_the_next_start(
+async def test_switch_completes_on_restart_after_a_crash_at_any_step(
     tree: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     zone = tree["zone"]
@@ -153,7 +155,7 @@ async def test_a_crash_at_any_step_of_the_switch_is_completed_by_the_next_start(
     assert (zone.directory / "former" / "zone" / "log.sqlite").exists()
 
 
-async def test_a_dry_run_says_what_changes_for_the_nodes_and_writes_nothing(tree: Tree) -> None:
+async def test_dry_run_reports_node_changes_and_writes_nothing(tree: Tree) -> None:
     root = tree["global"]
     for region, version in (("a", "1.0"), ("b", "2.0")):
         if region == "a":
@@ -203,7 +205,7 @@ async def test_a_move_does_not_release_revisions_that_await_approval(
     assert f"unapproved changes of {owner}/waiting" in await refusal(root, "StartMove", **MOVE)
 
 
-async def test_a_move_that_would_lose_something_is_refused_with_all_reasons(tree: Tree) -> None:
+async def test_lossy_move_is_rejected_with_all_blockers(tree: Tree) -> None:
     root, zone = tree["global"], tree["zone"]
     assert "a controller upstream of both" in await refusal(tree["a"], "StartMove", **MOVE)
     assert "ALREADY_EXISTS" in await refusal(root, "StartMove", **MOVE | {"successor": "a"})
@@ -227,7 +229,7 @@ async def test_a_zone_that_is_not_in_sync_does_not_move(tree: Tree) -> None:
     assert "of b is not in sync" in await refusal(tree["global"], "StartMove", **MOVE)
 
 
-async def test_a_zone_that_cannot_reach_the_new_parent_works_on_and_the_move_can_be_cancelled(
+async def test_zone_that_cannot_reach_the_new_parent_keeps_working_and_can_cancel_the_move(
     tree: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def nowhere(self: ReplicaDirectory) -> replica_pb2.ReplicaAddresses:
@@ -266,7 +268,7 @@ async def test_a_zone_that_cannot_reach_the_new_parent_works_on_and_the_move_can
     )
 
 
-async def test_rights_in_both_regions_are_not_enough(tree: Tree) -> None:
+async def test_permissions_in_both_regions_are_not_sufficient(tree: Tree) -> None:
     root = tree["global"]
     for domain, member in (("a", "user:ann"), ("a", "user:bea"), ("b", "user:bea")):
         request = access_pb2.CreateRoleBindingRequest(
@@ -283,7 +285,7 @@ async def test_rights_in_both_regions_are_not_enough(tree: Tree) -> None:
 
 
 @pytest.mark.parametrize("phase", [move_pb2.MOVE_PHASE_CANCELLED, move_pb2.MOVE_PHASE_ORDERED])
-async def test_a_move_that_a_controller_has_made_up_stops_no_other_and_takes_no_id(
+async def test_forged_move_neither_blocks_other_moves_nor_reserves_an_id(
     tree: Tree, phase: move_pb2.MovePhase
 ) -> None:
     root, region = tree["global"], tree["a"]
@@ -304,7 +306,7 @@ async def test_a_move_that_a_controller_has_made_up_stops_no_other_and_takes_no_
     assert (await move_when(root, "COPIED")).controller == root.name
 
 
-async def test_a_zone_does_not_leave_while_a_site_moves_below_it(tree: Tree) -> None:
+async def test_zone_cannot_move_while_a_site_is_moving_under_it(tree: Tree) -> None:
     root, region, zone = tree["global"], tree["a"], tree["zone"]
     arriving = DomainMove(
         domain="zone",
@@ -321,7 +323,7 @@ async def test_a_zone_does_not_leave_while_a_site_moves_below_it(tree: Tree) -> 
     await move_when(root, "but x is being moved under zone")
 
 
-async def test_a_long_problem_of_another_controller_is_cut(tree: Tree) -> None:
+async def test_long_error_from_another_controller_is_truncated(tree: Tree) -> None:
     root = tree["global"]
     move = DomainMove(
         source="zone", parent="b", successor="zone-b", order_id=1, phase=move_pb2.MOVE_PHASE_ORDERED

@@ -1,4 +1,4 @@
-"""The BASIC view, which is made from the columns, has the values of whole nodes, and gives the same table."""
+"""Tests that the BASIC view, built from the read model's columns, is consistent with the full view."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def basic_values(nodes: Iterable[node_pb2.Node]) -> list[Any]:
 
 @examples(percent=30)
 @given(seed=st.integers(0, 10_000), is_cut_off=st.booleans())
-def test_the_columns_give_the_values_and_the_table_of_whole_nodes(
+def test_basic_view_has_the_same_values_and_table_as_the_full_view(
     seed: int, is_cut_off: bool
 ) -> None:
     fleet = VisitingFleet(seed, nodes=6)

@@ -52,7 +52,7 @@ async def test_batch_is_one_commit_with_one_audit_event_that_counts_its_items(
     assert node.etag == reply.results[199].etag
 
 
-async def test_items_succeed_and_fail_each_for_itself(root: Controller) -> None:
+async def test_items_succeed_and_fail_independently(root: Controller) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(3)))
     items = declarations(3, "v1")
     items[1].node.etag = "stale"
@@ -79,7 +79,7 @@ async def test_items_succeed_and_fail_each_for_itself(root: Controller) -> None:
     assert winner.iter_body().components["app"].target_version == "v1"
 
 
-async def test_repeated_batch_writes_nothing_and_answers_the_same(root: Controller) -> None:
+async def test_retried_batch_writes_nothing_and_returns_the_same_response(root: Controller) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(3)))
     items = declarations(3, "v1")
     first = await root.stub.BatchUpdateNodes(
@@ -97,7 +97,7 @@ async def test_repeated_batch_writes_nothing_and_answers_the_same(root: Controll
     assert root.replica.state.next_offset == before + 1
 
 
-async def test_no_id_of_a_caller_stands_for_an_item_of_a_batch(root: Controller) -> None:
+async def test_client_request_id_cannot_collide_with_a_batch_item_id(root: Controller) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(1)))
     batch = node_pb2.BatchUpdateNodesRequest(items=declarations(1, "v1"), request_id="b-1")
     await root.stub.BatchUpdateNodes(batch)
@@ -110,7 +110,7 @@ async def test_no_id_of_a_caller_stands_for_an_item_of_a_batch(root: Controller)
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_callers_see_the_id_that_they_gave_a_batch(root: Controller) -> None:
+async def test_callers_see_their_original_batch_request_id(root: Controller) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(1)))
     batch = node_pb2.BatchUpdateNodesRequest(items=declarations(1, "v1"), request_id="b-1")
     await root.stub.BatchUpdateNodes(batch)
@@ -125,7 +125,7 @@ async def test_callers_see_the_id_that_they_gave_a_batch(root: Controller) -> No
     assert "request_id 'b-1' was used" in refused.status.message
 
 
-async def test_batch_without_ids_makes_the_same_ids_when_repeated(root: Controller) -> None:
+async def test_retried_batch_generates_the_same_ids(root: Controller) -> None:
     request = node_pb2.BatchCreateNodesRequest(
         items=[node_pb2.CreateNodeRequest(), node_pb2.CreateNodeRequest()], request_id="b-2"
     )
@@ -138,7 +138,7 @@ async def test_batch_without_ids_makes_the_same_ids_when_repeated(root: Controll
     assert all(r.receipt.repeated_request for r in again.results)
 
 
-async def test_batch_of_no_or_too_many_items_or_one_node_twice_is_refused(root: Controller) -> None:
+async def test_empty_oversized_or_duplicate_node_batch_is_rejected(root: Controller) -> None:
     for items in ([], creations(MAX_ITEMS + 1), [*creations(2), *creations(1)]):
         code, info, _ = await refusal(
             root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=items))
@@ -164,7 +164,7 @@ async def test_validate_only_checks_each_item_and_writes_nothing(root: Controlle
 @pytest.mark.parametrize(
     "field", [{"validate_only": True}, {"request_id": "r-1"}, {"durable_at": "global"}]
 )
-async def test_an_item_with_a_field_of_the_batch_is_refused(
+async def test_item_with_a_batch_level_field_is_rejected(
     root: Controller, field: dict[str, object]
 ) -> None:
     items = [*creations(1, **field), node_pb2.CreateNodeRequest(node_id="other")]
@@ -177,7 +177,7 @@ async def test_an_item_with_a_field_of_the_batch_is_refused(
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_large_items_are_cut_into_submissions_that_fit_the_log(root: Controller) -> None:
+async def test_large_items_are_split_into_submissions_that_fit_the_log(root: Controller) -> None:
     spec = node_pb2.NodeSpec(labels={f"l{i}": "x" * 500 for i in range(40)})
 
     reply = await root.stub.BatchCreateNodes(
@@ -187,7 +187,7 @@ async def test_large_items_are_cut_into_submissions_that_fit_the_log(root: Contr
     assert [r.status.code for r in reply.results] == [0] * 100
 
 
-async def test_items_of_another_master_are_forwarded_or_refused_with_its_name(
+async def test_items_for_another_master_are_forwarded_or_rejected_with_its_name(
     tmp_path: Path,
 ) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True)
@@ -217,7 +217,7 @@ async def test_items_of_another_master_are_forwarded_or_refused_with_its_name(
         assert [item.node_id for item in sent.items] == ["n1"]
 
 
-async def test_autonomy_is_asked_item_by_item(tmp_path: Path) -> None:
+async def test_autonomy_is_checked_per_item(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_deploy_versions=True)
     async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
         await zone.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(2)))
@@ -234,7 +234,7 @@ async def test_autonomy_is_asked_item_by_item(tmp_path: Path) -> None:
         assert reply.results[1].status.metadata["permission"] == "can_modify_policies"
 
 
-async def test_decision_that_runs_again_tells_of_its_last_run_only(
+async def test_reexecuted_batch_reports_only_its_last_attempt(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await root.stub.BatchCreateNodes(node_pb2.BatchCreateNodesRequest(items=creations(1)))

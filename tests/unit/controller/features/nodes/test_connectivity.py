@@ -1,4 +1,4 @@
-"""Histories of nodes, and how a node is shown whose controller cannot be reached."""
+"""Tests connectivity history, and the mode of nodes whose controller is unreachable."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def write_link(proposal: Proposal, domain: str, mode: int, reason: str = "") -> 
     proposal.write(domain, "nodes/n1", LINK_STATE, link, principal="controller:x")
 
 
-async def test_the_ledger_holds_every_transition_also_those_of_one_commit(tmp_path: Path) -> None:
+async def test_history_contains_every_transition_even_within_one_commit(tmp_path: Path) -> None:
     async with root_served(tmp_path) as served:
 
         def flap(proposal: Proposal) -> None:

@@ -1,4 +1,4 @@
-"""Drift as clients see it: in reads, lists, watches and sums, and how it is waived."""
+"""Tests drift in reads, lists, watches and summaries, and drift waivers."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def drifting(root: Controller) -> Controller:
     return root
 
 
-async def test_a_node_is_read_with_its_whole_drift(drifting: Controller) -> None:
+async def test_get_returns_full_drift_details(drifting: Controller) -> None:
     old = (await node(drifting, "old")).drift
     assert (old.state, old.score, old.version_drifts[0].actual) == (DRIFTING, 2.0, "1.3.0")
     assert old.HasField("last_evaluated_time")
@@ -121,7 +121,7 @@ async def test_a_domain_sums_up_its_nodes_as_one_release(drifting: Controller) -
     assert domain.cluster_state.actual.version in ("1.4.7", "1.3.0")
 
 
-async def test_a_drift_is_waived_and_the_waiver_is_taken_back(drifting: Controller) -> None:
+async def test_waiver_can_be_created_and_revoked(drifting: Controller) -> None:
     etag = (await node(drifting, "old")).etag
     waived = await drifting.stub.WaiveDrift(
         node_pb2.WaiveDriftRequest(
@@ -153,7 +153,7 @@ async def test_a_drift_is_waived_and_the_waiver_is_taken_back(drifting: Controll
     assert not (await node(drifting, "old")).drift_waivers
 
 
-async def test_a_waiver_is_repeated_and_validated_like_other_writes(drifting: Controller) -> None:
+async def test_waiver_supports_retries_and_validate_only(drifting: Controller) -> None:
     request = node_pb2.WaiveDriftRequest(
         name="nodes/old",
         field="components.app.target_version",
@@ -193,7 +193,7 @@ async def test_a_waiver_is_repeated_and_validated_like_other_writes(drifting: Co
         ({"etag": "stale"}, grpc.StatusCode.ABORTED, ""),
     ],
 )
-async def test_a_waiver_that_cannot_be_is_refused(
+async def test_invalid_waiver_is_rejected(
     drifting: Controller, fields: dict[str, Any], code: grpc.StatusCode, field: str
 ) -> None:
     given: dict[str, Any] = {
@@ -207,7 +207,7 @@ async def test_a_waiver_that_cannot_be_is_refused(
     assert not (await node(drifting, "old")).drift_waivers
 
 
-async def test_a_waiver_that_is_not_there_cannot_be_revoked(drifting: Controller) -> None:
+async def test_missing_waiver_cannot_be_revoked(drifting: Controller) -> None:
     request = node_pb2.RevokeDriftWaiverRequest(
         name="nodes/old", field="components.app.target_version"
     )
@@ -230,7 +230,7 @@ async def test_a_waiver_moves_with_its_node(drifting: Controller) -> None:
     assert (moved.domain, moved.drift.state) == ("region-a", IN_SPEC)
 
 
-async def test_a_watch_shows_drift_that_a_policy_brings(drifting: Controller) -> None:
+async def test_watch_reports_drift_caused_by_a_policy(drifting: Controller) -> None:
     watch = drifting.stub.WatchNodes(
         node_pb2.WatchNodesRequest(filter="drift.state = DRIFTING"), timeout=20
     )
@@ -252,7 +252,7 @@ async def test_a_watch_shows_drift_that_a_policy_brings(drifting: Controller) ->
     watch.cancel()
 
 
-async def test_a_watch_says_when_a_drift_has_healed(drifting: Controller) -> None:
+async def test_watch_reports_resolved_drift(drifting: Controller) -> None:
     watch = drifting.stub.WatchNodes(node_pb2.WatchNodesRequest(filter="score >= 1"), timeout=20)
     steps = aiter(watch)
     assert (await anext(steps)).changed.id == "old"
@@ -264,7 +264,7 @@ async def test_a_watch_says_when_a_drift_has_healed(drifting: Controller) -> Non
     watch.cancel()
 
 
-async def test_rules_of_a_policy_are_checked_before_they_are_written(root: Controller) -> None:
+async def test_policy_rules_are_validated_before_the_write(root: Controller) -> None:
     wrong = policy_pb2.PolicySpec()
     wrong.drift_rules.severities["stir"] = drift_pb2.DRIFT_SEVERITY_UNSPECIFIED
     endless = policy_pb2.PolicySpec()

@@ -1,4 +1,4 @@
-"""What follows from reported updates, and the events of many nodes."""
+"""Tests the phases and events derived from reported updates, and multi-node event lists."""
 
 from __future__ import annotations
 
@@ -104,7 +104,9 @@ async def test_the_phase_follows_the_updates_of_all_components(active: Controlle
         assert await phase(active) == expected, (updates, modem)
 
 
-async def test_recover_accepts_one_failure_for_good_and_not_the_next(active: Controller) -> None:
+async def test_recover_permanently_accepts_the_current_failure_but_not_the_next(
+    active: Controller,
+) -> None:
     await report(active, state(app="9:ROLLED_BACK"))
     why = await active.stub.ExplainNode(node_pb2.ExplainNodeRequest(name=NODE, field="phase"))
     assert why.chain[0].note == "update of app: ROLLED_BACK"
@@ -122,7 +124,7 @@ async def test_recover_accepts_one_failure_for_good_and_not_the_next(active: Con
         ("START_DECOMMISSION", {}, "DECOMMISSIONING"),
     ],
 )
-async def test_an_update_neither_hinders_nor_hides_a_decision(
+async def test_update_neither_blocks_nor_hides_a_lifecycle_decision(
     active: Controller, word: str, details: Any, expected: str
 ) -> None:
     await report(active, state(app="1:APPLYING"))
@@ -138,7 +140,7 @@ async def test_an_update_neither_hinders_nor_hides_a_decision(
     ("text", "count"),
     [("phase = ACTIVE", 1), ("NOT lifecycle.phase = ACTIVE", 0), ("display_phase = UPDATING", 1)],
 )
-async def test_changes_select_by_the_recorded_phase(
+async def test_change_targets_are_selected_by_the_recorded_phase(
     active: Controller, text: str, count: int
 ) -> None:
     await report(active, state(app="1:APPLYING"))
@@ -147,7 +149,7 @@ async def test_changes_select_by_the_recorded_phase(
     assert len(found.nodes) == len(targets) == count
 
 
-async def test_the_last_good_state_is_the_last_report_or_what_it_carries(
+async def test_last_known_good_state_is_the_last_report_or_the_state_embedded_in_it(
     active: Controller,
 ) -> None:
     damaged, unmeasured = state("2.0", app=""), node_pb2.ActualState(components=running_app("2.0"))
@@ -232,7 +234,7 @@ def random_past(root: Controller, seed: int, patch: pytest.MonkeyPatch) -> list[
 
 
 @seeds(1, thorough=4)
-async def test_drift_events_agree_with_the_twin_of_every_time(
+async def test_drift_events_match_the_twin_at_every_point_in_time(
     root: Controller, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     commits = random_past(root, seed, monkeypatch)
@@ -256,7 +258,7 @@ async def test_drift_events_agree_with_the_twin_of_every_time(
             assert enum_field_name(then.drift, "state") == expected, (node, time_ms)
 
 
-async def test_pages_and_windows_join_to_the_whole(
+async def test_pages_and_time_windows_combine_into_the_full_list(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     random_past(root, 1, monkeypatch)
@@ -274,7 +276,7 @@ async def test_pages_and_windows_join_to_the_whole(
     assert (await listed(root, start_time=middle)).events == late.events
 
 
-async def test_a_list_reaches_further_back_than_one_answer_may_read(
+async def test_list_continues_beyond_the_read_limit_of_one_response(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     random_past(root, 1, monkeypatch)
@@ -284,7 +286,7 @@ async def test_a_list_reaches_further_back_than_one_answer_may_read(
 
 
 @pytest.mark.parametrize("cause", ["retention", "limit"])
-async def test_a_list_says_until_when_it_is_incomplete_and_invents_nothing(
+async def test_list_reports_its_incomplete_period_and_fabricates_no_events(
     root: Controller, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
     commits = random_past(root, 1, monkeypatch)
@@ -311,7 +313,7 @@ async def test_a_list_says_until_when_it_is_incomplete_and_invents_nothing(
     assert all(each in whole for each in reply.events)
 
 
-async def test_bad_questions_are_refused(
+async def test_invalid_queries_are_rejected(
     active: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     forged = encode_token(query_digest(node_pb2.ListEventsRequest()), f"1  0 {10**30} 0")

@@ -1,4 +1,4 @@
-"""Why the values of a node are what they are."""
+"""Tests explanations of where a node's field values come from."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ async def test_viewers_learn_nothing_about_a_domain_that_the_node_has_left(
         assert "hidden" not in str(reply)
 
 
-async def test_the_version_that_governs_is_explained_level_by_level(upgraded: Controller) -> None:
+async def test_effective_version_is_explained_level_by_level(upgraded: Controller) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.components["app"].target_version = "2.0.0"
     await upgraded.stub.CreatePolicy(policy)
@@ -125,7 +125,7 @@ async def test_the_version_that_governs_is_explained_level_by_level(upgraded: Co
     assert above.chain[0].event.principal.startswith("user:")
 
 
-async def test_of_policies_of_one_domain_it_is_said_why_one_decides(upgraded: Controller) -> None:
+async def test_precedence_between_policies_of_one_domain_is_explained(upgraded: Controller) -> None:
     for name, priority in (("b", 1), ("z", 0), ("a", 0)):
         policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id=name)
         policy.spec.components["app"].target_version = f"2.0.{priority}"
@@ -148,7 +148,7 @@ async def test_of_policies_of_one_domain_it_is_said_why_one_decides(upgraded: Co
     assert all("its name sorts later" in step.note for step in chain)
 
 
-async def test_every_field_that_drifts_is_explained_by_the_name_that_drift_has_for_it(
+async def test_every_drifted_field_can_be_explained_by_its_drift_field_name(
     upgraded: Controller,
 ) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
@@ -185,7 +185,7 @@ async def test_every_field_that_drifts_is_explained_by_the_name_that_drift_has_f
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "field")
 
 
-async def test_policy_in_force_is_explained_by_the_report_and_the_policy_to_follow(
+async def test_policy_version_is_explained_by_the_report_and_the_desired_policy(
     upgraded: Controller,
 ) -> None:
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
@@ -209,7 +209,7 @@ async def test_policy_in_force_is_explained_by_the_report_and_the_policy_to_foll
         ({"stamp": 2}, {"stamp": 2}, "the timestamps are equal"),
     ],
 )
-async def test_of_a_losing_value_the_one_reason_is_told(
+async def test_losing_value_reports_the_deciding_reason(
     upgraded: Controller, winner: dict[str, Any], loser: dict[str, Any], reason: str
 ) -> None:
     def decide(proposal: Proposal) -> None:
@@ -263,7 +263,7 @@ async def test_reports_drift_and_authority_are_explained(upgraded: Controller) -
     assert not nothing.chain
 
 
-async def test_a_field_that_is_none_is_refused_with_those_there_are(upgraded: Controller) -> None:
+async def test_unknown_field_is_rejected_with_a_list_of_valid_fields(upgraded: Controller) -> None:
     for field in ("", "colour", "spec.colour"):
         request = node_pb2.ExplainNodeRequest(name=NODE, field=field)
         code, info, text = await refusal(upgraded.stub.ExplainNode(request))

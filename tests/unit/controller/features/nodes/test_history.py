@@ -1,4 +1,4 @@
-"""The past of a node: its events, and what it was at a time."""
+"""Tests node event history and point-in-time views."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def events(root: Controller, **query: Any) -> list[history_pb2.NodeEvent]:
         request.page_token = reply.next_page_token
 
 
-async def test_events_are_listed_newest_first_with_who_wrote_them(upgraded: Controller) -> None:
+async def test_events_are_listed_newest_first_with_their_author(upgraded: Controller) -> None:
     reports = await events(upgraded, aspects=["actual_state"])
 
     assert [MessageToDict(e.document)["components"][0]["version"] for e in reports] == [
@@ -68,7 +68,7 @@ async def test_events_are_listed_newest_first_with_who_wrote_them(upgraded: Cont
     assert newest.HasField("receive_time")
 
 
-async def test_an_event_of_a_later_release_is_listed_as_unknown(
+async def test_event_from_a_newer_release_is_listed_as_unknown(
     upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(codec.BODY_TAGS, "unknown_state", b"\xfa\x3f")  # field 1023
@@ -99,7 +99,7 @@ async def test_after_a_move_only_the_events_of_the_new_domain_are_current(
 
 
 @pytest.mark.parametrize("page_size", [1, 2, 3, 100])
-async def test_pages_of_events_join_to_all_of_them(upgraded: Controller, page_size: int) -> None:
+async def test_event_pages_combine_into_the_full_list(upgraded: Controller, page_size: int) -> None:
     await upgraded.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(
             node=node_pb2.Node(name=NODE, spec=node_pb2.NodeSpec(zone="north"))
@@ -123,7 +123,7 @@ async def test_a_deleted_node_keeps_its_events(upgraded: Controller) -> None:
     assert len(await events(upgraded)) == before + 1
 
 
-async def test_events_of_a_time_are_those_received_then(upgraded: Controller) -> None:
+async def test_time_filter_selects_events_by_receive_time(upgraded: Controller) -> None:
     reports = await events(upgraded, aspects=["actual_state"])
     middle = reports[1].receive_time
     within = await events(
@@ -138,7 +138,7 @@ async def test_events_of_a_time_are_those_received_then(upgraded: Controller) ->
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "aspects")
 
 
-async def test_events_of_the_node_are_history_only(upgraded: Controller) -> None:
+async def test_local_node_events_appear_only_in_history(upgraded: Controller) -> None:
     """They are listed, by severity if wanted, and touch neither the twin nor a read model."""
     before = (await upgraded.stub.GetNode(node_pb2.GetNodeRequest(name=NODE))).node
     for severity in (INFO, ERROR, INFO):
@@ -158,7 +158,7 @@ async def test_events_of_the_node_are_history_only(upgraded: Controller) -> None
     assert len(severe) == len(await events(upgraded)) - 2
 
 
-async def test_a_page_ends_where_reading_takes_long_and_the_next_goes_on(
+async def test_slow_read_ends_the_page_early_and_the_next_page_continues(
     upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = await events(upgraded)
@@ -169,13 +169,13 @@ async def test_a_page_ends_where_reading_takes_long_and_the_next_goes_on(
     assert await events(upgraded) == whole
 
 
-async def test_a_made_up_token_is_refused(upgraded: Controller) -> None:
+async def test_forged_page_token_is_rejected(upgraded: Controller) -> None:
     request = node_pb2.ListNodeEventsRequest(name=NODE, page_token="made-up")
     code, info, _ = await refusal(upgraded.stub.ListNodeEvents(request))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
-async def test_a_node_is_shown_as_it_was(root: Controller) -> None:
+async def test_historical_node_can_be_read(root: Controller) -> None:
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"))
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.components["app"].target_version = "1.0.0"
@@ -206,7 +206,7 @@ async def test_a_node_is_shown_as_it_was(root: Controller) -> None:
     assert now.effective_desired_state.desired_state.target_version == "2.0.0"
 
 
-async def test_times_without_an_answer_are_refused(
+async def test_unavailable_times_are_rejected(
     upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = node_pb2.GetNodeRequest(name=NODE, as_of_time=Timestamp(seconds=1))
@@ -223,7 +223,9 @@ async def test_times_without_an_answer_are_refused(
 
 
 @seeds(1, thorough=3)
-async def test_the_past_is_what_was_present_then(root: Controller, seed: int) -> None:
+async def test_historical_view_matches_the_state_replayed_to_that_commit(
+    root: Controller, seed: int
+) -> None:
     """On a random history, facts read back to a commit are those of the state folded up to it."""
     made = RandomFleet(seed, nodes=5)
     replica = root.replica
@@ -251,7 +253,7 @@ async def test_the_past_is_what_was_present_then(root: Controller, seed: int) ->
 
 
 @pytest.mark.parametrize("seed", range(2))
-async def test_a_list_of_the_past_is_what_was_listed_then(root: Controller, seed: int) -> None:
+async def test_historical_list_matches_the_list_at_that_time(root: Controller, seed: int) -> None:
     """On a random history, all nodes read back at once, by the log since, are those of the state folded up to then."""
     made = RandomFleet(seed, nodes=5)
     replica = root.replica
@@ -279,7 +281,9 @@ async def test_a_list_of_the_past_is_what_was_listed_then(root: Controller, seed
         assert not wanted
 
 
-async def test_a_list_is_filtered_ordered_and_paged_by_what_was(root: Controller) -> None:
+async def test_historical_list_is_filtered_ordered_and_paginated_by_historical_values(
+    root: Controller,
+) -> None:
     for node in ("n1", "n2", "n3"):
         await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node))
     spec = node_pb2.NodeSpec(tags=["lab"])
@@ -312,7 +316,7 @@ async def test_a_list_is_filtered_ordered_and_paged_by_what_was(root: Controller
     assert [(n.id, n.domain) for n in tagged.nodes] == [("n2", "")]
 
 
-async def test_a_list_of_the_past_that_is_too_wide_or_too_far_is_refused(
+async def test_historical_list_that_is_too_large_or_too_old_is_rejected(
     upgraded: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request = node_pb2.ListNodesRequest(as_of_time=Timestamp(seconds=1))
@@ -337,7 +341,7 @@ def _all_nodes(state: Any, now_ms: int) -> dict[str, node_pb2.Node]:
     return found
 
 
-async def test_updates_are_shown_from_the_delivery_on(root: Controller) -> None:
+async def test_update_history_starts_at_factory_delivery(root: Controller) -> None:
     spec = node_pb2.NodeSpec()
     spec.hardware.firmware_baseline, spec.hardware.qc_signature = "1.0", "ed25519:ab"
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", spec=spec))

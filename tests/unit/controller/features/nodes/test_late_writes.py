@@ -50,7 +50,7 @@ async def declare_zone(root: Controller) -> MemoryController:
     return zone
 
 
-async def test_late_write_of_a_cut_off_zone_is_carried_over_once_and_audited(
+async def test_late_write_from_a_disconnected_zone_is_copied_once_and_audited(
     tmp_path: Path,
 ) -> None:
     async with root_served(tmp_path / "root") as root:

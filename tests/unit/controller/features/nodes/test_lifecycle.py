@@ -1,4 +1,4 @@
-"""A node's life by calls: what is refused and why, what a transition leaves, maintenance that ends by itself."""
+"""Tests lifecycle RPCs: validation, recorded transitions and maintenance expiry."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def timeline(controller: Controller) -> list[Any]:
     return [ParseDict(MessageToDict(e.document), lifecycle_pb2.LifecycleState()) for e in events]
 
 
-async def test_a_node_tells_which_transitions_its_state_allows(controller: Controller) -> None:
+async def test_node_lists_its_allowed_transitions(controller: Controller) -> None:
     await move(controller, "ENROLL", "ACTIVATE")
     await move(controller, "QUARANTINE", reason="a bad seal", exit_condition="a good one")
     reply = await controller.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
@@ -95,7 +95,9 @@ async def test_a_node_is_enrolled_activated_and_quarantined_with_a_timeline(
     assert [(p.phase, p.node_count) for p in summary.phases] == [(lifecycle.phase, 1)]
 
 
-async def test_an_illegal_transition_is_refused_with_the_legal_ones(controller: Controller) -> None:
+async def test_illegal_transition_is_rejected_with_a_list_of_legal_ones(
+    controller: Controller,
+) -> None:
     code, info, message = await refusal(controller.stub.TransitionNode(asking("ACTIVATE")))
     assert code is grpc.StatusCode.FAILED_PRECONDITION
     assert info.metadata["state"] == "PROVISIONING"
@@ -113,14 +115,14 @@ async def test_an_illegal_transition_is_refused_with_the_legal_ones(controller: 
         (asking("ENTER_MAINTENANCE"), "expire_time"),
     ],
 )
-async def test_bad_input_is_refused_by_field(
+async def test_invalid_input_error_identifies_the_field(
     controller: Controller, request_: Any, field: str
 ) -> None:
     code, info, _ = await refusal(controller.stub.TransitionNode(request_))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_etags_requests_and_validation_work_as_for_other_writes(
+async def test_transitions_support_etags_retries_and_validate_only(
     controller: Controller,
 ) -> None:
     stale = asking("ENROLL", etag="stale")
@@ -137,7 +139,7 @@ async def test_etags_requests_and_validation_work_as_for_other_writes(
     assert (await controller.stub.TransitionNode(unchanged)).node.etag != first.node.etag
 
 
-async def test_maintenance_ends_by_itself(controller: Controller) -> None:
+async def test_maintenance_expires_automatically(controller: Controller) -> None:
     await move(controller, "ENROLL", "ACTIVATE")
     request = asking("ENTER_MAINTENANCE", reason="new fan")
     request.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + 300)
@@ -154,7 +156,7 @@ async def test_maintenance_ends_by_itself(controller: Controller) -> None:
     assert last.decided_by == "controller:global-control"
 
 
-async def test_a_clock_that_jumps_ahead_for_a_while_ends_no_maintenance(
+async def test_temporary_clock_jump_does_not_expire_maintenance(
     controller: Controller,
 ) -> None:
     await controller.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n2"))
@@ -181,7 +183,9 @@ async def test_a_clock_that_jumps_ahead_for_a_while_ends_no_maintenance(
     assert await state("nodes/n1") == "MAINTENANCE_SCHEDULED"
 
 
-async def test_replaced_hardware_leaves_the_twin_and_its_history(controller: Controller) -> None:
+async def test_replacing_hardware_preserves_the_twin_and_its_history(
+    controller: Controller,
+) -> None:
     await move(controller, "ENROLL")
     fresh = supply_chain_pb2.HardwareIdentity(serial="HW-2")
     reply = await move(controller, "REPLACE_HARDWARE", reason="broken", hardware=fresh)

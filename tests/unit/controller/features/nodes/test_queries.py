@@ -45,7 +45,7 @@ def ids(reply: node_pb2.ListNodesResponse) -> list[str]:
     return [node.id for node in reply.nodes]
 
 
-async def test_filter_holds_beside_the_other_fields_and_matches_are_counted(
+async def test_filter_combines_with_other_fields_and_matches_are_counted(
     root: Controller,
 ) -> None:
     await register(root, "a", "b", "c", tags=["lab"])
@@ -62,7 +62,7 @@ async def test_filter_holds_beside_the_other_fields_and_matches_are_counted(
     assert first.read_model.next_offset == root.replica.state.next_offset
 
 
-async def test_order_goes_on_over_pages_and_tokens_belong_to_it(root: Controller) -> None:
+async def test_order_is_consistent_across_pages_and_bound_to_the_token(root: Controller) -> None:
     await register(root, "a", "b", "c", "d")
     for node, version in (("a", "1.4.10"), ("b", "2.0.0"), ("c", "1.4.9")):
         await report(root, node, version)
@@ -105,7 +105,7 @@ async def test_nodes_with_large_configurations_are_listed_on_shorter_pages(
     assert found == names[::-1]
 
 
-async def test_lists_show_drift_without_details_as_single_reads_do(root: Controller) -> None:
+async def test_listed_drift_matches_get_without_the_details(root: Controller) -> None:
     await register(root, "a", "b")
     await report(root, "a", "1.3.0")
 
@@ -120,7 +120,7 @@ async def test_lists_show_drift_without_details_as_single_reads_do(root: Control
         assert node.drift == alone
 
 
-async def test_refused_filters_and_orders_name_the_field(root: Controller) -> None:
+async def test_invalid_filter_or_order_error_identifies_the_field(root: Controller) -> None:
     for query in ({"filter": "colour = red"}, {"order_by": "colour"}):
         request = node_pb2.ListNodesRequest(**query)  # type: ignore[arg-type]
         code, info, text = await refusal(root.stub.ListNodes(request))
@@ -132,7 +132,7 @@ async def test_refused_filters_and_orders_name_the_field(root: Controller) -> No
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_watch_with_a_filter_shows_what_comes_to_match_and_what_ceases_to(
+async def test_filtered_watch_reports_nodes_that_start_or_stop_matching(
     root: Controller,
 ) -> None:
     await register(root, "a", "b")
@@ -155,7 +155,7 @@ async def test_watch_with_a_filter_shows_what_comes_to_match_and_what_ceases_to(
     watch.cancel()
 
 
-async def test_deleted_nodes_are_gone_and_modes_are_found(root: Controller) -> None:
+async def test_deleted_nodes_are_excluded_and_modes_can_be_filtered(root: Controller) -> None:
     await register(root, "a", "b")
     link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS)
     for node in ("a", "b"):
@@ -172,7 +172,7 @@ async def test_deleted_nodes_are_gone_and_modes_are_found(root: Controller) -> N
     assert (await listed(root)).total_size == 1
 
 
-async def test_lists_and_watches_show_the_version_that_a_policy_demands(root: Controller) -> None:
+async def test_lists_and_watches_show_the_version_required_by_a_policy(root: Controller) -> None:
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="a"))
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
     policy.spec.components["app"].target_version = "2.0.0"

@@ -38,7 +38,7 @@ async def ids(root: Controller, **query: object) -> list[str]:
     return [node.id for node in reply.nodes]
 
 
-async def test_pages_are_ordered_by_id_and_end(root: Controller) -> None:
+async def test_pagination_is_ordered_by_id_and_terminates(root: Controller) -> None:
     await create_nodes(
         root, *(node_pb2.CreateNodeRequest(node_id=f"n{i:02}") for i in reversed(range(25)))
     )
@@ -56,7 +56,7 @@ async def test_pages_are_ordered_by_id_and_end(root: Controller) -> None:
     assert reply.HasField("as_of_time")
 
 
-async def test_token_of_another_query_is_refused(root: Controller) -> None:
+async def test_token_from_another_query_is_rejected(root: Controller) -> None:
     await create_nodes(root, *(node_pb2.CreateNodeRequest(node_id=f"n{i}") for i in range(3)))
     reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(page_size=1))
 
@@ -68,7 +68,7 @@ async def test_token_of_another_query_is_refused(root: Controller) -> None:
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_token")
 
 
-async def test_filters_hold_together(root: Controller) -> None:
+async def test_all_filters_must_match(root: Controller) -> None:
     await create_nodes(
         root,
         node_pb2.CreateNodeRequest(node_id="a", spec=node_pb2.NodeSpec(tags=["x", "y"])),
@@ -105,7 +105,7 @@ async def test_hardware_is_found_by_serial_and_by_batch(root: Controller) -> Non
         assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_subtree_is_looked_at_when_asked_for(root: Controller) -> None:
+async def test_subtree_is_included_on_request(root: Controller) -> None:
     creation = domain_pb2.CreateDomainRequest(domain_id="region-a")
     creation.spec.parent = "global"
     await root.stub.CreateDomain(creation)
@@ -121,7 +121,7 @@ async def test_subtree_is_looked_at_when_asked_for(root: Controller) -> None:
     assert await ids(root, domain="region-a") == ["below"]
 
 
-async def test_negative_page_size_and_unknown_domain_are_refused(root: Controller) -> None:
+async def test_negative_page_size_and_unknown_domain_are_rejected(root: Controller) -> None:
     code, info, _ = await refusal(root.stub.ListNodes(node_pb2.ListNodesRequest(page_size=-1)))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "page_size")
     code, _, _ = await refusal(root.stub.ListNodes(node_pb2.ListNodesRequest(domain="nowhere")))
@@ -169,7 +169,7 @@ async def test_blob_is_read_chunk_by_chunk_and_from_an_offset(root: Controller) 
     assert [piece.data async for piece in single] == [chunks[1]]
 
 
-async def test_blob_that_is_not_here_is_not_found(root: Controller) -> None:
+async def test_missing_blob_returns_not_found(root: Controller) -> None:
     for digest, wanted in (
         ("sha256:" + "0" * 64, grpc.StatusCode.NOT_FOUND),
         ("sha256:zz", grpc.StatusCode.INVALID_ARGUMENT),
@@ -189,7 +189,7 @@ async def test_read_mask_of_a_list_applies_to_each_node(root: Controller) -> Non
     assert list(reply.nodes) == [node_pb2.Node(id="a"), node_pb2.Node(id="b")]
 
 
-async def test_lists_leave_out_the_certificates_of_keys(root: Controller) -> None:
+async def test_lists_omit_key_certificates(root: Controller) -> None:
     await create_nodes(root, node_pb2.CreateNodeRequest(node_id="n1"))
     key = reconnect_pb2.AgentKey()
     key.encryption_key.public_key, key.encryption_key.certificates[:] = b"k", [b"leaf"]

@@ -92,7 +92,7 @@ async def test_node_that_moves_out_or_stops_matching_is_removed_with_the_cause(
     assert matched.changed.id == "n2"
 
 
-async def test_resumed_watch_sends_what_changed_meanwhile_and_no_more(root: Controller) -> None:
+async def test_resumed_watch_sends_only_missed_changes(root: Controller) -> None:
     for node_id in ("a", "b", "c"):
         await create(root, node_id)
     stream = root.stub.WatchNodes(node_pb2.WatchNodesRequest())
@@ -108,7 +108,7 @@ async def test_resumed_watch_sends_what_changed_meanwhile_and_no_more(root: Cont
     assert [step.changed.id or step.deleted for step in steps] == ["b", "nodes/c"]
 
 
-async def test_token_of_another_watch_or_log_ends_out_of_range(root: Controller) -> None:
+async def test_token_from_another_watch_or_log_returns_out_of_range(root: Controller) -> None:
     stream = root.stub.WatchNodes(node_pb2.WatchNodesRequest())
     _, token = await until_bookmark(stream)
     stream.cancel()
@@ -121,7 +121,7 @@ async def test_token_of_another_watch_or_log_ends_out_of_range(root: Controller)
     assert code is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_changes_that_the_read_mask_hides_are_left_out(root: Controller) -> None:
+async def test_changes_outside_the_read_mask_are_omitted(root: Controller) -> None:
     await create(root, "a")
     mask = {"paths": ["spec.tags"]}
     stream = root.stub.WatchNodes(node_pb2.WatchNodesRequest(read_mask=mask))

@@ -23,7 +23,7 @@ async def create(root: Controller, node_id: str = "n1", **fields: object) -> nod
     return node
 
 
-async def test_created_node_is_shown_with_its_facts(root: Controller) -> None:
+async def test_created_node_is_returned_with_its_fields(root: Controller) -> None:
     reply = await root.stub.CreateNode(
         node_pb2.CreateNodeRequest(
             node_id="n1",
@@ -53,7 +53,7 @@ async def test_created_node_is_shown_with_its_facts(root: Controller) -> None:
     ).node.etag == node.etag
 
 
-async def test_id_is_never_used_again(root: Controller) -> None:
+async def test_id_is_never_reused(root: Controller) -> None:
     await create(root)
     await root.stub.DeleteNode(node_pb2.DeleteNodeRequest(name="nodes/n1"))
 
@@ -62,7 +62,7 @@ async def test_id_is_never_used_again(root: Controller) -> None:
     assert (code, info.reason) == (grpc.StatusCode.ALREADY_EXISTS, "ALREADY_EXISTS")
 
 
-async def test_server_makes_an_id_and_the_same_again_for_a_repeat(root: Controller) -> None:
+async def test_generated_id_is_stable_across_retries(root: Controller) -> None:
     request = node_pb2.CreateNodeRequest(request_id="r-1")
 
     first = await root.stub.CreateNode(request)
@@ -91,7 +91,7 @@ async def test_validate_only_shows_the_node_as_it_would_be_and_writes_nothing(
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_bad_field_is_named(root: Controller) -> None:
+async def test_invalid_field_is_reported(root: Controller) -> None:
     for request, field in (
         (node_pb2.CreateNodeRequest(node_id="N_1"), "node_id"),
         (node_pb2.CreateNodeRequest(domain="a/b"), "domain"),
@@ -129,7 +129,7 @@ async def test_bad_field_is_named(root: Controller) -> None:
         assert field in message
 
 
-async def test_update_changes_what_the_mask_names(root: Controller) -> None:
+async def test_update_changes_only_masked_fields(root: Controller) -> None:
     await create(root, spec=node_pb2.NodeSpec(display_name="one", region="north", tags=["a"]))
 
     reply = await root.stub.UpdateNode(
@@ -154,7 +154,7 @@ async def test_update_changes_what_the_mask_names(root: Controller) -> None:
         ("desired_state.target_version", "the read-only field"),
     ],
 )
-async def test_a_mask_that_names_what_cannot_be_changed_is_refused_with_its_path(
+async def test_mask_with_an_immutable_field_is_rejected_with_its_path(
     root: Controller, path: str, problem: str
 ) -> None:
     await create(root)
@@ -178,7 +178,7 @@ async def test_update_without_mask_changes_the_fields_that_are_set(root: Control
     assert reply.node.spec == node_pb2.NodeSpec(display_name="one", tags=["b"])
 
 
-async def test_stale_etag_is_refused_and_the_present_one_named(root: Controller) -> None:
+async def test_stale_etag_is_rejected_with_the_current_etag(root: Controller) -> None:
     old = await create(root)
     new = await root.stub.UpdateNode(
         node_pb2.UpdateNodeRequest(
@@ -224,7 +224,7 @@ async def test_a_node_that_was_read_and_changed_can_be_written_back(root: Contro
     assert not (await root.stub.UpdateNode(cleared)).node.HasField("desired_state")
 
 
-async def test_desired_state_replaced_by_nothing_is_declared_no_more(root: Controller) -> None:
+async def test_empty_desired_state_clears_the_declaration(root: Controller) -> None:
     await create(root, desired_state=node_pb2.DesiredState(components=app("v1")))
 
     reply = await root.stub.UpdateNode(
@@ -261,7 +261,7 @@ async def test_a_new_version_keeps_the_configuration(root: Controller) -> None:
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec")
 
 
-async def test_each_item_of_a_batch_keeps_what_it_does_not_name(root: Controller) -> None:
+async def test_batch_items_preserve_unspecified_fields(root: Controller) -> None:
     await create(root, desired_state=node_pb2.DesiredState(policy="base"))
     item = node_pb2.UpdateNodeRequest(
         node=node_pb2.Node(
@@ -274,7 +274,7 @@ async def test_each_item_of_a_batch_keeps_what_it_does_not_name(root: Controller
     assert node.desired_state == node_pb2.DesiredState(policy="base", components=app("v2"))
 
 
-async def test_request_id_of_another_request_is_refused(root: Controller) -> None:
+async def test_request_id_reused_for_a_different_request_is_rejected(root: Controller) -> None:
     await create(root, "n1", request_id="r-1")
 
     code, info, _ = await refusal(
@@ -284,7 +284,7 @@ async def test_request_id_of_another_request_is_refused(root: Controller) -> Non
     assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "REQUEST_ID_REUSED")
 
 
-async def test_repeated_deletion_is_the_earlier_outcome(root: Controller) -> None:
+async def test_retried_deletion_returns_the_original_result(root: Controller) -> None:
     await create(root)
     request = node_pb2.DeleteNodeRequest(name="nodes/n1", request_id="r-2")
 
@@ -296,7 +296,7 @@ async def test_repeated_deletion_is_the_earlier_outcome(root: Controller) -> Non
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_durability_at_an_unknown_level_is_refused(root: Controller) -> None:
+async def test_unknown_durability_level_is_rejected(root: Controller) -> None:
     code, _, message = await refusal(
         root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id="n1", durable_at="edge-a1"))
     )
@@ -305,7 +305,7 @@ async def test_durability_at_an_unknown_level_is_refused(root: Controller) -> No
     assert "durable_at" in message
 
 
-async def test_read_mask_leaves_out_the_rest(root: Controller) -> None:
+async def test_read_mask_omits_other_fields(root: Controller) -> None:
     await create(root, spec=node_pb2.NodeSpec(region="north"))
 
     reply = await root.stub.GetNode(
@@ -349,7 +349,7 @@ async def test_moved_node_lives_in_its_new_domain_with_the_next_epoch(root: Cont
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "domain")
 
 
-async def test_autonomy_is_asked_for_what_is_written(tmp_path: Path) -> None:
+async def test_required_autonomy_depends_on_the_written_fields(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy(can_operate_isolated=True, can_modify_policies=True)
     async with zone_served(tmp_path, autonomy, master="global-control") as (zone, _):
         config = node_pb2.DesiredState()
@@ -401,7 +401,7 @@ async def test_write_is_forwarded_to_the_master_with_the_id_filled_in(tmp_path: 
         assert request.node_id.startswith("n-")
 
 
-async def test_conflicting_values_are_named_in_the_node(tmp_path: Path) -> None:
+async def test_node_reports_its_conflicting_values(tmp_path: Path) -> None:
     autonomy = authority_pb2.Autonomy(
         can_operate_isolated=True, can_modify_policies=True, can_deploy_versions=True
     )

@@ -1,4 +1,4 @@
-"""Reports on the outages of a zone, at both ends of its link and further away."""
+"""Tests a zone's outage reports at both ends of its link and further upstream."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ async def fleet(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator
         link.cut()
 
 
-async def test_each_outage_has_the_decisions_that_concern_the_zone(fleet: Fleet) -> None:
+async def test_each_outage_lists_the_decisions_that_affect_the_zone(fleet: Fleet) -> None:
     await fleet.as_root("region", "CreateDomain", domain_id="other", spec={"parent": "region"})
     await fleet.decide(ZONE, "before")
     async with fleet.outage():
@@ -100,7 +100,7 @@ async def test_each_outage_has_the_decisions_that_concern_the_zone(fleet: Fleet)
         assert bool((await fleet.report(at)).gaps) == (at == "global")
 
 
-async def test_what_is_open_is_listed_until_it_is_settled(fleet: Fleet) -> None:
+async def test_open_issues_are_listed_until_resolved(fleet: Fleet) -> None:
     await fleet.as_root(
         ZONE,
         "CreateNode",
@@ -140,7 +140,7 @@ async def test_what_is_open_is_listed_until_it_is_settled(fleet: Fleet) -> None:
         assert not (await fleet.report(ZONE)).consequences.conflicts
 
 
-async def test_a_restart_with_a_clock_set_back_does_not_split_an_outage(fleet: Fleet) -> None:
+async def test_restart_with_a_backward_clock_jump_does_not_split_an_outage(fleet: Fleet) -> None:
     zone = fleet.tree[ZONE]
     async with fleet.outage():
         await fleet.decide(ZONE, "first")
@@ -153,7 +153,7 @@ async def test_a_restart_with_a_clock_set_back_does_not_split_an_outage(fleet: F
         assert await fleet.by_outage(at) == [{"first", "second"}]
 
 
-async def test_an_end_that_was_not_running_learns_of_the_outage_from_the_other(
+async def test_stopped_controller_learns_of_the_outage_from_its_peer(
     fleet: Fleet,
 ) -> None:
     await fleet.wait(6)
@@ -185,7 +185,7 @@ async def test_the_time_between_periodic_syncs_is_a_planned_outage(fleet: Fleet)
 
 
 @pytest.mark.parametrize("fleet", [SyncSection("manual")], indirect=True)
-async def test_a_bundle_brings_decisions_and_ends_no_outage(fleet: Fleet) -> None:
+async def test_bundle_delivers_decisions_without_ending_the_outage(fleet: Fleet) -> None:
     await fleet.decide(ZONE, "carried")
     export = controller_pb2.ExportBundleRequest(audience="region-control")
     replies = (await fleet.call("root", ZONE, "ExportBundle", export)).replies
@@ -202,7 +202,9 @@ async def test_a_bundle_brings_decisions_and_ends_no_outage(fleet: Fleet) -> Non
         assert "is ongoing" in report.gaps[0]
 
 
-async def test_the_operator_of_a_zone_is_told_that_domains_above_are_left_out(fleet: Fleet) -> None:
+async def test_report_for_a_zone_operator_notes_that_upstream_domains_are_omitted(
+    fleet: Fleet,
+) -> None:
     spec = {"role": "ROLE_OPERATOR", "members": ["user:olga"]}
     await fleet.as_root(ZONE, "CreateRoleBinding", domain=ZONE, binding_id="olga", spec=spec)
     await fleet.as_root(ZONE, "CreateNode", node_id="n1")
@@ -224,7 +226,7 @@ async def test_the_operator_of_a_zone_is_told_that_domains_above_are_left_out(fl
         )
 
 
-async def test_pages_stay_with_their_outage_and_limits_are_told(
+async def test_pages_are_bound_to_their_outage_and_limits_are_reported(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await fleet.as_root(ZONE, "CreateNode", node_id="n1")
@@ -246,7 +248,7 @@ async def test_pages_stay_with_their_outage_and_limits_are_told(
     assert "earlier outages are not shown" in listed.gaps[0]
 
 
-async def test_a_controller_that_is_lost_meanwhile_leaves_a_gap(fleet: Fleet) -> None:
+async def test_controller_lost_during_the_outage_is_reported_as_a_gap(fleet: Fleet) -> None:
     async with fleet.outage():
         await fleet.wait(6)
         await fleet.tree["global"].stop()
@@ -255,7 +257,7 @@ async def test_a_controller_that_is_lost_meanwhile_leaves_a_gap(fleet: Fleet) ->
         assert "changes in global may be missing" in gap
 
 
-async def test_both_ends_list_the_tokens_and_rules_from_above(fleet: Fleet) -> None:
+async def test_both_sides_list_upstream_tokens_and_rules(fleet: Fleet) -> None:
     rules = {"name": "domains/region/supply-policy", "spec": {"closed": True}}
     async with fleet.outage():
         await fleet.as_root("region", "UpdateSupplyPolicy", policy=rules)
@@ -266,7 +268,7 @@ async def test_both_ends_list_the_tokens_and_rules_from_above(fleet: Fleet) -> N
     assert decided(await fleet.report(ZONE)) == {"^region", "^t"}
 
 
-async def test_what_another_outage_has_delayed_stays_a_gap(fleet: Fleet) -> None:
+async def test_events_delayed_by_another_outage_are_reported_as_a_gap(fleet: Fleet) -> None:
     top, region = fleet.tree["global"], fleet.tree["region"]
     async with fleet.outage():
         await region.stop()

@@ -76,7 +76,7 @@ async def test_domains_are_listed_parents_first_with_authority_nodes_and_freshne
     assert all(d.HasField("as_of_time") for d in found)
 
 
-async def test_streams_tell_what_is_held_what_is_in_effect_and_why_the_rest_waits(
+async def test_streams_report_received_and_applied_positions_and_blockers(
     federation: Federation, top: Controller
 ) -> None:
     region = await federation.start_below(top, "region-a-control", "region-a")
@@ -138,7 +138,7 @@ async def test_peers_are_shown_with_state_debt_and_skew(top: Controller) -> None
     assert (cut.last_error, cut.next_attempt_time.ToMilliseconds()) == ("refused", 7_000)
 
 
-async def test_a_peer_without_a_link_is_behind_by_what_its_bundles_acknowledged(
+async def test_lag_of_an_offline_peer_is_based_on_bundle_acknowledgements(
     federation: Federation, top: Controller
 ) -> None:
     zone = await federation.start_below(top, "edge-zone-a1-control", "edge-zone-a1")
@@ -152,7 +152,7 @@ async def test_a_peer_without_a_link_is_behind_by_what_its_bundles_acknowledged(
     assert parent.lag.backlog.ListFields()
 
 
-async def test_status_names_the_leader_its_token_and_the_logs_head(
+async def test_status_reports_leader_fencing_token_and_log_head(
     federation: Federation, top: Controller
 ) -> None:
     agents = [ScriptedAgent(top, node) for node in ("n1", "n2", "n3")]
@@ -179,7 +179,7 @@ async def test_status_names_the_leader_its_token_and_the_logs_head(
     assert status.HasField("sync")
 
 
-async def test_sync_now_tells_each_step_and_ends_level(
+async def test_sync_now_reports_each_step_and_finishes_in_sync(
     federation: Federation, top: Controller
 ) -> None:
     child = await federation.start_below(top, "region-a-control", "region-a")
@@ -192,7 +192,7 @@ async def test_sync_now_tells_each_step_and_ends_level(
     assert steps[1].parent.state == controller_pb2.PEER_STATE_LIVE
 
 
-async def test_sync_now_is_refused_at_the_root_and_for_a_time_that_is_none(
+async def test_sync_now_is_rejected_at_the_root_and_with_an_invalid_timeout(
     top: Controller,
 ) -> None:
     with pytest.raises(WrongState, match="no parent"):
@@ -202,7 +202,7 @@ async def test_sync_now_is_refused_at_the_root_and_for_a_time_that_is_none(
         await anext(aiter(top.api.sync_now(request, as_caller())))
 
 
-async def test_no_end_of_a_replay_is_promised_over_a_link_that_is_down(top: Controller) -> None:
+async def test_replay_has_no_eta_while_the_link_is_down(top: Controller) -> None:
     behind = SyncDebt(9_000, 12, {"message": 12}, 4.0, 3_000)
     top.scripted.views = [view(phase=SyncPhase.CLOSED, debt=behind)]
     (cut,) = (await top.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers

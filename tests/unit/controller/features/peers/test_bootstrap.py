@@ -1,4 +1,4 @@
-"""What a controller writes by itself at its start: once, and no more after a restart."""
+"""Tests that a controller writes its initial records once, and not again after a restart."""
 
 from __future__ import annotations
 
@@ -54,9 +54,7 @@ async def test_the_genesis_is_written_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", ["off", "enforce"])
-async def test_what_configuration_says_of_roles_and_authorities_is_on_record(
-    tmp_path: Path, mode: str
-) -> None:
+async def test_rbac_and_ca_configuration_is_audited(tmp_path: Path, mode: str) -> None:
     """With each leadership that nobody is held to a role; once whose certificates are believed."""
     plans = [DomainPlan("global", kind="global", level="global", log="sqlite")]
     federation = LocalFederation(tmp_path, plans, setup=Setup.OFFLINE_CA)

@@ -1,4 +1,4 @@
-"""Exports and imports by calls, of controllers as they run: what is on record of them, also of one broken off."""
+"""Tests auditing of bundle export and import RPCs, including interrupted imports."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ MADE_MS = 1_900_000_000_000
 OTHERS = bundle_pb2.Manifest(exporter="other-control", counter=1)
 
 
-async def test_an_export_is_on_record_before_any_of_it_is_sent(tmp_path: Path) -> None:
+async def test_export_is_audited_before_any_data_is_sent(tmp_path: Path) -> None:
     async with enrolling(laid_out(tmp_path / "federation")) as zone:
         tls = zone.federation.client_tls(DOMAIN)
         async with open_channel(zone.federation.address(DOMAIN), (), tls) as channel:
@@ -97,7 +97,7 @@ def received(zone: Controller) -> int:
     )
 
 
-async def test_an_import_that_its_bringer_leaves_is_on_record_and_goes_on_where_it_ended(
+async def test_interrupted_import_is_audited_and_resumes(
     tmp_path: Path,
 ) -> None:
     log = GatedLog(tmp_path / "zone.sqlite")

@@ -1,4 +1,4 @@
-"""A controller tells of the events that it dropped in a repair: by an audit entry and an item of attention."""
+"""Tests that events dropped by fork repair produce an audit entry and an attention item."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def items(at: Controller, later_ms: int = 0) -> list[Condition]:
     ]
 
 
-async def test_dropped_events_are_named_until_they_come_back(tmp_path: Path) -> None:
+async def test_dropped_events_are_reported_until_recovered(tmp_path: Path) -> None:
     async with federation_in(tmp_path) as federation:
         top = await federation.start_root()
         zone = await federation.start_below(top, "zone", ZONE)

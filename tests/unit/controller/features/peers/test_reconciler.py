@@ -69,7 +69,7 @@ async def test_late_writes_of_a_superseded_master_are_audited_once_by_its_succes
         assert record.resource == "domains/edge-zone-a1"
 
 
-async def test_what_a_predecessor_left_unaudited_is_audited_after_a_restart_and_only_once(
+async def test_pending_audit_entries_are_written_once_after_a_restart(
     top: Controller, zone: Controller
 ) -> None:
     await take_over(top)
@@ -119,7 +119,7 @@ async def test_a_conflict_found_after_a_restart_is_still_recorded(
     assert not top.state.conflicts.unrecorded
 
 
-async def test_a_master_that_is_handing_over_records_no_conflict_any_more(
+async def test_master_stops_recording_conflicts_during_a_transfer(
     top: Controller, zone: Controller
 ) -> None:
     request = domain_pb2.TransferAuthorityRequest(domain="edge-zone-a1", to_controller=top.name)

@@ -1,4 +1,4 @@
-"""The root of signatures by its calls: who may state successions, what is refused, and what is shown."""
+"""Tests the RPCs that publish and show root key successions."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def refused(at: Controller, chain: Chain) -> FederationError:
     return error.value
 
 
-async def test_a_chain_is_stated_once_and_audited(federation: Federation) -> None:
+async def test_chain_is_published_once_and_audited(federation: Federation) -> None:
     top = await federation.start_root()
     new = Ed25519Signer.generate()
     chain = lengthened(top, federation.root, new)
@@ -68,7 +68,7 @@ async def test_a_chain_is_stated_once_and_audited(federation: Federation) -> Non
     assert len(top.audited("souverix.v1.SigningKeyService/PublishRootChain")) == 1
 
 
-async def test_what_was_stated_may_stand_in_a_longer_chain(federation: Federation) -> None:
+async def test_longer_chain_publishes_only_its_new_successions(federation: Federation) -> None:
     top = await federation.start_root()
     second, third, fourth = (Ed25519Signer.generate() for _ in range(3))
     chain = [*await federation.rotate_root(top, second)]
@@ -80,7 +80,7 @@ async def test_what_was_stated_may_stand_in_a_longer_chain(federation: Federatio
     assert (await shown(top)).current_public_key == fourth.public_key
 
 
-async def test_a_check_domains_nothing(federation: Federation) -> None:
+async def test_validate_only_writes_nothing(federation: Federation) -> None:
     top = await federation.start_root()
     chain = lengthened(top, federation.root, Ed25519Signer.generate())
     before = top.state.next_offset
@@ -89,14 +89,14 @@ async def test_a_check_domains_nothing(federation: Federation) -> None:
     assert not (await shown(top)).chain.successions
 
 
-async def test_a_repeat_of_a_request_is_recognised(federation: Federation) -> None:
+async def test_retried_request_is_recognized(federation: Federation) -> None:
     top = await federation.start_root()
     chain = lengthened(top, federation.root, Ed25519Signer.generate())
     await state(top, chain, request_id="r1")
     assert (await state(top, chain, request_id="r1")).receipt.repeated_request
 
 
-async def test_what_would_be_held_everywhere_is_refused_here(federation: Federation) -> None:
+async def test_invalid_or_forked_chain_is_rejected(federation: Federation) -> None:
     top = await federation.start_root()
     thief, new = Ed25519Signer.generate(), Ed25519Signer.generate()
     good = lengthened(top, federation.root, new)
@@ -118,7 +118,7 @@ async def test_what_would_be_held_everywhere_is_refused_here(federation: Federat
     assert (await shown(top)).current_public_key == new.public_key
 
 
-async def test_a_controller_below_states_nothing_and_learns_what_was_stated(
+async def test_child_cannot_publish_successions_but_receives_them(
     federation: Federation,
 ) -> None:
     top = await federation.start_root()

@@ -1,4 +1,4 @@
-"""Seals, grants and decisions by their calls: who may, what is written, what is audited, what is listed."""
+"""Tests the RPCs that seal event streams, grant signing keys and decide on unapplied runs."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def sealing(**fields: object) -> signing_key_pb2.RevokeControllerRequest:
     return signing_key_pb2.RevokeControllerRequest(**fields)  # type: ignore[arg-type]
 
 
-async def test_a_seal_names_all_that_is_in_effect_and_the_next_key_is_for_the_next_incarnation(
+async def test_seal_covers_all_applied_events_and_the_next_key_is_for_the_next_incarnation(
     tree: Tree,
 ) -> None:
     body = node_pb2.NodeSpec(display_name="x")
@@ -86,7 +86,7 @@ async def test_a_seal_names_all_that_is_in_effect_and_the_next_key_is_for_the_ne
     assert audited.resource == f"domains/{ZONE}/controllers/{ZONE_CONTROL}"
 
 
-async def test_only_checking_writes_nothing(tree: Tree) -> None:
+async def test_validate_only_writes_nothing(tree: Tree) -> None:
     reply = await tree.region.api.revoke_controller(sealing(validate_only=True), as_caller())
     assert not reply.HasField("receipt")
     assert tree.region.state.validity.restrictions.revoked_incarnation(ZONE_CONTROL) == 0
@@ -103,19 +103,19 @@ async def test_only_checking_writes_nothing(tree: Tree) -> None:
         (sealing(controller="global-control"), WrongState),
     ],
 )
-async def test_what_cannot_be_sealed_is_refused(
+async def test_invalid_seal_target_is_rejected(
     tree: Tree, request_: signing_key_pb2.RevokeControllerRequest, error: type[Exception]
 ) -> None:
     with pytest.raises(error):
         await tree.region.api.revoke_controller(request_, as_caller())
 
 
-async def test_who_is_not_the_parents_master_does_not_seal(tree: Tree) -> None:
+async def test_only_the_parents_master_of_record_can_seal(tree: Tree) -> None:
     with pytest.raises((AuthorityError, DomainOutOfScope)):
         await tree.zone.api.revoke_controller(sealing(), as_caller())
 
 
-async def test_a_zone_cannot_have_its_parent_seal_or_grant_by_a_forwarded_call(tree: Tree) -> None:
+async def test_zone_cannot_forward_a_seal_or_grant_to_its_parent(tree: Tree) -> None:
     """Whatever user it names: its word counts in its own subtree."""
     forged = Caller("user:admin", f"controller:{ZONE_CONTROL}", 5.0, (ZONE_CONTROL,))
     method = "/souverix.v1.SigningKeyService"
@@ -128,7 +128,7 @@ async def test_a_zone_cannot_have_its_parent_seal_or_grant_by_a_forwarded_call(t
     assert tree.region.audited(f"{method[1:]}/RevokeController")
 
 
-async def test_a_key_of_small_order_is_not_granted(tree: Tree) -> None:
+async def test_small_order_key_is_not_granted(tree: Tree) -> None:
     request = signing_key_pb2.GrantSigningKeyRequest(controller=ZONE_CONTROL, public_key=bytes(32))
     with pytest.raises(InvalidWrite, match="Ed25519"):
         await tree.region.api.grant_signing_key(request, as_caller())
@@ -170,7 +170,7 @@ async def held(controller: Controller) -> list[controller_pb2.UnappliedBatch]:
     return list(reply.batches)
 
 
-async def test_a_pending_run_is_listed_and_may_be_vouched_for(tree: Tree) -> None:
+async def test_pending_run_is_listed_and_can_be_endorsed(tree: Tree) -> None:
     run = zone_run(tree, Ed25519Signer.generate())
     assert await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run)) is Receipt.ACCEPTED
     [shown] = await held(tree.region)
@@ -192,7 +192,7 @@ async def test_a_pending_run_is_listed_and_may_be_vouched_for(tree: Tree) -> Non
     assert audited.principal
 
 
-async def test_a_refused_run_is_listed_until_it_is_discarded(tree: Tree) -> None:
+async def test_rejected_run_is_listed_until_discarded(tree: Tree) -> None:
     run = zone_run(tree, tree.zone.signer)
     run.seal.signature = bytes(64)
     receipt = await tree.region.submit(lambda p: p.receive(ZONE_CONTROL, run))
@@ -219,7 +219,7 @@ async def test_a_refused_run_is_listed_until_it_is_discarded(tree: Tree) -> None
         ("unapplied/global/x/1/state/1/00", WrongState),
     ],
 )
-async def test_a_decision_on_what_is_not_held_is_refused(
+async def test_decision_on_an_unknown_run_is_rejected(
     tree: Tree, name: str, error: type[Exception]
 ) -> None:
     request = controller_pb2.DecideUnappliedBatchRequest(

@@ -29,7 +29,7 @@ async def create(root: Controller, policy_id: str = "p1", **fields: object) -> p
     return created
 
 
-async def test_created_policy_names_its_writer(root: Controller) -> None:
+async def test_created_policy_records_its_author(root: Controller) -> None:
     policy = await create(root)
 
     assert (policy.name, policy.id, policy.domain) == (NAME, "p1", "global")
@@ -40,7 +40,7 @@ async def test_created_policy_names_its_writer(root: Controller) -> None:
     assert got.policy == policy
 
 
-async def test_id_in_use_is_refused_and_a_deleted_one_may_be_used_again(root: Controller) -> None:
+async def test_duplicate_id_is_rejected_and_a_deleted_id_can_be_reused(root: Controller) -> None:
     await create(root)
     code, info, _ = await refusal(create(root))
     assert (code, info.metadata["subject"]) == (grpc.StatusCode.ALREADY_EXISTS, NAME)
@@ -51,7 +51,7 @@ async def test_id_in_use_is_refused_and_a_deleted_one_may_be_used_again(root: Co
     assert (await create(root)).spec.version == "v1"
 
 
-async def test_every_resource_can_have_a_limited_number_of_labels(root: Controller) -> None:
+async def test_labels_are_limited_on_every_resource(root: Controller) -> None:
     labelled = policy_pb2.Policy(name=(await create(root)).name, spec={"labels": {"team": "core"}})
     update = policy_pb2.UpdatePolicyRequest(policy=labelled)
     assert (await root.stub.UpdatePolicy(update)).policy.spec.labels == {"team": "core"}
@@ -60,7 +60,7 @@ async def test_every_resource_can_have_a_limited_number_of_labels(root: Controll
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.labels")
 
 
-async def test_stale_etag_is_refused(root: Controller) -> None:
+async def test_stale_etag_is_rejected(root: Controller) -> None:
     old = await create(root)
     update = policy_pb2.UpdatePolicyRequest(
         policy=policy_pb2.Policy(name=NAME, spec=policy_pb2.PolicySpec(version="v2"), etag=old.etag)
@@ -74,7 +74,7 @@ async def test_stale_etag_is_refused(root: Controller) -> None:
     assert new.spec.version == "v2"
 
 
-async def test_a_new_title_costs_a_policy_nothing_else(root: Controller) -> None:
+async def test_changing_the_display_name_preserves_other_fields(root: Controller) -> None:
     spec = policy_pb2.PolicySpec(components=app("2"), enforced=True, tags=["lab"])
     spec.components["app"].configuration.update({"mode": "on"})
     create_ = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1", spec=spec)
@@ -96,7 +96,7 @@ async def test_a_new_title_costs_a_policy_nothing_else(root: Controller) -> None
     assert (await change(["spec"], version="v9")).policy.spec == whole
 
 
-async def test_updates_of_different_fields_at_once_all_stay(root: Controller) -> None:
+async def test_concurrent_updates_of_different_fields_are_all_preserved(root: Controller) -> None:
     await create(root)
     specs = [
         policy_pb2.PolicySpec(display_name="Title"),
@@ -118,7 +118,7 @@ async def test_updates_of_different_fields_at_once_all_stay(root: Controller) ->
     )
 
 
-async def test_repeat_of_a_request_is_its_first_outcome(root: Controller) -> None:
+async def test_retried_request_returns_the_original_result(root: Controller) -> None:
     first = policy_pb2.CreatePolicyRequest(
         domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(), request_id="r-1"
     )
@@ -131,7 +131,7 @@ async def test_repeat_of_a_request_is_its_first_outcome(root: Controller) -> Non
     assert one.policy == two.policy
 
 
-async def test_validate_only_shows_what_would_be(root: Controller) -> None:
+async def test_validate_only_returns_the_resulting_policy(root: Controller) -> None:
     before = root.replica.state.next_offset
 
     policy = await create(root, validate_only=True)
@@ -140,7 +140,7 @@ async def test_validate_only_shows_what_would_be(root: Controller) -> None:
     assert root.replica.state.next_offset == before
 
 
-async def test_bad_field_is_named(root: Controller) -> None:
+async def test_invalid_field_is_reported(root: Controller) -> None:
     for request, field in (
         (policy_pb2.CreatePolicyRequest(domain="global", policy_id="P"), "policy_id"),
         (policy_pb2.CreatePolicyRequest(policy_id="p"), "domain"),
@@ -170,7 +170,7 @@ async def test_policies_are_listed_by_name_in_pages(root: Controller) -> None:
     assert second.next_page_token == ""
 
 
-async def test_pages_hold_all_policies_also_if_one_domains_id_begins_with_anothers(
+async def test_pagination_is_complete_when_one_domain_id_is_a_prefix_of_another(
     root: Controller,
 ) -> None:
     names = []
@@ -190,7 +190,7 @@ async def test_pages_hold_all_policies_also_if_one_domains_id_begins_with_anothe
     assert sorted(listed) == sorted(names)
 
 
-async def test_a_list_names_the_domains_above_that_have_policies(root: Controller) -> None:
+async def test_list_reports_ancestor_domains_that_have_policies(root: Controller) -> None:
     spec = domain_pb2.DomainSpec(kind=domain_pb2.DOMAIN_KIND_REGION, parent="global")
     await root.stub.CreateDomain(domain_pb2.CreateDomainRequest(domain_id="region-a", spec=spec))
     listing = policy_pb2.ListPoliciesRequest(domain="region-a")
@@ -287,7 +287,7 @@ async def test_concurrent_values_are_counted_and_change_the_etag(tmp_path: Path)
         assert policy.etag != created.policy.etag
 
 
-async def test_advice_about_a_policy_looks_at_the_nodes_that_follow_it(root: Controller) -> None:
+async def test_policy_warnings_consider_the_nodes_that_it_applies_to(root: Controller) -> None:
     spec = policy_pb2.PolicySpec(components=app("2.0"))
     request = policy_pb2.CreatePolicyRequest(domain="global", policy_id="p1", spec=spec)
     await root.stub.CreatePolicy(request)

@@ -1,4 +1,6 @@
-"""The people of a zone that is cut off neither leave the root's enforced policies nor read its other ones."""
+"""Tests that users of a disconnected zone can neither bypass the root's enforced policies nor read its other
+policies.
+"""
 
 from __future__ import annotations
 
@@ -167,7 +169,7 @@ async def test_leaving_an_enforced_policy_needs_a_role_in_its_domain(
     await WAYS_OUT[way](zone, FLEET_ADMIN if way == "job" else ROOT_OPERATOR)
 
 
-async def test_a_command_does_not_remove_what_is_enforced(zone: CutOffZone) -> None:
+async def test_command_cannot_remove_enforced_software(zone: CutOffZone) -> None:
     web = policy_pb2.PolicySpec(
         enforced=True, components={"web": node_pb2.ComponentSpec(target_version="1")}
     )
@@ -176,7 +178,7 @@ async def test_a_command_does_not_remove_what_is_enforced(zone: CutOffZone) -> N
         await command(zone, ADMIN, components={"web": {"updater": "removed"}})
 
 
-async def test_a_batch_refuses_only_the_item_that_leaves(zone: CutOffZone) -> None:
+async def test_batch_rejects_only_the_item_that_leaves_an_enforced_policy(zone: CutOffZone) -> None:
     await create(zone, OPERATOR, "n2")
     items = [update_of("spec.tags", node, spec={"tags": ["mine"]}) for node in (NODE, "nodes/n2")]
     batch = node_pb2.BatchUpdateNodesRequest(items=items)
@@ -191,7 +193,7 @@ async def test_a_batch_refuses_only_the_item_that_leaves(zone: CutOffZone) -> No
     [(NODE_SPEC, node_pb2.NodeSpec(), node_pb2.NodeSpec(**PINNED)), (EXISTENCE, GONE, EXISTS)],
     ids=["tags", "deletion"],
 )
-async def test_a_restored_value_is_no_way_out(
+async def test_restoring_a_value_cannot_bypass_enforcement(
     zone: CutOffZone, aspect: Aspect, loser: Any, winner: Any
 ) -> None:
     request = await zone.lose(Key(ZONE, NODE, aspect), loser, winner)
@@ -199,7 +201,7 @@ async def test_a_restored_value_is_no_way_out(
         await zone.here.api.restore_conflict_value(request, OPERATOR)
 
 
-async def test_a_node_that_names_an_enforced_policy_stays_under_it(zone: CutOffZone) -> None:
+async def test_node_that_references_an_enforced_policy_stays_under_it(zone: CutOffZone) -> None:
     await create(zone, FLEET_ADMIN, "n2", desired_state={"policy": "pin"})
     for way in (
         update(zone, ADMIN, "desired_state.policy", "nodes/n2", desired_state={}),
@@ -218,7 +220,7 @@ async def test_a_local_approval_requirement_does_not_suspend_enforcement(zone: C
         await update(zone, ADMIN, "spec.tags", "nodes/n2", spec={})
 
 
-async def test_a_namesake_that_awaits_approval_does_not_replace_an_enforced_policy(
+async def test_unapproved_policy_with_the_same_id_does_not_replace_an_enforced_policy(
     zone: CutOffZone,
 ) -> None:
     await policy(zone, ADMIN, "pin", components=app("mine"), strategy={"needs_approval": True})
@@ -245,7 +247,7 @@ async def test_the_stable_version_of_an_enforced_policy_is_protected_during_a_ro
         await offer(zone, ADMIN, "first", content("6"))
 
 
-async def test_no_local_declaration_beats_an_enforced_policy(zone: CutOffZone) -> None:
+async def test_local_declaration_cannot_override_an_enforced_policy(zone: CutOffZone) -> None:
     await policy(zone, ADMIN, "local", components=app("mine"), enforced=True, priority=9)
     await update(zone, ADMIN, "desired_state", desired_state={"components": app("mine")})
     await update(zone, ADMIN, "spec.component_type", spec={"component_type": "other"})
@@ -254,7 +256,7 @@ async def test_no_local_declaration_beats_an_enforced_policy(zone: CutOffZone) -
     )
 
 
-async def test_an_enforced_policy_that_merges_enforces_its_keys_and_no_others(
+async def test_merged_enforced_policy_enforces_only_its_own_keys(
     zone: CutOffZone,
 ) -> None:
     for name, priority, document in (
@@ -292,7 +294,7 @@ async def test_an_enforced_policy_that_merges_enforces_its_keys_and_no_others(
             await way
 
 
-async def test_an_enforced_policy_of_higher_priority_is_no_way_out(zone: CutOffZone) -> None:
+async def test_higher_priority_enforced_policy_cannot_bypass_enforcement(zone: CutOffZone) -> None:
     lab = policy_pb2.PolicySpec(enforced=True, tags=["lab"], priority=1, components=app("lab"))
     await zone.declare(Key(ROOT, "policies/lab", POLICY), lab)
     with pytest.raises(AccessDenied, match=LEAVING):
@@ -321,7 +323,7 @@ async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there
     await move(zone, OPERATOR, "yard")
 
 
-async def test_a_subdomain_whose_gate_holds_the_enforced_version_back_is_no_way_out(
+async def test_subdomain_admission_policy_cannot_be_used_to_avoid_the_enforced_version(
     zone: CutOffZone,
 ) -> None:
     await subdomain(zone, "hall")
@@ -339,13 +341,13 @@ WAYS_IN: dict[str, Way] = {
 
 
 @pytest.mark.parametrize("way", WAYS_IN)
-async def test_a_node_is_no_way_to_read_a_policy(zone: CutOffZone, way: str) -> None:
+async def test_hidden_policy_cannot_be_read_through_a_node(zone: CutOffZone, way: str) -> None:
     with pytest.raises(AccessDenied, match=READING):
         await WAYS_IN[way](zone, ADMIN)
     await WAYS_IN[way](zone, READER)
 
 
-async def test_the_selector_of_a_stable_revision_is_no_way_to_read_it(zone: CutOffZone) -> None:
+async def test_hidden_stable_revision_cannot_be_read_through_its_selector(zone: CutOffZone) -> None:
     await zone.declare(
         Key(ROOT, "policies/core", POLICY), policy_pb2.PolicySpec(tags=["new"], strategy={})
     )
@@ -353,7 +355,9 @@ async def test_the_selector_of_a_stable_revision_is_no_way_to_read_it(zone: CutO
         await create(zone, ADMIN, "n2", spec={"tags": ["core"]})
 
 
-async def test_a_namesake_is_no_way_to_read_a_policy(zone: CutOffZone) -> None:
+async def test_hidden_policy_cannot_be_read_through_a_policy_with_the_same_id(
+    zone: CutOffZone,
+) -> None:
     await policy(zone, ADMIN, "core", version="own")
     await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
     deletion = policy_pb2.DeletePolicyRequest(name=f"domains/{ZONE}/policies/core")
@@ -372,7 +376,9 @@ async def test_a_deletion_that_awaits_approval_does_not_uncover_a_hidden_policy(
         await create(zone, ADMIN, "n2", desired_state={"policy": "core"})
 
 
-async def test_the_zone_goes_on_with_what_leaves_the_policies_as_they_are(zone: CutOffZone) -> None:
+async def test_zone_writes_that_do_not_affect_enforced_policies_are_allowed(
+    zone: CutOffZone,
+) -> None:
     everywhere = policy_pb2.PolicySpec(enforced=True, constraints={"min_battery_pct": 10})
     await zone.declare(Key(ROOT, "policies/all", POLICY), everywhere)
     await update(zone, OPERATOR, "spec.tags", spec={"tags": ["pci", "mine"]})
@@ -414,7 +420,7 @@ async def gate(zone: CutOffZone, caller: Caller, **spec: Any) -> None:
     await SupplyPolicyMethods(zone.here.replica).update(request, caller)
 
 
-async def test_a_zone_does_not_choose_the_content_of_an_enforced_version(zone: CutOffZone) -> None:
+async def test_zone_cannot_choose_the_content_of_an_enforced_version(zone: CutOffZone) -> None:
     with pytest.raises(AccessDenied, match=LEAVING):
         await offer(zone, ADMIN, "first", content("6"))
     await zone.declare(Key(ROOT, "artifacts/pinned", ARTIFACT), content("1"))
@@ -426,7 +432,7 @@ async def test_a_zone_does_not_choose_the_content_of_an_enforced_version(zone: C
         await offer(zone, ROOT_OPERATOR, "second", content("6"))
 
 
-async def test_a_zone_does_not_hold_an_enforced_version_back(zone: CutOffZone) -> None:
+async def test_zone_cannot_block_an_enforced_version(zone: CutOffZone) -> None:
     closed = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
     with pytest.raises(AccessDenied, match=LEAVING):
         await gate(zone, ADMIN, enforcement=closed)
@@ -447,7 +453,7 @@ async def test_a_zone_does_not_hold_an_enforced_version_back(zone: CutOffZone) -
     await gate(zone, FLEET_ADMIN, min_slsa_build_level=3)
 
 
-async def test_a_write_reads_one_of_the_nodes_that_are_alike(
+async def test_write_reads_one_node_per_group_of_equivalent_nodes(
     zone: CutOffZone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     items = [{"node_id": f"m{n}", "spec": {"tags": ["pci", f"rack-{n}"]}} for n in range(50)]
@@ -469,7 +475,7 @@ async def test_a_write_reads_one_of_the_nodes_that_are_alike(
     assert len(read) < 5
 
 
-async def test_a_node_counts_before_the_read_model_has_its_change(
+async def test_check_sees_node_changes_before_the_read_model_does(
     zone: CutOffZone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await update(zone, FLEET_ADMIN, "spec.tags", spec={})

@@ -1,4 +1,4 @@
-"""The preview of a policy names exactly the values that its write then changes."""
+"""Tests that a policy preview lists exactly the values that the write changes."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def assert_denied(served: Controller, name: str, by: Any, **fields: Any) -
     assert refused.value.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_a_preview_names_what_the_write_then_changes(served: Controller) -> None:
+async def test_preview_matches_the_changes_of_the_write(served: Controller) -> None:
     def desired(node: str) -> Any:
         return effective_state(served.replica.state, "zone", f"nodes/{node}").desired
 
@@ -115,7 +115,7 @@ async def test_a_preview_names_what_the_write_then_changes(served: Controller) -
         assert shown.changed_node_count == len({each[0] for each in changed})
 
 
-async def test_it_says_what_overrules_the_policy(served: Controller) -> None:
+async def test_preview_reports_declarations_that_override_the_policy(served: Controller) -> None:
     stronger = "domains/region/policies/strict"
     await create(served, stronger, enforced=True, tags=["lab"], components=app("5"))
     shown = await preview(served, spec={"components": app("1", {"a": 1, "b": 1})})
@@ -126,7 +126,7 @@ async def test_it_says_what_overrules_the_policy(served: Controller) -> None:
     }
 
 
-async def test_it_shows_no_secret_and_no_policy_that_the_caller_may_not_read(
+async def test_preview_hides_secrets_and_policies_that_the_caller_cannot_read(
     served: Controller,
 ) -> None:
     await create(served, NAME, tags=["lab"])
@@ -187,7 +187,7 @@ async def test_equal_nodes_share_a_sample_unless_their_domains_have_different_po
 
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_SAMPLES", 1), ("MAX_READING_S", 0)])
-async def test_it_counts_the_nodes_that_it_has_not_examined(
+async def test_preview_counts_unexamined_nodes(
     served: Controller, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
     monkeypatch.setattr(effects, limit, value)

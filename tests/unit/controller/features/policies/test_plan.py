@@ -108,7 +108,7 @@ async def test_the_first_wave_always_has_an_available_node(controller: Controlle
     ("threshold", "shortfall"),
     [({"min_succeeded": 3}, "2 of 3 nodes"), ({"min_domains": 2}, "1 of 2 domains")],
 )
-async def test_an_unreachable_threshold_is_an_obstacle(
+async def test_unreachable_threshold_is_a_blocker(
     controller: Controller, threshold: dict[str, int], shortfall: str
 ) -> None:
     await add_nodes(controller, "n1", "n2")
@@ -141,7 +141,7 @@ async def test_downgrades_and_missing_rollback_targets_are_listed(controller: Co
     assert undeclared in await warnings(controller, {"modem": {"target_version": "2"}})
 
 
-async def test_no_way_back_is_reported_before_the_upgrade_and_the_downgrade(
+async def test_irreversible_release_is_reported_before_upgrade_and_downgrade(
     controller: Controller,
 ) -> None:
     _, info, _ = await refusal(publish(controller, "3.0", " "))
@@ -158,7 +158,7 @@ async def test_no_way_back_is_reported_before_the_upgrade_and_the_downgrade(
     assert waves_in(reply) == [(1, 0)]
 
 
-async def test_lost_values_are_named_by_their_keys(controller: Controller) -> None:
+async def test_removed_values_are_listed_by_key(controller: Controller) -> None:
     await add(controller, "n1", configuration={"tls": {"key": "secret", "port": 1}})
     assert await warnings(controller, app("1.0", {"tls": {"port": 2}})) == {
         "node n1: configuration keys of app will be removed: tls.key"
@@ -168,7 +168,7 @@ async def test_lost_values_are_named_by_their_keys(controller: Controller) -> No
     }
 
 
-async def test_one_node_stands_for_all_equal_ones(
+async def test_one_node_represents_all_equivalent_nodes(
     controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(effects, "MAX_SAMPLES", 2)
@@ -192,7 +192,7 @@ async def test_a_partial_plan_finds_a_rare_downgrade_and_counts_all_nodes(
     assert next(format_plan(reply)).startswith("plan: updates at most 7 nodes")
 
 
-async def test_a_component_is_an_obstacle_only_if_no_node_has_it(controller: Controller) -> None:
+async def test_component_is_a_blocker_only_if_no_node_has_it(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     modem = {"modem": {"target_version": "1.1"}}
     (blocker,) = (await preview(controller, modem)).blockers

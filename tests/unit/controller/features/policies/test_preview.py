@@ -1,4 +1,4 @@
-"""A preview merges as a write does, and hides what its caller cannot read. Reports of files become drift."""
+"""Tests configuration previews, their access control, and drift in reported files."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def preview(zone: CutOffZone, caller: Caller, **changes: Any) -> Any:
     return dict(reply.components[0].configuration.items())
 
 
-async def test_a_preview_is_what_the_write_then_gives(zone: CutOffZone) -> None:
+async def test_preview_matches_the_result_of_the_write(zone: CutOffZone) -> None:
     for number, (enforced, priority) in enumerate(
         (e, p) for e in (False, True) for p in (2, 2, 1, 3)
     ):
@@ -75,7 +75,7 @@ async def test_a_zone_cannot_read_a_policy_for_other_nodes(zone: CutOffZone) -> 
             await preview(zone, OPERATOR, **{field: value})
 
 
-async def test_only_a_change_with_templates_gets_labels(zone: CutOffZone) -> None:
+async def test_labels_are_sent_only_with_templated_configuration(zone: CutOffZone) -> None:
     for document, labels in (({"a": 1}, {}), (FILES, {"site": "lyon"})):
         apply = action_pb2.ResolvedConfig(
             components={"app": action_pb2.ResolvedComponent(document=document)}
@@ -84,7 +84,9 @@ async def test_only_a_change_with_templates_gets_labels(zone: CutOffZone) -> Non
         assert dict(apply.labels.values) == labels
 
 
-async def test_changed_files_other_labels_and_unreported_files_drift(zone: CutOffZone) -> None:
+async def test_changed_files_changed_labels_and_unreported_files_are_drift(
+    zone: CutOffZone,
+) -> None:
     spec = artifact_pb2.ArtifactSpec(
         component="web", version="2", digest=f"sha256:{'0' * 64}", has_templates=True
     )

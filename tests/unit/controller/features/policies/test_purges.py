@@ -1,4 +1,4 @@
-"""An old purge does not delete the data of a later installation when another declaration ends."""
+"""Tests that removing a declaration cannot reactivate an old purge and delete a later installation's data."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def declare(served: Controller, node: str, override: Any) -> None:
     await call(served, "UpdateNode", node={"name": f"nodes/{node}", "desired_state": override})
 
 
-async def test_no_change_of_a_policy_uncovers_a_purge(served: Controller) -> None:
+async def test_policy_change_cannot_reactivate_a_purge(served: Controller) -> None:
     await create(served, "old", "purged")
     await create(served, "new", "files")
     assert OLD in await refusal(served, "DeletePolicy", name=NEW)
@@ -64,7 +64,7 @@ async def test_no_change_of_a_policy_uncovers_a_purge(served: Controller) -> Non
     await call(served, "DeletePolicy", name=NEW)
 
 
-async def test_no_change_of_a_node_uncovers_a_purge(served: Controller) -> None:
+async def test_node_change_cannot_reactivate_a_purge(served: Controller) -> None:
     await create(served, "old", "purged")
     await declare(served, "n1", web("files"))
     mask = {"paths": ["desired_state"]}
@@ -72,7 +72,7 @@ async def test_no_change_of_a_node_uncovers_a_purge(served: Controller) -> None:
     await declare(served, "n1", web("purged"))
 
 
-async def test_a_purge_counts_until_its_replacement_is_stable(served: Controller) -> None:
+async def test_purge_remains_in_effect_until_its_replacement_is_stable(served: Controller) -> None:
     await create(served, "old", "purged")
     await create(served, "new", "files")
     pending = web("removed") | {"strategy": {"needs_approval": True}}
@@ -80,7 +80,7 @@ async def test_a_purge_counts_until_its_replacement_is_stable(served: Controller
     assert OLD in await refusal(served, "DeletePolicy", name=NEW)
 
 
-async def test_an_enforced_configuration_brings_no_removed_software_back(
+async def test_enforced_configuration_does_not_reinstall_removed_software(
     served: Controller,
 ) -> None:
     """It needs no approval, and no autonomy for versions."""

@@ -25,7 +25,7 @@ from souverix.v1.replica_pb2 import DeleteReplicaRequest, Replica
     ],
     ids=["rejected", "unanswered", "only the member was removed"],
 )
-async def test_failed_removal(
+async def test_failed_removal_raises_the_matching_error(
     member_error: Exception | None, record_error: Exception | None, expected: type[Exception]
 ) -> None:
     etcd, directory, leader = AsyncMock(), AsyncMock(), Mock()

@@ -67,7 +67,7 @@ async def approved_for_one_node(served: Controller) -> None:
     await until(lambda: version_of(served, "n1") == "2.0")
 
 
-async def test_clearing_needs_approval_needs_approval(served: Controller) -> None:
+async def test_clearing_the_approval_flag_requires_approval(served: Controller) -> None:
     await approved_for_one_node(served)
     await edit(served, strategy=None)
     await edit(served, components=app("3.0"))
@@ -144,7 +144,7 @@ async def test_an_emergency_takes_effect_only_with_an_approval(served: Controlle
     assert read_policy_history(served.replica.state, "zone", "r1").revisions[0].emergency
 
 
-async def test_an_approval_is_not_for_an_edit_after_the_reading(served: Controller) -> None:
+async def test_approval_does_not_cover_an_edit_made_after_review(served: Controller) -> None:
     await start(served, strategy=GATED, tags=["one"])
     read = await get_policy(served)
     await edit(served, tags=[])
@@ -200,7 +200,7 @@ async def test_resolving_a_conflict_bypasses_no_approval(tmp_path: Path) -> None
         assert [each.id for each in history.revisions if each.is_approved] == [reply.revision]
 
 
-async def test_an_inherited_requirement_holds_edits_retries_and_undos(served: Controller) -> None:
+async def test_inherited_requirement_blocks_edits_retries_and_undos(served: Controller) -> None:
     await start(served, components=app("1.0"), strategy=None)
     await set_domain(served, "region", requires_approval=True)
     await set_domain(served, "zone", ALICE, requires_approval=False)
@@ -216,7 +216,7 @@ async def test_an_inherited_requirement_holds_edits_retries_and_undos(served: Co
         await approve(served)
 
 
-async def test_a_downstream_requirement_holds_back_only_its_own_nodes(served: Controller) -> None:
+async def test_downstream_requirement_blocks_only_its_own_nodes(served: Controller) -> None:
     await add_node(served, "free", "other")
     await set_domain(served, "zone", requires_approval=True)
     await start(served, ADMIN, UPSTREAM)
@@ -291,7 +291,7 @@ async def test_a_job_with_a_version_waits_for_a_required_approval(served: Contro
     await until(lambda: any(served.replica.state.subjects_of("zone", "commands")))
 
 
-async def test_a_forwarded_approval_needs_a_second_person(tmp_path: Path) -> None:
+async def test_forwarded_approval_requires_a_second_user(tmp_path: Path) -> None:
     async with cut_off_zone(tmp_path) as zone:
         zone.top.scripted.up.add(zone.here.name)
         above = RolloutControl(zone.top.replica)

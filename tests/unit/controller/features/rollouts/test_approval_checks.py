@@ -84,7 +84,7 @@ def update(node: str = "n1", **fields: Any) -> node_pb2.UpdateNodeRequest:
     return node_pb2.UpdateNodeRequest(node=node_pb2.Node(name=f"nodes/{node}", **fields))
 
 
-async def test_no_write_of_a_node_gives_it_another_version(served: Controller) -> None:
+async def test_node_write_cannot_change_its_version(served: Controller) -> None:
     changes: list[dict[str, Any]] = [
         {"desired_state": V2},
         {"desired_state": {"components": {"modem": {"target_version": "2"}}}},
@@ -100,7 +100,7 @@ async def test_no_write_of_a_node_gives_it_another_version(served: Controller) -
     assert version_of(served, "n1") == "1.0"
 
 
-async def test_no_version_comes_back_from_a_conflict(tmp_path: Path) -> None:
+async def test_version_cannot_be_restored_from_a_conflict(tmp_path: Path) -> None:
     async with cut_off_zone(tmp_path) as zone:
         demand = domain_pb2.DomainSpec(requires_approval=True)
         await zone.top.write(Key("global", "domains/global", DOMAIN_SPEC), demand)
@@ -111,7 +111,7 @@ async def test_no_version_comes_back_from_a_conflict(tmp_path: Path) -> None:
             await zone.here.api.restore_conflict_value(request, FLEET_ADMIN)
 
 
-async def test_all_else_about_nodes_stays_free(served: Controller) -> None:
+async def test_other_node_writes_need_no_approval(served: Controller) -> None:
     await served.stub.UpdateNode(update(spec={"tags": ["north"]}), **ALICE)
     await served.stub.UpdateNode(
         update(desired_state={"components": app(configuration={"x": 1})}), **ALICE
@@ -121,7 +121,7 @@ async def test_all_else_about_nodes_stays_free(served: Controller) -> None:
     assert version_of(served, "n3", "other") == "2.0"
 
 
-async def test_no_command_names_a_version_or_content(served: Controller) -> None:
+async def test_command_cannot_specify_a_version_or_content(served: Controller) -> None:
     def issue(**apply: Any) -> Any:
         action = command_pb2.Action(apply_config=command_pb2.ApplyConfig(**apply))
         request = command_pb2.IssueCommandRequest(targets={"nodes": ["n1"]}, action=action)
@@ -148,7 +148,9 @@ async def test_every_policy_edit_waits_for_approval(served: Controller) -> None:
     assert desired() == app("2.0")
 
 
-async def test_an_unapproved_namesake_does_not_hide_a_named_policy(served: Controller) -> None:
+async def test_unapproved_policy_with_the_same_id_does_not_shadow_a_referenced_policy(
+    served: Controller,
+) -> None:
     await set_domain(served, "region", requires_approval=False)
     await create_policy(served, "global", "next", components=app("3.0"), tags=["none"])
     await served.stub.UpdateNode(update(desired_state={"policy": "next"}), **ADMIN)
@@ -166,14 +168,16 @@ async def test_editing_the_domain_does_not_restart_its_requirement(served: Contr
     assert version_of(served, "n1") == "1.0"
 
 
-async def test_a_requirement_does_not_hold_back_other_domains(served: Controller) -> None:
+async def test_requirement_does_not_block_other_domains(served: Controller) -> None:
     await add_node(served, "n2", "other")
     await create_policy(served, "global", "fix", components=app("3.0"))
     await offer(served, "global", "first", "3.0", "a")
     assert version_of(served, "n2", "other") == "3.0"
 
 
-async def test_a_move_neither_changes_the_version_nor_leaves_the_demand(served: Controller) -> None:
+async def test_move_can_neither_change_the_version_nor_escape_the_requirement(
+    served: Controller,
+) -> None:
     assert (await refusal(move(served, "n1", "other")))[0] is grpc.StatusCode.PERMISSION_DENIED
     await add_node(served, "n2", "other")
     await assert_needs_approval(move(served, "n2", "zone"))
@@ -182,7 +186,7 @@ async def test_a_move_neither_changes_the_version_nor_leaves_the_demand(served: 
     await move(served, "n1", "other", ADMIN)
 
 
-async def test_a_tag_brings_no_version_of_the_current_or_the_stable_revision(
+async def test_tag_cannot_select_a_version_from_the_current_or_stable_revision(
     served: Controller,
 ) -> None:
     await add_node(served, "canary", spec={"tags": ["lab"]})
@@ -192,7 +196,7 @@ async def test_a_tag_brings_no_version_of_the_current_or_the_stable_revision(
         await assert_needs_approval(served.stub.UpdateNode(update(spec={"tags": [tag]}), **ALICE))
 
 
-async def test_a_declared_version_gets_no_first_content(served: Controller) -> None:
+async def test_content_cannot_be_added_to_an_already_declared_version(served: Controller) -> None:
     await assert_needs_approval(offer(served, "zone", "of-a-policy", "1.0", "b"))
     await start(served, components=app("4.0"))
     await approve(served)

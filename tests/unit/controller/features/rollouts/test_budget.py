@@ -1,4 +1,4 @@
-"""The budget of a rollout is never exceeded, whatever happens to messages and logs."""
+"""Tests that a rollout's disruption budget is never exceeded, despite unreliable links and restored logs."""
 
 from __future__ import annotations
 
@@ -108,26 +108,26 @@ def told_by(site: Site) -> list[Callable[[], None]]:
 
 
 @seeds(40, thorough=RUNS)
-def test_the_budget_is_kept_over_bad_links_and_restored_logs(seed: int) -> None:
+def test_budget_is_respected_with_unreliable_links_and_restored_logs(seed: int) -> None:
     assert not is_exceeded(seed, continue_empty)
 
 
-def test_it_would_be_exceeded_if_a_restored_log_kept_its_places() -> None:
+def test_budget_would_be_exceeded_if_a_restored_log_kept_its_slots() -> None:
     assert any(is_exceeded(seed, lambda site: None) for seed in range(RUNS))
 
 
-def test_nodes_get_places_until_all_are_in_use() -> None:
+def test_nodes_get_slots_until_all_are_in_use() -> None:
     settled = allocate_slots(Ledger(3), 1, 5, {})
     assert (settled.available, settled.needed) == (2, 3)
 
 
-def test_places_that_nobody_needs_are_returned() -> None:
+def test_unneeded_slots_are_returned() -> None:
     settled = allocate_slots(Ledger(upstream={"region/1": Account(5)}), 1, 1, {})
     assert settled.ledger.upstream == {"region/1": Account(5, 3)}
     assert settled.ledger.free_slots(2) == 0
 
 
-def test_a_reduced_budget_gives_no_places_until_enough_are_free() -> None:
+def test_reduced_budget_grants_no_slots_until_enough_are_free() -> None:
     ledger = Ledger(2, downstream={"zone/1": Account(3)})
     assert allocate_slots(ledger, 0, 1, {"zone/1": 1}).available == 0
 
@@ -141,7 +141,7 @@ def test_a_reduced_budget_gives_no_places_until_enough_are_free() -> None:
         (0, {"a": 1}, {"a": 0}),
     ],
 )
-def test_places_are_divided_evenly(
+def test_slots_are_divided_evenly(
     places: int, needs: dict[str, int], shares: dict[str, int]
 ) -> None:
     assert divide_fairly(places, needs) == shares

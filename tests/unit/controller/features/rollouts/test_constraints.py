@@ -110,7 +110,7 @@ async def test_an_update_waits_for_the_window_and_the_battery_of_each_node(
     assert updating(controller) == ["free"]
 
 
-async def test_an_emergency_overrides_the_constraints_and_the_audit_log_says_why(
+async def test_emergency_overrides_constraints_and_its_reason_is_audited(
     controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1")

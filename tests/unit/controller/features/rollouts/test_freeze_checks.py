@@ -1,4 +1,4 @@
-"""A freeze yields only to people with a role in its domain, unless it allows local emergencies."""
+"""Tests that overriding a freeze requires a role in its domain, unless the freeze allows local emergencies."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ async def restart(served: Controller, by: Any) -> str:
     return str(COMMAND.require(served.replica.state, "zone", name).override_domain)
 
 
-async def test_a_freeze_yields_only_to_a_role_in_its_domain(served: Controller) -> None:
+async def test_overriding_a_freeze_requires_a_role_in_its_domain(served: Controller) -> None:
     await freeze(served, "region")
     await freeze(served, "zone", allows_local_emergencies=True)
     await start(served)
@@ -96,7 +96,7 @@ async def test_a_freeze_can_allow_local_emergencies_which_are_audited(served: Co
     assert noted == [("user:alice", "it hangs"), ("user:alice", "CVE-2026-1")]
 
 
-async def test_an_override_in_advance_does_not_pass_a_later_freeze(served: Controller) -> None:
+async def test_earlier_override_does_not_bypass_a_later_freeze(served: Controller) -> None:
     await start(served)
     await override(served, ALICE, "just in case")
     await until(lambda: version_of(served, "n1") == "2.0")
@@ -129,7 +129,9 @@ async def test_an_emergency_does_not_cover_a_wider_selector(served: Controller) 
     assert not version_of(served, "n1")
 
 
-async def test_a_strategy_under_an_emergency_needs_the_same_role(served: Controller) -> None:
+async def test_editing_the_strategy_of_an_emergency_revision_requires_the_same_role(
+    served: Controller,
+) -> None:
     await start(served, ADMIN, strategy={"condition": "version = 0.1"})
     await override(served, ADMIN, "CVE-2026-1")
     code, info, _ = await refusal(edit(served, ALICE, strategy={}))
@@ -138,7 +140,7 @@ async def test_a_strategy_under_an_emergency_needs_the_same_role(served: Control
     await edit(served, ALICE, strategy={}, components=app("3.0"))
 
 
-async def test_a_strategy_under_a_stable_emergency_is_protected_only_in_a_freeze(
+async def test_strategy_of_a_stable_emergency_revision_is_protected_only_during_a_freeze(
     served: Controller,
 ) -> None:
     await start(served, ADMIN, strategy={"condition": "version = 0.1"})

@@ -181,7 +181,7 @@ def visit(proposal: Proposal, node: str) -> None:
     proposal.write(ROOT, f"nodes/{node}", LINK_STATE, state, principal="controller:test")
 
 
-async def test_a_node_at_intervals_gets_time_for_its_visits_and_soaks_until_the_second(
+async def test_scheduled_node_gets_extra_time_and_soaks_until_its_second_connection(
     controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1")

@@ -1,4 +1,4 @@
-"""In a large zone a dead node stays LIVE for a while. A rollout does not take this for success."""
+"""Tests that a rollout does not treat a dead node as successful while a large zone still shows it as LIVE."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.controller.single_controllers import root_served
 from tools.lab.waiting import until
 
 
-async def test_a_node_has_soaked_only_when_it_is_heard_again(tmp_path: Path) -> None:
+async def test_soak_completes_only_after_new_contact_with_the_node(tmp_path: Path) -> None:
     async with root_served(tmp_path) as controller:
         await add_nodes(controller, "n1")
         table = controller.replica.connectivity

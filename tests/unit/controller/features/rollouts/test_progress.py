@@ -44,7 +44,7 @@ def test_a_wave_waits_only_for_reports_of_reachable_domains(awaited: int, releas
         (Counts(failed=1), {}, False, False),
     ],
 )
-def test_without_evidence_a_revision_is_stable_only_when_all_nodes_hold_it(
+def test_without_evidence_a_revision_is_stable_only_when_all_nodes_have_it(
     rest: Counts, fields: Any, changes_nothing: bool, is_stable: bool
 ) -> None:
     run, promotes = advanced(Counts(), rest, **fields)
@@ -59,7 +59,7 @@ def test_the_list_of_named_canaries_is_bounded() -> None:
     assert run.canaries == [*named[1:], "next"]
 
 
-def test_an_unreachable_minimum_holds_only_while_nodes_are_left() -> None:
+def test_unreachable_minimum_stalls_the_rollout_only_while_nodes_remain() -> None:
     run, promotes = advanced(
         Counts(succeeded=1), Counts(ready=1), {"min_succeeded": 3}, has_changes=True
     )
@@ -81,13 +81,15 @@ def test_an_unreachable_minimum_holds_only_while_nodes_are_left() -> None:
         ({"max_failed_percent": 10}, Counts(succeeded=8, failed=1, deferred=90), Counts(), False),
     ],
 )
-def test_failure_limits(limits: Any, first: Counts, rest: Counts, is_safe: bool) -> None:
+def test_failure_limits_are_enforced(
+    limits: Any, first: Counts, rest: Counts, is_safe: bool
+) -> None:
     assert (
         bool(why_unsafe(RolloutStrategy(waves=[limits], max_failures=2), [first, rest])) != is_safe
     )
 
 
-def test_a_subtree_stops_at_a_number_but_not_at_a_percentage() -> None:
+def test_subtree_enforces_absolute_failure_limits_but_not_percentages() -> None:
     waves = [Counts(failed=1), Counts()]
     assert why_unsafe(RolloutStrategy(waves=[{}]), waves, is_whole=False)
     assert not why_unsafe(

@@ -92,7 +92,7 @@ async def add_domain(controller: Controller) -> None:
 # The budget.
 
 
-async def test_no_more_nodes_are_updated_at_once_than_allowed(controller: Controller) -> None:
+async def test_concurrent_updates_stay_within_the_budget(controller: Controller) -> None:
     await add_nodes(controller, "n1", "n2", "n3")
     await start(controller, max_unavailable=2)
     await controller.clock.advance(seconds=10)
@@ -135,7 +135,7 @@ async def test_a_smaller_budget_applies_to_steps_that_replace_others(
     assert updating(controller, "3.0") == ["n1"]
 
 
-async def test_a_draft_that_has_waited_writes_nothing_after_a_transfer(
+async def test_queued_draft_writes_nothing_after_an_authority_transfer(
     controller: Controller,
 ) -> None:
     replica, run = controller.replica, DomainRun(ROOT, ROOT, "policies/r1")
@@ -172,7 +172,7 @@ async def test_the_next_wave_opens_when_the_canary_has_soaked(controller: Contro
 
 
 @pytest.mark.parametrize("canary", ["offline", "overridden", "missing"])
-async def test_a_first_wave_that_proves_nothing_gets_one_more_node(
+async def test_inconclusive_first_wave_gets_one_more_node(
     controller: Controller, canary: str
 ) -> None:
     await add_nodes(controller, "n1", "n2")
@@ -236,7 +236,7 @@ async def test_an_undo_can_skip_the_waves_but_not_the_budget(controller: Control
     assert updating(controller, "1.0") == ["canary", "n1"]
 
 
-async def test_a_returning_node_goes_directly_to_the_target(controller: Controller) -> None:
+async def test_reconnecting_node_updates_directly_to_the_target(controller: Controller) -> None:
     await add_nodes(controller, "n1")
     await add_nodes(controller, "late", is_live=False)
     await start(controller, target=app("1.9"))
@@ -252,7 +252,7 @@ async def test_a_returning_node_goes_directly_to_the_target(controller: Controll
     await until_shown(controller, COMPLETED)
 
 
-async def test_a_node_takes_the_steps_of_two_policies_one_after_the_other(
+async def test_node_runs_the_steps_of_two_policies_sequentially(
     controller: Controller,
 ) -> None:
     other = f"domains/{ROOT}/policies/values"
@@ -342,7 +342,7 @@ async def test_a_canary_that_dies_after_its_soak_time_stops_the_others(
     assert not steps(controller, "n2")
 
 
-async def test_a_canary_that_dies_in_the_tail_protects_the_absent_nodes(
+async def test_canary_failure_in_the_tail_state_pauses_the_rollout_for_offline_nodes(
     controller: Controller,
 ) -> None:
     await add_nodes(controller, "canary")
@@ -477,7 +477,7 @@ async def test_a_user_pauses_and_resumes(controller: Controller) -> None:
 # Changes of the fleet.
 
 
-async def test_an_override_during_an_update_frees_the_slot_and_is_named(
+async def test_override_during_an_update_frees_the_slot_and_is_reported(
     controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1", "n2")
@@ -490,7 +490,7 @@ async def test_an_override_during_an_update_frees_the_slot_and_is_named(
     assert (await explained(controller)).nodes[0].reason == "overridden by the node's override"
 
 
-async def test_an_enforced_policy_overrides_the_rollout_and_is_named(
+async def test_enforced_policy_overrides_the_rollout_and_is_reported(
     controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1")

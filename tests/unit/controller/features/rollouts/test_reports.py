@@ -57,7 +57,7 @@ async def test_an_explanation_shows_the_slots_of_each_domain(controller: Control
     assert (domain.domain, domain.parent, domain.granted) == (ROOT, "", 2)
 
 
-async def test_an_explanation_leaves_out_a_deleted_domain(controller: Controller) -> None:
+async def test_explanation_omits_a_deleted_domain(controller: Controller) -> None:
     async def domains() -> list[str]:
         told = await explained(controller)
         return [each.domain for each in told.domains]
@@ -74,7 +74,7 @@ async def test_an_explanation_leaves_out_a_deleted_domain(controller: Controller
     assert await domains() == [ROOT]
 
 
-async def test_a_negative_number_of_nodes_is_refused(controller: Controller) -> None:
+async def test_negative_node_count_is_rejected(controller: Controller) -> None:
     await start(controller)
     await until_shown(controller, RUNNING)
     request = rollout_pb2.ExplainRolloutRequest(name=NAME, page_size=-1)
@@ -122,7 +122,7 @@ async def test_a_failure_needs_attention_until_the_rollout_is_retried(
     assert not await is_held(controller)
 
 
-async def test_a_deletion_is_watched_to_its_end_and_then_leaves_the_list(
+async def test_deletion_can_be_watched_to_completion_and_then_leaves_the_list(
     controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1")
@@ -141,7 +141,7 @@ async def test_a_deletion_is_watched_to_its_end_and_then_leaves_the_list(
     assert not (await controller.stub.ListRollouts(rollout_pb2.ListRolloutsRequest())).rollouts
 
 
-async def test_an_explanation_says_what_ready_nodes_wait_for(controller: Controller) -> None:
+async def test_explanation_reports_why_ready_nodes_are_waiting(controller: Controller) -> None:
     async def reasons() -> list[str]:
         told = await explained(controller)
         return [each.reason for each in told.nodes if each.state == "ready"]
@@ -156,7 +156,7 @@ async def test_an_explanation_says_what_ready_nodes_wait_for(controller: Control
     assert await reasons() == ["the rollout is paused"] * 2
 
 
-async def test_drift_says_what_a_node_waits_for(controller: Controller) -> None:
+async def test_drift_reports_why_a_node_is_waiting(controller: Controller) -> None:
     async def reason(node: str) -> str:
         reply = await controller.stub.GetNode(node_pb2.GetNodeRequest(name=f"nodes/{node}"))
         (delay,) = reply.node.drift.delays
@@ -182,7 +182,7 @@ async def test_waiting_for_a_freeze_or_another_update_needs_no_attention(
     assert not await is_held(controller)
 
 
-async def test_a_stalled_job_says_why_and_stops_needing_attention_at_its_deadline(
+async def test_stalled_job_reports_a_reason_and_stops_needing_attention_at_its_deadline(
     controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1", is_live=False)

@@ -65,7 +65,7 @@ class Tree:
         return result
 
 
-def test_a_reduced_budget_also_holds_in_the_zones() -> None:
+def test_reduced_budget_also_applies_in_zones() -> None:
     tree, slots = Tree(), []
     for turn in range(20):
         tree.rollout.strategy.max_unavailable = 10 if turn < 10 else 1
@@ -88,7 +88,7 @@ def test_a_zone_cannot_return_the_slots_of_its_sibling() -> None:
     assert next_run(before, "top/1", rollout, around, waiting(5)).slots == 0
 
 
-def test_a_disconnected_zone_keeps_its_slots_across_revisions_and_is_named() -> None:
+def test_disconnected_zone_keeps_its_slots_across_revisions_and_is_reported() -> None:
     tree = Tree(max_unavailable=2)
     tree.report("a", waiting(5))
     tree.lead()
@@ -125,7 +125,7 @@ def test_a_new_owner_pauses_only_an_unfinished_rollout(is_finished: bool) -> Non
     assert (tree.lead(holder="top/2").stop is None) == is_finished
 
 
-def test_only_a_new_failure_stops_a_rollout_even_if_the_count_stays() -> None:
+def test_only_a_new_failure_stops_a_rollout_even_if_the_count_is_unchanged() -> None:
     tree = Tree()
     history = (["n1"], ["n1"], ["n2"], ["n2", "n3"], ["n3"])
     assert [bool(tree.lead(failed(*each)).stop) for each in history] == [

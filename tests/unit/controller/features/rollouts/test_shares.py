@@ -1,4 +1,4 @@
-"""A zone reads what a rollout above does to its own nodes, and nothing of others. Lists are complete."""
+"""Tests that a zone sees only its own nodes in an upstream rollout, and that rollout lists are complete."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def pages(call: Any, request: Any) -> list[Any]:
     return replies
 
 
-async def test_a_share_tells_only_of_the_domains_own_nodes(served: Controller) -> None:
+async def test_share_includes_only_the_domains_own_nodes(served: Controller) -> None:
     await served.stub.ControlRollout(
         rollout_pb2.ControlRolloutRequest(
             name=WHOLE, action="ROLLOUT_ACTION_PAUSE", reason="foreign"
@@ -72,7 +72,9 @@ async def test_a_share_tells_only_of_the_domains_own_nodes(served: Controller) -
         await control(served, rollout_pb2.ROLLOUT_ACTION_RESUME, ALICE, SHARE)
 
 
-async def test_running_rollouts_come_before_paused_and_ended_ones(served: Controller) -> None:
+async def test_running_rollouts_are_listed_before_paused_and_finished_ones(
+    served: Controller,
+) -> None:
     aborted, paused = "domains/zone/policies/a", "domains/zone/policies/b"
     for name, action in ((paused, "ROLLOUT_ACTION_PAUSE"), (aborted, "ROLLOUT_ACTION_ABORT")):
         await start(served, name=name, components=app("3.0"))

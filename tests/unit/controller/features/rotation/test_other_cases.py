@@ -1,4 +1,4 @@
-"""The "other cases" of docs/security/certificates.md, by the commands there, and what must work afterwards."""
+"""Tests the less common CA rotation procedures in docs/security/certificates.md."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def rotate(tree: Tree, domain: str) -> None:
     await to_thread(tree.operator.advance, domain, FINISH, skip_offline=True)
 
 
-async def test_a_root_that_never_meets_a_network_signs_by_files(tree: Tree, tmp_path: Path) -> None:
+async def test_offline_root_ca_signs_through_files(tree: Tree, tmp_path: Path) -> None:
     offline, request, signed = (tmp_path / name for name in ("offline", "request.csr", "signed"))
     offline.mkdir()
     write_ca(offline, tree.operator.root.certificates, to_pem(tree.operator.root.key))
@@ -65,7 +65,7 @@ async def test_a_root_that_never_meets_a_network_signs_by_files(tree: Tree, tmp_
     assert key_in(signed) in map(certificate_key_hash, tree.credentials(ZONE).ca_chain)
 
 
-async def test_a_controller_without_an_authority_gets_its_certificate_by_hand(
+async def test_controller_without_a_ca_gets_its_certificate_manually(
     tree: Tree, tmp_path: Path
 ) -> None:
     await tree.stop(ZONE)
@@ -86,7 +86,7 @@ async def test_a_controller_without_an_authority_gets_its_certificate_by_hand(
     assert certificate_key_hash(tree.credentials(ZONE).ca_chain[0]) == key_in(signed)
 
 
-async def test_a_node_that_missed_a_rotation_is_told_to_wipe_itself(tree: Tree) -> None:
+async def test_node_that_missed_a_rotation_still_receives_its_wipe_order(tree: Tree) -> None:
     own, _ = await tree.add_node(ZONE, "lost")
     await rotate(tree, ZONE)
     transition = lifecycle_pb2.LIFECYCLE_TRANSITION_START_EMERGENCY_DECOMMISSION
@@ -98,7 +98,7 @@ async def test_a_node_that_missed_a_rotation_is_told_to_wipe_itself(tree: Tree) 
     assert domain == ZONE
 
 
-async def test_a_parent_that_is_restored_to_before_a_rotation_learns_it_from_a_bundle(
+async def test_parent_restored_to_before_a_rotation_learns_of_it_from_a_bundle(
     tree: Tree, tmp_path: Path
 ) -> None:
     backup, stick, child = tmp_path / "global.tar", tmp_path / "stick", f"{REGION}-control"

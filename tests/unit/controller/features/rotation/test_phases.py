@@ -1,4 +1,4 @@
-"""Whatever an operator does, in any order: a domain has an authority, and what is withdrawn never comes back."""
+"""Tests that, after any sequence of rotation steps, a domain has a CA and withdrawn CAs stay withdrawn."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class RootDomain:
 
 
 @given(st.lists(st.sampled_from(ACTIONS), max_size=14))
-def test_no_order_of_steps_leaves_a_domain_without_an_authority(
+def test_no_sequence_of_steps_leaves_a_domain_without_a_ca(
     actions: list[RotationStep | str],
 ) -> None:
     domain, has_lost_a_root = RootDomain(), False
@@ -93,7 +93,7 @@ def test_a_rollback_after_the_switch_withdraws_the_new_root_and_its_succession()
     assert list(trust.withdrawn) == [certificate_key_hash(new)]
 
 
-def test_a_stolen_root_signs_no_succession() -> None:
+def test_compromised_root_signs_no_succession() -> None:
     domain = RootDomain()
     for action in ("root", RotationStep.SWITCH, RotationStep.FINISH, "stolen root"):
         domain.do(action)

@@ -1,4 +1,4 @@
-"""Authorities and the root are replaced in three running controllers, whose settings name files that never change."""
+"""Tests intermediate and root CA rotation on three running controllers, without changing their configured files."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def until_refused(person: Operator, at: str) -> None:
     await until(lambda: to_thread(is_refused), f"the old certificate refused at {at}")
 
 
-async def test_a_parent_and_its_child_rotate_at_once_and_the_old_authority_counts_nowhere(
+async def test_parent_and_child_rotate_concurrently_and_the_old_ca_is_rejected_everywhere(
     tree: Tree,
 ) -> None:
     operator, before = tree.operator, keys_above(tree.credentials(ZONE))
@@ -114,7 +114,7 @@ async def test_a_restart_in_each_phase_loses_nothing(tree: Tree) -> None:
     assert keys_above(tree.credentials(ZONE))[0] != before[0]
 
 
-async def test_a_cut_off_zone_is_unknown_and_an_agent_that_cannot_follow_is_named(
+async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that_cannot_rotate(
     tree: Tree,
 ) -> None:
     operator = tree.operator
@@ -174,7 +174,7 @@ async def test_a_cut_off_zone_is_unknown_and_an_agent_that_cannot_follow_is_name
         check_origin(region.issuer.current_ca(), {}, for_child)
 
 
-async def test_the_switch_waits_for_a_zone_that_was_cut_off_before_the_signature(
+async def test_switch_waits_for_a_zone_that_disconnected_before_signing(
     tree: Tree,
 ) -> None:
     await to_thread(tree.operator.call, StartRotationRequest(domain=ROOT))
@@ -186,7 +186,7 @@ async def test_the_switch_waits_for_a_zone_that_was_cut_off_before_the_signature
     assert (await refusal(tree.operator.call, switch)).reason == "ROTATION_NOT_READY"
 
 
-async def test_a_node_that_missed_two_rotations_returns_by_its_pinned_key_only(tree: Tree) -> None:
+async def test_node_that_missed_two_rotations_recovers_only_with_its_pinned_key(tree: Tree) -> None:
     own, agent_key = await tree.add_node(ZONE, "away")
     for _ in range(2):
         await to_thread(tree.operator.start, ZONE)
@@ -199,7 +199,7 @@ async def test_a_node_that_missed_two_rotations_returns_by_its_pinned_key_only(t
     assert returned.ca_chain == tree.credentials(ZONE).ca_chain
 
 
-async def test_a_rollback_waits_for_those_who_have_switched(tree: Tree) -> None:
+async def test_rollback_waits_for_clients_that_already_switched(tree: Tree) -> None:
     operator = tree.operator = Operator(tree.federation, REGION)
     bob = Operator(tree.federation, ZONE)
     before = keys_above(tree.credentials(ZONE))
@@ -217,7 +217,7 @@ async def test_a_rollback_waits_for_those_who_have_switched(tree: Tree) -> None:
     assert len((await to_thread(operator.status, ZONE)).withdrawn) == 1
 
 
-async def test_rights_in_one_zone_show_its_rotation_and_change_none(tree: Tree) -> None:
+async def test_zone_permissions_allow_viewing_its_rotation_but_not_changing_any(tree: Tree) -> None:
     binding = access_pb2.CreateRoleBindingRequest(domain=ZONE, binding_id="bob", durable_at=ROOT)
     binding.spec.role = options_pb2.ROLE_DOMAIN_ADMIN
     binding.spec.members.append("user:bob")
@@ -233,7 +233,7 @@ async def test_rights_in_one_zone_show_its_rotation_and_change_none(tree: Tree) 
             assert (await refusal(bob.call, request, at)).reason == "ACCESS_DENIED"
 
 
-async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree, clock: Clock) -> None:
+async def test_compromised_ca_is_no_longer_trusted(tree: Tree, clock: Clock) -> None:
     operator = tree.operator = Operator(tree.federation, REGION)
     since = StartRotationRequest().compromise_time
     honest, honest_key = await tree.add_node(ZONE, "honest")
@@ -273,7 +273,7 @@ async def test_after_a_theft_the_old_authority_proves_nothing(tree: Tree, clock:
     await recovered(tree, honest, honest_key)
 
 
-async def test_a_thief_does_not_return_by_an_authority_that_was_replaced_before(
+async def test_attacker_cannot_regain_access_through_a_previously_replaced_ca(
     tree: Tree, clock: Clock
 ) -> None:
     operator = tree.operator = Operator(tree.federation, REGION)
@@ -295,7 +295,7 @@ async def test_a_thief_does_not_return_by_an_authority_that_was_replaced_before(
     await recovered(tree, honest, honest_key)
 
 
-async def test_a_stolen_root_is_replaced_without_a_succession(tree: Tree, clock: Clock) -> None:
+async def test_compromised_root_is_replaced_without_a_succession(tree: Tree, clock: Clock) -> None:
     operator, since = tree.operator, StartRotationRequest().compromise_time
     own, agent_key = await tree.add_node(ZONE, "n1")
     thief, key = Operator(tree.federation, ROOT, "mallory"), new_tls_key()

@@ -1,4 +1,4 @@
-"""What a stolen or withdrawn authority can still do, and what the status says of those who hold its certificates."""
+"""Tests the limits on compromised and withdrawn CAs, and the reporting of clients that still use their certificates."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def tree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         yield running
 
 
-async def test_a_link_by_a_stolen_authority_needs_the_signing_key(tree: Tree) -> None:
+async def test_link_using_a_compromised_ca_requires_the_signing_key(tree: Tree) -> None:
     key, stolen = new_tls_key(), tree.federation.certificates.issuer(ZONE)
     real, signer = tree.credentials(ZONE), tree.hosts[ZONE].replica.signer.current
     leaf = stolen.issue(key.public_key(), Kind.CONTROLLER, CHILD, real.leaf.not_valid_before_utc)
@@ -89,7 +89,7 @@ async def test_a_link_by_a_stolen_authority_needs_the_signing_key(tree: Tree) ->
     await to_thread(tree.operator.advance, ZONE, FINISH)
 
 
-async def test_a_report_counts_only_for_its_own_domain_and_from_its_own_controller(
+async def test_report_is_accepted_only_for_its_own_domain_and_from_its_own_controller(
     tree: Tree,
 ) -> None:
     await tree.stop(ZONE)
@@ -122,7 +122,7 @@ async def test_a_report_counts_only_for_its_own_domain_and_from_its_own_controll
     await tree.hosts[ZONE].replica.journal().submit(by_a_taken_one)
 
 
-async def test_those_who_were_left_behind_are_listed_and_hold_up_no_later_rotation(
+async def test_stragglers_are_listed_and_do_not_block_a_later_rotation(
     tree: Tree,
 ) -> None:
     operator, bob = tree.operator, Operator(tree.federation, ZONE)
@@ -158,7 +158,7 @@ async def test_those_who_were_left_behind_are_listed_and_hold_up_no_later_rotati
         restarted.replace(old)
 
 
-async def test_a_person_who_renews_before_the_controller_has_followed(
+async def test_user_can_renew_before_the_controller_switches_its_certificate(
     tree: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bob, issuer = Operator(tree.federation, ZONE), tree.hosts[ZONE].issuer

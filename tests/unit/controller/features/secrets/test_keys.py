@@ -1,4 +1,4 @@
-"""Which controller has which key for secrets, as the tree changes."""
+"""Tests the distribution of secret encryption keys as the domain tree changes."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def received(place: Controller, domain: str, text: str, field: str = "password")
     return apply.withheld_secrets[compute_secret_id(text)]
 
 
-async def test_a_key_is_made_on_request_and_goes_only_down(tree: Tree) -> None:
+async def test_key_is_created_on_request_and_distributed_only_downstream(tree: Tree) -> None:
     key = await key_of(tree["a"], "a")
     await until(lambda: has(tree["zone"], key))
     await until(lambda: wrapped_key("zone", key.name).read(tree["global"].state))
@@ -128,7 +128,7 @@ async def test_two_domains_of_one_controller_do_not_share_secrets(tree: Tree) ->
     assert "is corrupt" in received(zone, "t2", text.replace(key.name, other.name))
 
 
-async def test_a_revoked_controller_gets_no_new_key_and_a_late_one_gets_all(tree: Tree) -> None:
+async def test_revoked_controller_gets_no_new_keys_and_a_late_joiner_gets_all(tree: Tree) -> None:
     root = tree["global"]
     await tree["b"].stop()
     old = await key_of(root, "global")
@@ -142,7 +142,7 @@ async def test_a_revoked_controller_gets_no_new_key_and_a_late_one_gets_all(tree
     assert wrapped_key("zone", new.name).read(root.state) is None
 
 
-async def test_nothing_is_wrapped_for_a_key_that_is_not_authentic(
+async def test_keys_are_never_wrapped_for_an_unauthenticated_key(
     tree: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root, region = tree["global"], tree["a"]
@@ -186,7 +186,7 @@ async def test_a_moved_site_keeps_its_own_secrets_and_loses_those_of_its_region(
     assert (await key_of(root, "a")).name != keys["a"].name
 
 
-async def test_keys_outlast_a_transfer_of_authority(tree: Tree) -> None:
+async def test_keys_survive_an_authority_transfer(tree: Tree) -> None:
     root, zone = tree["global"], tree["zone"]
     await call(tree["a"], "TransferAuthority", domain="zone", to_controller="a-control")
     await until(lambda: zone.state.authority.is_master_of_record("a-control", "zone"))
@@ -198,7 +198,7 @@ async def test_keys_outlast_a_transfer_of_authority(tree: Tree) -> None:
     assert await key_of(root, "zone") == own
 
 
-async def test_a_controller_that_has_lost_its_seed_gets_the_keys_from_above_again(
+async def test_controller_that_lost_its_seed_gets_upstream_keys_again(
     tree: Tree,
 ) -> None:
     root, region = tree["global"], tree["a"]
@@ -215,7 +215,7 @@ async def test_a_controller_that_has_lost_its_seed_gets_the_keys_from_above_agai
     assert received(tree["zone"], "zone", secret_for(lost)) == VALUE
 
 
-async def test_after_a_new_grant_the_stolen_seed_opens_no_new_key(tree: Tree) -> None:
+async def test_stolen_seed_cannot_decrypt_keys_created_after_a_new_grant(tree: Tree) -> None:
     root, zone = tree["global"], tree["zone"]
     old = [await key_of(root, domain) for domain in ("global", "zone")]
     await until(lambda: has(zone, old[0]))
@@ -241,7 +241,7 @@ async def test_after_a_new_grant_the_stolen_seed_opens_no_new_key(tree: Tree) ->
     assert not any(thief.find_private_key(key.name) for key in new)
 
 
-async def test_no_revocation_in_a_region_keeps_the_root_from_making_a_key(tree: Tree) -> None:
+async def test_revocation_in_a_region_cannot_block_key_creation_at_the_root(tree: Tree) -> None:
     root = tree["global"]
     seal = facts_pb2.StreamSealed(controller="zone-control", domain="zone", incarnation=2**32 - 1)
     await tree["a"].write(Key("zone", "controllers/zone-control", STREAM_SEALED), seal)

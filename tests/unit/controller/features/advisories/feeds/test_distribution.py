@@ -1,4 +1,4 @@
-"""Feeds travel down the tree, by link and by bundle, and between replicas."""
+"""Tests feed distribution to children, over sync links and in bundles, and between replicas."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def carry(source: Controller, to: Controller, **fields: Any) -> int:
     return sum(each.size_bytes for each in (await take(to, volume)).payloads)
 
 
-async def test_a_link_carries_what_is_needed_below_and_then_what_has_changed(
+async def test_link_sends_needed_feeds_and_then_deltas(
     tmp_path: Path,
 ) -> None:
     async with tree_in(tmp_path) as tree:
@@ -118,7 +118,7 @@ async def test_a_link_carries_what_is_needed_below_and_then_what_has_changed(
                 await stub.FindFeedPacks(feeds_pb2.FindFeedPacksRequest(controller=name))
 
 
-async def test_a_pack_keeps_to_the_volume_of_a_day_and_continues_when_the_feed_has_changed(
+async def test_pack_respects_the_daily_quota_and_resumes_after_a_feed_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     day = SimpleNamespace(now=lambda zone: datetime(2030, 1, 1, tzinfo=zone))
@@ -137,7 +137,7 @@ async def test_a_pack_keeps_to_the_volume_of_a_day_and_continues_when_the_feed_h
         await has(zone, PyPI=(4, 1))
 
 
-async def test_bundles_carry_feeds_and_heal(tmp_path: Path) -> None:
+async def test_bundles_carry_feeds_and_recover_from_missed_packs(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         zone = tree.add("zone", "region", sync=SyncSection(mode="manual"))
@@ -173,7 +173,7 @@ async def test_bundles_carry_feeds_and_heal(tmp_path: Path) -> None:
         assert (feeds_at(zone), feeds_at(region)["PyPI"]) == ({"PyPI": (6, 3)}, (5, 3))
 
 
-async def test_a_child_that_has_never_asked_gets_what_its_nodes_need(tmp_path: Path) -> None:
+async def test_child_gets_the_feeds_for_its_nodes_without_requesting_them(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         sibling = tree.add("sibling", "global")

@@ -1,4 +1,4 @@
-"""Imports by the command line and from URLs, and what says that a feed is old."""
+"""Tests feed imports through the CLI, and the reporting of corrupt records."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.controller.features.supply.supplied import report
 from tests.unit.controller.harness import Controller
 
 
-async def test_the_command_line_imports_and_lists(root: Controller, tmp_path: Path) -> None:
+async def test_cli_imports_and_lists_feeds(root: Controller, tmp_path: Path) -> None:
     async def run(*arguments: str) -> Any:
         return await ctl("--server", root.address, *arguments)
 
@@ -40,7 +40,7 @@ async def test_the_command_line_imports_and_lists(root: Controller, tmp_path: Pa
     assert re.search(r"PyPI +3 .* old", (await run("get", "feeds")).out)
 
 
-async def test_a_damaged_record_in_the_store_is_an_item(root: Controller) -> None:
+async def test_corrupt_stored_record_raises_an_attention_item(root: Controller) -> None:
     new = record("NEW", affected("PyPI", "fir", "introduced=0"), modified=utc_now().isoformat())
     await import_at(root.stub, archive_of([new]))
     with closing(sqlite3.connect(root.host.get(LiveFeeds).store.path)) as db, db:

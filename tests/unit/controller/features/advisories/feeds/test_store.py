@@ -58,7 +58,7 @@ def one(stores: list[Store]) -> Store:
     return stores[0]
 
 
-def test_an_unreadable_record_is_named_and_costs_no_other(one: Store) -> None:
+def test_unreadable_record_is_reported_and_does_not_affect_others(one: Store) -> None:
     future = record("F", modified="2999-01-01T00:00:00Z")
     reply = one.add(archive(3, 2, b"{", future, flaw("H", 9, "Hackage")))
     assert [each.file for each in reply.unreadable] == ["2.json", "3.json"]
@@ -66,7 +66,7 @@ def test_an_unreadable_record_is_named_and_costs_no_other(one: Store) -> None:
     assert one.has == {"PyPI": (2, 3)}
 
 
-def test_no_damaged_byte_loses_or_changes_a_record_unnoticed(tmp_path: Path) -> None:
+def test_corrupt_byte_never_silently_loses_or_changes_a_record(tmp_path: Path) -> None:
     records, path = [flaw("A", 1), flaw("B", 2)], tmp_path / "all.zip"
     good = archive_of(records)
     for at in range(2, len(good)):
@@ -76,7 +76,7 @@ def test_no_damaged_byte_loses_or_changes_a_record_unnoticed(tmp_path: Path) -> 
                 assert [content for _, content in read_records(path)] == records, at
 
 
-def test_a_damaged_archive_changes_nothing(one: Store) -> None:
+def test_corrupt_archive_changes_nothing(one: Store) -> None:
     one.add(archive(2, 1))
     before, good = one.states(), archive(5, 3)
     at = good.index(b"2.json") + 20
@@ -94,7 +94,7 @@ def test_a_damaged_archive_changes_nothing(one: Store) -> None:
         (store, {"RESERVED_BYTES": 2**60}, "insufficient disk space"),
     ],
 )
-def test_an_import_has_bounds(
+def test_import_limits_are_enforced(
     one: Store, monkeypatch: pytest.MonkeyPatch, module: Any, limits: Any, said: str
 ) -> None:
     for name, value in limits.items():
@@ -104,15 +104,13 @@ def test_an_import_has_bounds(
     assert not one.has
 
 
-def test_an_archive_with_the_end_record_for_many_files_is_read(
-    one: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_zip64_archive_is_read(one: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zipfile, "ZIP_FILECOUNT_LIMIT", 2)
     assert b"PK\x06\x06" in (content := archive(1, 3))
     assert one.add(content).changed_count == 3
 
 
-def test_only_a_whole_archive_makes_a_feed_fresh(one: Store) -> None:
+def test_only_a_complete_archive_refreshes_a_feed(one: Store) -> None:
     one.add(flaw("ONE", 20))
     assert one.has == {"PyPI": (1, None)}
     one.add(archive(3, 10, flaw("BOTH", 2, "PyPI", "Maven")))
@@ -126,7 +124,7 @@ def test_only_a_whole_archive_makes_a_feed_fresh(one: Store) -> None:
     assert one.has["PyPI"] == (12, 23)
 
 
-def test_a_small_archive_of_a_zone_does_not_hide_the_age_of_the_whole(stores: list[Store]) -> None:
+def test_small_local_import_does_not_hide_the_age_of_the_upstream_feed(stores: list[Store]) -> None:
     top, zone, _ = stores
     zone.add(archive(20, 1))
     top.add(archive(3, 10))
@@ -135,7 +133,9 @@ def test_a_small_archive_of_a_zone_does_not_hide_the_age_of_the_whole(stores: li
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_a_withdrawal_without_packages_stays_and_travels(stores: list[Store], order: int) -> None:
+def test_withdrawal_without_packages_is_stored_and_replicated(
+    stores: list[Store], order: int
+) -> None:
     top, zone, _ = stores
     for content in [archive(1, 1), archive_of([WITHDRAWAL, flaw("B", 8)])][::order]:
         top.add(content)
@@ -146,7 +146,7 @@ def test_a_withdrawal_without_packages_stays_and_travels(stores: list[Store], or
         assert each.has == {"PyPI": (2, 8)}
 
 
-def test_an_advisory_is_found_by_its_present_names_only(one: Store) -> None:
+def test_advisory_is_found_only_by_its_current_names(one: Store) -> None:
     one.add(flaw("A", 1, aliases=["CVE-1"]))
     one.add(flaw("A", 2, "Go", aliases=["CVE-2"]))
     assert one.find_by_any_id(["CVE-1"]) == one.find_by_packages("PyPI", ["fir"]) == []
@@ -155,7 +155,7 @@ def test_an_advisory_is_found_by_its_present_names_only(one: Store) -> None:
     )
 
 
-def test_a_pack_without_its_base_does_not_make_a_feed_whole(stores: list[Store]) -> None:
+def test_pack_without_its_base_does_not_complete_a_feed(stores: list[Store]) -> None:
     top, zone, restored = stores
     top.add(archive(1, 3))
     zone.take(first := top.pack_for(zone))

@@ -1,4 +1,4 @@
-"""Vulnerabilities with a fix get items, which offer a command and end only when their cause has."""
+"""Tests attention items for fixable vulnerabilities: the suggested command, and when they resolve."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def ended(root: Controller, announced: list[Any]) -> int:
     )
 
 
-async def test_the_offered_rollout_reaches_only_nodes_with_the_component_and_ends_the_item(
+async def test_suggested_rollout_targets_only_nodes_with_the_component_and_resolves_the_item(
     root: Controller,
 ) -> None:
     await verify_controller(root, FACTORY)
@@ -192,7 +192,7 @@ async def test_no_zone_patch_replaces_a_later_inherited_version(
     assert shlex.join(commands.command_for(Fix("zone", "web", "2"), ["n1"])[:3]) == expected
 
 
-async def test_the_lowest_later_verified_clean_release_is_offered(root: Controller) -> None:
+async def test_lowest_newer_verified_and_unaffected_release_is_suggested(root: Controller) -> None:
     await verify_controller(root, FACTORY)
     await release(root, "1", "2", "3")
     await runs(root, "n1", "2")
@@ -217,7 +217,7 @@ async def test_the_lowest_later_verified_clean_release_is_offered(root: Controll
     )
 
 
-async def test_each_domain_has_items_only_for_what_it_can_and_must_fix(root: Controller) -> None:
+async def test_domain_has_items_only_for_its_own_fixable_vulnerabilities(root: Controller) -> None:
     await verify_controller(root, FACTORY)
     await root.declare("zone")
     await release(root, "1", "2")
@@ -245,7 +245,7 @@ async def test_each_domain_has_items_only_for_what_it_can_and_must_fix(root: Con
     await items(root, 1, "on hosts")
 
 
-async def test_a_worse_one_gets_an_item_among_many_and_what_makes_room_has_not_ended(
+async def test_more_severe_vulnerability_displaces_an_item_without_resolving_it(
     root: Controller,
 ) -> None:
     await report(root, "host", sbom_of("1"))
@@ -259,7 +259,7 @@ async def test_a_worse_one_gets_an_item_among_many_and_what_makes_room_has_not_e
     assert ended(root, before) == 0
 
 
-async def test_an_item_stays_while_it_is_unknown_what_its_own_nodes_have(root: Controller) -> None:
+async def test_item_stays_open_while_the_software_on_its_nodes_is_unknown(root: Controller) -> None:
     await release(root, "1")
     await release(
         root,
@@ -284,7 +284,9 @@ async def test_an_item_stays_while_it_is_unknown_what_its_own_nodes_have(root: C
     await items(root, 0)
 
 
-async def test_a_restart_ends_no_item(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_restart_does_not_resolve_items(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await report(root, "host", sbom_of("1"))
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
     announced = await items(root, 1)
@@ -310,7 +312,7 @@ async def test_a_restart_ends_no_item(root: Controller, monkeypatch: pytest.Monk
     [None, sbom_of("nightly"), incomplete("pkg:pypi/other@1")],
     ids=["no SBOM", "no order", "omitted"],
 )
-async def test_a_release_that_says_nothing_ends_no_item_but_an_exemption_does(
+async def test_item_is_resolved_by_an_exemption_but_not_by_a_release_with_unknown_packages(
     root: Controller, sbom: bytes | None
 ) -> None:
     await release(root, "1", "3")
@@ -331,7 +333,7 @@ async def test_a_release_that_says_nothing_ends_no_item_but_an_exemption_does(
     assert ended(root, announced) == 2
 
 
-async def test_the_loss_of_the_feeds_ends_no_item(root: Controller) -> None:
+async def test_losing_the_feeds_does_not_resolve_items(root: Controller) -> None:
     await report(root, "host", complete("pkg:pypi/lib@1", "pkg:npm/left@1.0.0"))
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
     announced = await items(root, 1)
@@ -346,7 +348,7 @@ async def test_the_loss_of_the_feeds_ends_no_item(root: Controller) -> None:
     assert ended(root, announced) == 0
 
 
-async def test_only_a_release_with_the_platforms_of_the_nodes_is_offered(root: Controller) -> None:
+async def test_suggested_release_must_support_the_node_platforms(root: Controller) -> None:
     async def release_for(version: str, architecture: str) -> None:
         digest = sha256_digest(version.encode())
         content = {"platform": {"architecture": architecture}, "digest": digest}
@@ -371,7 +373,7 @@ async def test_only_a_release_with_the_platforms_of_the_nodes_is_offered(root: C
     await items(root, 1, "--version web=3 ")
 
 
-async def test_an_item_ends_by_a_listed_fix_or_a_complete_sbom_without_the_package(
+async def test_item_is_resolved_by_a_listed_fix_or_a_complete_sbom_without_the_package(
     root: Controller,
 ) -> None:
     later = {"n1": incomplete("pkg:pypi/lib@2"), "n2": complete("pkg:pypi/other@1")}
@@ -384,7 +386,9 @@ async def test_an_item_ends_by_a_listed_fix_or_a_complete_sbom_without_the_packa
     await items(root, 0)
 
 
-async def test_one_flaw_in_two_components_is_two_items_that_end_apart(root: Controller) -> None:
+async def test_vulnerability_in_two_components_raises_two_independent_items(
+    root: Controller,
+) -> None:
     await verify_controller(root, FACTORY)
     await release(root, "1", "2")
     spec = artifact_pb2.ArtifactSpec(
@@ -408,7 +412,9 @@ async def test_one_flaw_in_two_components_is_two_items_that_end_apart(root: Cont
     assert (ended(root, [of_db]), ended(root, [of_web])) == (0, 1)
 
 
-async def test_two_flaws_in_one_component_offer_one_rollout_and_end_apart(root: Controller) -> None:
+async def test_two_vulnerabilities_in_a_component_share_a_rollout_and_resolve_separately(
+    root: Controller,
+) -> None:
     await verify_controller(root, FACTORY)
     await release(root, "1", "2", "3")
     await runs(root, "n1", "1")

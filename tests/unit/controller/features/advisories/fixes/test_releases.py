@@ -1,4 +1,4 @@
-"""Plans say what they fix and bring. The severity limit refuses only what is newly declared."""
+"""Tests vulnerability reporting in plans, and the severity limit on newly declared releases."""
 
 from __future__ import annotations
 
@@ -80,7 +80,9 @@ def damage_feeds(root: Controller) -> None:
         db.execute("UPDATE advisory SET content = zeroblob(length(content))")
 
 
-async def test_a_plan_says_what_is_fixed_brought_kept_and_unknown(root: Controller) -> None:
+async def test_plan_lists_fixed_introduced_remaining_and_unknown_vulnerabilities(
+    root: Controller,
+) -> None:
     await release(root, "1", "3")
     await release(root, "4", sbom=None)
     await runs(root, "n1", "1")
@@ -114,7 +116,7 @@ async def test_a_plan_says_what_is_fixed_brought_kept_and_unknown(root: Controll
     ]
 
 
-async def test_the_limit_refuses_each_way_to_declare_a_release(root: Controller) -> None:
+async def test_severity_limit_applies_to_every_way_of_declaring_a_release(root: Controller) -> None:
     def policy(id_: str) -> Any:
         spec = policy_pb2.PolicySpec(tags=["none"], **to("1"))
         return root.stub.CreatePolicy(
@@ -163,7 +165,9 @@ async def test_the_limit_refuses_each_way_to_declare_a_release(root: Controller)
     ]
 
 
-async def test_a_feed_changes_nothing_in_force_and_blocks_no_undo(root: Controller) -> None:
+async def test_feed_update_neither_changes_active_releases_nor_blocks_undo(
+    root: Controller,
+) -> None:
     await release(root, "1", "2")
     await add_nodes(root, "n1", is_live=False)
     await runs(root, "n1", "1")
@@ -201,7 +205,7 @@ async def test_a_feed_changes_nothing_in_force_and_blocks_no_undo(root: Controll
     await until(lambda: assigned_version() == "1", "the undo")
 
 
-async def test_a_zone_can_neither_lift_a_limit_nor_stop_a_rollout_above(root: Controller) -> None:
+async def test_zone_can_neither_lift_a_limit_nor_stop_an_upstream_rollout(root: Controller) -> None:
     await root.declare("zone")
     await release(root, "1")
     await runs(root, "z1", "0", "zone")
@@ -218,7 +222,7 @@ async def test_a_zone_can_neither_lift_a_limit_nor_stop_a_rollout_above(root: Co
     await start(root, "1", "zone")
 
 
-async def test_a_move_to_a_distribution_without_a_feed_is_no_fix(root: Controller) -> None:
+async def test_switching_to_a_distribution_without_a_feed_is_not_a_fix(root: Controller) -> None:
     for version, (name, number) in {"1": ("debian", "12"), "2": ("ubuntu", "22.04")}.items():
         sbom = complete(f"pkg:deb/{name}/bash@5?upstream=bash&distro={name}-{number}")
         await release(root, version, sbom=await upload(root, sbom))
@@ -232,7 +236,7 @@ async def test_a_move_to_a_distribution_without_a_feed_is_no_fix(root: Controlle
     }
 
 
-async def test_a_damaged_store_still_finds_nodes_and_promises_no_fix(root: Controller) -> None:
+async def test_corrupt_store_still_finds_nodes_and_reports_no_fix(root: Controller) -> None:
     await root.declare("zone")
     await release(root, "1", "2")
     await runs(root, "n1", "1")
@@ -253,7 +257,7 @@ async def test_a_damaged_store_still_finds_nodes_and_promises_no_fix(root: Contr
     assert (await found(), await found("zone")) == (["n1"], [])
 
 
-async def test_the_limit_holds_in_a_zone_that_has_never_run_the_release(
+async def test_severity_limit_applies_in_a_zone_that_never_ran_the_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(releases, "FETCH_TIMEOUT_S", 60.0)
@@ -270,7 +274,7 @@ async def test_the_limit_holds_in_a_zone_that_has_never_run_the_release(
         assert REFUSED in (await refusal(start(zone, "1", "zone")))[2]
 
 
-async def test_no_edit_of_an_artifact_hides_what_is_above_the_limit(root: Controller) -> None:
+async def test_editing_an_artifact_cannot_bypass_the_severity_limit(root: Controller) -> None:
     def edit(number: int, **spec: Any) -> Any:
         request = artifact_pb2.UpdateArtifactRequest(
             artifact={"name": f"domains/global/artifacts/web-{number}", "spec": spec},
@@ -292,7 +296,7 @@ async def test_no_edit_of_an_artifact_hides_what_is_above_the_limit(root: Contro
     await edit(1, sbom=clean)
 
 
-async def test_an_exemption_says_if_no_feed_has_its_id(root: Controller) -> None:
+async def test_exemption_warns_if_no_feed_contains_its_id(root: Controller) -> None:
     await publish(root, flaw(1001, "introduced=0"))
     known, mistyped = [(await exempt(root, number)).exemption for number in (1001, 1010)]
     assert (known.not_in_feeds, mistyped.not_in_feeds) == (False, True)
@@ -300,7 +304,7 @@ async def test_an_exemption_says_if_no_feed_has_its_id(root: Controller) -> None
     assert (await root.stub.UpdateExemption(request)).exemption.not_in_feeds
 
 
-async def test_a_damaged_store_lifts_no_limit_and_the_refusal_names_it(
+async def test_severity_limit_fails_closed_and_reports_a_corrupt_store(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def names_damage() -> bool:
@@ -313,7 +317,9 @@ async def test_a_damaged_store_lifts_no_limit_and_the_refusal_names_it(
     await until(names_damage, "a refusal that names the damage")
 
 
-async def test_a_zone_learns_of_a_release_above_by_its_plans_and_nodes(root: Controller) -> None:
+async def test_zone_discovers_upstream_releases_through_its_plans_and_nodes(
+    root: Controller,
+) -> None:
     await root.declare(OURS)
     await bind_alice(root)
     await release(root, "1", "2")

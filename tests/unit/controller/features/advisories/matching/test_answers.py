@@ -1,4 +1,4 @@
-"""What a controller answers about vulnerabilities: true, or unknown with its reason; by calls over gRPC."""
+"""Tests that vulnerability queries over gRPC return either a correct result or unknown with a reason."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def gaps_in(reply: Any) -> dict[str, int]:
     return {each.reason: each.nodes for each in reply.coverage.gaps}
 
 
-async def test_each_case_has_its_outcome(root: Controller) -> None:
+async def test_each_case_has_the_expected_outcome(root: Controller) -> None:
     for host in ("debian-12", "ubuntu-22.04", "rhel-9", "almalinux-9"):
         await report(root, host.partition("-")[0], case(f"sbom-{host}"))
     await declare(root, "global", "1", sbom=await upload(root, case("sbom-image")))
@@ -128,7 +128,7 @@ async def test_each_case_has_its_outcome(root: Controller) -> None:
     assert len(unimportant.vulnerabilities) == unimportant.counts.unimportant
 
 
-async def test_what_cannot_be_ruled_out_is_unknown(root: Controller) -> None:
+async def test_inconclusive_match_is_reported_as_unknown(root: Controller) -> None:
     nameless = json.loads(FIXED)
     nameless["components"] = [{"type": "library", "name": "Log4j-core", "version": "2.14.1"}]
     debian = "pkg:deb/debian/bash@5?upstream=bash&distro=debian-"
@@ -165,7 +165,7 @@ async def test_what_cannot_be_ruled_out_is_unknown(root: Controller) -> None:
     assert [each.HasField("content_time") for each in reply.coverage.feeds] == [True, True, False]
 
 
-async def test_answers_follow_releases_reports_and_exemptions(root: Controller) -> None:
+async def test_results_reflect_changes_to_releases_reports_and_exemptions(root: Controller) -> None:
     await learn(root, LOG4SHELL)
     for version, document in (("1", VULNERABLE), ("2", FIXED)):
         await declare(root, "global", version, sbom=await upload(root, document))
@@ -199,7 +199,7 @@ async def test_answers_follow_releases_reports_and_exemptions(root: Controller) 
     assert set(await exposures(root, include_suppressed=True)) == {"container", "silent"}
 
 
-async def test_a_zone_answers_for_a_release_that_nobody_runs_and_after_a_restart_alone(
+async def test_zone_serves_queries_for_unused_releases_and_after_an_offline_restart(
     tmp_path: Path,
 ) -> None:
     async with tree_in(tmp_path) as tree:
@@ -228,7 +228,7 @@ async def test_a_zone_answers_for_a_release_that_nobody_runs_and_after_a_restart
         assert await exposures(zone) == {"a": "AFFECTED"}
 
 
-async def test_calls_are_answered_during_a_pass_and_a_failed_one_is_repeated(
+async def test_rpcs_are_served_during_matching_and_a_failed_pass_is_retried(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await report(root, "a", OLD_JAVA)
@@ -265,7 +265,7 @@ async def test_gauges_are_absent_without_a_feed_and_follow_a_withdrawal(root: Co
     await until(lambda: shown().get("critical") == 0, "the withdrawal")
 
 
-async def test_a_person_learns_nothing_of_another_domain(tmp_path: Path) -> None:
+async def test_user_cannot_see_vulnerabilities_of_another_domain(tmp_path: Path) -> None:
     async with neighbours(tmp_path) as top:
         await top.stub.CreateDomain(
             domain_pb2.CreateDomainRequest(domain_id="other", spec={"parent": "global"}), **ADMIN
@@ -298,7 +298,9 @@ async def test_a_domain_without_nodes_has_no_vulnerabilities(root: Controller) -
     assert not await exposures(root, include_unknown=True)
 
 
-async def test_an_unreadable_record_is_a_gap_and_costs_no_other(root: Controller) -> None:
+async def test_unreadable_record_is_a_coverage_gap_and_does_not_affect_others(
+    root: Controller,
+) -> None:
     await report(root, "fixed", FIXED)
     await learn(root, LOG4SHELL, b"{")
     assert gaps_in(await listing(root)) == {"1 unreadable record in the Maven archive": 1}

@@ -1,4 +1,4 @@
-"""After any sequence of new SBOMs and changed advisories, the answers are those of a plain evaluation from scratch."""
+"""Tests that incremental matching equals a full evaluation after any sequence of SBOM and advisory changes."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def random_record(chance: random.Random, step: int) -> bytes:
 
 
 @seeds(3, thorough=12)
-def test_incremental_results_equal_a_plain_evaluation(world: World, seed: int) -> None:
+def test_incremental_results_equal_a_full_evaluation(world: World, seed: int) -> None:
     chance, changed, compared = random.Random(seed), set[str](), 0
     for step in range(50):
         if step == 0 or chance.random() < 0.3:
@@ -156,7 +156,7 @@ def test_incremental_results_equal_a_plain_evaluation(world: World, seed: int) -
     assert compared
 
 
-def test_only_what_is_new_is_evaluated(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_new_data_is_evaluated(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(matcher_module, "evaluate", counted := Mock(wraps=evaluate))
     world.add(*[CATALOGUE] * 50)
     for name in "abc":
@@ -170,7 +170,7 @@ def test_only_what_is_new_is_evaluated(world: World, monkeypatch: pytest.MonkeyP
     assert counted.call_count == 3 * 4 + 4 + 2
 
 
-def test_what_is_newer_than_the_matches_is_unknown(world: World) -> None:
+def test_data_added_after_matching_is_reported_as_unknown(world: World) -> None:
     world.add([pypi("a", "3")])
     world.learn(record("OLD", affected("PyPI", "a", "introduced=0 fixed=2")))
     matches = world.matcher.update()
@@ -199,7 +199,7 @@ def test_lists_and_bitmaps_are_read_across_segments(world: World) -> None:
         assert components_in(store, divisors, np.array(numbers, np.int64)) == present
 
 
-def test_invented_releases_make_no_other_document_unknown(world: World) -> None:
+def test_bogus_distribution_releases_do_not_affect_other_documents(world: World) -> None:
     entries = (affected(e, "elm", "introduced=0") for e in ("PyPI", "Red Hat:enterprise_linux:9"))
     path = world.stores.feeds.path.with_name("all.zip")
     for number, entry in enumerate(entries):

@@ -1,4 +1,4 @@
-"""Each advisory of `tests/advisory_cases` has the outcome that the README there gives, with each SBOM."""
+"""Tests each advisory and SBOM in `tests/advisory_cases` against the outcomes listed in its README."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def components() -> dict[str, SbomComponent]:
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in CASES.glob("osv-*")))
-def test_a_case_has_its_outcome_and_affects_nothing_else(name: str) -> None:
+def test_case_has_the_expected_outcome_and_affects_nothing_else(name: str) -> None:
     advisory = read_advisory(case(name))
     verdicts = {where: evaluate(advisory, each) for where, each in components().items()}
     found = {where: each for where, each in verdicts.items() if each != NOT_AFFECTED}
@@ -70,7 +70,7 @@ def test_all_components_of_the_cases_can_be_matched() -> None:
     assert set(map(find_metadata_gap, components().values())) == {None}
 
 
-def test_one_cve_is_one_vulnerability_and_two_stay_two() -> None:
+def test_vulnerabilities_are_grouped_by_cve() -> None:
     names = ("debian-source-version", "debian-same-flaw-again", "alma-related", "redhat-streams")
     assert vulnerability_names([read_advisory(case(f"osv-{name}")) for name in names]) == {
         "x_TEST-02": ("CVE-2099-0002",),

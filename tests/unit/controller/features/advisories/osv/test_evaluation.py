@@ -1,4 +1,4 @@
-"""Ranges, releases, streams and names beyond those of the cases."""
+"""Tests version ranges, distribution releases, update streams and package names that the sample cases do not cover."""
 
 from __future__ import annotations
 
@@ -53,30 +53,30 @@ def answer(purl: str, *entries: dict[str, Any]) -> str:
         ("fixed=2", {"1": UnknownReason.BAD_RANGE}),
     ],
 )
-def test_events(events: str, answers: dict[str, str]) -> None:
+def test_range_events_determine_affected_versions(events: str, answers: dict[str, str]) -> None:
     entry = affected("PyPI", "oak", events)
     assert {version: answer(f"pypi/oak@{version}", entry) for version in answers} == answers
 
 
-def test_a_listed_version_is_affected_whatever_the_ranges_say() -> None:
+def test_listed_version_is_affected_regardless_of_ranges() -> None:
     entry = affected("PyPI", "oak", "introduced=0 fixed=soon", versions=["old", "3.0"])
     answers = [answer(f"pypi/oak@{version}", entry) for version in ("3.0.0", "old", "4")]
     assert answers == [UNFIXED, UNFIXED, UnknownReason.BAD_RANGE]
 
 
-def test_two_spellings_of_a_version_are_one_bound() -> None:
+def test_equivalent_version_spellings_are_the_same_range_bound() -> None:
     entry = affected("Debian:12", "oak", "introduced=1.02 fixed=3 introduced=0 fixed=1.2")
     assert answer("deb/debian/oak@2?distro=debian-12", entry) == "3"
 
 
-def test_commits_alone_decide_nothing() -> None:
+def test_commit_ranges_alone_are_inconclusive() -> None:
     entry = affected("PyPI", "oak", "", ranges=[{"type": "GIT", "events": [{"introduced": "0"}]}])
     assert answer("pypi/oak@1", entry) == UnknownReason.BAD_RANGE
     assert answer("pypi/oak@1", entry | {"versions": ["2"]}) == NO
 
 
 @pytest.mark.parametrize(("events", "fixed"), [("introduced=2 fixed=4", "4"), ("introduced=2", "")])
-def test_a_fix_that_another_entry_affects_is_no_fix(events: str, fixed: str) -> None:
+def test_version_affected_by_another_entry_is_not_a_fix(events: str, fixed: str) -> None:
     entries = affected("PyPI", "oak", "introduced=0 fixed=3"), affected("PyPI", "oak", events)
     assert answer("pypi/oak@1", *entries) == fixed
 
@@ -103,7 +103,7 @@ def test_each_ecosystem_finds_its_packages(ecosystem: str, name: str, purl: str)
     assert answers == [NO, "2.10.0", NO]
 
 
-def test_without_the_release_nothing_is_certain() -> None:
+def test_match_is_inconclusive_without_the_distribution_release() -> None:
     entry = affected("Debian:12", "oak", "introduced=0 fixed=2")
     assert answer("deb/debian/oak@1", entry) == UnknownReason.NO_RELEASE
     assert answer("deb/debian/oak@1?distro=debian-11", entry) == NO
@@ -119,11 +119,13 @@ def test_without_the_release_nothing_is_certain() -> None:
         ("maven/oak@1", UnknownReason.NO_NAMESPACE),
     ],
 )
-def test_what_advisories_may_fail_to_name_is_in_doubt(purl: str, doubt: UnknownReason) -> None:
+def test_incomplete_component_metadata_is_reported_as_a_gap(
+    purl: str, doubt: UnknownReason
+) -> None:
     assert find_metadata_gap(component(purl)) is doubt
 
 
-def test_a_build_of_an_update_stream_is_judged_by_that_stream() -> None:
+def test_update_stream_build_is_evaluated_against_its_own_stream() -> None:
     entries = (
         affected("Red Hat:enterprise_linux:9::baseos", "oak", "introduced=0 fixed=0:3-28.el9_4"),
         affected("Red Hat:rhel_eus:9.2::baseos", "oak", "introduced=0 fixed=0:3-18.el9_2"),
@@ -133,7 +135,7 @@ def test_a_build_of_an_update_stream_is_judged_by_that_stream() -> None:
     assert answers == ["0:3-18.el9_2", NO, "0:3-28.el9_4"]
 
 
-def test_ubuntu_pro_fixes_the_release_and_fips_is_apart() -> None:
+def test_ubuntu_pro_fixes_apply_to_the_base_release_and_fips_is_separate() -> None:
     purl = "deb/ubuntu/oak@{}?distro=ubuntu-22.04"
     unfixed = affected("Ubuntu:22.04:LTS", "oak", "introduced=0")
     pro = affected("Ubuntu:Pro:22.04:LTS", "oak", "introduced=0 fixed=1-1ubuntu0.1~esm1")
@@ -143,7 +145,7 @@ def test_ubuntu_pro_fixes_the_release_and_fips_is_apart() -> None:
     assert [answer(purl.format(each), fips) for each in ("1-1", "1-1.Fips1")] == [NO, UNFIXED]
 
 
-def test_a_product_on_top_of_a_distribution_may_be_meant() -> None:
+def test_advisory_for_a_layered_product_is_inconclusive() -> None:
     entry = affected("Red Hat:openshift:4.14::el9", "oak", "introduced=0 fixed=2-1.el9")
     assert answer("rpm/redhat/oak@1-1?distro=rhel-9.4", entry) == UnknownReason.OTHER_STREAM
     assert answer("rpm/redhat/oak@1-1?distro=rhel-8.9", entry) == NO

@@ -1,4 +1,4 @@
-"""What is read from a record, what is refused, and how records are joined."""
+"""Tests parsing, validation and grouping of OSV records."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ V4 = {"type": "CVSS_V4", "score": "CVSS:4.0/AV:N/AC:L/AT:N/PR:N/UI:N/VC:H/VI:H/V
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_bad_record_is_refused_with_the_reason(content: bytes, reason: str) -> None:
+def test_invalid_record_is_rejected_with_a_reason(content: bytes, reason: str) -> None:
     with pytest.raises(InvalidAdvisory, match=reason):
         read_advisory(content)
 
@@ -54,7 +54,7 @@ def variants(value: Any) -> Iterator[Any]:
             yield from ([*value[:at], new, *value[at + 1 :]] for new in variants(old))
 
 
-def test_a_record_of_any_shape_is_refused_or_can_be_used() -> None:
+def test_arbitrary_record_is_either_rejected_or_usable() -> None:
     (component,) = read_sbom(case("sbom-ubuntu-22.04")).components
     statuses = set()
     for variant in variants(json.loads(case("osv-ubuntu-purl-names-the-fix"))):
@@ -70,7 +70,7 @@ def test_a_record_of_any_shape_is_refused_or_can_be_used() -> None:
     assert len(statuses) == 3
 
 
-def test_times_and_the_summary() -> None:
+def test_timestamps_and_summary_are_parsed() -> None:
     times = {"modified": "1970-01-01T01:00:01.234567891+01:00", "withdrawn": "0001-01-01T00:00:00Z"}
     advisory = read_advisory(record("x_1", details="Two\n\x1blines", **times))
     assert (advisory.modified_ms, advisory.is_withdrawn) == (1234, False)
@@ -99,14 +99,14 @@ def test_times_and_the_summary() -> None:
         ),
     ],
 )
-def test_severity(
+def test_severity_is_parsed(
     of_record: dict[str, Any], of_entry: dict[str, Any], severity: tuple[SeverityLevel, float]
 ) -> None:
     ((entry,),) = read_advisory(record("x_1", OAK | of_entry, **of_record)).entries.values()
     assert entry.severity == severity
 
 
-def test_aliases_and_upstream_join_in_any_order_and_related_does_not() -> None:
+def test_records_are_grouped_by_aliases_and_upstream_but_not_by_related() -> None:
     records = (
         record("GHSA-1", OAK, aliases=["CVE-2099-1"]),
         record("PYSEC-1", OAK, aliases=["GHSA-1"]),

@@ -1,4 +1,4 @@
-"""Which statement counts for which finding, and from whom."""
+"""Tests which VEX statements apply to a finding, and which signers are trusted."""
 
 from __future__ import annotations
 
@@ -81,14 +81,14 @@ def suppresses(
         (RPM, "pkg:rpm/redhat/elm-libs@3.0.7-27.el9?epoch=1", "pkg:rpm/redhat/elm-libs?rpmmod=elm:4"),
     ],
 )  # fmt: skip
-def test_a_statement_counts_only_for_what_it_names(
+def test_statement_applies_only_to_its_product_and_vulnerability(
     package: SbomComponent, right: Any, wrong: Any
 ) -> None:
     assert suppresses(openvex(right), package=package)
     assert not suppresses(openvex(wrong), package=package)
 
 
-def test_a_statement_about_one_platform_leaves_the_other() -> None:
+def test_statement_about_one_platform_does_not_affect_another() -> None:
     platforms = [{"digest": OTHER_DIGEST, "image_id": "arm"}, {"digest": "x", "image_id": "amd"}]
     spec, document = gateway(platforms=platforms), openvex(OTHER_DIGEST)
     assert [
@@ -98,7 +98,7 @@ def test_a_statement_about_one_platform_leaves_the_other() -> None:
     ] == ["arm"]
 
 
-def test_aliases_count_unless_the_statement_is_about_another_cve() -> None:
+def test_aliases_match_unless_the_statement_is_about_another_cve() -> None:
     aliases = ["https://example.org/ghsa-ABCD"]
     assert suppresses(openvex(DIGEST, vulnerability={"name": "X-1", "aliases": aliases}))
     assert not suppresses(openvex(DIGEST, vulnerability={"name": "CVE-1-2", "aliases": aliases}))
@@ -108,17 +108,19 @@ def test_aliases_count_unless_the_statement_is_about_another_cve() -> None:
 @pytest.mark.parametrize(
     ("zone", "is_suppressed"), [("+01:00", True), ("Z", False), ("-01:00", False)]
 )
-def test_the_latest_of_all_documents_counts(status: str, zone: str, is_suppressed: bool) -> None:
+def test_latest_statement_across_documents_takes_precedence(
+    status: str, zone: str, is_suppressed: bool
+) -> None:
     both = openvex(DIGEST), openvex(LOGGER, status=status, timestamp=f"2020-01-01T00:00:00{zone}")
     assert suppresses(*both) == suppresses(*both[::-1]) == is_suppressed
 
 
-def test_a_correction_counts_in_doubt() -> None:
+def test_correction_applies_even_if_its_product_match_is_uncertain() -> None:
     correction = openvex("pkg:deb/ubuntu/libcedar2?distro=unheard", status="affected")
     assert not suppresses(openvex(DIGEST), correction, package=DEB)
 
 
-def test_a_postdated_statement_waits() -> None:
+def test_future_dated_statement_does_not_apply_yet() -> None:
     document = openvex(DIGEST, timestamp="2090-01-01T00:00:00.123456789Z")
     verdict = verdict_on(document)
     assert not suppresses(document)
@@ -133,7 +135,7 @@ def cyclonedx(**affects: Any) -> bytes:
     return json.dumps(document).encode()
 
 
-def test_cyclonedx_speaks_of_versions_of_a_component_in_its_product() -> None:
+def test_cyclonedx_statement_applies_to_component_versions_within_its_product() -> None:
     assert suppresses(cyclonedx())
     assert suppresses(cyclonedx(versions=[{"range": "vers:maven/>=2.14|<3"}]))
     assert not suppresses(cyclonedx(), product=NEXT_IMAGE)
@@ -157,14 +159,14 @@ def test_cyclonedx_speaks_of_versions_of_a_component_in_its_product() -> None:
         ('"product_version", "name": "elm-libs"', '"product_version_range", "name": "after 4"'),
     ],
 )
-def test_csaf_about_something_else_suppresses_nothing(old: str, new: str) -> None:
+def test_unrelated_csaf_document_suppresses_nothing(old: str, new: str) -> None:
     text = json.dumps(json.loads(case("csaf-vex")))
     assert suppresses(text.encode(), package=RPM, product=HOST)
     assert not suppresses(text.replace(old, new).encode(), package=RPM, product=HOST)
 
 
 @pytest.mark.parametrize("document", [openvex(), openvex(LOGGER)], ids=["no product", "a package"])
-def test_an_attestation_counts_for_its_subject(document: bytes) -> None:
+def test_attestation_applies_to_its_subject(document: bytes) -> None:
     payload = statement("https://openvex.dev/ns", json.loads(document), "1a" * 32)
     ours, theirs = (
         VexDocumentSpec(content=sign_envelope(PAYLOAD_TYPE, payload, key))
@@ -175,13 +177,13 @@ def test_an_attestation_counts_for_its_subject(document: bytes) -> None:
     assert not verdict_on(theirs).statements
 
 
-def test_a_signer_speaks_only_for_its_components() -> None:
+def test_signer_is_trusted_only_for_its_components() -> None:
     assert suppresses(openvex(LOGGER), components=["gate*"])
     assert not suppresses(openvex(LOGGER), components=["modem"])
     assert not suppresses(openvex(LOGGER), components=["gate*"], product=HOST)
 
 
-def test_a_certified_signer_counts_until_its_certificate_ends() -> None:
+def test_signer_is_trusted_until_its_certificate_expires() -> None:
     authority, end_ms = Authority(now_ms=NOW_MS), NOW_MS + DAY_MS
     ours, theirs = signed(openvex(DIGEST)), signed(openvex(DIGEST), STRANGER)
     for each in (ours, theirs):
@@ -210,7 +212,7 @@ UNUSABLE: dict[str, bytes | VexDocumentSpec] = {
 
 
 @pytest.mark.parametrize("problem", UNUSABLE)
-def test_an_unusable_document_says_why(problem: str) -> None:
+def test_unusable_document_reports_a_reason(problem: str) -> None:
     verdict = verdict_on(UNUSABLE[problem])
     assert problem in verdict.status.problem
     assert not verdict.statements
@@ -226,7 +228,7 @@ def mutations(value: Any) -> Iterator[Any]:
 
 
 @pytest.mark.parametrize("name", ["openvex-subcomponent", "cyclonedx-vex", "csaf-vex"])
-def test_no_wrong_value_widens_a_statement_to_other_software(name: str) -> None:
+def test_invalid_value_never_widens_a_statement_to_other_software(name: str) -> None:
     for mutated in mutations(json.loads(case(name))):
         found = Suppressions([(SOURCE, verdict_on(json.dumps(mutated).encode()))])
         for package in (JAR, RPM._replace(distro_release="8")):
@@ -244,7 +246,7 @@ def test_no_wrong_value_widens_a_statement_to_other_software(name: str) -> None:
         ({"purl": f"{LOGGER}@2.0"}, []),
     ],
 )
-def test_an_exemption_covers_what_it_names_whatever_vex_says(fields: Any, covered: Any) -> None:
+def test_exemption_applies_regardless_of_vex_statements(fields: Any, covered: Any) -> None:
     affected = verdict_on(openvex(DIGEST, status="affected"))
     found = Suppressions([(SOURCE, affected)], [(SOURCE, exemption(**fields))])
     findings = ((JAR, IMAGE), (DEB, HOST))

@@ -1,4 +1,4 @@
-"""VEX documents and exemptions, as the answers of real controllers show them."""
+"""Tests the effect of VEX documents and exemptions on vulnerability queries."""
 
 from __future__ import annotations
 
@@ -140,7 +140,9 @@ async def check_case(root: Controller, name: str, expected: set[str], of: int, c
         ("cyclonedx-vex", {"named"}),
     ],
 )
-async def test_the_cases_of_an_image(root: Controller, name: str, expected: set[str]) -> None:
+async def test_image_cases_have_the_expected_outcomes(
+    root: Controller, name: str, expected: set[str]
+) -> None:
     """Three releases and a host have the very same SBOM."""
     sbom = await upload(root, case("sbom-image"))
     for node, spec in {
@@ -167,7 +169,7 @@ async def test_the_cases_of_an_image(root: Controller, name: str, expected: set[
         ("csaf-vex", "redhat-streams", "rhel-9", "CVE-2099-0007"),
     ],
 )
-async def test_the_cases_of_hosts(
+async def test_host_cases_have_the_expected_outcomes(
     root: Controller, name: str, advisory: str, sbom: str, cve: str
 ) -> None:
     await add_host(root, "host", sbom)
@@ -175,7 +177,7 @@ async def test_the_cases_of_hosts(
     await check_case(root, name, {"host"}, 1, cve)
 
 
-async def test_an_exemption_leaves_the_other_cve_of_its_advisory(root: Controller) -> None:
+async def test_exemption_does_not_cover_other_cves_in_the_advisory(root: Controller) -> None:
     first, second = json.loads(case("osv-alma-related"))["related"]
     await add_host(root, "host", "almalinux-9")
     await learn(root, "alma-related")
@@ -184,7 +186,7 @@ async def test_an_exemption_leaves_the_other_cve_of_its_advisory(root: Controlle
     assert not await suppressed(root, cve=second)
 
 
-async def test_a_document_counts_while_its_signer_is_trusted_for_vex(root: Controller) -> None:
+async def test_document_applies_while_its_signer_is_trusted_for_vex(root: Controller) -> None:
     await add_host(root, "host")
     await learn(root)
     await verify_controller(root, vendor(uses=["SIGNER_USE_PAYLOAD", "SIGNER_USE_SBOM"]))
@@ -207,7 +209,7 @@ async def test_a_document_counts_while_its_signer_is_trusted_for_vex(root: Contr
     assert await suppressed(root)
 
 
-async def test_nothing_is_suppressed_above_or_beside_its_domain(root: Controller) -> None:
+async def test_suppression_does_not_affect_ancestor_or_sibling_domains(root: Controller) -> None:
     for domain, parent in {"a": "global", "b": "global", "c": "global", "below": "a"}.items():
         await root.stub.CreateDomain(
             domain_pb2.CreateDomainRequest(domain_id=domain, spec={"parent": parent})
@@ -225,7 +227,9 @@ async def test_nothing_is_suppressed_above_or_beside_its_domain(root: Controller
     assert await suppressed(root, 5) == {"b"}
 
 
-async def test_a_zone_gets_both_by_file_and_ends_an_exemption_by_itself(tmp_path: Path) -> None:
+async def test_vex_and_exemptions_sync_by_bundle_and_exemptions_expire_offline(
+    tmp_path: Path,
+) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = await start_apart(tree)
         await add_host(zone, "host")
@@ -248,7 +252,7 @@ async def test_a_zone_gets_both_by_file_and_ends_an_exemption_by_itself(tmp_path
         assert not await suppressed(zone)
 
 
-async def test_a_person_of_one_zone_exempts_and_sees_only_there(tmp_path: Path) -> None:
+async def test_zone_user_can_create_and_view_exemptions_only_in_that_zone(tmp_path: Path) -> None:
     async with neighbours(tmp_path) as top:
         for domain in ("global", THEIRS):
             code, *_ = await refusal(exempt(top, exemption(), domain, **ALICE))
@@ -259,7 +263,7 @@ async def test_a_person_of_one_zone_exempts_and_sees_only_there(tmp_path: Path) 
         assert [each.domain for each in reply.exemptions] == [OURS]
 
 
-async def test_bad_declarations_are_refused(root: Controller) -> None:
+async def test_invalid_declarations_are_rejected(root: Controller) -> None:
     for field, spec in (
         ("reason", exemption(reason=" ")),
         ("expire_time", exemption(0)),
@@ -273,7 +277,7 @@ async def test_bad_declarations_are_refused(root: Controller) -> None:
         assert problem in (await refusal(declare(root, "d", signed(content))))[2]
 
 
-async def test_a_domain_has_a_limit_of_documents(
+async def test_documents_per_domain_are_limited(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(api, "MAX_DOCUMENTS", 1)
@@ -284,7 +288,7 @@ async def test_a_domain_has_a_limit_of_documents(
     await declare(root, "second", spec)
 
 
-async def test_the_commands(root: Controller, tmp_path: Path) -> None:
+async def test_cli_manages_vex_documents_and_exemptions(root: Controller, tmp_path: Path) -> None:
     async def run(line: str) -> str:
         ran = await ctl(*shlex.split(line), "--server", root.address)
         assert not ran.exit_code, ran.err
