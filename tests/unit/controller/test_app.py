@@ -1,4 +1,4 @@
-"""A controller's process from its start to its end: what it says when it cannot start, and how it stops."""
+"""Tests controller startup errors and shutdown."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def open_address(federation: LocalFederation) -> str:
         open_address,
     ],
 )
-async def test_a_wrong_configuration_is_refused_with_the_place(
+async def test_invalid_configuration_is_rejected_with_its_location(
     laid_out: LocalFederation, spoil: Callable[[LocalFederation], str]
 ) -> None:
     place = spoil(laid_out)
@@ -113,7 +113,7 @@ async def test_a_wrong_configuration_is_refused_with_the_place(
 # Stopping.
 
 
-async def test_a_stop_before_anything_was_served_leaves_no_task(laid_out: LocalFederation) -> None:
+async def test_stopping_before_serving_leaks_no_task(laid_out: LocalFederation) -> None:
     before = asyncio.all_tasks()
     async with run_replica(load_config(laid_out.config_path("global"))):
         pass
@@ -122,7 +122,7 @@ async def test_a_stop_before_anything_was_served_leaves_no_task(laid_out: LocalF
     assert not left
 
 
-async def test_leader_tasks_end_although_a_slow_stop_is_cancelled_again(
+async def test_leader_tasks_stop_even_if_a_slow_shutdown_is_cancelled_again(
     laid_out: LocalFederation,
 ) -> None:
     leader_tasks: list[asyncio.Task[Any] | None] = []
@@ -143,7 +143,7 @@ async def test_leader_tasks_end_although_a_slow_stop_is_cancelled_again(
     assert leader_tasks[0] not in asyncio.all_tasks()
 
 
-async def test_what_ends_a_replicas_life_is_raised(laid_out: LocalFederation) -> None:
+async def test_fatal_replica_error_propagates(laid_out: LocalFederation) -> None:
     async def failing(_: object) -> None:
         raise RuntimeError("a leader task failed")
 
@@ -169,7 +169,7 @@ async def test_the_failure_of_an_essential_task_stops_the_controller(
 # Memory.
 
 
-async def test_the_search_for_sboms_at_a_start_loads_no_node_into_memory(
+async def test_startup_sbom_scan_loads_no_node_into_memory(
     laid_out: LocalFederation,
 ) -> None:
     """Otherwise each start would read every node, and push those in use out of memory."""

@@ -1,4 +1,4 @@
-"""Features install themselves, and keep their state to themselves."""
+"""Tests that features install independently and encapsulate their state."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_only_what_was_installed_is_there(config: ControllerConfig) -> Non
             host.get(AttentionFeed)
 
 
-async def test_a_task_that_fails_ends_the_replica(config: ControllerConfig) -> None:
+async def test_failing_task_stops_the_replica(config: ControllerConfig) -> None:
     class Failing:
         async def run(self) -> None:
             raise RuntimeError("broken")

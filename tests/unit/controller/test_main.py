@@ -26,7 +26,7 @@ def test_a_key_is_readable_by_its_owner_only_and_never_overwritten(made: Path) -
     assert path.read_bytes() == before
 
 
-def test_a_genesis_is_never_overwritten_and_a_missing_key_is_named(made: Path) -> None:
+def test_genesis_is_never_overwritten_and_a_missing_key_is_reported(made: Path) -> None:
     arguments = ("--controller", "c", "--key", made / "global.pem", "--out", made / "genesis.bin")
     before = (made / "genesis.bin").read_bytes()
     again = invoke("genesis", "--root-key", made / "root.pem", *arguments)
@@ -38,7 +38,7 @@ def test_a_genesis_is_never_overwritten_and_a_missing_key_is_named(made: Path) -
 
 
 @pytest.mark.parametrize("command", ["check", "run"])
-def test_a_wrong_configuration_has_an_exit_code_of_its_own(made: Path, command: str) -> None:
+def test_configuration_error_has_its_own_exit_code(made: Path, command: str) -> None:
     path = made / "global.toml"
     path.write_text(path.read_text().replace('kind = "sqlite"', 'kind = "paper"'))
     result = invoke(command, "--config", path)
@@ -60,7 +60,7 @@ def test_a_wrong_configuration_has_an_exit_code_of_its_own(made: Path, command: 
         (OSError(28, "No space left on device"), "No space left", EXIT_TEMPFAIL),
     ],
 )
-def test_a_failure_in_running_is_told_and_is_no_wrong_configuration(
+def test_runtime_failure_is_not_reported_as_a_configuration_error(
     made: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, text: str, code: int
 ) -> None:
     async def fail(_: ControllerConfig, file: Path) -> None:
@@ -87,13 +87,13 @@ def test_an_etcd_binary_given_on_the_command_line_is_used(
     assert [config.log.etcd_binary for config in seen] == ["/opt/etcd", "etcd"]
 
 
-def test_an_unknown_log_level_is_refused_with_the_known_ones(made: Path) -> None:
+def test_unknown_log_level_is_rejected_with_the_valid_levels(made: Path) -> None:
     result = invoke("run", "--config", made / "global.toml", "--log-level", "loud")
     assert result.exit_code == 2
     assert "warning" in result.output
 
 
-def test_summaries_in_the_list_are_those_of_the_commands() -> None:
+def test_listed_summaries_match_the_commands() -> None:
     context = click.Context(main)
     for name, listed in main.commands.items():
         _, command, _ = main.resolve_command(context, [name])

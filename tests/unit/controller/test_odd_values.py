@@ -1,4 +1,4 @@
-"""No value in the log breaks a list or a page, whichever controller wrote it."""
+"""Tests that no value in the event log can break a list or a page, whichever controller wrote it."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ async def served(tmp_path: Path) -> AsyncIterator[tuple[Operated, Console]]:
 
 
 @pytest.mark.parametrize("odd", ODD.values(), ids=ODD)
-async def test_odd_values_of_one_node_break_no_list_and_no_page(
+async def test_unusual_node_values_do_not_break_lists_or_pages(
     served: tuple[Operated, Console], odd: Odd
 ) -> None:
     operated, console = served
@@ -177,7 +177,7 @@ def test_only_well_formed_unknown_fields_are_kept(unknown: bytes, is_kept: bool)
     assert spec.components["app"].SerializeToString() == (unknown if is_kept else b"")
 
 
-def test_valid_values_of_every_kind_of_event_stay() -> None:
+def test_valid_values_of_every_event_type_are_preserved() -> None:
     event = event_pb2.Event()
     for field in event.DESCRIPTOR.oneofs_by_name["body"].fields:
         body = getattr(event, field.name)

@@ -1,6 +1,4 @@
-"""What a controller prints for operators works for them as it is printed, held to their roles: the next steps of the
-attention queue, and what is said of names that nobody knows.
-"""
+"""Tests that the commands suggested in attention items and errors work as printed, with the operator's own role."""
 
 from __future__ import annotations
 
@@ -72,7 +70,9 @@ async def trouble(operated: Operated) -> None:
     await operated.write(f"commands/{command_id}/old", "delivery", failed)
 
 
-async def test_next_steps_work_for_who_operates_the_domain_of_the_item(operated: Operated) -> None:
+async def test_suggested_commands_work_for_the_operator_of_the_items_domain(
+    operated: Operated,
+) -> None:
     await trouble(operated)
     items: list[Any] = []
     async with asyncio.timeout(DEADLINE_S):
@@ -94,7 +94,9 @@ async def test_a_node_is_found_by_its_bare_name_too(operated: Operated) -> None:
     assert ran.out.splitlines()[1].split()[:2] == ["n1", ZONE]
 
 
-async def test_the_whole_federation_is_shown_to_who_may_see_a_part(operated: Operated) -> None:
+async def test_federation_wide_view_works_for_a_user_with_partial_access(
+    operated: Operated,
+) -> None:
     ran = await operated.run("federation", "status")
     assert ran.exit_code == ExitCode.OK, ran.err
     assert ZONE in ran.out
@@ -125,7 +127,7 @@ async def test_a_mistyped_name_is_answered_with_the_advice_to_look_at_it(
     assert "not found" in admin.err
 
 
-async def test_conflicts_are_listed_without_a_domain_for_who_may_see_a_part(
+async def test_user_with_partial_access_can_list_conflicts_without_a_domain(
     operated: Operated,
 ) -> None:
     for kind in ("conflicts", "commands", "audit"):
@@ -133,9 +135,7 @@ async def test_conflicts_are_listed_without_a_domain_for_who_may_see_a_part(
         assert ran.exit_code == ExitCode.OK, ran.err
 
 
-async def test_a_refused_upload_names_the_role_that_it_needs(
-    operated: Operated, tmp_path: Path
-) -> None:
+async def test_denied_upload_reports_the_required_role(operated: Operated, tmp_path: Path) -> None:
     payload = tmp_path / "gateway.deb"
     payload.write_bytes(b"gateway")
     artifact = (f"{ZONE}/a", "--kind", "package", "--component", "c", "--component-version", "1")

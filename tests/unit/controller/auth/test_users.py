@@ -1,4 +1,4 @@
-"""People who sign a token with the key of their certificate: who is accepted, where, and for how long."""
+"""Tests the scope and lifetime of tokens that users sign with their certificate's key."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def region(certificate_tree: CertificateTree) -> Region:
     return Region(certificate_tree)
 
 
-def test_the_caller_is_the_owner_of_the_certificate_for_an_hour(region: Region) -> None:
+def test_token_authenticates_the_certificate_owner_for_an_hour(region: Region) -> None:
     token = sign_token(region.leaf("global"), "region-a", region.now)
     proof = region.people.authenticate(Call(token))
     assert (proof.principal, proof.domain) == ("user:alice", "global")
@@ -67,12 +67,12 @@ def test_the_caller_is_the_owner_of_the_certificate_for_an_hour(region: Region) 
     assert region.refusal(token) == "TOKEN_EXPIRED"
 
 
-def test_a_token_is_for_one_domain(region: Region) -> None:
+def test_token_is_valid_in_only_one_domain(region: Region) -> None:
     token = sign_token(region.leaf(), "region-b", region.now)
     assert region.refusal(token) == "TOKEN_AUDIENCE_MISMATCH"
 
 
-def test_machines_and_strangers_are_refused(region: Region) -> None:
+def test_machine_and_untrusted_certificates_are_rejected(region: Region) -> None:
     machine = sign_token(region.leaf(kind=Kind.NODE), "region-a", region.now)
     assert region.refusal(machine) == "TOKEN_IDENTITY_MISSING"
     stranger = sign_token(region.leaf("region-b"), "region-a", region.now)
@@ -80,7 +80,7 @@ def test_machines_and_strangers_are_refused(region: Region) -> None:
     assert region.refusal("eyJhbGciOiJFUzI1NiJ9.e30.") == "TOKEN_ISSUER_UNKNOWN"
 
 
-def test_a_token_is_refused_with_its_certificate(region: Region) -> None:
+def test_token_is_rejected_if_its_certificate_is_rejected(region: Region) -> None:
     def revoke(_: ClientIdentity) -> None:
         raise ClientRejected(grpc.StatusCode.UNAUTHENTICATED, "CERTIFICATE_REVOKED", "")
 
@@ -96,7 +96,7 @@ def test_only_the_owner_of_the_certificate_can_sign(region: Region) -> None:
     assert region.refusal(forged) == "TOKEN_SIGNATURE_INVALID"
 
 
-def test_a_token_cannot_live_longer_or_choose_its_algorithm(region: Region) -> None:
+def test_token_cannot_extend_its_lifetime_or_choose_its_algorithm(region: Region) -> None:
     held = region.leaf()
     good = sign_token(held, "region-a", region.now)
     header, claims = (

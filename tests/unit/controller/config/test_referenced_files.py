@@ -1,4 +1,4 @@
-"""A backup has every file that a configuration names."""
+"""Tests that backups include every file that the configuration references."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ secret_file = "hook-secret"
 """
 
 
-def test_every_setting_that_names_a_file_is_known(tmp_path: Path) -> None:
+def test_every_file_setting_is_covered(tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
     path.write_text(CONFIG)
     named = {each.setting: each for each in list_referenced_files(load_config(path))}
@@ -61,7 +61,7 @@ def test_every_setting_that_names_a_file_is_known(tmp_path: Path) -> None:
     }  # fmt: skip
 
 
-def test_a_certificate_beside_its_key_is_secret(tmp_path: Path) -> None:
+def test_certificate_stored_with_its_key_is_secret(tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
     path.write_text(re.sub("tls = .*", 'tls = { directory = "tls" }', CONFIG))
     named = {each.setting: each for each in list_referenced_files(load_config(path))}

@@ -73,9 +73,7 @@ def _rules(defaults: dict[str, Any] | None = None, **others: Any) -> drift_pb2.D
         ({"l": [1, "2", True]}, {"l": ["1", 2, "true"]}),
     ],
 )
-def test_spellings_of_one_document_do_not_drift(
-    desired: dict[str, Any], actual: dict[str, Any]
-) -> None:
+def test_equivalent_encodings_do_not_drift(desired: dict[str, Any], actual: dict[str, Any]) -> None:
     assert differences(desired, actual) == []
     assert differences(actual, desired) == []
 
@@ -99,14 +97,14 @@ def test_spellings_of_one_document_do_not_drift(
         ({"b": 1, "a": 1}, {"b": 2, "a": 2}, ["a", "b"]),
     ],
 )
-def test_what_means_another_thing_drifts(
+def test_semantic_differences_drift(
     desired: dict[str, Any], actual: dict[str, Any], fields: list[str]
 ) -> None:
     assert sorted(d.field for d in differences(desired, actual)) == sorted(fields)
     assert sorted(d.field for d in differences(actual, desired)) == sorted(fields)
 
 
-def test_missing_and_other_values_matter_more_than_extra_ones() -> None:
+def test_missing_and_changed_values_are_more_severe_than_extra_ones() -> None:
     found = differences({"missing": 1, "other": 1}, {"other": 2, "extra": 3})
     assert {d.field: (d.desired, d.actual, d.severity) for d in found} == {
         "missing": (1.0, None, MEDIUM),
@@ -115,7 +113,7 @@ def test_missing_and_other_values_matter_more_than_extra_ones() -> None:
     }
 
 
-def test_a_stated_default_and_an_absent_field_are_equal() -> None:
+def test_explicit_default_equals_an_absent_field() -> None:
     defaults = {"log": {"level": "info"}}
     assert differences({"log": {"level": "info"}}, {}, defaults=defaults) == []
     assert differences({}, {"log": {"level": "info"}}, defaults=defaults) == []
@@ -127,14 +125,14 @@ def test_a_stated_default_and_an_absent_field_are_equal() -> None:
     assert differences({}, {}, defaults=defaults) == []
 
 
-def test_lists_declared_unordered_are_compared_as_sets_with_repeats() -> None:
+def test_unordered_lists_are_compared_as_multisets() -> None:
     rules = {"unordered_fields": ["dns"]}
     assert differences({"dns": ["a", 1, True]}, {"dns": ["1", "true", "a"]}, **rules) == []
     assert differences({"dns": ["a", "a"]}, {"dns": ["a", "b"]}, **rules) != []
     assert differences({"ntp": ["a", "b"]}, {"ntp": ["b", "a"]}, **rules) != []
 
 
-def test_the_longest_path_decides_how_much_a_field_matters() -> None:
+def test_longest_matching_path_determines_severity() -> None:
     rules = {"severities": {"stir": LOW, "stir.mode": CRITICAL}}
     found = differences({"stir": {"mode": 1, "url": 1}, "x": 1}, {}, **rules)
     assert {d.field: d.severity for d in found} == {
@@ -144,7 +142,7 @@ def test_the_longest_path_decides_how_much_a_field_matters() -> None:
     }
 
 
-def test_the_nearer_level_decides_unless_one_above_is_enforced() -> None:
+def test_nearer_rule_wins_unless_an_upstream_rule_is_enforced() -> None:
     far = _rules({"a": 1, "b": 1}, severities={"a": LOW, "b": LOW}, unordered_fields=["l"])
     near = _rules({"a": 2}, severities={"a": CRITICAL}, unordered_fields=["m"])
     open_rules = merge_drift_rules([(far, False), (near, False)])
@@ -177,12 +175,12 @@ def test_equal_documents_never_drift(document: dict[str, Any]) -> None:
 
 
 @given(documents, st.integers())
-def test_normalising_never_invents_drift(document: dict[str, Any], seed: int) -> None:
+def test_normalization_never_introduces_drift(document: dict[str, Any], seed: int) -> None:
     assert differences(document, shuffled(document, random.Random(seed))) == []
 
 
 @given(documents, documents, documents)
-def test_defaults_never_invent_drift(
+def test_defaults_never_introduce_drift(
     document: dict[str, Any], other: dict[str, Any], defaults: dict[str, Any]
 ) -> None:
     assert differences(document, document, defaults=defaults) == []
@@ -191,22 +189,20 @@ def test_defaults_never_invent_drift(
 
 
 @given(documents, documents)
-def test_the_same_fields_differ_from_either_side(
-    one: dict[str, Any], other: dict[str, Any]
-) -> None:
+def test_differing_fields_are_symmetric(one: dict[str, Any], other: dict[str, Any]) -> None:
     there = [(d.field, d.desired, d.actual) for d in differences(one, other)]
     back = [(d.field, d.actual, d.desired) for d in differences(other, one)]
     assert there == back
 
 
 @given(documents)
-def test_everything_stated_is_missing_from_an_empty_document(document: dict[str, Any]) -> None:
+def test_all_declared_fields_are_missing_from_an_empty_document(document: dict[str, Any]) -> None:
     fields = flatten_document(struct(document))
     assert [d.path for d in differences(document, {})] == sorted(fields)
 
 
 @given(values)
-def test_a_value_survives_its_way_to_a_leaf_and_back(value: Any) -> None:
+def test_value_round_trips_through_a_leaf(value: Any) -> None:
     document = struct({"v": value})
     leaf = value_to_leaf(document.fields["v"])
     again = leaf_to_value(leaf)
@@ -219,5 +215,5 @@ def test_a_value_survives_its_way_to_a_leaf_and_back(value: Any) -> None:
 
 
 @given(st.lists(text, min_size=1, max_size=3), st.lists(text, min_size=1, max_size=3))
-def test_no_two_paths_are_spelled_alike(one: list[str], other: list[str]) -> None:
+def test_distinct_paths_have_distinct_strings(one: list[str], other: list[str]) -> None:
     assert (format_path(tuple(one)) == format_path(tuple(other))) == (one == other)

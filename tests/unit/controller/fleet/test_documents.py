@@ -60,21 +60,19 @@ def model(value: Any, patch: Any) -> Any:
         ({}, {"a": {"bb": {"ccc": None}}}, {"a": {"bb": {}}}),
     ],
 )
-def test_the_cases_of_the_standard(document: Document, patch: Document, result: Document) -> None:
+def test_rfc_examples(document: Document, patch: Document, result: Document) -> None:
     assert merged(document, patch) == result
 
 
 @given(PATCHES, PATCHES)
-def test_a_patch_does_what_a_model_does_and_nothing_the_second_time(
-    document: Document, patch: Document
-) -> None:
+def test_patch_matches_a_model_and_is_idempotent(document: Document, patch: Document) -> None:
     assert (
         merged(document, patch) == model(document, patch) == merged(model(document, patch), patch)
     )
 
 
 @given(WITHOUT_NULLS, PATCHES)
-def test_changes_name_exactly_the_differing_values(document: Document, patch: Document) -> None:
+def test_changes_list_exactly_the_differing_values(document: Document, patch: Document) -> None:
     old, new = struct(document), struct(merged(document, patch))
     changed = [*changed_paths(old, new), *changed_paths(new, old)]
     assert all(value_at(old, keys) != value_at(new, keys) for keys in changed)
@@ -84,7 +82,7 @@ def test_changes_name_exactly_the_differing_values(document: Document, patch: Do
 
 
 @given(st.lists(st.tuples(WITHOUT_NULLS, st.booleans()), min_size=1, max_size=4))
-def test_each_value_is_that_of_the_step_that_decides_it(
+def test_each_value_comes_from_its_deciding_step(
     declared: list[tuple[Document, bool]],
 ) -> None:
     steps = [

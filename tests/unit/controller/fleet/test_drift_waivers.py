@@ -39,7 +39,7 @@ def holding(*waivers: drift_pb2.DriftWaiver) -> facts_pb2.DriftWaivers:
         "components.app.configuration.stir.mode",
     ],
 )
-def test_what_drifts_may_be_waived(field: str) -> None:
+def test_drift_fields_can_be_waived(field: str) -> None:
     check_waiver(field, "r", NOW_MS + 1, NOW_MS)
     check_waiver(field, "r", NOW_MS + MAX_WAIVER_DAYS * DAY_MS, NOW_MS)
 
@@ -61,7 +61,7 @@ def test_what_drifts_may_be_waived(field: str) -> None:
         ),
     ],
 )
-def test_a_waiver_nobody_may_ask_for_is_refused(
+def test_invalid_waiver_is_rejected(
     field: str, reason: str, expire_ms: int | None, named: str
 ) -> None:
     with pytest.raises(InvalidWrite) as refused:
@@ -69,7 +69,7 @@ def test_a_waiver_nobody_may_ask_for_is_refused(
     assert refused.value.metadata["field"] == named
 
 
-def test_a_waiver_of_an_object_covers_what_is_below_it_and_nothing_beside() -> None:
+def test_object_waiver_covers_nested_fields_but_not_siblings() -> None:
     waivers = Waivers(holding(waiver("components.app.configuration.a")), NOW_MS)
     assert waivers.find_matching("components.app.configuration.a", 1.0) is not None
     assert waivers.find_matching("components.app.configuration.a.b", 1.0) is not None
@@ -77,14 +77,14 @@ def test_a_waiver_of_an_object_covers_what_is_below_it_and_nothing_beside() -> N
     assert waivers.find_matching("components.app.target_version", "1") is None
 
 
-def test_a_waiver_ends_when_it_says() -> None:
+def test_waiver_ends_at_its_expiry_time() -> None:
     held = holding(waiver("components.app.target_version", NOW_MS + 5))
     assert Waivers(held, NOW_MS + 4).find_matching("components.app.target_version", "1") is not None
     assert Waivers(held, NOW_MS + 5).find_matching("components.app.target_version", "1") is None
     assert Waivers(None, NOW_MS).active() == []
 
 
-def test_what_stands_is_what_is_accepted() -> None:
+def test_waiver_accepts_the_current_value() -> None:
     standing = {"components.app.configuration.a": 2.0, "components.app.configuration.gone": None}
     held = with_waiver(
         None, waiver("components.app.configuration.a", any_value=False), standing, NOW_MS
@@ -100,7 +100,7 @@ def test_what_stands_is_what_is_accepted() -> None:
     assert accepted.find_matching("components.app.configuration.a", "2") is not None
 
 
-def test_what_does_not_drift_cannot_be_accepted_but_for_any_value() -> None:
+def test_field_without_drift_can_be_waived_only_for_any_value() -> None:
     with pytest.raises(WrongState, match=r"configuration\.a"):
         with_waiver(
             None,
@@ -113,7 +113,7 @@ def test_what_does_not_drift_cannot_be_accepted_but_for_any_value() -> None:
     )
 
 
-def test_a_waiver_replaces_the_one_of_its_field_and_expired_ones_go() -> None:
+def test_new_waiver_replaces_the_one_for_its_field_and_prunes_expired_ones() -> None:
     held = holding(
         waiver("components.app.target_version"), waiver("components.app.configuration.old", NOW_MS)
     )
@@ -122,7 +122,7 @@ def test_a_waiver_replaces_the_one_of_its_field_and_expired_ones_go() -> None:
     assert only.expire_time == again.expire_time
 
 
-def test_waivers_of_a_node_are_bounded() -> None:
+def test_waivers_per_node_are_limited() -> None:
     held = holding(*(waiver(f"components.app.configuration.f{n}") for n in range(MAX_WAIVERS)))
     with pytest.raises(WrongState, match="revoke a waiver"):
         with_waiver(held, waiver("components.app.target_version"), {}, NOW_MS)
@@ -132,7 +132,7 @@ def test_waivers_of_a_node_are_bounded() -> None:
     )
 
 
-def test_a_waiver_is_taken_back_by_its_field() -> None:
+def test_waiver_is_revoked_by_field() -> None:
     held = holding(
         waiver("components.app.target_version"), waiver("components.app.configuration.a")
     )

@@ -1,4 +1,6 @@
-"""A copy of a controller that runs beside the original is told from a backup that was put back, and slowed down."""
+"""Tests that a controller clone running alongside the original is distinguished from a restored backup, and
+throttled.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,7 @@ def item_of(controller: MemoryController) -> Condition:
     return condition
 
 
-def test_a_backup_that_was_put_back_is_repaired_at_once() -> None:
+def test_restored_backup_is_repaired_immediately() -> None:
     root = root_controller()
     go_on(root, 2)
     assert log_rollback.pause_s(root.state, log_rollback.rollback_record_key(ROOT, root.name)) == 0
@@ -40,7 +42,7 @@ def test_a_backup_that_was_put_back_is_repaired_at_once() -> None:
     assert item_of(root).severity is Severity.LOW
 
 
-def test_two_copies_that_set_each_other_back_are_slowed_down_and_told_of() -> None:
+def test_clones_that_roll_each_other_back_are_throttled_and_reported() -> None:
     root = root_controller()
     key = log_rollback.rollback_record_key(ROOT, root.name)
     pauses = []
@@ -53,7 +55,7 @@ def test_two_copies_that_set_each_other_back_are_slowed_down_and_told_of() -> No
     assert item_of(root).severity is Severity.HIGH
 
 
-def test_what_happened_an_hour_ago_counts_no_more() -> None:
+def test_rollbacks_older_than_an_hour_are_ignored() -> None:
     root = root_controller()
     go_on(root, 14)
     root.now_ms += HOUR_MS

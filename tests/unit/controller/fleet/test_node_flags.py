@@ -60,7 +60,7 @@ def shelf() -> Shelf:
     return shelf
 
 
-def test_targets_of_a_domain_are_told_by_their_marks(shelf: Shelf) -> None:
+def test_domain_targets_are_identified_by_their_flags(shelf: Shelf) -> None:
     placed = resolve_targets(shelf.state, ROOT, command_pb2.Targets(domain=ROOT))
     assert placed == {ROOT: ("n0", "n2", "n4", "n6", "n8")}
     assert shelf.reads == 0
@@ -71,7 +71,7 @@ def test_nodes_of_a_domain_are_read_once_each_and_stay_cold(shelf: Shelf) -> Non
     assert shelf.reads == 5
 
 
-def test_hot_node_may_bear_any_mark(shelf: Shelf) -> None:
+def test_hot_node_is_a_candidate_for_every_flag(shelf: Shelf) -> None:
     assert not may_have_flags(shelf.state, ROOT, "nodes/n0", HAS_BLOBS)
     assert may_have_flags(shelf.state, ROOT, "nodes/n0", IS_HOME | HAS_BLOBS)
     assert may_have_flags(shelf.state, ROOT, "nodes/never-met", HAS_BLOBS)

@@ -22,7 +22,7 @@ def audit_item(controller: str, record: audit_pb2.AuditRecord) -> AuditItem:
     return AuditItem(StreamId("global", origin, Lane.AUDIT), write.sequence, write.raw)
 
 
-def test_facts_are_untold_until_this_controllers_own_audit_entry_is_applied() -> None:
+def test_events_are_pending_until_the_local_audit_entry_is_applied() -> None:
     state = root_controller().state
     facts = PendingAudit(state)
     facts.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
@@ -37,7 +37,7 @@ def test_facts_are_untold_until_this_controllers_own_audit_entry_is_applied() ->
     assert [r.suppressed_count for r in facts.records(10)] == [1]
 
 
-def test_invented_streams_are_counted_together_beyond_a_bound() -> None:
+def test_streams_beyond_the_limit_share_one_counter() -> None:
     facts = PendingAudit(root_controller().state)
     for number in range(MAX_GROUPS + 50):
         facts.record_commit(
@@ -48,7 +48,7 @@ def test_invented_streams_are_counted_together_beyond_a_bound() -> None:
     assert (rest.reason, rest.suppressed_count) == ("MANY_STREAMS", 50)
 
 
-def test_what_is_untold_outlasts_a_restart() -> None:
+def test_pending_counts_survive_a_restart() -> None:
     facts = PendingAudit(root_controller().state)
     facts.record_commit(AppliedCommit(1, quarantined=[(stream_of(1), "SEAL_INVALID")] * 3))
     again = PendingAudit(root_controller().state)

@@ -1,4 +1,4 @@
-"""Catching up with the parent after a restore, also beside a hostile or very large sibling."""
+"""Tests recovery mode after a restore, including with a hostile or very large sibling."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def sibling(root: MemoryController) -> MemoryController:
     return child
 
 
-def test_catching_up_does_not_end_the_mode_while_an_exclusion_is_known_to_be_lost(
+def test_recovery_mode_continues_while_an_exclusion_is_known_to_be_lost(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.submit(
@@ -62,7 +62,7 @@ def test_catching_up_does_not_end_the_mode_while_an_exclusion_is_known_to_be_los
     assert not catches_up(region, root)
 
 
-def test_a_forged_context_does_not_cause_endless_answers(
+def test_forged_context_does_not_cause_endless_replies(
     root: MemoryController, region: MemoryController, sibling: MemoryController
 ) -> None:
     key = Key("region", "recoveries/region", CATCH_UP_TARGET)
@@ -85,7 +85,7 @@ def test_a_child_that_keeps_reporting_restores_does_not_starve_its_sibling(
     assert catches_up(sibling, root)
 
 
-def test_an_oversized_target_neither_ends_the_mode_nor_blocks_a_sibling(
+def test_oversized_target_neither_ends_recovery_mode_nor_blocks_a_sibling(
     root: MemoryController,
     region: MemoryController,
     sibling: MemoryController,

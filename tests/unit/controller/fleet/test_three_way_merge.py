@@ -1,4 +1,4 @@
-"""The three-way merge keeps every change, or names the overlap."""
+"""Tests that a three-way merge preserves every change or reports the overlap."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def leaves(value: Any, path: Path = ()) -> dict[Path, str]:
 
 
 @given(DOCUMENTS, DOCUMENTS, DOCUMENTS)
-def test_outside_overlaps_every_change_is_kept_and_nothing_else_changes(
+def test_merge_applies_exactly_the_nonoverlapping_changes(
     base: Document, ours: Document, theirs: Document
 ) -> None:
     old, our, their = map(leaves, (base, ours, theirs))
@@ -62,6 +62,6 @@ def test_an_edit_split_between_two_sides_is_reassembled(
         ({"a": {"b": 1}}, {}, {"a": {"b": 1, "c": 2}}),
     ],
 )
-def test_overlaps_are_named(base: Document, ours: Document, theirs: Document) -> None:
+def test_overlaps_are_reported(base: Document, ours: Document, theirs: Document) -> None:
     merge = merge_documents({"config": base}, {"config": ours}, {"config": theirs})
     assert merge.overlaps == [("config", "a")]

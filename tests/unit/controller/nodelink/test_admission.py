@@ -1,4 +1,4 @@
-"""Admission of returning nodes: the order of their steps, and who holds no place."""
+"""Tests ordering and slot usage in admission control for reconnecting nodes."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def held_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("held_for_ever")
-async def test_later_stages_go_first_and_each_in_the_order_of_arrival() -> None:
+async def test_later_stages_have_priority_and_each_stage_is_fifo() -> None:
     places, begun = AdmissionSlots(), list[Step]()
     holders = await occupy(places)
     stages = (
@@ -87,7 +87,7 @@ async def test_later_stages_go_first_and_each_in_the_order_of_arrival() -> None:
     assert [steps.index(step) for step in begun] == [3, 1, 0, 2]
 
 
-async def test_other_work_runs_between_a_few_steps() -> None:
+async def test_admission_yields_to_other_work_every_few_steps() -> None:
     places, begun = AdmissionSlots(), list[Step]()
     steps = [Step(places, ReconnectStage.HELLO, begun) for _ in range(MAX_SLOTS)]
     while (before := len(begun)) < len(steps):
@@ -95,7 +95,7 @@ async def test_other_work_runs_between_a_few_steps() -> None:
         assert len(begun) - before <= GRANTS_PER_ITERATION
 
 
-async def test_steps_that_wait_for_their_nodes_lose_their_places() -> None:
+async def test_steps_waiting_for_their_nodes_release_their_slots() -> None:
     places, begun = AdmissionSlots(), list[Step]()
     began_s = asyncio.get_running_loop().time()
     holders = await occupy(places)
@@ -106,7 +106,7 @@ async def test_steps_that_wait_for_their_nodes_lose_their_places() -> None:
 
 
 @pytest.mark.usefixtures("held_for_ever")
-async def test_callers_that_have_left_take_no_place() -> None:
+async def test_disconnected_callers_use_no_slot() -> None:
     admission = admission_of()
     holders = await occupy(admission.slots)
     *left, last = (hello(admission, f"n{number}") for number in range(300))
@@ -119,7 +119,7 @@ async def test_callers_that_have_left_take_no_place() -> None:
 
 
 @pytest.mark.usefixtures("held_for_ever")
-async def test_a_caller_replaces_its_own_hello_but_not_that_of_another() -> None:
+async def test_caller_can_replace_only_its_own_hello() -> None:
     admission = admission_of()
     holders = await occupy(admission.slots)
     own, first, second = (hello(admission, "n1", by) for by in ("node:n1", "relay:r", "relay:r"))
@@ -131,7 +131,7 @@ async def test_a_caller_replaces_its_own_hello_but_not_that_of_another() -> None
 
 
 @pytest.mark.usefixtures("held_for_ever")
-async def test_an_agent_with_a_short_timeout_is_answered_before_it_gives_up() -> None:
+async def test_agent_with_a_short_timeout_is_answered_in_time() -> None:
     admission = admission_of(nodes=10_000)
     holders = await occupy(admission.slots)
     patient = hello(admission, "patient")
@@ -153,7 +153,7 @@ async def test_an_agent_with_a_short_timeout_is_answered_before_it_gives_up() ->
     await patient
 
 
-async def test_only_in_a_storm_a_hello_whose_agent_is_about_to_give_up_gets_no_challenge() -> None:
+async def test_nearly_timed_out_hello_is_skipped_only_during_a_reconnect_storm() -> None:
     admission = admission_of()
     await hello(admission, "clock-behind", timeout_s=5, age_s=3.0)
     storm = [hello(admission, f"n{number}") for number in range(10 * STORM_PER_S)]
@@ -165,7 +165,7 @@ async def test_only_in_a_storm_a_hello_whose_agent_is_about_to_give_up_gets_no_c
     await asyncio.gather(*storm)
 
 
-async def test_hellos_beyond_the_bound_are_sent_away(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hellos_beyond_the_limit_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission_module, "MAX_WAITING", 2)
     admission = admission_of()
     hellos = [hello(admission, f"n{number}") for number in range(3)]
@@ -173,7 +173,7 @@ async def test_hellos_beyond_the_bound_are_sent_away(monkeypatch: pytest.MonkeyP
     assert [isinstance(each, ConnectionRejected) for each in answers] == [False, False, True]
 
 
-async def test_an_operators_limit_for_backlogs_holds_only_those_nodes() -> None:
+async def test_backlog_rate_limit_delays_only_nodes_with_a_backlog() -> None:
     admission = admission_of(behind_per_s=0.1)
     first, second = (hello(admission, node, is_behind=True) for node in ("n1", "n2"))
     await asyncio.gather(first, *(hello(admission, f"in-sync-{number}") for number in range(50)))

@@ -1,4 +1,4 @@
-"""Attestation over real streams: who is challenged when, which statements are refused, what is recorded."""
+"""Tests attestation challenges, statement validation and recording over real streams."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def refusals(controller: Controller) -> list[audit_pb2.AuditRecord]:
     ]
 
 
-async def test_a_node_is_challenged_when_it_comes_and_its_first_values_are_believed(
+async def test_node_is_challenged_on_connect_and_its_first_values_are_trusted(
     served: Controller,
 ) -> None:
     await expect(served, "program")
@@ -69,13 +69,13 @@ async def test_a_node_is_challenged_when_it_comes_and_its_first_values_are_belie
     assert [each.register for each in baseline.registers] == ["program"]
 
 
-async def test_nobody_is_challenged_where_nothing_is_expected(served: Controller) -> None:
+async def test_no_challenge_is_sent_without_requirements(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     assert await agent.hears_nothing_for(0.3)
 
 
-async def test_a_policy_has_linked_nodes_challenged_at_once(served: Controller) -> None:
+async def test_new_policy_challenges_connected_nodes_immediately(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     await expect(served, "program")
@@ -83,7 +83,7 @@ async def test_a_policy_has_linked_nodes_challenged_at_once(served: Controller) 
     await until(lambda: state_of(served) == VERIFIED)
 
 
-async def test_a_repeated_success_is_no_event_and_a_demanded_one_is(served: Controller) -> None:
+async def test_repeated_success_is_recorded_only_when_triggered(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     before = served.replica.state.next_offset
@@ -121,7 +121,7 @@ async def test_a_changed_register_fails_and_quarantines_with_evidence(served: Co
     assert "; the node is quarantined" in refusals(served)[-1].message
 
 
-async def test_another_attesters_key_fails(served: Controller) -> None:
+async def test_different_attester_key_fails(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     await demand(served)
@@ -132,9 +132,7 @@ async def test_another_attesters_key_fails(served: Controller) -> None:
 
 
 @pytest.mark.parametrize("wrong", ["signature", "run", "node", "nonce", "parts", "scheme"])
-async def test_a_statement_that_is_not_in_order_is_refused_and_audited(
-    served: Controller, wrong: str
-) -> None:
+async def test_invalid_statement_is_rejected_and_audited(served: Controller, wrong: str) -> None:
     await expect(served, "program")
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -168,7 +166,7 @@ async def test_a_statement_that_is_not_in_order_is_refused_and_audited(
         await until(lambda: state_of(served) == VERIFIED)
 
 
-async def test_a_replayed_statement_is_refused(served: Controller) -> None:
+async def test_replayed_statement_is_rejected(served: Controller) -> None:
     await expect(served, "program")
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -180,7 +178,7 @@ async def test_a_replayed_statement_is_refused(served: Controller) -> None:
     assert state_of(served) == VERIFIED
 
 
-async def test_a_statement_for_an_earlier_link_is_refused(served: Controller) -> None:
+async def test_statement_for_an_earlier_link_is_rejected(served: Controller) -> None:
     await expect(served, "program")
     first = ScriptedAgent(served)
     await first.greet()
@@ -194,7 +192,7 @@ async def test_a_statement_for_an_earlier_link_is_refused(served: Controller) ->
     assert state_of(served) == 0
 
 
-async def test_a_flood_of_refused_statements_is_audited_once(served: Controller) -> None:
+async def test_flood_of_rejected_statements_is_audited_once(served: Controller) -> None:
     await expect(served, "program")
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -246,7 +244,7 @@ async def test_a_node_attests_through_a_relay(served: Controller) -> None:
     await until(lambda: state_of(served) == VERIFIED)
 
 
-async def test_a_verification_runs_out(served: Controller) -> None:
+async def test_verification_expires(served: Controller) -> None:
     await expect(served, "program", interval=Duration(seconds=10), max_age=Duration(seconds=20))
     agent = await attested(served)
     agent.vanish()
@@ -262,7 +260,7 @@ async def test_a_verification_runs_out(served: Controller) -> None:
     assert recorded(served).previous_state == VERIFIED
 
 
-async def test_a_clock_that_jumps_ahead_for_a_while_ends_no_verification(
+async def test_temporary_clock_jump_does_not_expire_a_verification(
     served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await expect(served, "program")
@@ -276,7 +274,7 @@ async def test_a_clock_that_jumps_ahead_for_a_while_ends_no_verification(
     assert state_of(served) == VERIFIED
 
 
-async def test_measurements_are_accepted_by_their_digest_and_then_hold(
+async def test_measurements_accepted_by_digest_pass_verification(
     directory: Directory,
 ) -> None:
     async with directory.served() as served:
@@ -297,7 +295,7 @@ async def test_measurements_are_accepted_by_their_digest_and_then_hold(
         await until(lambda: state_of(served) == VERIFIED)
 
 
-async def test_a_real_agent_attests_and_a_file_it_measures_is_missed(tmp_path: Path) -> None:
+async def test_real_agent_attests_and_a_missing_measured_file_is_detected(tmp_path: Path) -> None:
     file = tmp_path / "policy.json"
     file.write_text("{}")
     directory = Directory(tmp_path / "controller", enrollment="open")

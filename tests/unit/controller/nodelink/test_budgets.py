@@ -1,4 +1,4 @@
-"""A node adds to the log only what is valid and within its budget. The rest is acknowledged and counted."""
+"""Tests that only valid reports within a node's budget are written. Other reports are acknowledged and counted."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ WAYS = pytest.mark.parametrize("send", [live, replayed, deposited])
 
 
 @WAYS
-async def test_what_is_over_the_budget_is_acknowledged_and_counted(
+async def test_reports_over_the_budget_are_acknowledged_and_counted(
     served: Controller, send: Callable[..., Any]
 ) -> None:
     await send(served, events(40))
@@ -112,7 +112,7 @@ async def test_what_is_over_the_budget_is_acknowledged_and_counted(
 
 
 @WAYS
-async def test_an_event_beyond_the_limits_of_events_is_not_written(
+async def test_event_that_exceeds_event_limits_is_not_written(
     served: Controller, send: Callable[..., Any]
 ) -> None:
     await send(served, [*events(1, text="x" * 501), *events(1, first=2)])
@@ -135,7 +135,7 @@ async def test_invalid_values_do_not_reach_the_log(
     assert counts(served).repaired == 1
 
 
-async def test_no_new_link_source_or_leader_refills_the_budget(directory: Directory) -> None:
+async def test_new_link_source_or_leader_does_not_refill_the_budget(directory: Directory) -> None:
     async with directory.served() as served:
         await served.create_node("n1")
         await live(served, events(20))
@@ -148,7 +148,7 @@ async def test_no_new_link_source_or_leader_refills_the_budget(directory: Direct
         assert counts(served).over_budget == 80 - written
 
 
-async def test_the_counts_do_not_fill_the_log_either(
+async def test_drop_counters_cannot_flood_the_log(
     served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(report_events, "COUNT_INTERVAL_S", 3600.0)
@@ -161,7 +161,7 @@ async def test_the_counts_do_not_fill_the_log_either(
     assert counts(served) == before
 
 
-async def test_large_reports_that_are_dropped_do_not_wait_one_by_one(
+async def test_dropped_large_reports_are_not_delayed_individually(
     served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(report_events, "COUNT_INTERVAL_S", 3600.0)
@@ -169,7 +169,7 @@ async def test_large_reports_that_are_dropped_do_not_wait_one_by_one(
     assert counts(served).invalid == 3
 
 
-async def test_the_backlog_of_a_long_absence_is_not_cut_by_a_change_of_leader(
+async def test_failover_does_not_truncate_a_long_offline_backlog(
     directory: Directory,
 ) -> None:
     async with directory.served() as served:
@@ -181,7 +181,7 @@ async def test_the_backlog_of_a_long_absence_is_not_cut_by_a_change_of_leader(
         assert (reports_written(served), counts(served)) == (600, None)
 
 
-async def test_a_backlog_is_not_cut_if_its_beginning_comes_from_a_relays_store(
+async def test_backlog_is_not_truncated_if_a_relay_buffered_its_start(
     directory: Directory,
 ) -> None:
     async with directory.served() as served:
@@ -201,7 +201,7 @@ async def test_a_backlog_is_not_cut_if_its_beginning_comes_from_a_relays_store(
         assert (reports_written(served), counts(served)) == (364, None)
 
 
-async def test_the_credit_of_an_absence_moves_with_the_node(served: Controller) -> None:
+async def test_offline_credit_moves_with_the_node(served: Controller) -> None:
     await served.declare("hall")
     await was_last_heard(served, DAY_MS)
     await served.submit(lambda p: move_node(p, "nodes/n1", ROOT, "hall", principal="user:test"))
@@ -209,7 +209,7 @@ async def test_the_credit_of_an_absence_moves_with_the_node(served: Controller) 
     assert reports_written(served) == 300
 
 
-async def test_a_node_that_has_nothing_waiting_saves_no_credit(served: Controller) -> None:
+async def test_node_without_a_backlog_accumulates_no_credit(served: Controller) -> None:
     await was_last_heard(served, DAY_MS)
     await live(served, events(40))
     assert reports_written(served) <= 12
@@ -254,7 +254,7 @@ async def test_handshakes_that_record_new_keys_are_limited(served: Controller) -
     assert answer.goodbye.retry_after.seconds > 0
 
 
-async def test_absurd_numbers_in_a_hello_and_a_heartbeat_break_nothing(served: Controller) -> None:
+async def test_extreme_numbers_in_hello_and_heartbeat_are_tolerated(served: Controller) -> None:
     agent = ScriptedAgent(served)
     assert (await agent.greet(backlog_reports=2**64 - 1)).HasField("welcome")
     heartbeat = nodelink_pb2.AgentHeartbeat(backlog_reports=2**64 - 1)

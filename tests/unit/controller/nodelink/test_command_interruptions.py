@@ -1,4 +1,4 @@
-"""Commands while the leader changes, or its log is away."""
+"""Tests command delivery during failover and event log outages."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_an_unconfirmed_at_most_once_command_is_indeterminate_under_the_ne
         assert (delivery.reason, delivery.attempts) == ("", 1)
 
 
-async def test_what_waits_survives_a_change_of_leader(directory: Directory) -> None:
+async def test_queued_commands_survive_failover(directory: Directory) -> None:
     async with directory.served() as first:
         await first.create_node("n1")
         command = await issue(first, "n1", semantics=AT_MOST_ONCE)
@@ -74,7 +74,7 @@ async def test_what_waits_survives_a_change_of_leader(directory: Directory) -> N
         assert (frame.command.command_id, frame.command.attempt) == (command.id, 1)
 
 
-async def test_a_command_is_sent_once_over_a_link_also_if_the_dispatcher_starts_again(
+async def test_command_is_sent_once_per_link_even_if_the_dispatcher_restarts(
     served: Controller,
 ) -> None:
     agent = ScriptedAgent(served)
@@ -90,7 +90,7 @@ async def test_a_command_is_sent_once_over_a_link_also_if_the_dispatcher_starts_
     assert (delivery.state, delivery.attempts) == (DISPATCHED, 1)
 
 
-async def test_commands_are_refused_at_a_standby(directory: Directory) -> None:
+async def test_standby_rejects_commands(directory: Directory) -> None:
     async with directory.served("r1"), directory.served("r2", standby=True) as standby:
         await standby.replica.wait_until_replayed()
         code, info, _ = await refusal(standby.stub.IssueCommand(asking("n1")))
@@ -105,7 +105,7 @@ async def known_key(served: Controller) -> None:
     await until(lambda: served.host.node_links.links.get("n1") is None)
 
 
-async def test_nothing_leaves_before_its_commit_stands(served: Controller) -> None:
+async def test_nothing_is_sent_before_its_commit_is_durable(served: Controller) -> None:
     await known_key(served)
     command = await issue(served, "n1", semantics=AT_MOST_ONCE)
     await until(lambda: served.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
@@ -130,7 +130,7 @@ async def test_nothing_leaves_before_its_commit_stands(served: Controller) -> No
     assert served.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == DISPATCHED
 
 
-async def test_a_log_that_is_away_delays_reports_and_commands_and_loses_none(
+async def test_log_outage_delays_reports_and_commands_without_losing_any(
     served: Controller,
 ) -> None:
     agent = ScriptedAgent(served)

@@ -1,4 +1,4 @@
-"""The results of commands that a controller does not take as a node sends them."""
+"""Tests validation of the command results that nodes send."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_a_result_of_an_unknown_command_is_not_acknowledged(served: Contro
     assert (await agent.hear("result_ack")).result_ack.command_id == command.id
 
 
-async def test_a_node_cannot_answer_for_another(served: Controller) -> None:
+async def test_node_cannot_send_results_for_another_node(served: Controller) -> None:
     await served.create_node("n2")
     agent, other = ScriptedAgent(served), ScriptedAgent(served, "n2")
     await agent.greet()

@@ -27,7 +27,7 @@ from tests.unit.controller.nodelink.scripted_links import ScriptedAgent
         command_pb2.Action(run_script=command_pb2.RunScript(script="clean")),
     ],
 )
-async def test_each_action_that_changes_a_node_waits_for_a_freeze(
+async def test_mutating_actions_wait_until_the_freeze_ends(
     served: Controller, action: command_pb2.Action
 ) -> None:
     freeze = domain_pb2.ChangeFreeze(end_time=timestamp(2**41), reason="elections")
@@ -64,7 +64,7 @@ async def set_root(served: Controller, **fields: Any) -> None:
     )
 
 
-async def test_a_restart_waits_for_no_window(served: Controller) -> None:
+async def test_restart_does_not_wait_for_a_maintenance_window(served: Controller) -> None:
     await set_root(served, constraints={"maintenance_window": "never"})
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -74,7 +74,7 @@ async def test_a_restart_waits_for_no_window(served: Controller) -> None:
     assert served.iter_body(ROOT, f"commands/{apply.id}/n1", DELIVERY).state == PENDING
 
 
-async def test_a_step_of_a_decommissioning_goes_on_when_the_freeze_ends(
+async def test_decommissioning_step_continues_when_the_freeze_ends(
     served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(deliverer, "PERMISSION_RECHECK_MS", 50)

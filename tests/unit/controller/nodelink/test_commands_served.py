@@ -1,4 +1,4 @@
-"""Commands from a client's call to a node and back, over real streams."""
+"""Tests the round trip of a command from client to node over real streams."""
 
 from __future__ import annotations
 
@@ -218,7 +218,7 @@ async def test_a_watch_sends_the_deliveries_that_changed(served: Controller) -> 
         await watching
 
 
-async def test_a_repeated_request_is_the_same_command(served: Controller) -> None:
+async def test_retried_request_returns_the_same_command(served: Controller) -> None:
     first = await served.stub.IssueCommand(asking("n1", request_id="r1"))
     again = await served.stub.IssueCommand(asking("n1", request_id="r1"))
     assert again.command.id == first.command.id
@@ -238,7 +238,7 @@ async def test_validate_only_checks_and_writes_nothing(served: Controller) -> No
     assert served.replica.state.next_offset == offset
 
 
-async def test_bad_commands_are_refused_with_their_cause(served: Controller) -> None:
+async def test_invalid_commands_are_rejected_with_a_reason(served: Controller) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
     big = command_pb2.Action(
         apply_config=command_pb2.ApplyConfig(
@@ -271,7 +271,7 @@ async def test_bad_commands_are_refused_with_their_cause(served: Controller) -> 
     assert list(served.replica.state.subjects_of(ROOT, "commands")) == []
 
 
-async def test_a_domains_command_becomes_one_fact_a_domain_and_waits_for_the_others_controller(
+async def test_command_has_one_record_per_domain_and_waits_for_remote_controllers(
     served: Controller,
 ) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
@@ -296,7 +296,7 @@ async def test_a_domains_command_becomes_one_fact_a_domain_and_waits_for_the_oth
     assert alone.target_count == 1
 
 
-async def test_a_domain_declared_while_the_leader_works_is_delivered_to(served: Controller) -> None:
+async def test_commands_are_delivered_in_a_domain_created_at_runtime(served: Controller) -> None:
     await served.declare("cluster-1")
     await served.create_node("n2", "cluster-1")
     agent = ScriptedAgent(served, "n2")
@@ -305,7 +305,7 @@ async def test_a_domain_declared_while_the_leader_works_is_delivered_to(served: 
     assert (await agent.hear("command")).command.command_id == command.id
 
 
-async def test_commands_of_a_domain_that_gets_a_controller_of_its_own_are_left_to_it(
+async def test_new_controller_of_a_domain_takes_over_its_commands(
     served: Controller,
 ) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
@@ -333,7 +333,9 @@ async def test_an_expired_command_is_not_sent_and_a_late_result_is_kept(served: 
     assert delivery.output["pong"] == "late"
 
 
-async def test_a_cancel_stops_what_waits_and_asks_for_what_was_sent(served: Controller) -> None:
+async def test_cancel_stops_queued_deliveries_and_is_forwarded_for_sent_ones(
+    served: Controller,
+) -> None:
     await served.create_node("n2")
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -393,7 +395,7 @@ async def test_a_list_is_newest_first_in_pages_and_filtered(served: Controller) 
     assert list((await listed(domain="elsewhere")).commands) == []
 
 
-async def test_a_node_in_quarantine_takes_only_commands_that_look(served: Controller) -> None:
+async def test_quarantined_node_accepts_only_read_only_commands(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     quarantined = lifecycle_pb2.LifecycleState(phase=lifecycle_pb2.LIFECYCLE_PHASE_QUARANTINED)
@@ -413,7 +415,7 @@ async def test_a_node_in_quarantine_takes_only_commands_that_look(served: Contro
     assert frame.command.command_id == ping.id
 
 
-async def test_a_command_that_waited_is_not_sent_through_a_gate_that_has_closed(
+async def test_queued_command_is_not_sent_after_the_admission_gate_closes(
     served: Controller,
 ) -> None:
     await served.create_node("n2")
@@ -432,7 +434,7 @@ async def test_a_command_that_waited_is_not_sent_through_a_gate_that_has_closed(
     assert (await reached(served, waiting.name, REJECTED, "n2")).reason == "VERSION_NOT_VERIFIED"
 
 
-async def test_a_dry_run_tells_which_nodes_of_a_filter_would_get_the_command(
+async def test_dry_run_reports_which_filtered_nodes_would_get_the_command(
     served: Controller,
 ) -> None:
     agents = await three_agents(served)

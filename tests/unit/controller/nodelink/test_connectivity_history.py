@@ -1,4 +1,4 @@
-"""The bound on recorded transitions, and the table's sweep."""
+"""Tests rate limiting of recorded connectivity transitions, and the link table sweep."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_a_token_bucket_allows_a_burst_and_then_its_rate() -> None:
     assert bucket.is_full(103.0)
 
 
-def test_the_first_transitions_of_a_node_are_due_at_once() -> None:
+def test_first_transitions_of_a_node_are_due_immediately() -> None:
     queue = ChangeQueue()
     for number in range(TRANSITIONS_BURST):
         queue.add(change(number))
@@ -68,7 +68,7 @@ def test_the_first_transitions_of_a_node_are_due_at_once() -> None:
     assert queue.wait_s(100.0) is None
 
 
-def test_a_flapping_link_is_recorded_at_a_bounded_rate_and_its_last_change_always() -> None:
+def test_flapping_is_rate_limited_and_the_last_change_is_always_recorded() -> None:
     queue = ChangeQueue()
     recorded: list[PendingChange] = []
     for tenth in range(DAY_S * 10 // 100):
@@ -83,7 +83,7 @@ def test_a_flapping_link_is_recorded_at_a_bounded_rate_and_its_last_change_alway
     assert sum(t.coalesced for t in recorded) + len(recorded) == tenth + 1
 
 
-def test_one_nodes_flapping_does_not_hold_up_another() -> None:
+def test_flapping_node_does_not_delay_other_nodes() -> None:
     queue = ChangeQueue()
     for number in range(TRANSITIONS_BURST * 2):
         queue.add(change(number))
@@ -92,7 +92,7 @@ def test_one_nodes_flapping_does_not_hold_up_another() -> None:
     assert [t.change.node for t in queue.pop_due(100.0, 10)] == ["n2"]
 
 
-def test_no_more_are_taken_than_asked_for() -> None:
+def test_batch_size_limit_is_respected() -> None:
     queue = ChangeQueue()
     for number in range(5):
         queue.add(change(0, f"n{number}"))
@@ -100,7 +100,7 @@ def test_no_more_are_taken_than_asked_for() -> None:
     assert len(queue.pop_due(100.0, 3)) == 2
 
 
-def test_a_sweep_ends_links_of_silent_nodes_only() -> None:
+def test_sweep_closes_only_links_of_silent_nodes() -> None:
     links = Links(10, TIMING)
     for node, heard_s in (("silent", 100.0), ("lively", 102.0)):
         links.add(link(node, heard_s))
@@ -112,7 +112,7 @@ def test_a_sweep_ends_links_of_silent_nodes_only() -> None:
     assert ended["silent"].reason == "heartbeats_missed"
 
 
-def test_a_fleet_that_changes_at_once_costs_each_node_a_few_looks(
+def test_fleet_wide_change_needs_few_checks_per_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     looks = 0
@@ -143,7 +143,7 @@ def test_a_fleet_that_changes_at_once_costs_each_node_a_few_looks(
     assert len(remembered) <= 2001
 
 
-def test_a_sweep_that_comes_late_does_not_take_its_own_sleep_for_silence() -> None:
+def test_delayed_sweep_does_not_mistake_its_own_stall_for_silence() -> None:
     links = Links(10, TIMING)
     links.sweep(100.0)
     links.add(link("n1", 100.5))
@@ -154,7 +154,7 @@ def test_a_sweep_that_comes_late_does_not_take_its_own_sleep_for_silence() -> No
     assert not any(held.is_open for held in links)
 
 
-def test_a_link_is_removed_once_and_not_in_place_of_its_successor() -> None:
+def test_removing_a_link_is_idempotent_and_spares_its_successor() -> None:
     links = Links(10, TIMING)
     old, new = link("n1", 1.0), link("n1", 2.0)
     links.add(old)
@@ -164,7 +164,7 @@ def test_a_link_is_removed_once_and_not_in_place_of_its_successor() -> None:
     assert links.get("n1") is new
 
 
-def test_in_a_storm_only_replays_that_last_are_recorded() -> None:
+def test_only_long_replays_are_recorded_during_a_reconnect_storm() -> None:
     queue = ChangeQueue()
     queue.add(replace(change(0, "alone"), mode=Mode.RETURNING))
     assert len(queue.pop_due(0.0, 100)) == 1
@@ -180,7 +180,7 @@ def told_intervals(held: Link) -> list[int]:
     return [frame.heartbeat_timing.heartbeat_interval.seconds for frame in held._outbox]  # noqa: SLF001
 
 
-def test_each_link_is_judged_by_the_interval_that_its_agent_was_told() -> None:
+def test_link_timeout_uses_the_interval_sent_to_its_agent() -> None:
     links = Links(10_000, TIMING)
     present = link("present", 0.0)
     links.add(present)
@@ -198,7 +198,7 @@ def test_each_link_is_judged_by_the_interval_that_its_agent_was_told() -> None:
     assert not links.is_alive(present, 100.0)
 
 
-def test_no_more_agents_are_told_an_interval_than_may_answer() -> None:
+def test_timing_updates_are_sent_in_limited_batches() -> None:
     links = Links(10_000, TIMING)
     for number in range(600):
         links.add(link(f"n{number}", 0.0))

@@ -1,4 +1,6 @@
-"""One certificate used from two places: the first stays, the second is refused and raised with where both call from."""
+"""Tests duplicate use of a node certificate. The first agent stays connected, and the second is rejected and reported
+with both addresses.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +50,7 @@ def incident(served: Controller, domain: str = ROOT) -> Any:
     return served.iter_body(domain, "nodes/n1", RECONNECT_INCIDENT)
 
 
-async def test_another_key_by_the_same_certificate_is_raised_while_the_first_is_linked(
+async def test_second_key_with_the_same_certificate_is_reported_while_the_first_is_connected(
     served: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
     first = ScriptedAgent(served, shown=own)
@@ -67,7 +69,7 @@ async def test_another_key_by_the_same_certificate_is_raised_while_the_first_is_
     assert served.host.node_links.links.get("n1") is link
 
 
-async def test_two_agents_are_raised_when_one_comes_by_a_relay_and_the_other_by_itself(
+async def test_duplicate_is_reported_across_relayed_and_direct_connections(
     served: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
     """The linked one is heard in its relay's batches only."""
@@ -88,7 +90,7 @@ async def test_two_agents_are_raised_when_one_comes_by_a_relay_and_the_other_by_
     assert link.relay == "relay-1"
 
 
-async def test_the_copy_behind_a_relay_is_raised_when_the_first_speaks(
+async def test_duplicate_behind_a_relay_is_reported_when_the_first_agent_responds(
     served: Controller, own: Credentials, relay: ScriptedRelay
 ) -> None:
     first = ScriptedAgent(served, shown=own)
@@ -134,7 +136,9 @@ async def stray(served: Controller, run: str) -> None:
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_MOVED, refused
 
 
-async def test_a_copy_that_calls_another_controller_is_raised_there(zone: Controller) -> None:
+async def test_duplicate_that_connects_to_another_controller_is_reported_there(
+    zone: Controller,
+) -> None:
     zone.scripted.up = {f"{ZONE}-control"}
     await stray(zone, "copy")
     assert incident(zone, ZONE) is None
@@ -145,14 +149,14 @@ async def test_a_copy_that_calls_another_controller_is_raised_there(zone: Contro
     assert f"{ZONE}-control" in found.evidence
 
 
-async def test_an_agent_that_strays_is_no_copy_of_itself(zone: Controller) -> None:
+async def test_same_agent_at_the_wrong_controller_is_not_a_duplicate(zone: Controller) -> None:
     zone.scripted.up = {f"{ZONE}-control"}
     for _ in range(3):
         await stray(zone, "true")
     assert incident(zone, ZONE) is None
 
 
-async def test_nothing_is_raised_while_the_nodes_controller_is_out_of_reach(
+async def test_nothing_is_reported_while_the_nodes_controller_is_unreachable(
     zone: Controller,
 ) -> None:
     for _ in range(3):
@@ -160,7 +164,7 @@ async def test_nothing_is_raised_while_the_nodes_controller_is_out_of_reach(
     assert incident(zone, ZONE) is None
 
 
-async def test_sightings_count_when_they_lie_apart_and_the_link_stood_all_the_time(
+async def test_duplicate_requires_separate_sightings_during_one_uninterrupted_link(
     zone: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(duplicate_agents, "MIN_SIGHTING_GAP_S", 60.0)

@@ -1,4 +1,4 @@
-"""Desired states that reach nodes without a command, over real streams."""
+"""Tests pushing desired state to nodes without a command, over real streams."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ async def test_a_guarded_component_is_delivered_when_a_report_lifts_the_guard(
     assert (await desired(agent)).components["app"].target_version == "1.1"
 
 
-async def test_what_changed_during_an_absence_arrives_after_the_backlog(served: Controller) -> None:
+async def test_changes_made_while_offline_are_sent_after_the_backlog(served: Controller) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
     agent = ScriptedAgent(served)
@@ -146,7 +146,7 @@ async def test_a_state_is_withdrawn_when_the_domain_no_longer_corrects_drift(
     assert await desired(missed_it) == action_pb2.ResolvedConfig()
 
 
-async def test_nodes_in_maintenance_and_in_quarantine_are_left_as_they_are(
+async def test_nodes_in_maintenance_or_quarantine_are_not_corrected(
     served: Controller,
 ) -> None:
     await correct(served)
@@ -183,7 +183,7 @@ async def test_a_frozen_domain_withdraws_the_state_and_sends_it_after_the_freeze
     assert (await desired(agent)).components["app"].target_version == "1.0.0"
 
 
-async def test_domains_inherit_the_correction_and_can_decide_otherwise(served: Controller) -> None:
+async def test_domains_inherit_and_can_override_drift_correction(served: Controller) -> None:
     await correct(served)
     await declare_version(served, "1.0.0")
     for zone in ("zone-a", "zone-b"):
@@ -207,7 +207,7 @@ async def test_a_node_behind_a_relay_gets_its_desired_state(
     assert frame.desired_state.components["app"].target_version == "1.0.0"
 
 
-async def test_the_next_leader_sends_what_is_desired(directory: Directory) -> None:
+async def test_next_leader_sends_the_desired_state(directory: Directory) -> None:
     async with directory.served() as first:
         await first.create_node("n1")
         await correct(first)

@@ -1,4 +1,4 @@
-"""Who is taken in, and where."""
+"""Tests node enrollment during the handshake."""
 
 from __future__ import annotations
 

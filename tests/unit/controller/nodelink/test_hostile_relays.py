@@ -1,4 +1,4 @@
-"""The project's own agent and controller with TLS, and between them somebody who has the key of a relay."""
+"""Tests a real agent and controller over TLS, with an attacker between them who has a relay's key."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ async def answers_its_controller(served: Controller) -> None:
     await reached(served, (await issue(served, NODE)).name, SUCCEEDED, NODE)
 
 
-async def test_a_node_works_through_a_relay_that_only_carries(
+async def test_node_works_through_an_honest_relay(
     served: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link, "CONFIRMATION_INTERVAL_S", 0.0)
@@ -125,9 +125,7 @@ async def test_a_node_works_through_a_relay_that_only_carries(
     assert linked == [relay]
 
 
-async def test_a_relay_that_plays_the_controller_changes_nothing(
-    served: Controller, tmp_path: Path
-) -> None:
+async def test_relay_cannot_impersonate_the_controller(served: Controller, tmp_path: Path) -> None:
     async def play(requests: AsyncIterator[Request], context: Any) -> AsyncIterator[Response]:
         await anext(requests)
         yield Response(fence=FORGED, welcome={"domain": "elsewhere"})
@@ -145,7 +143,7 @@ async def test_a_relay_that_plays_the_controller_changes_nothing(
         assert database.node(NODE)["frames_refused"] == 1
 
 
-async def test_reports_that_a_relay_took_in_custody_stay_with_the_node(
+async def test_node_retains_reports_that_a_relay_has_buffered(
     served: Controller, tmp_path: Path
 ) -> None:
     batches: list[nodelink_pb2.ReplayChunk] = []
@@ -168,7 +166,7 @@ async def test_reports_that_a_relay_took_in_custody_stay_with_the_node(
         await answers_its_controller(served)
 
 
-async def test_a_relay_cannot_hold_a_node_by_answering_its_heartbeats(
+async def test_relay_cannot_keep_a_node_connected_by_answering_its_heartbeats(
     served: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a relay would that is revoked while it carries the node."""
@@ -203,7 +201,7 @@ def damaged(request: Request) -> list[Request]:
     return [request]
 
 
-async def test_a_relay_cannot_get_a_node_quarantined_by_damaging_its_backlog(
+async def test_relay_cannot_get_a_node_quarantined_by_corrupting_its_backlog(
     served: Controller, tmp_path: Path
 ) -> None:
     async with running_agent(tmp_path / "agent", "127.0.0.1:1") as database:
@@ -235,7 +233,7 @@ async def test_a_relay_cannot_change_the_hello(served: Controller, tmp_path: Pat
 
 
 @pytest.mark.parametrize("part", ["encryption_key", "voucher"])
-async def test_a_relay_cannot_spoil_a_part_of_the_proof(
+async def test_relay_cannot_tamper_with_part_of_the_proof(
     served: Controller, tmp_path: Path, part: Literal["encryption_key", "voucher"]
 ) -> None:
     def spoiled(request: Request) -> list[Request]:
@@ -257,7 +255,7 @@ async def test_a_relay_cannot_spoil_a_part_of_the_proof(
 
 
 @pytest.mark.parametrize("confirmation_interval_s", [0.0, 240.0])
-async def test_a_command_that_a_relay_holds_until_it_has_expired_does_not_run(
+async def test_command_that_a_relay_delays_past_expiry_does_not_run(
     served: Controller,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -301,7 +299,7 @@ async def test_a_node_behind_a_relay_follows_its_controller_to_the_next_leader(
         await answers_its_controller(second)
 
 
-async def test_seals_outlast_a_renewal_of_the_controllers_certificate_and_a_move(
+async def test_seals_survive_controller_certificate_renewal_and_a_move(
     served: Controller, tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
     assert served.host.authenticator is not None

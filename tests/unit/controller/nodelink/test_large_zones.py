@@ -1,4 +1,4 @@
-"""A zone with many nodes, over real streams: the timing of heartbeats, and returns that cannot be held up."""
+"""Tests heartbeat timing and reconnects in a large zone, over real streams."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def link(served: Controller, node: str) -> ScriptedAgent:
     return agent
 
 
-async def test_the_interval_follows_the_zone_on_links_that_stand(tmp_path: Path) -> None:
+async def test_heartbeat_interval_of_existing_links_follows_the_zone_size(tmp_path: Path) -> None:
     directory = Directory(tmp_path, heartbeat_interval_s=1.0, max_heartbeats_per_s=0.1)
     async with directory.served() as served:
         await served.create_node("n1")
@@ -44,7 +44,7 @@ async def test_the_interval_follows_the_zone_on_links_that_stand(tmp_path: Path)
         assert (await direct.hear("heartbeat_timing")).heartbeat_timing.silence_limit.seconds == 15
 
 
-async def test_the_next_leader_knows_the_size_of_the_zone_before_its_nodes_are_back(
+async def test_next_leader_knows_the_zone_size_before_nodes_reconnect(
     tmp_path: Path,
 ) -> None:
     directory = Directory(tmp_path, max_heartbeats_per_s=0.1)
@@ -59,7 +59,7 @@ async def test_the_next_leader_knows_the_size_of_the_zone_before_its_nodes_are_b
         assert link_state(second, "n2").mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
 
-async def test_a_second_agent_makes_the_controller_ask_for_the_first(directory: Directory) -> None:
+async def test_duplicate_agent_makes_the_controller_probe_the_first(directory: Directory) -> None:
     async with directory.served() as served:
         first = await link(served, "n1")
         refused = await ScriptedAgent(served).greet()
@@ -67,7 +67,7 @@ async def test_a_second_agent_makes_the_controller_ask_for_the_first(directory: 
         assert await first.hear("heartbeat_timing")
 
 
-async def test_silent_callers_hold_up_no_return(
+async def test_silent_callers_do_not_block_reconnects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "MAX_SLOTS", 1)
@@ -86,7 +86,9 @@ async def test_silent_callers_hold_up_no_return(
         assert await agent.hear("lock_released")
 
 
-async def test_a_node_that_leaves_its_relay_waits_no_longer(tmp_path: Path) -> None:
+async def test_node_that_leaves_its_relay_is_removed_from_the_admission_queue(
+    tmp_path: Path,
+) -> None:
     async with Directory(tmp_path, arrivals_per_s=0.1).served() as served:
         await link(served, "n1")
         await served.create_node("n2")
@@ -112,7 +114,7 @@ async def test_a_node_that_is_deleted_during_its_handshake_gets_no_link(served: 
     assert (await agent.hear()).goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
 
 
-async def test_a_full_zone_takes_its_own_nodes_back_and_challenges_no_other(tmp_path: Path) -> None:
+async def test_full_zone_readmits_its_own_nodes_and_challenges_no_others(tmp_path: Path) -> None:
     async with Directory(tmp_path, max_links=2).served() as served:
         agents = [await link(served, node) for node in ("n1", "n2")]
         assert (await ScriptedAgent(served, run=agents[0].run).greet()).HasField("welcome")

@@ -1,4 +1,4 @@
-"""Links over real streams: who is welcome, what is recorded, how links end."""
+"""Tests how node links are accepted, recorded and closed, over real streams."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def mode_of(controller: Controller, node: str = "n1") -> int:
     return int(body.mode) if body is not None else 0
 
 
-async def test_a_known_node_is_welcome_under_the_leaders_fence(served: Controller) -> None:
+async def test_known_node_is_welcomed_with_the_leaders_fencing_token(served: Controller) -> None:
     welcome = await ScriptedAgent(served).greet()
     assert (welcome.welcome.domain, welcome.welcome.reports_acknowledged) == (ROOT, 0)
     assert welcome.welcome.heartbeat_interval.ToMilliseconds() == 10_000
@@ -46,7 +46,9 @@ async def test_a_known_node_is_welcome_under_the_leaders_fence(served: Controlle
     assert fence.fencing_token == served.replica.journal().fencing_token > 0
 
 
-async def test_a_welcome_names_a_spread_that_grows_with_the_nodes_known(served: Controller) -> None:
+async def test_reconnect_spread_in_the_welcome_grows_with_the_node_count(
+    served: Controller,
+) -> None:
     for number in range(1, 5):
         await served.create_node(f"n{number}0")
         await ScriptedAgent(served, f"n{number}0").greet()
@@ -56,7 +58,7 @@ async def test_a_welcome_names_a_spread_that_grows_with_the_nodes_known(served: 
     assert welcome.welcome.return_spread.ToMilliseconds() == int(4 * 1000 / DIALS_PER_S)
 
 
-async def test_heartbeats_are_answered_and_are_no_events(served: Controller) -> None:
+async def test_heartbeats_are_answered_and_create_no_events(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     await until(lambda: mode_of(served) == LIVE)
@@ -72,7 +74,7 @@ async def test_heartbeats_are_answered_and_are_no_events(served: Controller) -> 
     assert heard.backlog_reports == 3
 
 
-async def test_coming_and_going_are_recorded_with_their_reasons(served: Controller) -> None:
+async def test_connects_and_disconnects_are_recorded_with_reasons(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet(backlog_reports=2)
     await until(lambda: mode_of(served) == LIVE)
@@ -94,7 +96,7 @@ async def test_a_node_is_live_only_when_it_has_answered_the_welcome(served: Cont
     await until(lambda: mode_of(served) == LIVE)
 
 
-async def test_handshakes_that_are_never_answered_keep_no_node_live(served: Controller) -> None:
+async def test_unanswered_handshakes_do_not_keep_a_node_live(served: Controller) -> None:
     await ScriptedAgent(served, run="same").greet()
     await until(lambda: mode_of(served) == LIVE)
 
@@ -105,7 +107,7 @@ async def test_handshakes_that_are_never_answered_keep_no_node_live(served: Cont
     await until(is_lost_after_another_handshake)
 
 
-async def test_a_broken_stream_frees_the_nodes_place_at_once(served: Controller) -> None:
+async def test_broken_stream_frees_its_slot_immediately(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     agent.vanish()
@@ -117,7 +119,7 @@ async def test_a_broken_stream_frees_the_nodes_place_at_once(served: Controller)
     assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).previous_mode == AUTONOMOUS
 
 
-async def test_reports_whose_acknowledgement_was_lost_are_no_backlog(served: Controller) -> None:
+async def test_reports_with_a_lost_acknowledgement_are_not_a_backlog(served: Controller) -> None:
     first = ScriptedAgent(served)
     await first.greet()
     for number in range(1, 7):
@@ -131,7 +133,7 @@ async def test_reports_whose_acknowledgement_was_lost_are_no_backlog(served: Con
     assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).reason == "connection_detected"
 
 
-async def test_a_silent_agent_is_left(tmp_path: Path) -> None:
+async def test_silent_agent_is_disconnected(tmp_path: Path) -> None:
     async with Directory(tmp_path, heartbeat_interval_s=0.1).served() as served:
         await served.create_node("n1")
         agent = ScriptedAgent(served)
@@ -142,7 +144,7 @@ async def test_a_silent_agent_is_left(tmp_path: Path) -> None:
         assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).reason == "heartbeats_missed"
 
 
-async def test_a_second_agent_of_a_node_is_refused_while_the_first_lives(
+async def test_second_agent_is_rejected_while_the_first_is_connected(
     served: Controller,
 ) -> None:
     first = ScriptedAgent(served)
@@ -154,7 +156,7 @@ async def test_a_second_agent_of_a_node_is_refused_while_the_first_lives(
     assert (await first.hear("heartbeat_ack")).heartbeat_ack.ping_ms == 1
 
 
-async def test_an_unknown_node_is_sent_away_with_the_next_step(served: Controller) -> None:
+async def test_unknown_node_is_rejected_with_a_remedy(served: Controller) -> None:
     refused = await ScriptedAgent(served, "stranger").greet()
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
     assert "enrollment is not open" in refused.goodbye.message
@@ -176,7 +178,7 @@ async def test_open_enrollment_creates_a_node_without_attributes(tmp_path: Path)
         assert [each.field for each in pinning.changes] == ["agent_key.key_id"]
 
 
-async def test_a_node_of_another_controllers_domain_is_told_whose(served: Controller) -> None:
+async def test_node_of_another_domain_is_referred_to_its_controller(served: Controller) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
     await served.create_node("n2", "edge-a1")
     refused = await ScriptedAgent(served, "n2").greet()
@@ -184,7 +186,7 @@ async def test_a_node_of_another_controllers_domain_is_told_whose(served: Contro
     assert "edge-a1-control" in refused.goodbye.message
 
 
-async def test_a_node_of_a_domain_without_a_controller_links_to_the_one_above(
+async def test_node_of_a_domain_without_a_controller_connects_upstream(
     served: Controller,
 ) -> None:
     await served.declare("cluster-1")
@@ -193,7 +195,7 @@ async def test_a_node_of_a_domain_without_a_controller_links_to_the_one_above(
     assert (welcome.welcome.domain, welcome.fence.placement_epoch) == ("cluster-1", 3)
 
 
-async def test_a_deleted_node_is_not_welcome_and_its_link_ends(served: Controller) -> None:
+async def test_deleted_node_is_disconnected_and_rejected(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
 
@@ -208,7 +210,7 @@ async def test_a_deleted_node_is_not_welcome_and_its_link_ends(served: Controlle
     assert "deleted" in again.goodbye.message
 
 
-async def test_a_node_that_is_moved_is_sent_on(served: Controller) -> None:
+async def test_moved_node_is_redirected(served: Controller) -> None:
     await served.declare("edge-a1", controller="edge-a1-control")
     agent = ScriptedAgent(served)
     await agent.greet()
@@ -224,7 +226,7 @@ async def test_a_node_that_is_moved_is_sent_on(served: Controller) -> None:
     assert "edge-a1" in end.goodbye.message
 
 
-async def test_a_bad_handshake_is_refused_with_its_cause(served: Controller) -> None:
+async def test_invalid_handshake_is_rejected_with_a_reason(served: Controller) -> None:
     for agent, cause in (
         (ScriptedAgent(served, "Not An Id"), "invalid node ID"),
         (ScriptedAgent(served, source=""), "source"),
@@ -235,20 +237,20 @@ async def test_a_bad_handshake_is_refused_with_its_cause(served: Controller) -> 
         assert cause in refused.goodbye.message
 
 
-async def test_a_stream_that_does_not_begin_with_a_handshake_is_refused(served: Controller) -> None:
+async def test_stream_without_an_initial_handshake_is_rejected(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     assert (await agent.hear()).goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
 
 
-async def test_a_second_handshake_ends_the_link(served: Controller) -> None:
+async def test_second_handshake_closes_the_link(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     end = await agent.greet()
     assert end.goodbye.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
 
 
-async def test_no_more_links_than_configured(tmp_path: Path) -> None:
+async def test_link_limit_is_enforced(tmp_path: Path) -> None:
     async with Directory(tmp_path, max_links=1).served() as served:
         await served.create_node("n1")
         await served.create_node("n2")
@@ -258,7 +260,7 @@ async def test_no_more_links_than_configured(tmp_path: Path) -> None:
         assert refused.goodbye.HasField("retry_after")
 
 
-async def test_an_agent_that_does_not_read_is_dropped_and_its_place_freed(
+async def test_agent_that_does_not_read_is_dropped_and_its_slot_freed(
     served: Controller,
 ) -> None:
     agent = ScriptedAgent(served)
@@ -275,7 +277,7 @@ async def test_an_agent_that_does_not_read_is_dropped_and_its_place_freed(
     assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).reason == "too_slow"
 
 
-async def test_the_process_takes_leave_and_no_transition_is_recorded(served: Controller) -> None:
+async def test_shutdown_sends_goodbye_and_records_no_transition(served: Controller) -> None:
     agent = ScriptedAgent(served)
     await agent.greet()
     await until(lambda: mode_of(served) == LIVE)
@@ -287,7 +289,7 @@ async def test_the_process_takes_leave_and_no_transition_is_recorded(served: Con
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_NOT_LEADER
 
 
-async def test_a_standby_names_the_leader(directory: Directory) -> None:
+async def test_standby_redirects_to_the_leader(directory: Directory) -> None:
     async with directory.served("r1"), directory.served("r2", standby=True) as standby:
         await standby.replica.wait_until_replayed()
         refused = await ScriptedAgent(standby).greet()
@@ -296,12 +298,12 @@ async def test_a_standby_names_the_leader(directory: Directory) -> None:
         assert refused.fence.fencing_token == 0
 
 
-async def test_a_replica_sends_no_caller_to_itself(served: Controller) -> None:
+async def test_replica_never_redirects_to_itself(served: Controller) -> None:
     assert await served.log.current_leader()
     assert await served.replica.leader_hint.address() == ""
 
 
-async def test_a_lost_leadership_ends_the_links_and_the_next_has_a_higher_fence(
+async def test_losing_leadership_closes_links_and_the_next_fencing_token_is_higher(
     served: Controller,
 ) -> None:
     agent = ScriptedAgent(served)
@@ -314,7 +316,7 @@ async def test_a_lost_leadership_ends_the_links_and_the_next_has_a_higher_fence(
     assert second.fence.fencing_token > first.fence.fencing_token
 
 
-async def test_without_a_valid_lease_no_frame_but_a_goodbye_leaves(
+async def test_only_goodbye_frames_are_sent_without_a_valid_lease(
     served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     agent = ScriptedAgent(served)

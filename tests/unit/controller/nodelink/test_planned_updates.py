@@ -1,4 +1,4 @@
-"""Updates of attested nodes over real streams: they are noted before they are sent, and then accepted."""
+"""Tests that updates of attested nodes are recorded before they are sent, so that their measurements are accepted."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def attest(controller: Controller, agent: ScriptedAgent, digest: bytes) ->
     await until(lambda: recorded(controller).trigger_time != before)
 
 
-async def test_an_update_is_noted_before_it_is_sent_and_its_changes_are_accepted(
+async def test_update_is_recorded_before_sending_and_its_changes_are_accepted(
     served: Controller,
 ) -> None:
     await expect(served, "program")
@@ -86,7 +86,9 @@ async def test_an_update_is_noted_before_it_is_sent_and_its_changes_are_accepted
     assert state_of(served) == FAILED
 
 
-async def test_an_update_of_another_component_is_noted_and_accepted_too(served: Controller) -> None:
+async def test_update_of_another_component_is_also_recorded_and_accepted(
+    served: Controller,
+) -> None:
     await expect(served, "program")
     agent = await attested(served)
     await declare_artifact(served, "2.0", CHANGED, component="agent")
@@ -109,7 +111,7 @@ async def test_an_update_of_another_component_is_noted_and_accepted_too(served: 
     assert state_of(served) == FAILED
 
 
-async def test_a_version_that_nobody_desires_is_not_accepted(served: Controller) -> None:
+async def test_undesired_version_is_not_accepted(served: Controller) -> None:
     await expect(served, "program")
     agent = await attested(served)
     await declare_artifact(served, "2.0", CHANGED)
@@ -117,7 +119,9 @@ async def test_a_version_that_nobody_desires_is_not_accepted(served: Controller)
     assert state_of(served) == FAILED
 
 
-async def test_what_is_desired_may_be_installed_by_hand_and_stated_late(served: Controller) -> None:
+async def test_manually_installed_desired_version_verifies_once_its_artifact_is_declared(
+    served: Controller,
+) -> None:
     await expect(served, "program")
     agent = await attested(served)
     await write(served, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("2.0")))
@@ -128,7 +132,7 @@ async def test_what_is_desired_may_be_installed_by_hand_and_stated_late(served: 
     assert state_of(served) == VERIFIED
 
 
-async def test_a_configuration_is_noted_before_its_command_is_sent(served: Controller) -> None:
+async def test_configuration_is_recorded_before_its_command_is_sent(served: Controller) -> None:
     await expect(served, "configuration")
     agent = ScriptedAgent(served)
     await agent.greet()

@@ -1,4 +1,4 @@
-"""The project's own agent against the controller's side: reports, commands, changes of leader."""
+"""Tests reports, commands and failover with a real agent."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tools.lab.waiting import until
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
 
-async def test_an_agent_enrolls_reports_itself_and_carries_out_commands(tmp_path: Path) -> None:
+async def test_agent_enrolls_reports_and_runs_commands(tmp_path: Path) -> None:
     document = Struct()
     document.update({"mode": "strict"})
     apply = command_pb2.Action(apply_config={"components": {"app": {"document": document}}})
@@ -75,7 +75,7 @@ async def test_an_agent_follows_its_controller_to_the_next_leader(tmp_path: Path
         assert (await deliveries(second, before.name))[0].attempts == done.attempts
 
 
-async def test_a_new_link_repeats_nothing_that_the_agent_holds(tmp_path: Path) -> None:
+async def test_new_link_resends_nothing_that_the_agent_already_has(tmp_path: Path) -> None:
     directory = Directory(tmp_path / "controller", enrollment="open")
     async with directory.served() as served, running_agent(tmp_path / "agent", served.address):
         links, kinds = served.host.node_links.links, []

@@ -1,4 +1,4 @@
-"""What relays keep for nodes and offer later, over a real stream: taken once, in order, and as the agent signed it."""
+"""Tests that deposits (reports buffered by a relay) are accepted once, in order, and only as signed by the agent."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.unit.controller.nodelink.scripted_links import ScriptedRelay, batch_o
 
 
 @pytest.mark.usefixtures("behind")
-async def test_a_deposit_is_durable_without_its_node(
+async def test_deposit_is_committed_while_its_node_is_offline(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     for _ in range(2):
@@ -44,7 +44,7 @@ async def test_a_deposit_is_durable_without_its_node(
     ],
 )
 @pytest.mark.usefixtures("behind")
-async def test_a_deposit_that_cannot_be_taken_is_told_why(
+async def test_rejected_deposit_gets_a_reason(
     served: Controller,
     relay: ScriptedRelay,
     node: str,
@@ -141,7 +141,7 @@ async def test_a_relay_cannot_forge_a_deposit(
 
 
 @pytest.mark.usefixtures("behind")
-async def test_a_deposit_stops_before_values_that_only_the_node_has(
+async def test_deposit_stops_at_blobs_that_only_the_node_has(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     inventory = observation_pb2.Inventory()

@@ -1,4 +1,4 @@
-"""Batches of heartbeats: the same as single ones, and nothing else gets in."""
+"""Tests that batched heartbeats are validated and equivalent to individual heartbeats."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def test_batches_equal_single_heartbeats(
     assert [c.node for c in due] == [c.node for c in one_by_one]
 
 
-def test_a_batch_without_columns_says_that_nothing_waits_and_nothing_was_measured(
+def test_batch_without_columns_means_no_backlog_and_no_measurements(
     table: ConnectivityTable, heartbeats: RelayHeartbeats
 ) -> None:
     heartbeats.apply_batch(relay_pb2.HeartbeatBatch(nodes=[3], backlogs=[5]), 1.0)
@@ -96,7 +96,7 @@ def test_a_heartbeat_keeps_the_link_of_its_node_alive() -> None:
     assert [link.heard_s for link in links] == [0.0, 5.0]
 
 
-def test_rows_are_looked_up_anew_when_nodes_were_forgotten(
+def test_rows_are_looked_up_again_after_nodes_are_removed(
     table: ConnectivityTable, heartbeats: RelayHeartbeats
 ) -> None:
     table.forget("n1")
@@ -109,7 +109,7 @@ def test_rows_are_looked_up_anew_when_nodes_were_forgotten(
     assert (other.last_seen_s, other.backlog) == (3.0, 9)
 
 
-def test_heartbeats_of_an_ended_link_mean_nothing(
+def test_heartbeats_for_a_closed_link_are_ignored(
     table: ConnectivityTable, heartbeats: RelayHeartbeats
 ) -> None:
     heartbeats.detach_link(4)
@@ -128,7 +128,7 @@ def test_heartbeats_of_an_ended_link_mean_nothing(
         ({"nodes": [], "backlogs": [5]}, "backlogs has 1 entries for 0 nodes"),
     ],
 )
-def test_what_no_relay_may_send_is_named(
+def test_invalid_batch_is_rejected_with_a_reason(
     heartbeats: RelayHeartbeats, batch: dict[str, list[int]], complaint: str
 ) -> None:
     with pytest.raises(LinkProtocolError, match=complaint):
@@ -142,9 +142,7 @@ def test_a_freed_index_is_unknown(heartbeats: RelayHeartbeats) -> None:
         heartbeats.apply_batch(relay_pb2.HeartbeatBatch(nodes=[1]), 1.0)
 
 
-def test_absurd_numbers_are_taken_as_large(
-    table: ConnectivityTable, heartbeats: RelayHeartbeats
-) -> None:
+def test_extreme_numbers_are_clamped(table: ConnectivityTable, heartbeats: RelayHeartbeats) -> None:
     heartbeats.apply_batch(
         relay_pb2.HeartbeatBatch(nodes=[1], rtts_us=[2**32 - 1], backlogs=[2**64 - 1]), 1.0
     )

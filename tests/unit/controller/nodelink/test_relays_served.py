@@ -1,4 +1,4 @@
-"""Nodes behind a relay, over a real stream: served as any node is, handed over, and ended clearly."""
+"""Tests serving, path changes and disconnection of relayed nodes, over a real stream."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tools.lab.waiting import until
 LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 
 
-async def test_a_relay_is_welcome_under_the_leaders_fence(served: Controller) -> None:
+async def test_relay_is_welcomed_with_the_leaders_fencing_token(served: Controller) -> None:
     welcome = (await ScriptedRelay(served).greet()).welcome
     assert welcome.fence.fencing_token == served.replica.journal().fencing_token
     assert welcome.max_nodes == MAX_NODES_PER_RELAY
@@ -48,7 +48,7 @@ async def test_nodes_behind_a_relay_are_welcomed_and_recorded_with_their_path(
     assert [len(each) for each in served.host.relay_links.streams.values()] == [2]
 
 
-async def test_a_relay_does_not_come_through_itself(
+async def test_relay_is_not_relayed_through_itself(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     await served.create_node("relay-1")
@@ -57,7 +57,7 @@ async def test_a_relay_does_not_come_through_itself(
     assert (recorded.mode, recorded.relay) == (LIVE, "")
 
 
-async def test_heartbeats_of_many_nodes_are_one_message_and_no_event(
+async def test_heartbeats_of_many_nodes_share_one_message_and_create_no_events(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     await served.create_node("n2")
@@ -76,9 +76,7 @@ async def test_heartbeats_of_many_nodes_are_one_message_and_no_event(
     assert served.replica.state.next_offset == offset
 
 
-async def test_reports_through_a_relay_are_durable_once(
-    served: Controller, relay: ScriptedRelay
-) -> None:
+async def test_relayed_reports_are_committed_once(served: Controller, relay: ScriptedRelay) -> None:
     await relay.bring(0, "n1")
     await relay.requests(
         *((0, nodelink_pb2.ConnectRequest(report=report(n, f"v{n}"))) for n in (1, 2, 3))
@@ -114,7 +112,7 @@ async def test_a_command_goes_through_a_relay_and_its_result_comes_back(
     assert answered.result_ack.command_id == frame.command.command_id
 
 
-async def test_an_unwelcome_node_is_sent_away_and_the_relay_stays(
+async def test_rejecting_a_node_does_not_disconnect_its_relay(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     refused = await relay.bring(0, "nobody")
@@ -124,7 +122,7 @@ async def test_an_unwelcome_node_is_sent_away_and_the_relay_stays(
     assert (await relay.bring(0, "n1")).HasField("welcome")
 
 
-async def test_a_node_that_leaves_is_recorded_and_its_index_is_free(
+async def test_node_disconnect_is_recorded_and_frees_its_index(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     await relay.bring(0, "n1")
@@ -138,7 +136,7 @@ async def test_a_node_that_leaves_is_recorded_and_its_index_is_free(
     assert (await relay.bring(0, "n1")).HasField("welcome")
 
 
-async def test_when_the_relay_is_lost_so_are_its_nodes(
+async def test_losing_a_relay_disconnects_its_nodes(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     await relay.bring(0, "n1")
@@ -155,7 +153,7 @@ async def test_when_the_relay_is_lost_so_are_its_nodes(
 # Hand-over.
 
 
-async def test_an_agent_that_comes_by_another_path_is_handed_over(served: Controller) -> None:
+async def test_agent_can_switch_to_another_path(served: Controller) -> None:
     direct = ScriptedAgent(served, source="same", run="r")
     await direct.greet()
     await until(lambda: link_state(served, "n1"))
@@ -187,7 +185,7 @@ async def test_another_agent_of_the_same_node_is_a_duplicate_by_any_path(
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
 
-async def test_copies_of_one_agent_do_not_take_the_link_from_each_other(
+async def test_agent_clones_do_not_steal_the_link_from_each_other(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     await ScriptedAgent(served, source="same").greet()
@@ -198,7 +196,7 @@ async def test_copies_of_one_agent_do_not_take_the_link_from_each_other(
 # Two relays of one name.
 
 
-async def test_a_relay_that_comes_again_replaces_its_earlier_stream(
+async def test_reconnecting_relay_replaces_its_earlier_stream(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     again = ScriptedRelay(served)
@@ -208,7 +206,7 @@ async def test_a_relay_that_comes_again_replaces_its_earlier_stream(
     assert other.goodbye.reason == nodelink_pb2.LINK_END_DUPLICATE
 
 
-async def test_a_node_that_is_no_relay_carries_none(served: Controller) -> None:
+async def test_ordinary_node_cannot_act_as_a_relay(served: Controller) -> None:
     await served.submit(
         lambda proposal: proposal.write(
             ROOT,
@@ -223,7 +221,7 @@ async def test_a_node_that_is_no_relay_carries_none(served: Controller) -> None:
     assert "NODE_KIND_EDGE" in refused.goodbye.message
 
 
-async def test_a_relay_that_reads_too_late_is_told_why_it_was_ended(served: Controller) -> None:
+async def test_slow_relay_receives_the_reason_for_its_disconnection(served: Controller) -> None:
     hello = relay_pb2.RelayHello(relay="relay-1", source="rs1")
     stream = RelayStream(served.host.node_links.link_manager, hello, "ipv4:127.0.0.1:1", 0.0)
     for number in range(MAX_ANSWERS + 1):
@@ -292,7 +290,7 @@ HELLO = nodelink_pb2.AgentHello(node="n1", source="s")
         ),
     ],
 )
-async def test_what_no_relay_may_send_ends_its_stream_clearly(
+async def test_invalid_relay_frame_closes_the_stream_with_a_reason(
     served: Controller, relay: ScriptedRelay, frame: dict[str, Any], complaint: str
 ) -> None:
     await relay.say(**frame)
@@ -302,7 +300,7 @@ async def test_what_no_relay_may_send_ends_its_stream_clearly(
     assert await relay.hear() is None
 
 
-async def test_a_node_that_breaks_the_protocol_ends_alone(
+async def test_node_protocol_error_disconnects_only_that_node(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     await served.create_node("n2")
@@ -316,7 +314,7 @@ async def test_a_node_that_breaks_the_protocol_ends_alone(
     assert (await relay.hear_kind("heartbeats")).number == 1
 
 
-async def test_a_stream_that_does_not_greet_is_refused(served: Controller) -> None:
+async def test_stream_without_a_hello_is_rejected(served: Controller) -> None:
     relay = ScriptedRelay(served)
     await relay.say(heartbeats=relay_pb2.HeartbeatBatch())
     said = (await relay.hear()).goodbye

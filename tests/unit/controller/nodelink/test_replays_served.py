@@ -1,4 +1,4 @@
-"""The returns of nodes as operators see them: which are listed, what is told of each, and how they are followed."""
+"""Tests listing and watching the backlog replays of reconnecting nodes."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def nodes_of(reply: Any) -> list[str]:
     return [replay.node for replay in reply.reconnects]
 
 
-async def test_a_return_is_told_from_its_admission_to_its_end(served: Controller) -> None:
+async def test_replay_is_reported_from_admission_to_completion(served: Controller) -> None:
     agent = await come(served, "n1")
     await agent.hear("replay_turn")
     (replay,) = (await listed(served)).reconnects
@@ -89,7 +89,7 @@ async def test_a_return_is_told_from_its_admission_to_its_end(served: Controller
     assert replay.reason == ""
 
 
-async def test_a_cut_return_has_ended_and_the_next_one_takes_its_place(served: Controller) -> None:
+async def test_interrupted_replay_ends_and_is_replaced_by_the_next(served: Controller) -> None:
     agent = await stage_three(served)
     agent.vanish()
     await until(lambda: len(served.host.node_links.links) == 0)
@@ -103,7 +103,7 @@ async def test_a_cut_return_has_ended_and_the_next_one_takes_its_place(served: C
     assert (replay.state, replay.resumed_reports) == (REPLAYING, 3)
 
 
-async def test_an_agent_that_comes_before_its_old_stream_has_ended_goes_on_with_what_is_staged(
+async def test_agent_resumes_its_staged_backlog_even_if_the_old_stream_is_still_open(
     served: Controller,
 ) -> None:
     agent = await stage_three(served)
@@ -113,7 +113,7 @@ async def test_an_agent_that_comes_before_its_old_stream_has_ended_goes_on_with_
     assert (turn.staged_sequence, turn.next_chunk) == (3, 2)
 
 
-async def test_a_refused_backlog_is_told_with_its_reason(served: Controller) -> None:
+async def test_rejected_backlog_is_reported_with_its_reason(served: Controller) -> None:
     agent = await come(served, "n1")
     await agent.hear("replay_turn")
     chunk = agent.chunk(1, *reports(3))
@@ -125,7 +125,7 @@ async def test_a_refused_backlog_is_told_with_its_reason(served: Controller) -> 
     assert replay.reports_applied == 0
 
 
-async def test_returns_are_listed_by_node_page_by_page(served: Controller) -> None:
+async def test_replays_are_paginated_by_node(served: Controller) -> None:
     for node in ("n4", "n2", "n3"):
         await served.create_node(node)
         await come_back(served, node)
@@ -140,7 +140,7 @@ async def test_returns_are_listed_by_node_page_by_page(served: Controller) -> No
     assert nodes_of(await listed(served, node="unheard-of")) == []
 
 
-async def test_returns_are_listed_by_domain_with_what_lies_below(served: Controller) -> None:
+async def test_replays_are_listed_by_domain_including_subdomains(served: Controller) -> None:
     await served.declare("region-a")
     await served.declare("zone-a1", "region-a")
     await served.create_node("n2", "zone-a1")
@@ -166,13 +166,13 @@ async def test_nodes_that_wait_to_connect_are_counted(directory: Directory) -> N
 @pytest.mark.parametrize(
     "fields", [{"domain": "Not An Id"}, {"node": "Not An Id"}, {"page_size": -1}]
 )
-async def test_a_malformed_question_is_refused(served: Controller, fields: Any) -> None:
+async def test_malformed_query_is_rejected(served: Controller, fields: Any) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as refused:
         await listed(served, **fields)
     assert refused.value.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
-async def test_a_replica_that_is_not_the_leader_knows_of_no_returns(directory: Directory) -> None:
+async def test_standby_has_no_replays(directory: Directory) -> None:
     async with directory.served() as _, directory.served("r2", standby=True) as standby:
         with pytest.raises(grpc.aio.AioRpcError) as refused:
             await listed(standby)

@@ -1,4 +1,4 @@
-"""Reports over real streams: each becomes an event once, in order, and only when all it names is here."""
+"""Tests that each report becomes an event once, in order, and only after its blobs have arrived."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def linked(controller: Controller, source: str = "s1") -> tuple[ScriptedAg
     return agent, await agent.greet()
 
 
-async def test_reports_become_events_and_are_acknowledged_then(served: Controller) -> None:
+async def test_reports_are_acknowledged_after_they_become_events(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.report_version(1, "1.0")
     await agent.report(2, inventory=observation_pb2.Inventory(hostname="edge-7"))
@@ -75,7 +75,7 @@ async def test_each_event_of_a_node_is_written_once(served: Controller) -> None:
     assert welcome.welcome.reports_acknowledged == 3
 
 
-async def test_a_backlog_is_taken_in_few_commits(served: Controller) -> None:
+async def test_backlog_is_batched_into_few_commits(served: Controller) -> None:
     agent, _ = await linked(served)
     before = served.replica.state.next_offset
     for number in range(1, 65):
@@ -86,7 +86,7 @@ async def test_a_backlog_is_taken_in_few_commits(served: Controller) -> None:
     assert served.replica.state.next_offset - before < 64
 
 
-async def test_a_report_sent_again_over_the_next_link_is_acknowledged_and_not_written_again(
+async def test_resent_report_is_acknowledged_but_not_written_again(
     served: Controller,
 ) -> None:
     agent, _ = await linked(served)
@@ -104,7 +104,7 @@ async def test_a_report_sent_again_over_the_next_link_is_acknowledged_and_not_wr
     assert reports_written(served) == written + 1
 
 
-async def test_what_was_committed_after_the_handshake_was_read_is_not_written_twice(
+async def test_report_committed_during_the_handshake_is_not_written_twice(
     served: Controller,
 ) -> None:
     """An old link's commit may land between the next link's handshake and its first report."""
@@ -122,7 +122,7 @@ async def test_what_was_committed_after_the_handshake_was_read_is_not_written_tw
     assert reports_written(served) == written
 
 
-async def test_the_count_of_reports_survives_a_restart(directory: Directory) -> None:
+async def test_report_sequence_survives_a_restart(directory: Directory) -> None:
     async with directory.served() as first:
         await first.create_node("n1")
         agent, _ = await linked(first)
@@ -135,7 +135,7 @@ async def test_the_count_of_reports_survives_a_restart(directory: Directory) -> 
         assert welcome.welcome.reports_acknowledged == 3
 
 
-async def test_a_new_source_counts_from_one(served: Controller) -> None:
+async def test_new_source_starts_at_sequence_one(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.report_version(1, "old")
     await agent.hear("report_ack")
@@ -148,7 +148,7 @@ async def test_a_new_source_counts_from_one(served: Controller) -> None:
     assert version_of(served) == "new"
 
 
-async def test_a_gap_in_the_numbers_ends_the_link_with_what_was_expected(
+async def test_sequence_gap_closes_the_link_with_the_expected_number(
     served: Controller,
 ) -> None:
     agent, _ = await linked(served)
@@ -160,7 +160,7 @@ async def test_a_gap_in_the_numbers_ends_the_link_with_what_was_expected(
     assert version_of(served) in ("", "1.0")
 
 
-async def test_bad_reports_end_the_link_and_change_nothing(served: Controller) -> None:
+async def test_invalid_reports_close_the_link_and_change_nothing(served: Controller) -> None:
     huge = node_pb2.ActualState(policy_version="x" * (MAX_REPORT_BYTES + 1))
     many = observation_pb2.BlobRef(
         size_bytes=1,
@@ -187,7 +187,7 @@ async def test_bad_reports_end_the_link_and_change_nothing(served: Controller) -
     assert last_report_sequence(served.replica.state, ROOT, "n1", "s1") == 0
 
 
-async def test_an_inventory_waits_for_its_chunks_and_everything_behind_it_waits_too(
+async def test_inventory_and_later_reports_wait_for_its_chunks(
     served: Controller,
 ) -> None:
     agent, _ = await linked(served)
@@ -225,7 +225,7 @@ async def test_an_inventory_waits_until_another_replica_has_its_chunks(
     assert (await agent.hear("report_ack")).report_ack.sequence == 2
 
 
-async def test_a_value_that_there_is_no_room_for_waits_and_the_link_stands(
+async def test_blob_waits_for_free_space_without_closing_the_link(
     served: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(under_test, "CHUNK_RETRY_S", 0.05)
@@ -243,7 +243,7 @@ async def test_a_value_that_there_is_no_room_for_waits_and_the_link_stands(
     assert (await agent.hear("report_ack")).report_ack.sequence == 1
 
 
-async def test_a_chunk_that_only_another_domain_has_sent_is_wanted(served: Controller) -> None:
+async def test_chunk_uploaded_only_by_another_domain_is_requested(served: Controller) -> None:
     digest = sha256_digest(CHUNKS[0])
     await served.host.node_links.link_manager.blobs.put(digest, CHUNKS[0], "other")
     agent, _ = await linked(served)
@@ -259,7 +259,7 @@ async def test_a_chunk_that_only_another_domain_has_sent_is_wanted(served: Contr
     }
 
 
-async def test_chunks_that_are_here_are_not_wanted_again(served: Controller) -> None:
+async def test_stored_chunks_are_not_requested_again(served: Controller) -> None:
     for chunk in CHUNKS:
         await served.host.node_links.link_manager.blobs.put(sha256_digest(chunk), chunk, ROOT)
     agent, _ = await linked(served)
@@ -268,7 +268,7 @@ async def test_chunks_that_are_here_are_not_wanted_again(served: Controller) -> 
     assert frame.report_ack.sequence == 1
 
 
-async def test_a_chunk_that_is_not_what_it_says_ends_the_link(served: Controller) -> None:
+async def test_chunk_with_a_wrong_digest_closes_the_link(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(*CHUNKS))
     await agent.hear("want_values")
@@ -278,7 +278,7 @@ async def test_a_chunk_that_is_not_what_it_says_ends_the_link(served: Controller
     assert "does not match its digest" in end.goodbye.message
 
 
-async def test_a_compressed_chunk_is_stored_plain(served: Controller) -> None:
+async def test_compressed_chunk_is_stored_uncompressed(served: Controller) -> None:
     agent, _ = await linked(served)
     digest = sha256_digest(CHUNKS[0])
     await agent.report(1, inventory=inventory(CHUNKS[0]))
@@ -293,7 +293,7 @@ async def test_a_compressed_chunk_is_stored_plain(served: Controller) -> None:
     [(zlib.compress(bytes(1_000_000)), str(256 * 1024 + 1)), (b"plain", "failed to decompress")],
     ids=["too large", "not zlib"],
 )
-async def test_a_bad_compressed_chunk_ends_the_link(
+async def test_invalid_compressed_chunk_closes_the_link(
     served: Controller, data: bytes, cause: str
 ) -> None:
     agent, _ = await linked(served)
@@ -305,7 +305,7 @@ async def test_a_bad_compressed_chunk_ends_the_link(
     assert cause in end.goodbye.message
 
 
-async def test_a_chunk_nobody_asked_for_is_dropped(served: Controller) -> None:
+async def test_unrequested_chunk_is_dropped(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(b"junk"), data=b"junk"))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
@@ -315,7 +315,7 @@ async def test_a_chunk_nobody_asked_for_is_dropped(served: Controller) -> None:
     ]
 
 
-async def test_more_reports_in_flight_than_allowed_end_the_link(served: Controller) -> None:
+async def test_too_many_in_flight_reports_close_the_link(served: Controller) -> None:
     agent, _ = await linked(served)
     await agent.report(1, inventory=inventory(*CHUNKS))
     for number in range(2, MAX_REPORTS_IN_FLIGHT + 2):
@@ -324,7 +324,7 @@ async def test_more_reports_in_flight_than_allowed_end_the_link(served: Controll
     assert "in flight" in end.goodbye.message
 
 
-def test_a_value_without_chunks_is_one_chunk_and_an_empty_one_is_none() -> None:
+def test_unchunked_blob_is_one_chunk_and_empty_blob_has_none() -> None:
     whole = observation_pb2.BlobRef(digest=sha256_digest(b"x"), size_bytes=1)
     empty = observation_pb2.BlobRef(digest=sha256_digest(b""))
     named = inventory_chunk_digests(observation_pb2.Inventory(blobs=[whole, empty, whole]))

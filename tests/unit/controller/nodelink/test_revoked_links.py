@@ -1,4 +1,4 @@
-"""Nodes and relays whose certificates are revoked while they are linked, over real mutual TLS."""
+"""Tests revoking the certificates of connected nodes and relays, over mTLS."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def ending(call: Any) -> grpc.aio.AioRpcError:
     return ended.value
 
 
-async def test_a_revoked_nodes_stream_ends_and_a_new_certificate_lets_it_in(
+async def test_revoked_node_is_disconnected_and_readmitted_with_a_new_certificate(
     guarded: Guarded,
 ) -> None:
     old = guarded.leaf("n1")
@@ -96,7 +96,7 @@ async def test_a_revoked_nodes_stream_ends_and_a_new_certificate_lets_it_in(
     assert (await renewed.greet()).HasField("welcome")
 
 
-async def test_a_node_behind_a_relay_is_held_to_its_own_certificate(guarded: Guarded) -> None:
+async def test_relayed_node_is_checked_against_its_own_certificate(guarded: Guarded) -> None:
     relay = ScriptedRelay(guarded.served, shown=guarded.leaf("relay-1", Kind.RELAY))
     await relay.greet()
     old = guarded.leaf("n1")
@@ -124,7 +124,7 @@ async def test_a_node_behind_a_relay_is_held_to_its_own_certificate(guarded: Gua
     )
 
 
-async def test_a_revoked_relay_is_gone_with_all_that_it_carries(guarded: Guarded) -> None:
+async def test_revoked_relay_is_disconnected_with_all_its_nodes(guarded: Guarded) -> None:
     shown = guarded.leaf("relay-1", Kind.RELAY)
     relay = ScriptedRelay(guarded.served, shown=shown)
     await relay.greet()

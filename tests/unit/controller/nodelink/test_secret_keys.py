@@ -1,4 +1,4 @@
-"""An agent's key for secret values is recorded with the certificate that vouches for it."""
+"""Tests that an agent's secret encryption key is recorded with the certificate that endorses it."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class AgentWithSecrets(ScriptedAgent):
         return proof
 
 
-async def test_a_key_for_secrets_is_recorded_again_only_if_it_or_its_authorities_changed(
+async def test_encryption_key_is_recorded_again_only_if_it_or_its_cas_changed(
     served: Controller, own: Credentials
 ) -> None:
     recorded = []
@@ -68,9 +68,7 @@ async def test_a_key_for_secrets_is_recorded_again_only_if_it_or_its_authorities
     assert pinned(served).certificate == fingerprint(own.leaf)
 
 
-async def test_a_key_for_secrets_of_another_form_is_refused(
-    served: Controller, own: Credentials
-) -> None:
+async def test_malformed_encryption_key_is_rejected(served: Controller, own: Credentials) -> None:
     agent = AgentWithSecrets(served, shown=own)
     agent.encryption_key = reconnect_pb2.EncryptionKey(public_key=b"short")
     answer = await agent.greet()

@@ -1,4 +1,4 @@
-"""The session's table, every state by every step, and the frames in place."""
+"""Tests the session state machine and the frames allowed in each state."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ EXPECTED: dict[SessionState, dict[SessionTrigger, SessionState]] = {
 
 
 @pytest.mark.parametrize("state", SessionState)
-def test_every_state_by_every_step(state: SessionState) -> None:
+def test_transition_for_every_state_and_step(state: SessionState) -> None:
     for step in SessionTrigger:
         session = NodeSession(b"token")
         session.state = state
@@ -59,12 +59,12 @@ def test_every_state_by_every_step(state: SessionState) -> None:
         assert session.state is (led_to or state), step
 
 
-def test_every_edge_says_why_and_nothing_leads_out_of_an_end() -> None:
+def test_every_transition_has_a_reason_and_final_states_are_terminal() -> None:
     assert all(transition.description for transition in TRANSITIONS.values())
     assert {before for before, _ in TRANSITIONS} == set(SessionState) - FINAL_STATES
 
 
-def test_a_locked_session_is_unlocked_by_nothing_but_the_effect_of_its_backlog() -> None:
+def test_session_unlocks_only_when_its_backlog_is_applied() -> None:
     ways = {
         (before, step)
         for (before, step), transition in TRANSITIONS.items()
@@ -75,7 +75,7 @@ def test_a_locked_session_is_unlocked_by_nothing_but_the_effect_of_its_backlog()
 
 
 @pytest.mark.parametrize("state", SessionState)
-def test_reports_and_results_are_out_of_place_behind_the_lock(state: SessionState) -> None:
+def test_reports_and_results_are_not_allowed_while_locked(state: SessionState) -> None:
     session = NodeSession(b"token")
     session.state = state
     assert session.allows_frame("report") is (state is S.LIVE)
@@ -83,7 +83,7 @@ def test_reports_and_results_are_out_of_place_behind_the_lock(state: SessionStat
     assert session.allows_frame("replay_chunk") is (state in (S.REPLAYING, S.QUARANTINED))
 
 
-def test_the_frames_in_place_and_the_states_are_the_contracts() -> None:
+def test_allowed_frames_and_states_match_the_api_schema() -> None:
     kinds = {f.name for f in nodelink_pb2.ConnectRequest.DESCRIPTOR.oneofs[0].fields}
     assert set().union(*ALLOWED_FRAMES.values()) == kinds - {
         "hello",

@@ -1,4 +1,4 @@
-"""The reports of all links share commits. Only their timing differs from a commit for each."""
+"""Tests that batching reports from all links into shared commits affects only their timing."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def test_a_lone_report_is_not_delayed(served: Controller) -> None:
     assert len(await reported(served)) == 1
 
 
-async def test_reports_wait_for_each_other_and_other_writes_do_not(served: Controller) -> None:
+async def test_reports_are_batched_but_other_writes_do_not_wait(served: Controller) -> None:
     agents = [await linked(served, f"a{number}-many") for number in range(10)]
     await use_up_burst(served)
     for agent in agents:
@@ -77,7 +77,7 @@ async def test_reports_wait_for_each_other_and_other_writes_do_not(served: Contr
     assert offsets == [offsets[0]] * 10
 
 
-async def test_returning_nodes_share_a_commit(served: Controller) -> None:
+async def test_reconnecting_nodes_share_a_commit(served: Controller) -> None:
     await use_up_burst(served)
     for number in range(4):
         await served.create_node(node := f"a{number}-back")
@@ -90,7 +90,7 @@ async def test_returning_nodes_share_a_commit(served: Controller) -> None:
     assert offsets == [offsets[0]] * 28
 
 
-async def test_a_node_that_moves_fails_no_other_in_its_commit(served: Controller) -> None:
+async def test_moved_node_does_not_fail_others_in_its_commit(served: Controller) -> None:
     await served.declare("elsewhere")
     moved, stays = await linked(served, "moved"), await linked(served, "stays")
     await use_up_burst(served)

@@ -1,4 +1,4 @@
-"""What a node says through a relay takes effect only as its agent signed it, and in its order."""
+"""Tests that relayed frames take effect only if the agent signed them, and only in order."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def signed(
     return nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=number)
 
 
-async def test_what_is_said_through_a_relay_takes_effect_when_the_agent_signed_it(
+async def test_relayed_frame_takes_effect_if_the_agent_signed_it(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     welcome = (await relay.bring(0, "n1", vouching=own)).welcome
@@ -59,7 +59,7 @@ async def test_what_is_said_through_a_relay_takes_effect_when_the_agent_signed_i
     assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
-async def test_a_statement_that_comes_through_a_relay_is_opened_as_what_it_is(
+async def test_relayed_attestation_statement_is_not_a_protocol_error(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
@@ -69,7 +69,7 @@ async def test_a_statement_that_comes_through_a_relay_is_opened_as_what_it_is(
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1
 
 
-async def test_a_signed_frame_that_comes_again_is_passed_over(
+async def test_duplicate_signed_frame_is_ignored(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     token = (await relay.bring(0, "n1", vouching=own)).welcome.session_token
@@ -97,7 +97,7 @@ async def test_a_relay_cannot_send_fragments_for_a_node(
     assert "unsigned" in (await relay.hear_node(0)).response.goodbye.message
 
 
-async def test_when_a_relays_line_is_full_the_newest_hello_is_challenged_first(
+async def test_newest_hello_is_challenged_first_when_a_relay_link_is_saturated(
     served: Controller,
 ) -> None:
     relay, nodes = ScriptedRelay(served, shown=served.leaf(Kind.RELAY, "relay-1")), range(40)
@@ -124,7 +124,7 @@ async def test_when_a_relays_line_is_full_the_newest_hello_is_challenged_first(
     assert (await relay.hear()).responses.responses[0].node == max(set(nodes) - challenged)
 
 
-async def test_nobody_who_dials_himself_is_asked_to_sign_what_he_says(
+async def test_directly_connected_agent_need_not_sign_frames(
     served: Controller, own: Credentials
 ) -> None:
     agent = ScriptedAgent(served, shown=own)
@@ -199,7 +199,7 @@ def signed_twice(token: bytes) -> nodelink_pb2.ConnectRequest:
         signed_twice,
     ],
 )
-async def test_a_relay_cannot_change_or_make_up_what_a_node_says(
+async def test_relay_cannot_modify_or_forge_node_frames(
     served: Controller,
     relay: ScriptedRelay,
     own: Credentials,

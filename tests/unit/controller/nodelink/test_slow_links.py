@@ -1,4 +1,4 @@
-"""Real agents, a real relay and a controller over far and thin lines, on the clock of tests."""
+"""Tests real agents, a relay and a controller over high-latency and low-bandwidth links, using a virtual clock."""
 
 from __future__ import annotations
 
@@ -173,7 +173,7 @@ async def site_with(path: Path, place: str, speed: tuple[float, float]) -> Async
 
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize(("speed", "cut_every_s"), [(THIN, 30), (FAR, 45)])
-async def test_frames_larger_than_what_passes_between_two_cuts_arrive(
+async def test_large_frames_resume_across_repeated_disconnects(
     tmp_path: Path, place: str, speed: tuple[float, float], cut_every_s: int
 ) -> None:
     async with site_with(tmp_path, place, speed) as site:
@@ -199,7 +199,7 @@ async def test_frames_larger_than_what_passes_between_two_cuts_arrive(
 
 
 @pytest.mark.parametrize("place", PLACES)
-async def test_no_link_ends_when_the_rate_drops(tmp_path: Path, place: str) -> None:
+async def test_links_survive_a_bandwidth_drop(tmp_path: Path, place: str) -> None:
     async with site_with(tmp_path, place, FAST) as site:
         nodes = ["n1", "n2"] if place == "above the relay" else ["n1"]
         for node in nodes:
@@ -224,7 +224,7 @@ async def test_a_result_does_not_wait_for_the_first_inventory(tmp_path: Path, pl
         await site.until(lambda: site.inventory("n1"))
 
 
-async def test_one_nodes_large_frames_do_not_hold_up_the_others_of_its_relay(
+async def test_large_frames_from_one_node_do_not_block_others_on_its_relay(
     tmp_path: Path,
 ) -> None:
     async with site_with(tmp_path, "above the relay", THIN) as site:
@@ -241,7 +241,7 @@ async def test_one_nodes_large_frames_do_not_hold_up_the_others_of_its_relay(
 
 
 @pytest.mark.parametrize("place", PLACES)
-async def test_on_a_fast_line_a_dead_peer_is_noticed_after_the_plain_limit(
+async def test_dead_peer_on_a_fast_link_is_detected_after_the_base_timeout(
     tmp_path: Path, place: str
 ) -> None:
     async with site_with(tmp_path, place, FAST) as site:
@@ -255,7 +255,7 @@ async def test_on_a_fast_line_a_dead_peer_is_noticed_after_the_plain_limit(
         assert not link.is_open
 
 
-async def test_far_nodes_do_not_wait_until_their_relay_has_forwarded_all_that_it_stored(
+async def test_high_latency_nodes_do_not_wait_for_the_relay_to_drain_its_buffer(
     tmp_path: Path,
 ) -> None:
     async with site_with(tmp_path, "above the relay", FAR) as site:

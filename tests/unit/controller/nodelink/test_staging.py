@@ -1,4 +1,4 @@
-"""What a backlog must be to be believed: bounds, chain, order, form, signature; what is kept of one that was cut."""
+"""Tests backlog verification (limits, hash chain, order, format and signature), and resuming interrupted replays."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def refused(*chunks: nodelink_pb2.ReplayChunk) -> str:
     return violation.value.reason
 
 
-def test_an_honest_backlog_is_staged_in_order_and_its_end_is_verified() -> None:
+def test_valid_backlog_is_staged_in_order_and_its_end_is_verified() -> None:
     sender = Sender()
     staging = staged(*sender.chunks)
     staging.verify_final_signature(sender.chunks[-1], TOKEN, is_signed)
@@ -89,7 +89,7 @@ def test_a_flipped_bit_breaks_the_chain(bit: int) -> None:
     assert refused(chunk) == "CHAIN_BROKEN"
 
 
-def test_a_missing_chunk_and_a_reordered_one_are_seen() -> None:
+def test_missing_and_reordered_chunks_are_detected() -> None:
     first, second, third = Sender().chunks
     assert refused(first, third) == "CHUNK_MISSING"
     assert refused(second) == "CHUNK_MISSING"
@@ -99,7 +99,7 @@ def test_a_missing_chunk_and_a_reordered_one_are_seen() -> None:
     assert refused(first, renumbered) == "CHAIN_BROKEN"
 
 
-def test_a_repeated_chunk_counts_once_and_another_in_its_place_is_refused() -> None:
+def test_duplicate_chunk_is_ignored_and_conflicting_chunk_is_rejected() -> None:
     first, second, _ = Sender().chunks
     staging = staged(first, second)
     assert staging.add_chunk(first) is False
@@ -113,7 +113,7 @@ def test_a_repeated_chunk_counts_once_and_another_in_its_place_is_refused() -> N
     assert refused(first, second, other) == "CHUNK_REPEATED"
 
 
-def test_a_number_that_no_chunk_has_is_refused() -> None:
+def test_invalid_chunk_number_is_rejected() -> None:
     zero = nodelink_pb2.ReplayChunk(number=0, reports=[report(1)])
     assert refused(zero) == "CHUNK_REPEATED"
 
@@ -132,7 +132,7 @@ def resealed(change: Callable[[list[bytes]], None]) -> nodelink_pb2.ReplayChunk:
     return chunk
 
 
-def test_reports_out_of_order_or_from_the_future_are_refused() -> None:
+def test_out_of_order_and_future_reports_are_rejected() -> None:
     def swap(raws: list[bytes]) -> None:
         raws[0], raws[1] = raws[1], raws[0]
 
@@ -149,7 +149,7 @@ def test_reports_out_of_order_or_from_the_future_are_refused() -> None:
         assert refused(resealed(change)) == "SEQUENCE_BROKEN"
 
 
-def test_what_is_no_report_or_cannot_be_written_is_refused() -> None:
+def test_malformed_or_unwritable_report_is_rejected() -> None:
     def garbage(raws: list[bytes]) -> None:
         raws[2] = b"\xff\xff\xff"
 
@@ -166,7 +166,7 @@ def test_what_is_no_report_or_cannot_be_written_is_refused() -> None:
     assert refused(resealed(bad_digest)) == "REPORT_INVALID"
 
 
-def test_oversized_and_empty_chunks_are_refused() -> None:
+def test_oversized_and_empty_chunks_are_rejected() -> None:
     big = nodelink_pb2.ReplayChunk(number=1, reports=[bytes(MAX_CHUNK_BYTES + 1)])
     assert refused(big) == "OVERSIZED"
     many = nodelink_pb2.ReplayChunk(number=1, reports=[b""] * (MAX_REPORTS + 1))
@@ -174,7 +174,7 @@ def test_oversized_and_empty_chunks_are_refused() -> None:
     assert refused(nodelink_pb2.ReplayChunk(number=1)) == "CHUNK_EMPTY"
 
 
-def test_a_truncated_backlog_cannot_be_ended() -> None:
+def test_truncated_backlog_cannot_be_completed() -> None:
     sender = Sender()
     staging = staged(*sender.chunks[:2])
     stolen = nodelink_pb2.ReplayChunk(number=3, signature=sender.chunks[-1].signature)
@@ -186,7 +186,7 @@ def test_a_truncated_backlog_cannot_be_ended() -> None:
 
 
 @pytest.mark.parametrize("what", ["key", "token", "remaining"])
-def test_an_end_signed_by_another_key_or_over_something_else_is_refused(what: str) -> None:
+def test_end_signature_with_the_wrong_key_or_content_is_rejected(what: str) -> None:
     sender = Sender()
     staging, end = staged(*sender.chunks), sender.chunks[-1]
     token = TOKEN
@@ -202,7 +202,7 @@ def test_an_end_signed_by_another_key_or_over_something_else_is_refused(what: st
     assert violation.value.reason == "SIGNATURE_INVALID"
 
 
-def test_a_chain_is_of_one_node_one_source_and_one_beginning() -> None:
+def test_chain_is_bound_to_its_node_source_and_start() -> None:
     starts = {
         chain_start("n1", "s1", 1),
         chain_start("n2", "s1", 1),
@@ -213,7 +213,7 @@ def test_a_chain_is_of_one_node_one_source_and_one_beginning() -> None:
     assert len(starts) == 5
 
 
-def test_a_cut_replay_is_resumed_by_its_own_node_source_and_beginning_only() -> None:
+def test_interrupted_replay_resumes_only_with_the_same_node_source_and_start() -> None:
     sender = Sender()
     parked = SuspendedReplays()
     for source, first, expected in (("s1", 1, 4), ("s2", 1, 0), ("s1", 5, 4)):
@@ -222,7 +222,7 @@ def test_a_cut_replay_is_resumed_by_its_own_node_source_and_beginning_only() -> 
     assert parked.resume("n1", "s1", 1, 1.0).last == 0
 
 
-def test_what_was_cut_long_ago_or_is_too_much_is_forgotten() -> None:
+def test_interrupted_replays_are_evicted_by_age_and_size() -> None:
     parked = SuspendedReplays()
     parked.suspend(staged(*Sender().chunks[:2]), 0.0)
     assert parked.resume("n1", "s1", 1, SUSPENDED_TTL_S + 1).last == 0

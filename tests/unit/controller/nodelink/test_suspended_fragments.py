@@ -1,4 +1,4 @@
-"""Fragments are kept for a peer's next stream, within a bound."""
+"""Tests the limit on fragments retained for a peer's next stream."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from controller.nodelink.suspended_fragments import MAX_SUSPENDED_BYTES, Suspend
 from souverix.transport.fragments import Fragment
 
 
-def test_the_fragments_of_the_peers_that_left_first_are_dropped_first() -> None:
+def test_oldest_suspended_fragments_are_dropped_first() -> None:
     suspended, part = SuspendedFragments(MAX_FRAME_BYTES), bytes(MAX_FRAME_BYTES // 2)
     peers = [f"n{number}" for number in range(MAX_SUSPENDED_BYTES // len(part) + 1)]
     for peer in peers:

@@ -1,5 +1,5 @@
-"""A backlog that is not what the agent recorded: nothing of it takes effect, the evidence stays, the node may do
-little, and an authorised person lets it out. Over a real stream, and by TLS.
+"""Tests that a tampered backlog has no effect, is retained as evidence, and isolates the node until a user
+releases it.
 """
 
 from __future__ import annotations
@@ -191,7 +191,7 @@ async def test_a_tampered_backlog_has_no_effect_and_leaves_evidence(
     assert (seen.chain_computed == chunk.chain_hash) is (reason != "CHAIN_BROKEN")
 
 
-async def test_what_was_in_order_before_a_violation_has_no_effect_either(
+async def test_valid_reports_before_a_violation_also_have_no_effect(
     served: Controller,
 ) -> None:
     agent = await returning(served)
@@ -218,7 +218,7 @@ async def test_what_was_in_order_before_a_violation_has_no_effect_either(
     assert seen.chain_computed == whole.chain_hash
 
 
-async def test_an_isolated_node_may_look_until_it_is_released_and_then_returns_anew(
+async def test_isolated_node_is_read_only_until_released_and_then_reconnects(
     served: Controller,
 ) -> None:
     agent = await returning(served)

@@ -44,7 +44,7 @@ def replayed(directory: Path) -> StagedBacklog:
     return staging
 
 
-def test_an_untouched_backlog_is_taken_and_a_tampered_one_is_found_out(tmp_path: Path) -> None:
+def test_intact_backlog_is_accepted_and_tampering_is_detected(tmp_path: Path) -> None:
     recorded(tmp_path)
     assert len(replayed(tmp_path).reports) == REPORTS - 1
     gone = REPORTS - 1

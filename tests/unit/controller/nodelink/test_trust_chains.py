@@ -1,4 +1,4 @@
-"""Rotated certificates and validated chains in a node's history, by real certificates."""
+"""Tests certificate rotations and validated chains in a node's history."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def history(served: Controller) -> list[Any]:
     return list((await served.stub.ListNodeEvents(request)).events)
 
 
-async def test_a_validated_chain_and_each_rotation_are_events_of_the_node(
+async def test_chain_validation_and_each_rotation_create_node_events(
     served: Controller,
 ) -> None:
     first, second = served.leaf(Kind.NODE, "n1"), served.leaf(Kind.NODE, "n1")

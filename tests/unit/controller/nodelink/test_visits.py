@@ -1,4 +1,4 @@
-"""The end of a visit of an agent that connects at intervals."""
+"""Tests the end of an agent's scheduled connection."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def may_leave(agent: ScriptedAgent) -> bool:
     return bool((await agent.hear("leave_answer")).leave_answer.granted)
 
 
-async def test_a_command_is_not_sent_to_an_agent_that_may_have_left_until_it_asks_again(
+async def test_commands_for_a_possibly_departed_agent_wait_until_it_polls_again(
     served: Controller, clock: Clock
 ) -> None:
     agent = ScriptedAgent(served)

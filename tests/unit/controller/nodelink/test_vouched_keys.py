@@ -1,4 +1,4 @@
-"""By TLS a node's certificate vouches for its agent's key: at the controller, and end to end through relays."""
+"""Tests vouchers, with which a node certificate endorses its agent's key, both directly and through relays."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ async def refused(served: Controller, answer: Any, word: str, of: str = "n1") ->
     return await until(lambda: incident(served, of))
 
 
-async def test_a_key_is_pinned_with_the_certificate_that_vouches_for_it(
+async def test_key_is_pinned_with_its_endorsing_certificate(
     served: Controller, own: Credentials
 ) -> None:
     assert (await ScriptedAgent(served, shown=own).greet()).HasField("welcome")
@@ -87,14 +87,14 @@ async def test_a_key_is_pinned_with_the_certificate_that_vouches_for_it(
     assert key.certificate_identity == f"spiffe://souverix.test/{ROOT}/node/n1"
 
 
-async def test_a_relay_passes_on_what_vouches_for_a_node(
+async def test_relay_forwards_the_nodes_voucher(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
     assert pinned(served).certificate == fingerprint(own.leaf)
 
 
-async def test_a_relay_that_speaks_for_a_node_without_its_proof_is_refused(
+async def test_relayed_node_without_a_voucher_is_rejected(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     found = await refused(served, await relay.bring(0, "n1"), "VOUCHER_MISSING", "relay-1")
@@ -106,7 +106,7 @@ async def test_a_relay_that_speaks_for_a_node_without_its_proof_is_refused(
     assert pinned(served) is None
 
 
-async def test_a_relay_cannot_vouch_for_a_node_by_its_own_certificate_or_anothers(
+async def test_relay_cannot_endorse_a_node_with_a_different_certificate(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     await served.create_node("n2")
@@ -118,7 +118,7 @@ async def test_a_relay_cannot_vouch_for_a_node_by_its_own_certificate_or_another
     assert pinned(served) is None
 
 
-async def test_a_hello_under_a_foreign_name_is_the_incident_of_the_caller(
+async def test_hello_with_another_nodes_name_raises_an_incident_for_the_caller(
     served: Controller,
 ) -> None:
     await served.create_node("n2")
@@ -127,14 +127,14 @@ async def test_a_hello_under_a_foreign_name_is_the_incident_of_the_caller(
     assert "tried to connect as node n1" in found.evidence
 
 
-async def test_a_caller_that_is_no_node_here_is_only_audited(served: Controller) -> None:
+async def test_caller_that_is_not_a_local_node_is_only_audited(served: Controller) -> None:
     answer = await ScriptedAgent(served, "n1", shown=served.leaf(Kind.NODE, "n9")).greet()
     assert answer.goodbye.reason == IDENTITY
     assert [record.principal for record in audited(served, "node.reconnect")] == ["node:n9"]
     assert incident(served) is None
 
 
-async def test_one_caller_does_not_use_up_the_incidents_of_all(
+async def test_one_caller_cannot_exhaust_the_incident_limit(
     served: Controller, own: Credentials
 ) -> None:
     await ScriptedAgent(served, shown=own).greet()
@@ -143,14 +143,14 @@ async def test_one_caller_does_not_use_up_the_incidents_of_all(
     assert len(audited(served, "node.reconnect")) == 10
 
 
-async def test_a_relays_own_node_is_vouched_for_by_the_relays_certificate(
+async def test_relay_certificate_endorses_the_relays_own_node(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     shown = served.leaf(Kind.RELAY, "relay-1")
     assert (await relay.bring(0, "relay-1", vouching=shown)).HasField("welcome")
 
 
-async def test_a_voucher_of_another_handshake_is_worth_nothing(
+async def test_voucher_from_another_handshake_is_rejected(
     served: Controller, own: Credentials
 ) -> None:
     """What a relay heard once: the certificate is right, and the signature is over another nonce."""
@@ -167,7 +167,7 @@ async def test_a_voucher_of_another_handshake_is_worth_nothing(
 
 
 @pytest.mark.parametrize("damage", ["certificate", "signature", "both long"])
-async def test_a_damaged_voucher_is_refused(
+async def test_corrupt_voucher_is_rejected(
     served: Controller, own: Credentials, damage: str
 ) -> None:
     agent = ScriptedAgent(served, shown=own)
@@ -185,7 +185,7 @@ async def test_a_damaged_voucher_is_refused(
     assert pinned(served) is None
 
 
-async def test_a_certificate_that_ended_or_is_of_a_stranger_vouches_for_nothing(
+async def test_expired_or_untrusted_certificate_cannot_endorse_a_key(
     served: Controller, relay: ScriptedRelay, directory: Directory
 ) -> None:
     short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
@@ -202,7 +202,7 @@ async def test_a_certificate_that_ended_or_is_of_a_stranger_vouches_for_nothing(
     assert pinned(served) is None
 
 
-async def test_a_renewed_certificate_vouches_for_the_same_key(
+async def test_renewed_certificate_endorses_the_same_key(
     served: Controller, own: Credentials
 ) -> None:
     agent = ScriptedAgent(served, shown=own)
@@ -249,7 +249,7 @@ def deposit(version: str) -> relay_pb2.Deposit:
     return relay_pb2.Deposit(node="n1", source="s-n1", batch=batch_of("n1", "s-n1", report))
 
 
-async def test_what_a_relay_kept_is_taken_when_a_vouched_key_has_signed_it(
+async def test_deposit_signed_with_an_endorsed_key_is_accepted(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
@@ -267,7 +267,7 @@ async def test_what_a_relay_kept_is_taken_when_a_vouched_key_has_signed_it(
     assert "is not bound to a certificate" in (await relay.hear_kind("deposit")).problem
 
 
-async def test_what_a_relay_kept_is_not_taken_once_the_nodes_certificates_are_revoked(
+async def test_deposit_is_rejected_once_the_nodes_certificates_are_revoked(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
@@ -290,7 +290,7 @@ async def test_what_a_relay_kept_is_not_taken_once_the_nodes_certificates_are_re
     assert pinned(served).certificate == fingerprint(later.leaf)
 
 
-async def test_what_a_relay_kept_is_held_to_all_certificates_that_its_node_has_had(
+async def test_deposit_is_checked_against_all_past_certificates_of_its_node(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     """Its key was vouched for by one certificate; the one that is revoked may be of the line of that, or another."""
@@ -329,7 +329,7 @@ async def test_what_a_relay_kept_is_held_to_all_certificates_that_its_node_has_h
     assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
-async def test_a_key_that_was_pinned_in_clear_is_vouched_for_once_there_is_tls(
+async def test_key_pinned_in_plaintext_is_endorsed_once_tls_is_enabled(
     tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
     directory = Directory(tmp_path / "controller")
@@ -353,7 +353,7 @@ async def test_a_key_that_was_pinned_in_clear_is_vouched_for_once_there_is_tls(
         assert record.details["certificate"] == fingerprint(own.leaf)
 
 
-async def test_another_key_is_refused_though_the_nodes_certificate_vouches_for_it(
+async def test_different_key_is_rejected_even_with_a_valid_voucher(
     served: Controller, own: Credentials
 ) -> None:
     """A host that was set up anew and a stolen certificate look alike: an operator decides."""
@@ -371,7 +371,7 @@ async def test_another_key_is_refused_though_the_nodes_certificate_vouches_for_i
     assert pinned(served).public_key == key_of("n1").public_key
 
 
-async def test_a_node_behind_a_relay_is_left_when_its_certificate_ends_or_is_withdrawn(
+async def test_relayed_node_is_disconnected_when_its_certificate_expires_or_is_withdrawn(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     short = served.leaf(Kind.NODE, "n1", life=timedelta(hours=1))
@@ -412,7 +412,7 @@ async def test_relayed_nodes_are_rechecked_in_slices(
     await until(lambda: not unchecked)
 
 
-async def test_in_clear_no_voucher_is_asked_for(tmp_path: Path) -> None:
+async def test_plaintext_connection_requires_no_voucher(tmp_path: Path) -> None:
     async with Directory(tmp_path / "plain").served() as plain:
         await plain.create_node("n1")
         assert (await ScriptedAgent(plain).greet()).HasField("welcome")

@@ -1,6 +1,4 @@
-"""Which certificates a replica knows of: its own, those it rests on, those of who is linked; and that the attention
-queue tells of those that end.
-"""
+"""Tests the inventory of a replica's own, CA and client certificates, and attention items for their expiry."""
 
 from __future__ import annotations
 
@@ -53,7 +51,7 @@ def held_by(
     return CertificateInventory(config, authenticator, renewal, dict), authenticator
 
 
-def test_without_tls_there_are_none(certificate_tree: CertificateTree) -> None:
+def test_inventory_is_empty_without_tls(certificate_tree: CertificateTree) -> None:
     held, _ = held_by(certificate_tree.controller(DOMAIN))
     assert held.current()
     config = ControllerConfig(
@@ -62,7 +60,7 @@ def test_without_tls_there_are_none(certificate_tree: CertificateTree) -> None:
     assert CertificateInventory(config, None, None, dict).current() == []
 
 
-async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_are_known(
+async def test_inventory_includes_own_ca_and_connected_client_certificates(
     certificate_tree: CertificateTree,
 ) -> None:
     held, authenticator = held_by(certificate_tree.controller(DOMAIN))
@@ -82,7 +80,7 @@ async def test_the_own_certificate_its_authorities_and_those_of_who_is_linked_ar
     assert "nodes/n1" not in {each.subject for each in held.current()}
 
 
-def test_a_directory_that_cannot_be_written_is_told_of_before_the_certificate_is_due(
+def test_unwritable_directory_is_reported_before_renewal_is_due(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     files = certificate_tree.controller(DOMAIN)
@@ -91,7 +89,7 @@ def test_a_directory_that_cannot_be_written_is_told_of_before_the_certificate_is
     assert f"{tmp_path / 'gone'} is not writable" in own.problem
 
 
-async def test_a_certificate_that_ends_is_an_item_of_attention(
+async def test_expiring_certificate_raises_an_attention_item(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     issued = certificate_tree.made_at - timedelta(minutes=4)

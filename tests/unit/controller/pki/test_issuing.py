@@ -1,4 +1,4 @@
-"""What a controller issues by its domain's authority, at times that are given, and when it must not."""
+"""Tests certificate issuance by a domain's CA."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def region(certificate_tree: CertificateTree, tmp_path: Path) -> Region:
     return Region(certificate_tree, tmp_path)
 
 
-def test_machines_have_certificates_of_the_configured_life(region: Region) -> None:
+def test_machine_certificates_have_the_configured_lifetime(region: Region) -> None:
     region.now += timedelta(days=40)
     leaf = region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n1")
     assert leaf.not_valid_after_utc == region.now.replace(microsecond=0) + timedelta(hours=12)
@@ -87,7 +87,7 @@ def test_machines_have_certificates_of_the_configured_life(region: Region) -> No
     assert get_dns_names(relay) == ("_nodes.region-a.global.souverix.test",)
 
 
-def test_the_own_certificate_keeps_its_names(region: Region) -> None:
+def test_controller_certificate_keeps_its_names(region: Region) -> None:
     key = new_tls_key()
     leaf, *above = region.issuer.issue_own(key.public_key())
     present = region.held.current.leaf
@@ -96,19 +96,19 @@ def test_the_own_certificate_keeps_its_names(region: Region) -> None:
     assert (leaf, *above)[1:] == region.held.current.certificates[1:]
 
 
-def test_an_authority_that_has_ended_issues_nothing_and_says_so(region: Region) -> None:
+def test_expired_ca_fails_to_issue_with_an_error(region: Region) -> None:
     region.now += timedelta(days=4 * 365)
     with pytest.raises(CaUnavailable, match="the certificate expired at"):
         region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n1")
 
 
-def test_another_domains_authority_is_refused(region: Region) -> None:
+def test_ca_of_another_domain_is_rejected(region: Region) -> None:
     region.keep(region.tree.authorities["region-b"])
     with pytest.raises(CaUnavailable, match="this controller requires the CA of domain region-a"):
         region.issuer.current_ca()
 
 
-def test_a_replaced_authority_issues_for_machines_once_the_controllers_own_is_of_it(
+def test_new_ca_issues_for_machines_only_after_the_controller_certificate_switches(
     region: Region,
 ) -> None:
     old = region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n1")
@@ -125,7 +125,7 @@ def test_a_replaced_authority_issues_for_machines_once_the_controllers_own_is_of
     assert region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n2")
 
 
-def test_a_successor_is_put_to_use_once_it_is_stated(region: Region) -> None:
+def test_successor_ca_is_used_once_published(region: Region) -> None:
     old = region.tree.authorities[REGION]
     region.issuer.check_published()
     region.state_authorities(old)
@@ -141,7 +141,7 @@ def test_a_successor_is_put_to_use_once_it_is_stated(region: Region) -> None:
     assert region.issuer.issue(new_tls_key().public_key(), Kind.NODE, "n2")
 
 
-def test_files_that_are_gone_are_told_with_their_place(region: Region) -> None:
+def test_missing_files_are_reported_with_their_path(region: Region) -> None:
     (region.directory / CA_KEY_FILE).unlink()
     with pytest.raises(CaUnavailable, match=CA_KEY_FILE):
         region.issuer.current_ca()

@@ -1,4 +1,4 @@
-"""The key store: what it keeps, who opens its envelope, and when it counts instead of the settings' files."""
+"""Tests the key store's persistence, envelope encryption and precedence over configured files."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def rotated(times: int) -> tuple[SharedKeys, list[Ed25519Signer]]:
     return shared, keys
 
 
-def test_an_authority_is_there_after_a_restart_and_only_for_its_owner(
+def test_ca_survives_a_restart_and_is_readable_only_by_its_owner(
     tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
     authority = certificate_tree.authorities[REGION]
@@ -57,14 +57,14 @@ def test_an_authority_is_there_after_a_restart_and_only_for_its_owner(
     assert stat.S_IMODE((tmp_path / "keys" / "shared.json").stat().st_mode) == 0o600
 
 
-def test_a_damaged_store_is_not_taken_for_an_empty_one(tmp_path: Path) -> None:
+def test_corrupt_store_is_not_treated_as_empty(tmp_path: Path) -> None:
     KeyStore(tmp_path).initialize(Ed25519Signer.generate(), {})
     (tmp_path / "keys" / "shared.json").write_text("{}")
     with pytest.raises(FilesUnusable, match=r"shared\.json"):
         KeyStore(tmp_path)
 
 
-def test_each_earlier_signing_key_opens_the_envelope_within_a_limit() -> None:
+def test_limited_number_of_earlier_signing_keys_can_decrypt_the_envelope() -> None:
     shared, keys = rotated(MAX_SIGNING_KEYS)
     envelope = seal(shared)
     assert b"PRIVATE KEY" not in envelope
@@ -75,7 +75,7 @@ def test_each_earlier_signing_key_opens_the_envelope_within_a_limit() -> None:
             unseal(envelope, [key])
 
 
-def test_after_a_key_was_granted_from_above_no_earlier_key_opens_the_envelope() -> None:
+def test_earlier_keys_cannot_decrypt_the_envelope_after_an_upstream_grant() -> None:
     shared, keys = rotated(2)
     granted = Ed25519Signer.generate()
     envelope = seal(
@@ -86,7 +86,7 @@ def test_after_a_key_was_granted_from_above_no_earlier_key_opens_the_envelope() 
         unseal(envelope, keys)
 
 
-def test_a_changed_or_shortened_envelope_is_refused() -> None:
+def test_modified_or_truncated_envelope_is_rejected() -> None:
     shared, keys = rotated(1)
     envelope = seal(shared)
     for at in range(0, len(envelope), 7):
@@ -98,7 +98,7 @@ def test_a_changed_or_shortened_envelope_is_refused() -> None:
                 unseal(spoiled, keys)
 
 
-def test_the_certificate_that_was_issued_later_counts(
+def test_newer_certificate_takes_precedence(
     tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
     authority, etc = certificate_tree.authorities[REGION], tmp_path / "etc"

@@ -1,4 +1,4 @@
-"""A configuration names a root and its chain: what fits the log lives, what does not is said at the start."""
+"""Tests that the configured root key and succession chain are checked against the event log at startup."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def trust(root: Ed25519Signer, chain: Path | str) -> TrustSection:
     return TrustSection(root.public_key.hex(), Path("key.pem"), root_chain=str(chain))
 
 
-def test_a_chain_is_read_for_any_of_its_roots(tmp_path: Path) -> None:
+def test_chain_loads_with_any_of_its_roots(tmp_path: Path) -> None:
     old, new, other = (Ed25519Signer.generate() for _ in range(3))
     chain = signing_key_pb2.RootChain(successions=[sign_succession([], bytes(32), old, new)])
     path = tmp_path / "root-chain.bin"
@@ -34,7 +34,7 @@ def test_a_chain_is_read_for_any_of_its_roots(tmp_path: Path) -> None:
         read_root_chain(trust(other, path))
 
 
-def test_what_is_no_chain_is_a_fault_of_the_configuration(tmp_path: Path) -> None:
+def test_invalid_chain_is_a_configuration_error(tmp_path: Path) -> None:
     root = Ed25519Signer.generate()
     path = tmp_path / "root-chain.bin"
     with pytest.raises(ConfigError, match=r"failed to read"):
@@ -58,7 +58,7 @@ def give(controller: Controller, root: Ed25519Signer, chain: Path | str) -> None
     controller.config = dataclasses.replace(controller.config, trust=section)
 
 
-async def test_controllers_go_on_under_the_new_root_with_its_chain_and_not_without(
+async def test_controllers_start_with_the_new_root_only_if_given_its_chain(
     tmp_path: Path,
 ) -> None:
     async with federation_in(tmp_path) as federation:
@@ -81,7 +81,7 @@ async def test_controllers_go_on_under_the_new_root_with_its_chain_and_not_witho
             assert controller.state.authority.path_of("zone") == ("global", "zone")
 
 
-async def test_a_chain_that_forks_from_the_log_is_a_fault_of_the_configuration(
+async def test_chain_that_forks_from_the_log_is_a_configuration_error(
     tmp_path: Path,
 ) -> None:
     async with federation_in(tmp_path) as federation:
@@ -95,7 +95,7 @@ async def test_a_chain_that_forks_from_the_log_is_a_fault_of_the_configuration(
             await top.start()
 
 
-async def test_a_new_zone_with_the_new_root_and_its_chain_takes_everything_in(
+async def test_new_zone_with_the_new_root_and_chain_accepts_all_events(
     tmp_path: Path,
 ) -> None:
     async with federation_in(tmp_path) as federation:

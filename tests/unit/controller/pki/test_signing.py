@@ -16,7 +16,7 @@ def test_key_id_is_a_digest_of_the_public_key() -> None:
     assert len(signer.key_id) == 16
 
 
-def test_saved_key_is_loaded_again_and_is_the_owners_alone(tmp_path: Path) -> None:
+def test_saved_key_round_trips_and_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     signer = Ed25519Signer.generate()
     path = tmp_path / "key.pem"
     signer.save(path)
@@ -24,7 +24,7 @@ def test_saved_key_is_loaded_again_and_is_the_owners_alone(tmp_path: Path) -> No
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-def test_key_is_never_written_over_another(tmp_path: Path) -> None:
+def test_existing_key_is_never_overwritten(tmp_path: Path) -> None:
     path = tmp_path / "key.pem"
     first = Ed25519Signer.generate()
     first.save(path)
@@ -33,7 +33,7 @@ def test_key_is_never_written_over_another(tmp_path: Path) -> None:
     assert Ed25519Signer.load(path).key_id == first.key_id
 
 
-def test_a_file_that_holds_no_signing_key_is_named(tmp_path: Path) -> None:
+def test_invalid_key_file_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "key.pem"
     for data in (to_pem(new_tls_key()), b"nothing"):
         path.write_bytes(data)

@@ -1,4 +1,4 @@
-"""Which signing key seals follows the log, and a crash within a rotation is healed by it."""
+"""Tests that the event log determines the active signing key, even after a crash during rotation."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def succeed(region: MemoryController, key: Ed25519Signer) -> None:
     region.submit(lambda p: p.rotate_signing_key(key.public_key, principal="x"))
 
 
-def test_the_next_key_seals_once_the_log_says_so_and_not_before(
+def test_next_key_signs_only_after_the_rotation_is_committed(
     path: Path, region: MemoryController
 ) -> None:
     keys = started(path)
@@ -58,9 +58,7 @@ def test_the_next_key_seals_once_the_log_says_so_and_not_before(
     assert Ed25519Signer.load(path).key_id == region.signer.key_id
 
 
-def test_a_crash_within_a_rotation_is_healed_at_the_next_start(
-    path: Path, region: MemoryController
-) -> None:
+def test_rotation_recovers_from_a_crash_on_restart(path: Path, region: MemoryController) -> None:
     following = prepare(started(path))
     assert started(path).key_id == region.signer.key_id
     succeed(region, following)
@@ -71,7 +69,7 @@ def test_a_crash_within_a_rotation_is_healed_at_the_next_start(
     assert keys.key_id == following.key_id
 
 
-def test_a_log_from_before_a_rotation_is_continued_with_the_key_before(
+def test_log_from_before_a_rotation_continues_with_the_previous_key(
     path: Path, region: MemoryController
 ) -> None:
     keys = started(path)
@@ -86,7 +84,9 @@ def test_a_log_from_before_a_rotation_is_continued_with_the_key_before(
     assert keys.key_id == region.signer.key_id
 
 
-def test_a_file_offers_its_key_until_it_was_in_force(path: Path, region: MemoryController) -> None:
+def test_key_file_is_a_rotation_candidate_until_it_becomes_active(
+    path: Path, region: MemoryController
+) -> None:
     keys, following = started(path), Ed25519Signer.generate()
     assert keys.find_offered_key(region.state, region.name) is None
     following.save(path.with_name("key.pem.next"))
@@ -102,7 +102,7 @@ def test_a_file_offers_its_key_until_it_was_in_force(path: Path, region: MemoryC
     assert keys.find_offered_key(region.state, region.name) is None
 
 
-def test_a_controller_that_lost_its_log_does_not_return_to_the_key_in_its_settings(
+def test_controller_that_lost_its_log_does_not_revert_to_the_configured_key(
     path: Path,
 ) -> None:
     KeyStore(path.parent).initialize(Ed25519Signer.generate(), {})
@@ -111,7 +111,7 @@ def test_a_controller_that_lost_its_log_does_not_return_to_the_key_in_its_settin
     assert started(path).find_offered_key(empty.state, empty.name) is None
 
 
-def test_a_stored_key_does_not_lead_to_one_that_is_to_be_granted(
+def test_replaced_configured_key_is_not_a_rotation_candidate(
     path: Path, region: MemoryController
 ) -> None:
     KeyStore(path.parent).initialize(region.signer, {})
@@ -119,18 +119,18 @@ def test_a_stored_key_does_not_lead_to_one_that_is_to_be_granted(
     assert started(path).find_offered_key(region.state, region.name) is None
 
 
-def test_a_file_that_holds_no_key_is_no_key(path: Path) -> None:
+def test_invalid_key_file_provides_no_key(path: Path) -> None:
     path.with_name("key.pem.next").write_text("nonsense")
     with pytest.raises(KeyUnreadable):
         started(path)
 
 
-def test_a_controller_needs_a_key_in_its_settings_or_its_store(tmp_path: Path) -> None:
+def test_controller_requires_a_configured_or_stored_key(tmp_path: Path) -> None:
     with pytest.raises(KeyUnreadable, match="contains no signing key"):
         SigningKeys(KeyStore(tmp_path))
 
 
-def test_the_next_key_is_followed_before_the_controller_knows_its_own_grant(path: Path) -> None:
+def test_rotation_is_applied_before_the_controller_receives_its_own_grant(path: Path) -> None:
     lonely = MemoryController("region-a-control", "region-a", Ed25519Signer.generate())
     keys = started(path)
     lonely.signer = keys.current

@@ -1,4 +1,4 @@
-"""The bounds of the queue before a PKCS#11 token, and the proof that a new replica gets in place of the key."""
+"""Tests the PKCS#11 signing queue, and the proof of key possession that a new replica gets instead of the key."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from souverix.trust.ca import IssuingCa, new_root
 from souverix.trust.keys import new_tls_key, sign_with_tls_key
 
 
-def test_nothing_signs_in_an_ordinary_decision() -> None:
+def test_signing_outside_issuer_submit_is_an_error() -> None:
     with pytest.raises(RuntimeError, match=r"Issuer\.submit"):
         SigningQueue().get_signature(bytes)
 
 
-def test_a_uri_does_not_prove_where_an_answer_is_from() -> None:
+def test_pkcs11_uri_alone_does_not_prove_key_possession() -> None:
     real = new_root(new_tls_key(), "fleet.example", "global", datetime.now(UTC))
     uri = b"pkcs11:token=a;object=b?module-path=/m.so"
     named = IssuingCa(read_ca_key(uri, None, real.key.public_key()), real.certificates)

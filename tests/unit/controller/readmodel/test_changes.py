@@ -9,7 +9,7 @@ from controller.readmodel.changes import MAX_LAG_COMMITS, Changes
 from federation.state.applied import AppliedCommit
 
 
-async def test_watcher_gets_every_commit_from_its_subscription_on_in_order() -> None:
+async def test_watcher_gets_all_commits_after_subscribing_in_order() -> None:
     changes = Changes()
     changes.publish(AppliedCommit(0))
     with changes.subscribe() as subscription:
@@ -30,7 +30,7 @@ async def test_watchers_do_not_share_a_queue() -> None:
             assert applied.offset == 0
 
 
-async def test_watcher_is_told_when_nothing_came_in_time() -> None:
+async def test_watcher_times_out_without_commits() -> None:
     changes = Changes()
     with changes.subscribe() as subscription:
         assert await subscription.next(0.01) is None
@@ -47,7 +47,7 @@ async def test_waiting_watcher_is_woken() -> None:
         assert applied.offset == 4
 
 
-async def test_watcher_that_lags_too_far_is_dropped_and_holds_nobody_up() -> None:
+async def test_lagging_watcher_is_dropped_without_blocking_others() -> None:
     changes = Changes()
     with changes.subscribe() as slow, changes.subscribe() as quick:
         for offset in range(MAX_LAG_COMMITS + 1):
@@ -61,7 +61,7 @@ async def test_watcher_that_lags_too_far_is_dropped_and_holds_nobody_up() -> Non
         assert await quick.next(1) is not None
 
 
-async def test_watcher_that_lags_as_far_as_allowed_loses_nothing() -> None:
+async def test_watcher_at_the_lag_limit_loses_nothing() -> None:
     changes = Changes()
     with changes.subscribe() as subscription:
         for offset in range(MAX_LAG_COMMITS):
@@ -70,7 +70,7 @@ async def test_watcher_that_lags_as_far_as_allowed_loses_nothing() -> None:
         assert [a.offset for a in got if a is not None] == list(range(MAX_LAG_COMMITS))
 
 
-async def test_ended_subscription_and_listener_hear_no_more() -> None:
+async def test_closed_subscription_and_listener_get_no_more_commits() -> None:
     changes = Changes()
     heard: list[int] = []
     with changes.subscribe() as subscription, changes.listen(lambda a: heard.append(a.offset)):
@@ -81,7 +81,7 @@ async def test_ended_subscription_and_listener_hear_no_more() -> None:
     assert await subscription.next(0.01) is None
 
 
-async def test_a_watcher_that_is_ended_by_the_very_commit_it_hears_of_ends() -> None:
+async def test_watcher_cancellation_is_not_lost_when_it_races_with_a_commit() -> None:
     """As a watch whose bearer's certificate that commit revokes."""
     changes = Changes()
 
@@ -100,7 +100,7 @@ async def test_a_watcher_that_is_ended_by_the_very_commit_it_hears_of_ends() -> 
     assert watching.cancelled()
 
 
-async def test_a_watcher_that_waits_for_so_long_hears_of_nothing() -> None:
+async def test_next_returns_none_on_timeout() -> None:
     changes = Changes()
     with changes.subscribe() as subscription:
         assert await subscription.next(0.01) is None

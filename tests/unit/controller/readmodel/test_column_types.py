@@ -1,4 +1,4 @@
-"""What follows from the declaration of a column: its range, its stored form, and its names."""
+"""Tests the range, storage format and names derived from a column declaration."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ INTEGERS = [c for c in COLUMNS if c.number and np.issubdtype(c.number.dtype, np.
 
 
 @pytest.mark.parametrize("column", INTEGERS, ids=lambda column: column.name)
-def test_a_number_that_does_not_fit_is_clamped_and_an_enum_is_unspecified(
+def test_out_of_range_number_is_clamped_and_enum_becomes_unspecified(
     column: ColumnSpec,
 ) -> None:
     assert column.number is not None

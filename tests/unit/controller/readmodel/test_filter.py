@@ -1,4 +1,4 @@
-"""Filters over columns mean what the same filters mean on composed twins, read by a plain interpreter."""
+"""Tests that filters on columns match a naive interpreter on full twins."""
 
 from __future__ import annotations
 
@@ -325,7 +325,7 @@ def test_columns_and_twins_agree(data: st.DataObject) -> None:
 
 @examples(percent=60)
 @given(st.data())
-def test_a_row_alone_fits_as_it_does_among_all(data: st.DataObject) -> None:
+def test_single_row_evaluation_matches_bulk_evaluation(data: st.DataObject) -> None:
     text = data.draw(filters())
     assert by_rows(text) == by_columns(text), text
 
@@ -338,7 +338,7 @@ def test_a_row_alone_fits_as_it_does_among_all(data: st.DataObject) -> None:
         *("firmware", "model", "reported_model", "origin"),
     ],
 )
-def test_each_value_of_a_twin_finds_the_twins_that_have_it(name: str) -> None:
+def test_filtering_by_any_twin_value_finds_the_matching_twins(name: str) -> None:
     field, (_, nodes) = BY_NAME[name], fleet()
     values = [v for node in nodes.values() if (v := value_of(field.path, node)) is not None]
     if field.type is FieldType.ENUM:
@@ -352,7 +352,7 @@ def test_each_value_of_a_twin_finds_the_twins_that_have_it(name: str) -> None:
         assert by_columns(text) == by_interpreter(text), text
 
 
-def test_every_field_tells_nodes_apart() -> None:
+def test_every_field_distinguishes_nodes() -> None:
     at, _ = fleet()
     everything = set(by_columns(""))
     for field in FIELDS:
@@ -375,7 +375,7 @@ def test_every_field_tells_nodes_apart() -> None:
         ),
     ],
 )
-def test_search_and_urgency_follow_from_other_fields(text: str, equal: str) -> None:
+def test_search_and_urgency_are_derived_from_other_fields(text: str, equal: str) -> None:
     assert set() < by_columns(text) == by_interpreter(equal) < by_columns("")
 
 
@@ -414,7 +414,7 @@ def test_search_and_urgency_follow_from_other_fields(text: str, equal: str) -> N
         ("spec.colour = 1", "unknown field"),
     ],
 )
-def test_refusals_say_where_and_what_was_expected(text: str, told: str) -> None:
+def test_errors_report_the_position_and_expected_input(text: str, told: str) -> None:
     with pytest.raises(InvalidWrite) as caught:
         compile_filter(text)
     assert told in str(caught.value)

@@ -99,7 +99,7 @@ def test_grammar(text: str, wanted: str) -> None:
         ("a, b", 2, "a field"),
     ],
 )
-def test_refusals_name_position_and_what_was_expected(
+def test_errors_report_the_position_and_expected_input(
     text: str, position: int, expected: str
 ) -> None:
     if text == "f(a)":
@@ -112,7 +112,7 @@ def test_refusals_name_position_and_what_was_expected(
     assert caught.value.metadata["field"] == "filter"
 
 
-def test_length_terms_and_depth_are_bounded() -> None:
+def test_length_term_count_and_depth_are_limited() -> None:
     with pytest.raises(InvalidWrite, match="filter is too long"):
         parse_filter("a" * (MAX_FILTER_BYTES + 1))
     parse_filter(" ".join(["a"] * MAX_COMPARISONS))
@@ -125,7 +125,7 @@ def test_length_terms_and_depth_are_bounded() -> None:
 
 
 @given(st.text(alphabet="ab.:=<>!()\"'\\ *-ANDORT1é\n", max_size=60))
-def test_any_text_is_parsed_or_refused_by_position(text: str) -> None:
+def test_any_string_is_parsed_or_rejected_with_a_position(text: str) -> None:
     try:
         parse_filter(text)
     except InvalidWrite as error:

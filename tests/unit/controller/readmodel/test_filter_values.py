@@ -1,4 +1,4 @@
-"""What the values in a filter stand for; what whole filters mean over a fleet: `test_filter`."""
+"""Tests parsing of filter values. See `test_filter` for complete filters."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_durations(text: str, milliseconds: float | None) -> None:
 
 
 @given(st.text("ab*", max_size=8), st.text("ab", max_size=8))
-def test_wildcards_stand_for_anything(value: str, held: str) -> None:
+def test_wildcards_match_any_substring(value: str, held: str) -> None:
     meant = re.fullmatch(".*".join(map(re.escape, value.split("*"))), held) is not None
     assert text_predicate(value, "=")(held) == meant
 
@@ -57,7 +57,7 @@ def test_versions_are_ordered_within_their_component() -> None:
     assert not below("proxy-1.9.0")
 
 
-def test_what_is_no_version_has_no_order_but_may_be_equal() -> None:
+def test_invalid_version_supports_only_equality() -> None:
     assert version_predicate("latest", "<") is None
     same = version_predicate("latest", "=")
     assert same is not None

@@ -48,7 +48,7 @@ def everything(at: Snapshot) -> Mask:
     return at.columns.in_domains({"a", "b", "c"})
 
 
-async def test_nodes_are_counted_by_value_the_largest_group_first(at: Snapshot) -> None:
+async def test_nodes_are_grouped_by_value_with_the_largest_group_first(at: Snapshot) -> None:
     sums = await Grouping("region").count_groups(at, everything(at), 10)
     assert [(each.value, each.counts) for each in sums.groups] == [
         ("", GroupCounts(nodes=2, drifting=1, not_live=1)),
@@ -65,7 +65,7 @@ async def test_groups_beyond_the_limit_are_counted_together(at: Snapshot) -> Non
     assert sums.other == GroupCounts(nodes=2, drifting=1, not_live=1)
 
 
-async def test_only_fitting_nodes_are_counted(at: Snapshot) -> None:
+async def test_only_matching_nodes_are_counted(at: Snapshot) -> None:
     sums = await Grouping("mode").count_groups(at, at.columns.in_domains({"b"}), 10)
     assert [(each.value, each.counts.nodes) for each in sums.groups] == [("", 1)]
     nobody = await Grouping("mode").count_groups(at, at.columns.in_domains({"nowhere"}), 10)
@@ -89,6 +89,6 @@ async def test_the_filter_of_a_group_selects_its_nodes(at: Snapshot, field: str)
 @pytest.mark.parametrize(
     "field", ["", "id", "labels", "report_time", "score", "colour", "region = x AND domain", "a b"]
 )
-def test_a_field_without_groups_is_refused(field: str) -> None:
+def test_ungroupable_field_is_rejected(field: str) -> None:
     with pytest.raises(InvalidField, match="cannot group by"):
         Grouping(field)

@@ -1,11 +1,11 @@
-"""Rows are found by the ids of nodes."""
+"""Tests row lookup by node ID."""
 
 from __future__ import annotations
 
 from controller.readmodel.ids import IdIndex
 
 
-def test_the_rows_of_many_ids_are_found_together() -> None:
+def test_rows_can_be_looked_up_in_bulk() -> None:
     ids = IdIndex()
     rows = {node_id: ids.add(node_id) for node_id in ("n2", "n10", "n1")}
     asked = ["n1", "n10", "absent", "n2", "n2-with-a-longer-id-than-all-others"]

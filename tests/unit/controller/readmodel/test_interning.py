@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller.readmodel.columns import CachedPredicate, Interner
 
 
-def test_each_value_is_judged_once_and_those_that_came_since_too() -> None:
+def test_each_value_is_evaluated_once_including_new_values() -> None:
     asked: list[str] = []
 
     def is_long(value: str) -> bool:
@@ -20,7 +20,7 @@ def test_each_value_is_judged_once_and_those_that_came_since_too() -> None:
     assert asked == ["", "north", "up"]
 
 
-def test_other_columns_are_judged_anew() -> None:
+def test_different_columns_are_reevaluated() -> None:
     predicate = CachedPredicate[str](lambda value: len(value) > 3)
     values, others = Interner(""), Interner("")
     values.code("north")

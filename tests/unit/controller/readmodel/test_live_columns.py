@@ -1,4 +1,4 @@
-"""The columns follow the log: whatever happened, they hold what is computed from the log anew."""
+"""Tests that incrementally updated columns always equal columns rebuilt from the log."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Followed:
 
 @examples(percent=40)
 @given(seed=st.integers(0, 10_000), begun_after=st.integers(0, 60), pauses=st.integers(1, 30))
-def test_live_columns_are_those_rebuilt_from_the_log(
+def test_live_columns_match_a_rebuild_from_the_log(
     seed: int, begun_after: int, pauses: int
 ) -> None:
     followed = Followed(seed)
@@ -70,7 +70,7 @@ def test_live_columns_are_those_rebuilt_from_the_log(
     check_totals(followed.live.columns)
 
 
-def test_a_policy_makes_nodes_below_be_read_again_and_tells_of_those_that_changed() -> None:
+def test_policy_change_rereads_its_subtree_and_reports_changed_nodes() -> None:
     followed = Followed(seed=3, nodes=20)
     followed.live.start()
     for _ in range(200):
@@ -91,7 +91,7 @@ def test_a_policy_makes_nodes_below_be_read_again_and_tells_of_those_that_change
     assert {key.subject for each in told for key in each.keys if each is not applied} == changed
 
 
-def test_only_a_step_that_goes_on_well_does_not_have_its_node_read_again() -> None:
+def test_only_normal_step_progress_skips_rereading_the_node() -> None:
     followed = Followed(seed=1, nodes=1)
     controller, subject = followed.fleet.controller, "nodes/n000"
     while subject not in followed.fleet.homes:
@@ -140,7 +140,7 @@ def test_nodes_with_different_pins_do_not_share_a_comparison() -> None:
     assert {name: row.drift_unassigned for name, row in rows if row} == {"n1": 0, "n2": 1}
 
 
-def test_an_ended_waiver_counts_no_more() -> None:
+def test_expired_waiver_no_longer_applies() -> None:
     followed = Followed(seed=5, nodes=6)
     followed.live.start()
     while True:
@@ -161,7 +161,7 @@ def test_an_ended_waiver_counts_no_more() -> None:
         assert summary.drift_waived == len(analyzer.compute_drift(at).waived) == 0
 
 
-def test_a_date_that_leaves_its_limit_counts_without_a_report() -> None:
+def test_date_that_exceeds_its_limit_is_detected_without_a_report() -> None:
     followed = Followed(seed=7)
     controller = followed.fleet.controller
     followed.live.start()
@@ -179,7 +179,7 @@ def test_a_date_that_leaves_its_limit_counts_without_a_report() -> None:
             assert summary.drift_objects == len(analyzer.compute_drift(at).objects)
 
 
-def test_a_million_rows_stay_within_their_memory() -> None:
+def test_a_million_rows_fit_the_memory_budget() -> None:
     columns = NodeColumns()
     columns.reserve(10_000)
     for number in range(10_000):

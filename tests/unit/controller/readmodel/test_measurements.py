@@ -27,7 +27,7 @@ from tests.unit.controller.readmodel.reporting_fleets import ReportingFleet
 
 @examples(percent=20)
 @given(seed=st.integers(0, 100_000), pauses=st.integers(1, 6))
-def test_rows_are_always_those_of_whole_nodes(seed: int, pauses: int) -> None:
+def test_rows_always_match_a_full_node_read(seed: int, pauses: int) -> None:
     fleet = ReportingFleet(seed, nodes=4)
     follower = Follower(fleet.controller)
     for number in range(100):

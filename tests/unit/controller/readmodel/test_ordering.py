@@ -61,7 +61,7 @@ KEYS = {
     by_id=st.sampled_from(["", "id", "id desc"]),
     size=st.integers(1, 12),
 )
-def test_pages_joined_are_all_nodes_in_order(
+def test_pages_combine_into_all_nodes_in_order(
     seed: int, order: list[tuple[str, bool]], by_id: str, size: int
 ) -> None:
     made, held = columns(seed, 40)
@@ -93,7 +93,7 @@ def test_pages_joined_are_all_nodes_in_order(
     assert found == wanted
 
 
-def test_place_holds_when_its_row_is_gone_and_others_come() -> None:
+def test_cursor_survives_deletion_of_its_row_and_insertions() -> None:
     made, _ = columns(1, 0)
     for node_id, score in (("a", 1.0), ("b", 3.0), ("c", 4.0)):
         made.put(node_id, NodeSummary("d", drift_score=score))
@@ -120,7 +120,7 @@ def test_place_holds_when_its_row_is_gone_and_others_come() -> None:
         ("x" * 600, "longer than 512 bytes"),
     ],
 )
-def test_orders_refused(text: str, told: str) -> None:
+def test_invalid_orders_are_rejected(text: str, told: str) -> None:
     with pytest.raises(InvalidWrite, match=told):
         parse_order(text)
 
@@ -129,6 +129,6 @@ def test_orders_refused(text: str, told: str) -> None:
     "told",
     ["", "{}", "[]", '["a"]', "[1]", '["x", "a"]', '[1e999, "a"]', '[1, "\\ud800"]', "[1, 2]"],
 )
-def test_places_of_other_orders_are_refused(told: str) -> None:
+def test_cursor_from_another_order_is_rejected(told: str) -> None:
     with pytest.raises(InvalidWrite, match="page_token"):
         read_cursor(told, parse_order("score"))

@@ -1,4 +1,4 @@
-"""Rows taken back from the store are those the facts give, whatever happened, and wherever a life ended."""
+"""Tests that rows restored from the store match the replicated state, no matter when the process stopped."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def made_anew(controller: MemoryController) -> LiveColumns:
 @given(seed=st.integers(0, 100_000), fleet_type=st.sampled_from([RandomFleet, ReportingFleet]))
 # A node that was found not to exist came into being before that was stored.
 @example(seed=4588, fleet_type=RandomFleet)
-def test_restored_columns_are_those_rebuilt_from_the_log(
+def test_restored_columns_match_a_rebuild_from_the_log(
     tmp_path_factory: pytest.TempPathFactory, seed: int, fleet_type: type[RandomFleet]
 ) -> None:
     path = tmp_path_factory.mktemp("store") / "store.sqlite"
@@ -183,7 +183,7 @@ def single(life: Life) -> int:
     )
 
 
-async def test_start_reads_no_node_that_was_stored(path: Path, fleet: RandomFleet) -> None:
+async def test_startup_does_not_reread_stored_nodes(path: Path, fleet: RandomFleet) -> None:
     await stored(path, fleet)
     life = Life(path, fleet.controller)
     await life.begin()
@@ -192,7 +192,7 @@ async def test_start_reads_no_node_that_was_stored(path: Path, fleet: RandomFlee
     await life.store.close()
 
 
-async def test_policy_that_came_while_nothing_ran_has_nodes_compared_again(
+async def test_policy_added_while_stopped_triggers_a_new_comparison(
     path: Path, fleet: RandomFleet
 ) -> None:
     await stored(path, fleet)
@@ -206,7 +206,7 @@ async def test_policy_that_came_while_nothing_ran_has_nodes_compared_again(
     assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
 
 
-async def test_admission_that_came_while_nothing_ran_has_nodes_read_again(
+async def test_timestamp_cap_added_while_stopped_triggers_a_reread(
     path: Path, fleet: RandomFleet
 ) -> None:
     await stored(path, fleet)
@@ -242,7 +242,7 @@ def made_anew_with(controller: MemoryController, capped: facts_pb2.Admission) ->
     return rebuilt
 
 
-async def test_rows_of_another_form_are_made_anew(
+async def test_rows_in_another_format_are_rebuilt(
     path: Path, fleet: RandomFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await stored(path, fleet)
@@ -256,7 +256,7 @@ async def test_rows_of_another_form_are_made_anew(
     assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
 
 
-async def test_rows_that_another_release_made_otherwise_are_read_again(
+async def test_rows_computed_differently_by_another_release_are_reread(
     path: Path,
     fleet: RandomFleet,
     monkeypatch: pytest.MonkeyPatch,
@@ -282,7 +282,7 @@ def waivers_end_ms(controller: MemoryController) -> list[int]:
     return [row.valid_until_ms for row in rows if row and row.valid_until_ms < sys.maxsize]
 
 
-async def test_waiver_that_ended_while_nothing_ran_is_no_fault_of_its_row(
+async def test_waiver_that_expired_while_stopped_is_not_a_row_mismatch(
     path: Path, fleet: RandomFleet, caplog: pytest.LogCaptureFixture
 ) -> None:
     while not (ends_ms := waivers_end_ms(fleet.controller)):
@@ -297,7 +297,7 @@ async def test_waiver_that_ended_while_nothing_ran_is_no_fault_of_its_row(
     assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
 
 
-async def test_row_that_cannot_be_read_is_made_anew(
+async def test_unreadable_row_is_rebuilt(
     path: Path, fleet: RandomFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patched:
@@ -310,7 +310,7 @@ async def test_row_that_cannot_be_read_is_made_anew(
     assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)
 
 
-def test_summary_is_the_same_once_stored(fleet: RandomFleet) -> None:
+def test_summary_round_trips_through_the_store(fleet: RandomFleet) -> None:
     columns = made_anew(fleet.controller).columns
     held = columns.summaries(np.arange(len(columns)))
     assert [summary for summary, _ in held] == [columns.summary(r) for r in range(len(columns))]
@@ -349,7 +349,7 @@ def _distinct() -> list[object]:
 _DISTINCT = _distinct()
 
 
-async def test_a_revocation_just_before_the_end_counts_in_the_next_life(tmp_path: Path) -> None:
+async def test_revocation_just_before_shutdown_applies_after_restart(tmp_path: Path) -> None:
     fleet = RandomFleet(seed=7, nodes=10)
     for _ in range(50):
         fleet.step()

@@ -1,4 +1,4 @@
-"""Sums from the columns are those added up from the twins one by one."""
+"""Tests that totals from the columns equal the sums over individual twins."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.unit.controller.readmodel.fleets import DOMAINS, CutOff, RandomFleet,
 
 @seeds(2, thorough=6)
 @pytest.mark.parametrize("cut_off", [(), ("edge-a1",), ("region-a", "edge-a1", "edge-a2")])
-def test_sums_are_those_of_the_twins(seed: int, cut_off: tuple[str, ...]) -> None:
+def test_totals_match_the_twins(seed: int, cut_off: tuple[str, ...]) -> None:
     fleet = RandomFleet(seed, nodes=30)
     for _ in range(300):
         fleet.step()
@@ -62,7 +62,7 @@ def test_sums_are_those_of_the_twins(seed: int, cut_off: tuple[str, ...]) -> Non
         assert +held - Counter({"": held[""]}) == versions
 
 
-def test_a_domain_as_one_release_is_what_most_report_beside_what_all_should_run() -> None:
+def test_domain_release_shows_the_most_reported_and_the_desired_version() -> None:
     fleet = RandomFleet(seed=1, nodes=30)
     for _ in range(300):
         fleet.step()

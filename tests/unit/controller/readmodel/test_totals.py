@@ -1,4 +1,4 @@
-"""The sums of groups of domains stay those of their domains, whatever is counted."""
+"""Tests that cached totals of domain groups stay equal to the sums of their domains."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def added_up(totals: Totals, group: list[int]) -> Any:
 
 
 @seeds(2, thorough=5)
-def test_a_group_is_what_its_domains_come_to_after_every_change(seed: int) -> None:
+def test_group_equals_the_sum_of_its_domains_after_every_change(seed: int) -> None:
     chance, totals = random.Random(seed), Totals()
     held: list[tuple[int, NodeSummary]] = []
     for step in range(400):
@@ -81,7 +81,7 @@ def count_many(totals: Totals, held: list[tuple[int, NodeSummary]], chance: rand
     held[:] = [(domain, each) for (domain, _), each in zip(held, changed, strict=True)]
 
 
-def test_groups_of_another_tree_are_forgotten() -> None:
+def test_groups_from_a_different_tree_are_dropped() -> None:
     totals = Totals()
     group = list(DOMAINS)
     totals.count(2, NodeSummary("2", governing_policy="1.4.7"), 1)
@@ -91,7 +91,7 @@ def test_groups_of_another_tree_are_forgotten() -> None:
     assert totals.aggregate(group).distributions["governing_policy"] == {"1.4.7": 1, "1.5.0": 1}
 
 
-def test_groups_beyond_the_bound_are_counted_anew_when_they_are_asked_for() -> None:
+def test_evicted_groups_are_recomputed_on_demand() -> None:
     totals = Totals()
     first = list(range(MIN_GROUP_SIZE))
     totals.count(MAX_GROUPS + 100, NodeSummary("far"), 1)
@@ -104,7 +104,7 @@ def test_groups_beyond_the_bound_are_counted_anew_when_they_are_asked_for() -> N
     assert totals.aggregate(first).distributions["governing_policy"] == {"1.4.7": 1, "1.5.0": 1}
 
 
-def test_numbers_alone_leave_no_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_numeric_aggregation_does_not_cache_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("controller.readmodel.totals.MAX_GROUPS", 1)
     totals = Totals()
     held = totals.aggregate([1, 2, 3, 4]).distributions

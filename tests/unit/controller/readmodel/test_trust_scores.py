@@ -124,7 +124,7 @@ def scene(certificate_tree: CertificateTree) -> Scene:
         ),
     ],
 )
-def test_one_bad_fact_outweighs_all_good_ones(
+def test_one_concern_outweighs_all_positive_evidence(
     scene: Scene, aspect: Any, fields: dict[str, Any], score: float, reason: str
 ) -> None:
     scene.write(aspect, **fields)
@@ -140,7 +140,7 @@ def test_one_bad_fact_outweighs_all_good_ones(
         {"identity": {"principal": "node:n1", "issued_before": {"seconds": 200}}},
     ],
 )
-def test_each_revocation_counts_until_the_node_has_another_certificate(
+def test_revocation_applies_until_the_node_has_a_new_certificate(
     scene: Scene, kind: dict[str, Any]
 ) -> None:
     scene.revoke(REGION, **kind)
@@ -151,7 +151,7 @@ def test_each_revocation_counts_until_the_node_has_another_certificate(
     assert scene.trust() == (1, [])
 
 
-def test_a_withdrawn_authority_takes_its_nodes_along(scene: Scene) -> None:
+def test_withdrawn_ca_lowers_the_score_of_its_nodes(scene: Scene) -> None:
     aspect = aspects.CERTIFICATE_AUTHORITY
     fact = aspect.message(domain=ZONE, withdrawn=[{"certificate": to_der(scene.authority)}])
     scene.region.submit(
@@ -194,7 +194,7 @@ def test_a_revoked_node_has_no_known_good_state(scene: Scene) -> None:
     assert not build_full_node(state, "nodes/n1", freshness).HasField("last_known_good")
 
 
-def test_a_vanished_serial_is_accepted_until_one_appears(scene: Scene) -> None:
+def test_missing_serial_can_be_accepted_until_a_new_one_appears(scene: Scene) -> None:
     scene.write(aspects.INVENTORY, first_hardware={"serial": "S-1"})
     assert scene.trust() == (0.25, ["SERIAL_VANISHED"])
     scene.write(aspects.NODE_SPEC, hardware={"serial": "none"})
@@ -221,7 +221,7 @@ def bind(scene: Scene, log: str = "MATCHES", **fields: Any) -> None:
     )
 
 
-def test_a_list_vouches_for_a_tpm_while_it_names_this_node(scene: Scene) -> None:
+def test_allowlist_endorses_a_tpm_only_while_it_lists_this_node(scene: Scene) -> None:
     scene.write(aspects.EXISTENCE, ENTRY, exists=True)
     scene.write(aspects.ENDORSEMENT_KEY, ENTRY, fingerprint=KEY, node="n1")
     assert scene.trust() == (0.75, ["KEYS_IN_FILES"])
@@ -235,7 +235,7 @@ def test_a_list_vouches_for_a_tpm_while_it_names_this_node(scene: Scene) -> None
         assert list(scene.bases.values()) == ["NONE", *["SOFTWARE"] * 6]
 
 
-def test_a_manufacturer_vouches_by_its_root_and_not_by_its_name(scene: Scene) -> None:
+def test_manufacturer_is_trusted_by_root_certificate_and_not_by_name(scene: Scene) -> None:
     manufacturer = Manufacturer()
     bind(
         scene,
@@ -255,7 +255,7 @@ def test_a_manufacturer_vouches_by_its_root_and_not_by_its_name(scene: Scene) ->
         assert ("HARDWARE" in scene.bases.values()) == (score == 1)
 
 
-def test_only_a_matching_log_of_the_present_key_proves_the_boot(scene: Scene) -> None:
+def test_only_a_matching_boot_log_for_the_current_key_verifies_boot(scene: Scene) -> None:
     bind(scene, "CHANGED", approve_principal="user:a")
     assert (scene.trust(), scene.bases["boot"]) == ((0.25, ["BOOT_LOG_CHANGED"]), "FAILED")
     bind(scene, "MISSING", approve_principal="user:a")

@@ -1,4 +1,4 @@
-"""The store of blobs, on a real directory."""
+"""Tests the blob store on a real directory."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def files_in(directory: Path) -> list[Path]:
     return list(directory.glob("??/*"))
 
 
-async def test_what_was_put_is_got_also_by_the_next_process(tmp_path: Path) -> None:
+async def test_stored_chunk_survives_a_restart(tmp_path: Path) -> None:
     await BlobStore(tmp_path).put(sha256_digest(CHUNK), CHUNK)
     assert await BlobStore(tmp_path).get(sha256_digest(CHUNK)) == CHUNK
 
 
-async def test_missing_names_each_absent_chunk_once_in_order(tmp_path: Path) -> None:
+async def test_missing_lists_each_absent_chunk_once_in_order(tmp_path: Path) -> None:
     store = BlobStore(tmp_path)
     await store.put(sha256_digest(CHUNK), CHUNK)
     first, second = sha256_digest(b"1"), sha256_digest(b"2")
@@ -35,18 +35,18 @@ async def test_missing_names_each_absent_chunk_once_in_order(tmp_path: Path) -> 
     assert await store.missing(asked) == [second, first]
 
 
-async def test_a_chunk_that_is_not_here_is_said_to_be_missing(tmp_path: Path) -> None:
+async def test_absent_chunk_is_reported_as_missing(tmp_path: Path) -> None:
     with pytest.raises(ChunkMissing, match="not found"):
         await BlobStore(tmp_path).get(sha256_digest(b"nobody sent this"))
 
 
-async def test_a_text_that_is_no_digest_is_no_missing_chunk(tmp_path: Path) -> None:
+async def test_invalid_digest_is_not_reported_as_missing(tmp_path: Path) -> None:
     assert await BlobStore(tmp_path).missing(["../secret", sha256_digest(b"1")]) == [
         sha256_digest(b"1")
     ]
 
 
-async def test_a_damaged_chunk_is_not_passed_on_and_can_be_put_anew(tmp_path: Path) -> None:
+async def test_corrupt_chunk_is_not_served_and_can_be_stored_again(tmp_path: Path) -> None:
     store = BlobStore(tmp_path)
     await store.put(sha256_digest(CHUNK), CHUNK)
     (file,) = files_in(tmp_path)
@@ -59,7 +59,7 @@ async def test_a_damaged_chunk_is_not_passed_on_and_can_be_put_anew(tmp_path: Pa
 
 
 @pytest.mark.parametrize("digest", ["", "sha256:abc", "md5:" + "0" * 64, "sha256:../../etc/passwd"])
-async def test_what_is_no_digest_is_refused(tmp_path: Path, digest: str) -> None:
+async def test_invalid_digest_is_rejected(tmp_path: Path, digest: str) -> None:
     store = BlobStore(tmp_path)
     with pytest.raises(InvalidChunk, match="invalid digest"):
         await store.get(digest)
@@ -67,20 +67,20 @@ async def test_what_is_no_digest_is_refused(tmp_path: Path, digest: str) -> None
         await store.put(digest, CHUNK)
 
 
-async def test_bytes_under_a_wrong_name_are_refused_and_not_kept(tmp_path: Path) -> None:
+async def test_chunk_with_a_wrong_digest_is_rejected_and_not_stored(tmp_path: Path) -> None:
     store = BlobStore(tmp_path)
     with pytest.raises(InvalidChunk, match="does not match its digest"):
         await store.put(sha256_digest(b"other"), CHUNK)
     assert files_in(tmp_path) == []
 
 
-async def test_a_chunk_over_the_limit_is_refused(tmp_path: Path) -> None:
+async def test_oversized_chunk_is_rejected(tmp_path: Path) -> None:
     data = bytes(MAX_CHUNK_BYTES + 1)
     with pytest.raises(InvalidChunk, match="is too large"):
         await BlobStore(tmp_path).put(sha256_digest(data), data)
 
 
-async def test_a_full_store_refuses_new_chunks_and_keeps_the_old(tmp_path: Path) -> None:
+async def test_full_store_rejects_new_chunks_and_retains_old_ones(tmp_path: Path) -> None:
     store = BlobStore(tmp_path, max_bytes=len(CHUNK) + 1)
     await store.put(sha256_digest(CHUNK), CHUNK)
     with pytest.raises(StoreFull):
@@ -89,13 +89,13 @@ async def test_a_full_store_refuses_new_chunks_and_keeps_the_old(tmp_path: Path)
     assert await store.get(sha256_digest(CHUNK)) == CHUNK
 
 
-async def test_a_disk_that_takes_no_more_is_told_with_the_next_step(tmp_path: Path) -> None:
+async def test_full_disk_error_includes_a_remedy(tmp_path: Path) -> None:
     (tmp_path / sha256_digest(CHUNK).partition(":")[2][:2]).write_text("in the way")
     with pytest.raises(StoreFull, match="free up disk space"):
         await BlobStore(tmp_path).put(sha256_digest(CHUNK), CHUNK)
 
 
-async def test_the_bound_counts_what_an_earlier_process_left(tmp_path: Path) -> None:
+async def test_size_limit_includes_chunks_from_an_earlier_process(tmp_path: Path) -> None:
     await BlobStore(tmp_path).put(sha256_digest(CHUNK), CHUNK)
     with pytest.raises(StoreFull):
         await BlobStore(tmp_path, max_bytes=len(CHUNK)).put(sha256_digest(b"ab"), b"ab")

@@ -1,4 +1,4 @@
-"""The store's part of the log stays within its budget, and whoever still needs it holds it, within bounds."""
+"""Tests that compaction keeps the log store within its budget, and how far lagging readers can delay it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tools.lab.waiting import DEADLINE_S, until
 __all__ = ["leader", "small_segments"]
 
 
-async def test_a_small_log_is_left_alone(leader: Compacting) -> None:
+async def test_small_log_is_not_compacted(leader: Compacting) -> None:
     await leader.write(3)
     await leader.compaction.run_once()
     assert leader.log.segments == []
@@ -40,7 +40,7 @@ async def test_within_the_budget_commits_are_archived_and_kept(leader: Compactin
     assert leader.log.start == 0
 
 
-async def test_beyond_the_budget_the_older_half_leaves_the_store(leader: Compacting) -> None:
+async def test_older_half_is_trimmed_when_over_budget(leader: Compacting) -> None:
     await leader.write(120)
     await leader.stored()
     before = (await leader.log.store.space()).file_bytes
@@ -60,7 +60,7 @@ async def test_beyond_the_budget_the_older_half_leaves_the_store(leader: Compact
     assert commits[0].offset == 3
 
 
-async def test_what_the_read_model_does_not_have_yet_stays(
+async def test_commits_missing_from_the_read_model_are_retained(
     leader: Compacting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await leader.write(120)
@@ -70,7 +70,7 @@ async def test_what_the_read_model_does_not_have_yet_stays(
     assert 0 < leader.log.start <= 30
 
 
-async def test_a_replica_that_is_behind_holds_the_log_up_to_a_bound(
+async def test_lagging_replica_delays_trimming_up_to_a_limit(
     leader: Compacting, caplog: pytest.LogCaptureFixture
 ) -> None:
     await leader.write(50)
@@ -125,7 +125,7 @@ async def test_the_leader_keeps_commits_for_a_standby_that_has_no_segment_yet(
         await standby.stop()
 
 
-async def test_compaction_goes_on_after_a_failure(
+async def test_compaction_continues_after_a_failure(
     leader: Compacting, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     await leader.write(120)

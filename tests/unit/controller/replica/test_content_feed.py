@@ -1,4 +1,4 @@
-"""The additions to a store, as other replicas ask for them."""
+"""Tests the feed of content store additions that other replicas read."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def test_a_replica_that_is_too_far_behind_learns_of_the_gap(
         )
 
 
-async def test_one_copy_is_waited_for_and_the_slower_replica_is_named() -> None:
+async def test_write_waits_for_one_copy_and_reports_the_slower_replica() -> None:
     added = ContentFeed()
     other = Following(added)
     added.set_followers(["r2", "r3"])

@@ -9,7 +9,7 @@ STATE = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.STATE)
 CONTROL = STATE._replace(lane=Lane.CONTROL)
 
 
-async def test_level_is_reached_up_to_the_highest_acknowledged_number() -> None:
+async def test_level_is_durable_up_to_the_highest_acknowledged_sequence() -> None:
     durability = DurabilityTracker()
     assert durability.durable_sequence("global", STATE) == 0
     await durability.advance("global", {STATE: 5})
@@ -18,7 +18,7 @@ async def test_level_is_reached_up_to_the_highest_acknowledged_number() -> None:
     assert durability.durable_sequence("region-a", STATE) == 0
 
 
-async def test_domains_hold_a_write_only_with_all_its_positions() -> None:
+async def test_write_is_durable_in_a_domain_only_when_all_its_positions_are() -> None:
     durability = DurabilityTracker()
     await durability.advance("region-a", {STATE: 5, CONTROL: 2})
     await durability.advance("global", {STATE: 5})
@@ -39,17 +39,17 @@ async def test_waiting_ends_when_all_positions_are_acknowledged() -> None:
     assert await asyncio.wait_for(waiting, 60) is True
 
 
-async def test_what_is_durable_already_is_not_waited_for() -> None:
+async def test_already_durable_write_does_not_wait() -> None:
     durability = DurabilityTracker()
     await durability.advance("global", {STATE: 5})
     assert await durability.wait("global", [(STATE, 5)], 0) is True
 
 
-async def test_waiting_ends_with_its_time() -> None:
+async def test_wait_times_out() -> None:
     assert await DurabilityTracker().wait("global", [(STATE, 1)], 0.01) is False
 
 
-async def test_many_may_wait_for_different_numbers() -> None:
+async def test_concurrent_waiters_can_wait_for_different_sequences() -> None:
     durability = DurabilityTracker()
     waits = [asyncio.ensure_future(durability.wait("global", [(STATE, n)], 10)) for n in (1, 2, 3)]
     await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Records beside the log."""
+"""Tests metadata records stored outside the event log."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.unit.controller.replica.compacting import Compacting, leader
 __all__ = ["leader"]
 
 
-async def test_a_record_is_not_written_again_while_the_store_is_known_to_have_it(
+async def test_unchanged_record_is_not_rewritten(
     leader: Compacting,
 ) -> None:
     record = DurableRecord(leader.log, leader.replica.journal(), "webhook/oncall")

@@ -8,7 +8,7 @@ from souverix.trust.keys import Ed25519Verifier
 from souverix.v1 import authority_pb2
 
 
-def test_a_genesis_names_the_roots_controller_and_is_signed_by_the_root_key_alone() -> None:
+def test_genesis_identifies_the_root_controller_and_is_signed_only_by_the_root_key() -> None:
     root, key = Ed25519Signer.generate(), Ed25519Signer.generate()
     genesis = create_genesis(root, key, "global-control", "global")
     assert genesis.authority.master_of_record == genesis.authority.controller == "global-control"
@@ -20,7 +20,7 @@ def test_a_genesis_names_the_roots_controller_and_is_signed_by_the_root_key_alon
     assert not verifier.verify(key.public_key, genesis_message(genesis), genesis.signature)
 
 
-def test_a_genesis_that_was_changed_is_good_no_more() -> None:
+def test_modified_genesis_is_invalid() -> None:
     root, key = Ed25519Signer.generate(), Ed25519Signer.generate()
     genesis = create_genesis(root, key, "global-control", "global")
     state = FederationState("global-control", Ed25519Verifier(), root.public_key)

@@ -119,7 +119,7 @@ async def gathered(*submissions: asyncio.Future[Any]) -> list[Any]:
     return await asyncio.wait_for(asyncio.gather(*submissions, return_exceptions=True), 60)
 
 
-async def test_answer_comes_after_its_commit_is_durable_and_applied(bench: Bench) -> None:
+async def test_response_is_sent_after_its_commit_is_durable_and_applied(bench: Bench) -> None:
     await bench.holding()
     assert bench.version(0) is None
     assert not bench.under_way.done()
@@ -132,7 +132,7 @@ async def test_answer_comes_after_its_commit_is_durable_and_applied(bench: Bench
     ]
 
 
-async def test_writes_that_come_while_one_is_under_way_share_the_next_commit(
+async def test_writes_arriving_during_a_commit_share_the_next_one(
     bench: Bench,
 ) -> None:
     await bench.holding()
@@ -144,7 +144,7 @@ async def test_writes_that_come_while_one_is_under_way_share_the_next_commit(
     assert len(bench.log.appended) == 2
 
 
-async def test_writes_that_keep_coming_do_not_put_a_commit_off_for_ever(bench: Bench) -> None:
+async def test_continuous_writes_do_not_postpone_a_commit_indefinitely(bench: Bench) -> None:
     await gathered(*(asyncio.ensure_future(bench.write(number)) for number in range(2)))
     bench.log.gate.clear()
     first = asyncio.ensure_future(bench.write(0))
@@ -202,7 +202,7 @@ async def test_nothing_is_written_if_the_leadership_ends_while_a_commit_is_draft
     assert not bench.log.appended
 
 
-async def test_commit_names_replica_token_and_clock(bench: Bench) -> None:
+async def test_commit_records_replica_token_and_clock(bench: Bench) -> None:
     await bench.write(1)
     commit = event_pb2.Commit.FromString(bench.log.appended[0])
     assert commit.replica == "r1"
@@ -210,7 +210,7 @@ async def test_commit_names_replica_token_and_clock(bench: Bench) -> None:
     assert commit.clock == bench.journal.clock.last > 0
 
 
-async def test_refused_request_takes_only_its_own_drafts_with_it(bench: Bench) -> None:
+async def test_rejected_request_discards_only_its_own_drafts(bench: Bench) -> None:
     def refused(proposal: Proposal) -> None:
         put(proposal, 1, "refused")
         put(proposal, 2, "refused")
@@ -231,7 +231,7 @@ async def test_refused_request_takes_only_its_own_drafts_with_it(bench: Bench) -
     assert [r.value for r in (results[0], results[2]) if isinstance(r, CommitResult)] == [2, 3]
 
 
-async def test_request_sees_the_drafts_gathered_before_it(bench: Bench) -> None:
+async def test_request_sees_earlier_drafts(bench: Bench) -> None:
     await bench.holding()
     first = asyncio.ensure_future(bench.write(1, "v1"))
 
@@ -247,13 +247,13 @@ async def test_request_sees_the_drafts_gathered_before_it(bench: Bench) -> None:
     assert (committed.value, committed.offset) == ("v1", None)
 
 
-async def test_request_that_needs_no_commit_makes_none(bench: Bench) -> None:
+async def test_request_without_writes_creates_no_commit(bench: Bench) -> None:
     committed = await bench.journal.submit(lambda proposal: proposal.is_empty)
     assert (committed.value, committed.offset) == (True, None)
     assert bench.log.appended == []
 
 
-async def test_refusal_that_rests_on_drafts_waits_for_their_commit(bench: Bench) -> None:
+async def test_rejection_based_on_drafts_waits_for_their_commit(bench: Bench) -> None:
     def create(proposal: Proposal) -> None:
         if proposal.winner(policy_key(1)) is not None:
             raise AlreadyExists("p1 exists")
@@ -275,7 +275,7 @@ async def test_refusal_that_rests_on_drafts_waits_for_their_commit(bench: Bench)
         await bench.journal.submit(create)
 
 
-async def test_append_that_failed_drops_all_its_drafts_and_the_journal_goes_on(
+async def test_failed_append_drops_its_drafts_and_the_journal_continues(
     bench: Bench,
 ) -> None:
     bench.log.failures.append((LogUnavailable("etcd is away"), Stands.NOT_WRITTEN))
@@ -290,7 +290,7 @@ async def test_append_that_failed_drops_all_its_drafts_and_the_journal_goes_on(
 
 
 @pytest.mark.parametrize("stands", list(Stands))
-async def test_unknown_outcome_is_told_as_such_and_ends_the_journal(
+async def test_unknown_outcome_is_reported_and_stops_the_journal(
     bench: Bench, stands: Stands
 ) -> None:
     bench.log.failures.append((OutcomeUnknown("no answer"), stands))
@@ -307,16 +307,14 @@ async def test_unknown_outcome_is_told_as_such_and_ends_the_journal(
 @pytest.mark.parametrize(
     "error", [Fenced("newer leader"), HeadMoved("moved"), LogRequestRejected("no")]
 )
-async def test_append_that_was_surely_refused_is_no_unknown_outcome(
-    bench: Bench, error: LogError
-) -> None:
+async def test_definite_rejection_is_not_an_unknown_outcome(bench: Bench, error: LogError) -> None:
     bench.log.failures.append((error, Stands.NOT_WRITTEN))
     with pytest.raises(JournalClosed, match="nothing was written"):
         await bench.write(1)
     assert isinstance(await bench.journal.failed, JournalClosed)
 
 
-async def test_append_under_a_superseded_leadership_is_refused_by_the_log(bench: Bench) -> None:
+async def test_log_rejects_an_append_from_a_superseded_leader(bench: Bench) -> None:
     await bench.lease.release()
     successor = await bench.log.campaign("r2", 5)
     with pytest.raises(JournalClosed):
@@ -325,7 +323,7 @@ async def test_append_under_a_superseded_leadership_is_refused_by_the_log(bench:
     await successor.release()
 
 
-async def test_closing_leaves_nobody_waiting(bench: Bench) -> None:
+async def test_closing_releases_all_waiters(bench: Bench) -> None:
     await bench.holding()
     waiting = asyncio.ensure_future(bench.write(1))
     await asyncio.sleep(0)
@@ -336,7 +334,7 @@ async def test_closing_leaves_nobody_waiting(bench: Bench) -> None:
         await bench.write(2)
 
 
-async def test_fault_of_the_process_ends_the_journal_and_leaves_nobody_waiting(
+async def test_internal_error_stops_the_journal_and_releases_all_waiters(
     bench: Bench,
 ) -> None:
     bench.fault = ZeroDivisionError("a bug")
@@ -347,7 +345,7 @@ async def test_fault_of_the_process_ends_the_journal_and_leaves_nobody_waiting(
     assert bench.journal.failed.exception() is bench.fault
 
 
-async def test_more_writes_than_may_wait_are_refused_at_once(bench: Bench) -> None:
+async def test_writes_beyond_the_queue_limit_are_rejected_immediately(bench: Bench) -> None:
     await bench.holding()
     writes = [asyncio.ensure_future(bench.write(n % 5)) for n in range(MAX_QUEUED_REQUESTS)]
     await asyncio.sleep(0)
@@ -358,7 +356,7 @@ async def test_more_writes_than_may_wait_are_refused_at_once(bench: Bench) -> No
     await asyncio.gather(*writes, return_exceptions=True)
 
 
-async def test_write_nobody_waits_for_any_more_is_not_made(bench: Bench) -> None:
+async def test_abandoned_write_is_skipped(bench: Bench) -> None:
     await bench.holding()
     given_up = asyncio.ensure_future(bench.write(1))
     await asyncio.sleep(0)
@@ -386,7 +384,7 @@ async def test_request_that_does_not_fit_any_more_goes_into_the_next_commit(benc
     assert all(len(commit) <= MAX_COMMIT_BYTES for commit in bench.log.appended)
 
 
-async def test_request_too_large_for_any_commit_harms_only_itself(bench: Bench) -> None:
+async def test_oversized_request_does_not_affect_others(bench: Bench) -> None:
     await bench.holding()
     small = asyncio.ensure_future(bench.write(1))
     large = asyncio.ensure_future(
@@ -400,7 +398,7 @@ async def test_request_too_large_for_any_commit_harms_only_itself(bench: Bench) 
     assert (bench.version(1), bench.version(2), bench.version(3)) == ("v1", None, "v1")
 
 
-async def test_log_read_back_makes_the_state_that_was_written(bench: Bench) -> None:
+async def test_replaying_the_log_reproduces_the_state(bench: Bench) -> None:
     await asyncio.gather(*(bench.write(n % 3, f"v{n}") for n in range(20)))
     again = FederationState(ME.controller, Ed25519Verifier(), ROOT_KEY)
     for offset, data in await bench.log.read(0, 1 << 24):

@@ -48,7 +48,7 @@ def receipt_of(writer: MemoryController, sequence: int) -> receipt_pb2.WriteRece
     )
 
 
-async def test_the_response_waits_until_its_events_are_in_effect_here(waiting: Waiting) -> None:
+async def test_response_waits_until_its_events_are_applied_locally(waiting: Waiting) -> None:
     write = waiting.region.write_policy("region-a", "v1")
     response = policy_pb2.CreatePolicyResponse(
         receipt=receipt_of(waiting.region, write.sequence)
@@ -64,7 +64,7 @@ async def test_the_response_waits_until_its_events_are_in_effect_here(waiting: W
     assert await wait_for_write == response
 
 
-async def test_events_that_do_not_come_in_time_are_said_to_be_on_their_way(
+async def test_delayed_events_are_reported_as_in_transit(
     waiting: Waiting,
 ) -> None:
     write = waiting.region.write_policy("region-a", "v1")

@@ -1,4 +1,4 @@
-"""The loop of all reconcilers: few commits for many keys, and no key that costs others their look or their write."""
+"""Tests that the reconciler loop batches writes and isolates failing keys."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ async def write(controller: Controller, *ids: str) -> list[str]:
     return subjects
 
 
-async def test_what_was_there_and_what_a_commit_brings_is_written_in_few_commits(
+async def test_existing_and_new_keys_are_reconciled_in_few_commits(
     controller: Controller,
 ) -> None:
     copier = Copier(controller.replica)
@@ -106,7 +106,7 @@ async def test_what_was_there_and_what_a_commit_brings_is_written_in_few_commits
         await until(lambda: copier.has_copied(new), "the copy of the new one")
 
 
-async def test_a_key_that_cannot_be_written_costs_no_other_and_is_tried_again(
+async def test_failing_key_is_retried_without_affecting_others(
     controller: Controller,
 ) -> None:
     problems = {"policies/p1": ["x"] * 2, "policies/p2": ["x"]}
@@ -124,7 +124,7 @@ async def test_a_key_that_cannot_be_written_costs_no_other_and_is_tried_again(
         await until(lambda: all(map(copier.has_copied, subjects)), "all")
 
 
-async def test_a_key_with_more_than_a_commit_takes_costs_no_other(controller: Controller) -> None:
+async def test_key_too_large_for_a_commit_does_not_affect_others(controller: Controller) -> None:
     copier = Copier(controller.replica, lambda s: TOO_MUCH if s == "policies/p2" else [s])
     async with running(controller, copier):
         large, *others = await write(controller, "p2", "p1", "p3")
@@ -132,7 +132,7 @@ async def test_a_key_with_more_than_a_commit_takes_costs_no_other(controller: Co
     assert not copier.has_copied(large)
 
 
-async def test_nothing_ends_before_the_past_is_known(
+async def test_reconciler_that_needs_recovery_waits_for_it(
     controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.replica.reconciler.POLL_INTERVAL_S", 0.01)

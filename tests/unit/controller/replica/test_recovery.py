@@ -1,11 +1,11 @@
-"""When a controller may end things by itself after its start."""
+"""Tests when a restarted controller considers its own events recovered."""
 
 from __future__ import annotations
 
 from controller.replica.recovery import PARENT_TIMEOUT_S, StreamRecovery
 
 
-def test_the_past_is_known_once_the_parent_has_given_it_back() -> None:
+def test_recovery_completes_once_the_parent_has_returned_lost_events() -> None:
     given_back: list[bool | None] = [None]
     now_s = [0.0]
     past = StreamRecovery(lambda: given_back[0], lambda: now_s[0])
@@ -18,7 +18,7 @@ def test_the_past_is_known_once_the_parent_has_given_it_back() -> None:
     assert past.is_complete()
 
 
-def test_a_parent_out_of_reach_is_not_waited_for() -> None:
+def test_recovery_does_not_wait_for_an_unreachable_parent() -> None:
     now_s = [5.0]
     past = StreamRecovery(lambda: None, lambda: now_s[0])
     assert not past.is_complete()

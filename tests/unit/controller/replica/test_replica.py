@@ -113,13 +113,13 @@ async def make(tmp_path: Path) -> AsyncIterator[Make]:
 # Leader and standby.
 
 
-async def test_alone_it_becomes_leader_and_writes(make: Make) -> None:
+async def test_single_replica_becomes_leader_and_writes(make: Make) -> None:
     one = await make("r1").leader()
     assert await one.write("v1") == 1
     assert one.version() == "v1"
 
 
-async def test_standby_follows_and_refuses_to_write(make: Make) -> None:
+async def test_standby_follows_the_log_and_rejects_writes(make: Make) -> None:
     one = await make("r1").leader()
     two = await make("r2").ready()
     await one.write("v1")
@@ -129,7 +129,7 @@ async def test_standby_follows_and_refuses_to_write(make: Make) -> None:
         two.replica.journal()
 
 
-async def test_standby_takes_over_and_goes_on_where_the_leader_stopped(make: Make) -> None:
+async def test_standby_takes_over_where_the_leader_stopped(make: Make) -> None:
     one = await make("r1").leader()
     two = await make("r2").ready()
     for number in range(5):
@@ -146,7 +146,7 @@ async def test_standby_takes_over_and_goes_on_where_the_leader_stopped(make: Mak
     assert await two.write("v5") == 6
 
 
-async def test_restarted_replica_knows_what_it_wrote(make: Make) -> None:
+async def test_restarted_replica_retains_its_writes(make: Make) -> None:
     one = await make("r1").leader()
     await one.write("v1")
     table = dict(one.replica.state.table.items())
@@ -157,7 +157,7 @@ async def test_restarted_replica_knows_what_it_wrote(make: Make) -> None:
     assert await again.write("v2") == 2
 
 
-async def test_lost_lease_ends_the_leadership_and_a_new_election_begins(make: Make) -> None:
+async def test_lost_lease_ends_leadership_and_starts_an_election(make: Make) -> None:
     one = await make("r1").leader()
     journal = one.replica.journal()
     await one.log.leases[0].release()
@@ -168,7 +168,7 @@ async def test_lost_lease_ends_the_leadership_and_a_new_election_begins(make: Ma
     assert await one.write("v1") == 1
 
 
-async def test_write_under_way_when_the_lease_is_lost_is_told_as_unknown(make: Make) -> None:
+async def test_write_in_flight_during_lease_loss_has_an_unknown_outcome(make: Make) -> None:
     one = await make("r1").leader()
     one.log.gate.clear()
     writing = asyncio.ensure_future(one.write("v1"))
@@ -178,7 +178,7 @@ async def test_write_under_way_when_the_lease_is_lost_is_told_as_unknown(make: M
         await asyncio.wait_for(writing, DEADLINE_S)
 
 
-async def test_commit_of_unknown_outcome_that_stands_is_in_effect_once_it_is_read_back(
+async def test_stored_commit_with_unknown_outcome_is_applied_when_read_back(
     make: Make,
 ) -> None:
     one = await make("r1").leader()
@@ -190,7 +190,7 @@ async def test_commit_of_unknown_outcome_that_stands_is_in_effect_once_it_is_rea
     assert await one.write("v2") == 2
 
 
-async def test_commit_of_unknown_outcome_that_does_not_stand_leaves_no_trace(make: Make) -> None:
+async def test_unstored_commit_with_unknown_outcome_leaves_no_trace(make: Make) -> None:
     one = await make("r1").leader()
     one.log.failures.append((OutcomeUnknown("no answer"), Stands.NOT_WRITTEN))
     with pytest.raises(WriteOutcomeUnknown):
@@ -211,7 +211,7 @@ async def test_stopped_standby_leaves_no_campaign_behind(make: Make) -> None:
     assert await two.log.current_leader() is None
 
 
-async def test_log_that_contradicts_itself_ends_the_standby(make: Make) -> None:
+async def test_inconsistent_log_stops_the_standby(make: Make) -> None:
     one = await make("r1").leader()
     two = make("r2")
     life = two.start()
@@ -266,7 +266,7 @@ def test_leader_task_is_registered_once(tmp_path: Path) -> None:
     asyncio.run(register())
 
 
-async def test_fault_of_a_leader_task_ends_the_replica_and_frees_the_leadership(make: Make) -> None:
+async def test_leader_task_failure_stops_the_replica_and_releases_leadership(make: Make) -> None:
     async def leader_task(journal: Journal) -> None:
         raise ZeroDivisionError("a bug")
 
@@ -278,7 +278,7 @@ async def test_fault_of_a_leader_task_ends_the_replica_and_frees_the_leadership(
     assert await one.log.current_leader() is None
 
 
-async def test_leader_task_that_ends_by_itself_is_a_fault(make: Make) -> None:
+async def test_unexpected_leader_task_exit_is_an_error(make: Make) -> None:
     async def leader_task(journal: Journal) -> None:
         return
 
@@ -288,7 +288,9 @@ async def test_leader_task_that_ends_by_itself_is_a_fault(make: Make) -> None:
         await asyncio.wait_for(one.start(), DEADLINE_S)
 
 
-async def test_leader_task_that_fails_with_its_journal_does_not_end_the_replica(make: Make) -> None:
+async def test_leader_task_that_fails_with_its_journal_does_not_stop_the_replica(
+    make: Make,
+) -> None:
     runs: list[int] = []
 
     async def leader_task(journal: Journal) -> None:
@@ -312,9 +314,7 @@ async def test_leader_task_that_fails_with_its_journal_does_not_end_the_replica(
 # Incarnations.
 
 
-async def test_log_that_was_set_back_begins_a_new_incarnation_which_is_kept(
-    make: Make, tmp_path: Path
-) -> None:
+async def test_log_rollback_starts_a_new_persistent_incarnation(make: Make, tmp_path: Path) -> None:
     one = await make("r1").leader()
     await one.write("v1")
     seen = await one.log.head()
@@ -337,9 +337,7 @@ async def test_log_that_was_set_back_begins_a_new_incarnation_which_is_kept(
     assert await third.write("v3") == 2
 
 
-async def test_standby_takes_up_the_incarnation_that_the_leader_began(
-    make: Make, tmp_path: Path
-) -> None:
+async def test_standby_adopts_the_leaders_new_incarnation(make: Make, tmp_path: Path) -> None:
     before = await make("r0").leader()
     await before.write("v1")
     seen = await before.log.head()
@@ -363,7 +361,7 @@ async def test_standby_takes_up_the_incarnation_that_the_leader_began(
 # Reading the log.
 
 
-async def test_commits_are_read_alike_from_memory_and_from_the_log(make: Make) -> None:
+async def test_commits_from_memory_and_from_the_log_are_identical(make: Make) -> None:
     one = await make("r1").leader()
     for number in range(6):
         await one.write(f"v{number}")
@@ -376,7 +374,7 @@ async def test_commits_are_read_alike_from_memory_and_from_the_log(make: Make) -
     assert [(c.offset, c.SerializeToString()) for c in in_memory] == stored
 
 
-async def test_witness_of_the_log_is_kept_while_it_grows(make: Make, tmp_path: Path) -> None:
+async def test_witness_is_updated_as_the_log_grows(make: Make, tmp_path: Path) -> None:
     one = await make("r1").leader()
     await one.write("v1")
     file = WitnessFile(tmp_path / "r1" / "witness.json")
@@ -389,7 +387,7 @@ async def test_witness_of_the_log_is_kept_while_it_grows(make: Make, tmp_path: P
     await until(kept, "the witness")
 
 
-async def test_log_that_is_away_at_the_election_is_asked_again(
+async def test_election_retries_while_the_log_is_unavailable(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = make("r1")
@@ -407,7 +405,7 @@ async def test_log_that_is_away_at_the_election_is_asked_again(
     assert answers == []
 
 
-async def test_corrupt_log_at_the_election_is_for_an_operator(
+async def test_corrupt_log_during_election_is_fatal(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = make("r1")

@@ -1,4 +1,4 @@
-"""A replica removes old events from its archive, and everything still reads it as one log."""
+"""Tests that a replica prunes old events from its archive, and that the pruned log stays readable."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def look(retained: ArchivePruner, days: int) -> None:
         await retained.run_once(wall_clock_ms() + passed_ms, passed_ms)
 
 
-async def test_replaced_reports_leave_the_archive(leader: Compacting) -> None:
+async def test_superseded_reports_are_pruned(leader: Compacting) -> None:
     before = await archived(leader, 150)
     assert len(before) >= 3
     held = leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE))
@@ -74,7 +74,7 @@ async def test_replaced_reports_leave_the_archive(leader: Compacting) -> None:
     assert leader.replica.state.winner(Key("zone", "nodes/n1", ACTUAL_STATE)) == held
 
 
-async def test_a_replica_that_lost_its_store_replays_a_shortened_log(
+async def test_replica_that_lost_its_store_replays_a_pruned_log(
     leader: Compacting, tmp_path: Path
 ) -> None:
     await archived(leader, 150)
@@ -104,7 +104,7 @@ def on_hold(at: Compacting, domain: str) -> ArchivePruner:
 @pytest.mark.parametrize(
     ("domain", "removes"), [("zone", False), ("region", False), ("other", True)]
 )
-async def test_a_hold_keeps_everything_of_its_domain_and_of_those_below(
+async def test_hold_retains_all_events_of_its_subtree(
     leader: Compacting, domain: str, removes: bool
 ) -> None:
     before = await archived(leader, 150)
@@ -112,7 +112,7 @@ async def test_a_hold_keeps_everything_of_its_domain_and_of_those_below(
     assert leader.log.directory.segment_path(before[0]).exists() != removes
 
 
-async def test_a_hold_for_an_unknown_domain_keeps_everything_and_is_told_again_and_again(
+async def test_hold_on_an_unknown_domain_retains_everything_and_warns_repeatedly(
     leader: Compacting, caplog: pytest.LogCaptureFixture
 ) -> None:
     await archived(leader, 150)
@@ -123,7 +123,7 @@ async def test_a_hold_for_an_unknown_domain_keeps_everything_and_is_told_again_a
     assert caplog.text.count("unknown domain in history.domains") == 2
 
 
-async def test_a_replica_on_hold_keeps_the_files_that_others_have_shortened(
+async def test_replica_on_hold_retains_files_that_others_have_pruned(
     leader: Compacting,
 ) -> None:
     before = await archived(leader, 150)
@@ -134,7 +134,7 @@ async def test_a_replica_on_hold_keeps_the_files_that_others_have_shortened(
     assert directory.segment_path(before[0]).exists()
 
 
-async def test_a_witness_in_a_shortened_part_is_no_sign_of_another_past(
+async def test_witness_in_a_pruned_range_is_not_treated_as_a_rollback(
     leader: Compacting,
 ) -> None:
     first, *_ = await archived(leader, 150)
@@ -147,7 +147,7 @@ async def test_a_witness_in_a_shortened_part_is_no_sign_of_another_past(
     assert await check_continuity(seen, log) is Continuity.SAME
 
 
-async def test_a_damaged_shortened_segment_is_named(leader: Compacting) -> None:
+async def test_corrupt_pruned_segment_is_reported(leader: Compacting) -> None:
     await archived(leader, 150)
     assert await kept(leader).prune_next(wall_clock_ms() + 31 * DAY_MS)
     [shortened] = [each for each in leader.log.segments if each.level]
@@ -159,7 +159,7 @@ async def test_a_damaged_shortened_segment_is_named(leader: Compacting) -> None:
         await leader.log.read(shortened.first, 1)
 
 
-async def test_what_a_crash_left_behind_is_deleted(leader: Compacting, tmp_path: Path) -> None:
+async def test_files_left_by_a_crash_are_deleted(leader: Compacting, tmp_path: Path) -> None:
     before = await archived(leader, 150)
     file = leader.log.directory.segment_path(before[0])
     copy = file.read_bytes()
@@ -178,7 +178,7 @@ async def restarted(at: Compacting, directory: Path, limit_bytes: int) -> Compac
     return again
 
 
-async def test_near_its_limit_a_log_keeps_less_history_than_configured(
+async def test_log_near_its_size_limit_shortens_retention(
     leader: Compacting, tmp_path: Path
 ) -> None:
     await archived(leader, 150)
@@ -196,7 +196,7 @@ async def test_near_its_limit_a_log_keeps_less_history_than_configured(
         await tight.stop()
 
 
-async def test_at_its_limit_a_log_refuses_writes_and_says_what_to_do(
+async def test_log_at_its_size_limit_rejects_writes_with_a_remedy(
     leader: Compacting, tmp_path: Path
 ) -> None:
     await archived(leader, 60)
@@ -209,7 +209,7 @@ async def test_at_its_limit_a_log_refuses_writes_and_says_what_to_do(
         await full.stop()
 
 
-async def test_without_a_copy_nothing_is_removed(leader: Compacting, tmp_path: Path) -> None:
+async def test_nothing_is_pruned_without_a_copy(leader: Compacting, tmp_path: Path) -> None:
     await archived(leader, 150)
     place = tmp_path / "copies"
     retained = kept(leader, HistorySection(copies=str(place)))
@@ -219,14 +219,14 @@ async def test_without_a_copy_nothing_is_removed(leader: Compacting, tmp_path: P
         await retained.copy_all()
 
 
-def test_a_place_that_cannot_be_used_is_a_mistake_in_the_configuration(
+def test_unusable_copy_destination_is_a_configuration_error(
     leader: Compacting,
 ) -> None:
     with pytest.raises(ConfigError, match=r"history\.copies"):
         kept(leader, HistorySection(copies="gopher://archive"))
 
 
-async def test_what_was_archived_since_the_last_copy_is_copied_before_it_is_shortened(
+async def test_newly_archived_commits_are_copied_before_pruning(
     leader: Compacting, tmp_path: Path
 ) -> None:
     retained = kept(leader, HistorySection(copies=str(tmp_path / "copies")))
@@ -236,9 +236,7 @@ async def test_what_was_archived_since_the_last_copy_is_copied_before_it_is_shor
     assert (tmp_path / "copies" / file_name(first)).exists()
 
 
-async def test_a_damaged_segment_is_copied_when_it_is_repaired(
-    leader: Compacting, tmp_path: Path
-) -> None:
+async def test_corrupt_segment_is_copied_once_repaired(leader: Compacting, tmp_path: Path) -> None:
     first, *_ = await archived(leader, 150)
     retained = kept(leader, HistorySection(copies=str(tmp_path / "copies")))
     file = leader.log.directory.segment_path(first)
@@ -251,7 +249,7 @@ async def test_a_damaged_segment_is_copied_when_it_is_repaired(
     assert (tmp_path / "copies" / file.name).read_bytes() == intact
 
 
-async def test_a_segment_replaces_its_parts_however_often_they_were_shortened(
+async def test_merged_segment_replaces_its_parts_however_often_they_were_pruned(
     leader: Compacting,
 ) -> None:
     await archived(leader, 150)
@@ -263,7 +261,7 @@ async def test_a_segment_replaces_its_parts_however_often_they_were_shortened(
     assert {path.name for path in log.directory.path.iterdir()} == set(map(file_name, log.segments))
 
 
-async def test_an_archive_that_cannot_get_smaller_is_not_rewritten_again_and_again(
+async def test_archive_that_cannot_shrink_is_not_rewritten_repeatedly(
     leader: Compacting, tmp_path: Path
 ) -> None:
     await archived(leader, 60)
@@ -290,7 +288,7 @@ async def test_a_full_log_on_hold_keeps_its_complete_segments(
         await full.stop()
 
 
-async def test_history_of_state_is_removed_although_its_segments_were_shortened_for_reports(
+async def test_state_history_is_pruned_from_segments_already_pruned_for_reports(
     leader: Compacting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As in a large log, what is left of a segment is too much to be joined with the next one.
@@ -309,7 +307,7 @@ async def test_history_of_state_is_removed_although_its_segments_were_shortened_
     assert sizes[1] < sizes[0] - 2 * SEGMENT_BYTES
 
 
-async def test_the_disk_usage_is_known_after_another_replica_has_shortened_the_archive(
+async def test_disk_usage_is_known_after_another_replica_prunes_the_archive(
     leader: Compacting,
 ) -> None:
     await archived(leader, 150)
@@ -319,7 +317,7 @@ async def test_the_disk_usage_is_known_after_another_replica_has_shortened_the_a
     assert await other.measure_storage() == await leader.log.measure_storage()
 
 
-async def test_replicas_that_share_an_archive_shorten_it_one_at_a_time(leader: Compacting) -> None:
+async def test_replicas_prune_a_shared_archive_one_at_a_time(leader: Compacting) -> None:
     await archived(leader, 60)
     other = leader.log.directory.try_lock()
     assert other is not None
@@ -339,7 +337,7 @@ async def test_a_clock_that_is_years_ahead_for_a_week_removes_nothing(leader: Co
 
 
 @pytest.mark.parametrize("days", [31, 500])
-async def test_a_lifted_hold_frees_what_it_kept_in_shortened_segments(
+async def test_lifting_a_hold_frees_its_events_in_pruned_segments(
     leader: Compacting, monkeypatch: pytest.MonkeyPatch, days: int
 ) -> None:
     monkeypatch.setattr(pruning_worker, "SEGMENT_BYTES", SEGMENT_BYTES)
@@ -367,7 +365,7 @@ async def test_a_lifted_hold_frees_what_it_kept_in_shortened_segments(
     assert leader.log.segments == freed
 
 
-async def test_the_draft_of_a_killed_writer_is_counted_and_later_deleted(
+async def test_temporary_file_of_a_killed_writer_is_counted_and_later_deleted(
     leader: Compacting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, *_ = await archived(leader, 60)

@@ -1,4 +1,4 @@
-"""Edited settings do not give a domain another parent: they are refused with the cure, and no region is cut off."""
+"""Tests that editing the configuration cannot reparent a domain or disconnect a region."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def tree(tmp_path: Path) -> AsyncIterator[Tree]:
         yield tree
 
 
-async def test_a_zone_with_another_parent_in_its_settings_does_not_start(tree: Tree) -> None:
+async def test_zone_configured_with_a_different_parent_does_not_start(tree: Tree) -> None:
     zone, b = tree["zone"], tree["b"]
     await until((zone.directory / FILE_NAME).exists, "the noted position")
     await zone.stop()
@@ -52,7 +52,7 @@ async def test_a_zone_with_another_parent_in_its_settings_does_not_start(tree: T
     assert "global" in reply.receipt.durable_at
 
 
-async def test_a_region_that_registers_the_zone_of_another_is_told_and_keeps_the_root(
+async def test_region_that_registers_another_regions_zone_is_notified_and_stays_connected(
     tree: Tree,
 ) -> None:
     request = domain_pb2.RegisterChildRequest(

@@ -173,7 +173,7 @@ async def bench(tmp_path: Path) -> AsyncIterator[Bench]:
 # A write made here.
 
 
-async def test_receipt_names_where_and_by_whom_the_write_was_made(bench: Bench) -> None:
+async def test_receipt_identifies_where_and_by_whom_the_write_was_made(bench: Bench) -> None:
     receipt = await bench.receipt(bench.call())
     assert (receipt.domain, receipt.controller, receipt.incarnation) == (
         "region-a",
@@ -194,7 +194,7 @@ async def test_event_carries_the_callers_principal_and_request(bench: Bench) -> 
     assert (write.principal, write.request_id) == ("user:alice", "r1")
 
 
-async def test_write_and_its_audit_stand_in_one_commit(bench: Bench) -> None:
+async def test_write_and_audit_entry_share_one_commit(bench: Bench) -> None:
     receipt = await bench.receipt(bench.call(request_id="r1"))
     [record] = bench.audited()
     assert (record.principal, record.source) == ("user:alice", "ipv4:127.0.0.1:9")
@@ -205,14 +205,14 @@ async def test_write_and_its_audit_stand_in_one_commit(bench: Bench) -> None:
     assert bench.state.streams[item.stream].index.find_offset(1) == receipt.commit_offset
 
 
-async def test_audit_of_the_subtree_goes_into_the_domain_it_concerns(bench: Bench) -> None:
+async def test_subtree_write_is_audited_in_the_affected_domain(bench: Bench) -> None:
     bench.link.up = set()
     await bench.receipt(bench.call(domain="edge-a1"))
     [item] = bench.state.audits
     assert item.stream.domain == "edge-a1"
 
 
-async def test_each_write_has_its_audit_also_when_many_share_a_commit(bench: Bench) -> None:
+async def test_each_write_in_a_shared_commit_has_an_audit_entry(bench: Bench) -> None:
     calls = [bench.call(policy=f"p{n}") for n in range(20)]
     await asyncio.gather(*(bench.writer.execute(call) for call in calls))
     assert sorted(record.resource for record in bench.audited()) == sorted(
@@ -220,7 +220,7 @@ async def test_each_write_has_its_audit_also_when_many_share_a_commit(bench: Ben
     )
 
 
-async def test_refused_write_changes_nothing_and_is_not_audited_as_allowed(bench: Bench) -> None:
+async def test_rejected_write_changes_nothing_and_is_not_audited_as_allowed(bench: Bench) -> None:
     def refuse(context: WriteContext) -> None:
         context.write("region-a", "policies/p1", POLICY, policy_pb2.PolicySpec(version="no"))
         raise EtagMismatch("read again")
@@ -231,7 +231,7 @@ async def test_refused_write_changes_nothing_and_is_not_audited_as_allowed(bench
     assert (bench.versions(), bench.audited(), bench.state.next_offset) == ([], [], before)
 
 
-async def test_check_alone_writes_nothing(bench: Bench) -> None:
+async def test_validate_only_writes_nothing(bench: Bench) -> None:
     before = bench.state.next_offset
     receipt = await bench.receipt(bench.call(validate_only=True, request_id="r1"))
     assert (bench.versions(), bench.audited(), bench.state.next_offset) == ([], [], before)
@@ -239,14 +239,14 @@ async def test_check_alone_writes_nothing(bench: Bench) -> None:
     assert not (await bench.receipt(bench.call(request_id="r1"))).repeated_request
 
 
-async def test_standby_makes_no_writes(bench: Bench) -> None:
+async def test_standby_rejects_writes(bench: Bench) -> None:
     journal, bench.journal = bench.journal, None
     with pytest.raises(JournalClosed):
         await bench.writer.execute(bench.call())
     bench.journal = journal
 
 
-async def test_failed_append_is_told_and_leaves_nothing(bench: Bench) -> None:
+async def test_failed_append_is_reported_and_leaves_no_trace(bench: Bench) -> None:
     bench.log.failures.append((LogUnavailable("away"), Stands.NOT_WRITTEN))
     with pytest.raises(LogUnavailable):
         await bench.writer.execute(bench.call(request_id="r1"))
@@ -254,13 +254,13 @@ async def test_failed_append_is_told_and_leaves_nothing(bench: Bench) -> None:
     assert not (await bench.receipt(bench.call(request_id="r1"))).repeated_request
 
 
-async def test_unknown_outcome_is_never_told_as_a_failure(bench: Bench) -> None:
+async def test_unknown_outcome_is_never_reported_as_a_failure(bench: Bench) -> None:
     bench.log.failures.append((OutcomeUnknown("no answer"), Stands.WRITTEN))
     with pytest.raises(WriteOutcomeUnknown):
         await bench.writer.execute(bench.call(request_id="r1"))
 
 
-async def test_overlong_request_id_is_refused(bench: Bench) -> None:
+async def test_overlong_request_id_is_rejected(bench: Bench) -> None:
     with pytest.raises(InvalidWrite, match="request_id"):
         await bench.writer.execute(bench.call(request_id="x" * (MAX_REQUEST_ID_BYTES + 1)))
 
@@ -268,7 +268,7 @@ async def test_overlong_request_id_is_refused(bench: Bench) -> None:
 # Repeats.
 
 
-async def test_repeated_request_is_made_once_and_gets_the_earlier_outcome(bench: Bench) -> None:
+async def test_retried_request_executes_once_and_returns_the_original_result(bench: Bench) -> None:
     first = await bench.receipt(bench.call("v1", request_id="r1"))
     again = await bench.receipt(bench.call("v2", request_id="r1"))
     assert again.repeated_request
@@ -278,7 +278,7 @@ async def test_repeated_request_is_made_once_and_gets_the_earlier_outcome(bench:
     assert len(bench.audited()) == 1
 
 
-async def test_request_repeated_within_one_commit_is_made_once(bench: Bench) -> None:
+async def test_request_retried_within_one_commit_executes_once(bench: Bench) -> None:
     calls = [bench.call(f"v{n}", request_id="r1") for n in range(3)]
     receipts = await asyncio.gather(*(bench.receipt(call) for call in calls))
     assert [r.repeated_request for r in receipts] == [False, True, True]
@@ -287,7 +287,7 @@ async def test_request_repeated_within_one_commit_is_made_once(bench: Bench) -> 
     assert bench.versions() == ["v0"]
 
 
-async def test_repeat_of_a_write_that_was_refused_is_a_new_one(bench: Bench) -> None:
+async def test_retry_of_a_rejected_write_is_a_new_request(bench: Bench) -> None:
     def refuse(_: WriteContext) -> None:
         raise EtagMismatch("read again")
 
@@ -304,20 +304,22 @@ async def test_two_principals_may_use_one_request_id(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("policy", ["p2", "p", "p11"])
-async def test_request_id_used_for_something_else_is_refused(bench: Bench, policy: str) -> None:
+async def test_request_id_reused_for_a_different_request_is_rejected(
+    bench: Bench, policy: str
+) -> None:
     await bench.receipt(bench.call(request_id="r1"))
     with pytest.raises(RequestIdReused) as refused:
         await bench.writer.execute(bench.call(policy=policy, request_id="r1"))
     assert refused.value.metadata == {"request_id": "r1"}
 
 
-async def test_writes_without_a_request_id_are_never_repeats(bench: Bench) -> None:
+async def test_writes_without_a_request_id_are_never_deduplicated(bench: Bench) -> None:
     await bench.receipt(bench.call("v1"))
     assert not (await bench.receipt(bench.call("v2"))).repeated_request
     assert bench.versions() == ["v2"]
 
 
-async def test_repeat_is_durable_only_where_all_it_wrote_is(bench: Bench) -> None:
+async def test_retry_is_durable_only_where_all_its_events_are(bench: Bench) -> None:
     def two_lanes(context: WriteContext) -> None:
         context.write("region-a", "policies/p1", POLICY, policy_pb2.PolicySpec())
         context.write("region-a", "nodes/n1", NODE_SPEC, node_pb2.NodeSpec())
@@ -336,7 +338,7 @@ async def test_repeat_is_durable_only_where_all_it_wrote_is(bench: Bench) -> Non
 # Durability.
 
 
-async def test_caller_may_wait_for_a_higher_level(bench: Bench) -> None:
+async def test_caller_can_wait_for_upstream_durability(bench: Bench) -> None:
     stream = StreamId("region-a", bench.region.identity.origin, Lane.CONTROL)
     writing = asyncio.ensure_future(bench.receipt(bench.call(durable_at="global")))
     await asyncio.sleep(0)
@@ -355,7 +357,7 @@ async def test_level_that_is_not_reached_in_time_is_missing_from_the_receipt(
     assert bench.versions() == ["v1"]
 
 
-async def test_level_that_is_not_on_the_path_is_refused_before_anything_is_written(
+async def test_durability_level_outside_the_path_is_rejected_before_writing(
     bench: Bench,
 ) -> None:
     with pytest.raises(InvalidWrite, match="region-a, global"):
@@ -366,7 +368,7 @@ async def test_level_that_is_not_on_the_path_is_refused_before_anything_is_writt
 # Authority.
 
 
-async def test_write_of_anothers_domain_is_passed_on_while_the_link_is_up(bench: Bench) -> None:
+async def test_write_to_a_remote_domain_is_forwarded_while_the_link_is_up(bench: Bench) -> None:
     bench.link.up = {"edge-a1-control"}
     call = bench.call(domain="edge-a1", request_id="r1")
     forwarded = await bench.writer.execute(call)
@@ -377,7 +379,7 @@ async def test_write_of_anothers_domain_is_passed_on_while_the_link_is_up(bench:
     assert (bench.versions("edge-a1"), bench.audited()) == ([], [])
 
 
-async def test_refusal_of_the_master_of_record_is_the_callers(bench: Bench) -> None:
+async def test_rejection_by_the_master_of_record_is_returned_to_the_caller(bench: Bench) -> None:
     bench.link.up = {"edge-a1-control"}
     bench.link.failure = ForwardedStatus(grpc.StatusCode.ABORTED.value[0], "read again", b"")
     with pytest.raises(ForwardedStatus, match="read again"):
@@ -398,7 +400,7 @@ def set_a_version(context: WriteContext) -> None:
     check_autonomy(context, VERSIONS, "edge-a1")
 
 
-async def test_what_autonomy_does_not_grant_is_refused_with_the_masters_name(bench: Bench) -> None:
+async def test_write_beyond_autonomy_is_rejected_with_the_masters_name(bench: Bench) -> None:
     """The writer's own flags count, not those of the domain in which it writes."""
     assert bench.state.authority.records["edge-a1"].autonomy.can_deploy_versions
     with pytest.raises(AuthorityError) as refused:
@@ -409,12 +411,12 @@ async def test_what_autonomy_does_not_grant_is_refused_with_the_masters_name(ben
     assert bench.versions("edge-a1") == []
 
 
-async def test_write_that_asks_for_no_authority_is_made_where_it_is_called(bench: Bench) -> None:
+async def test_write_that_needs_no_authority_executes_locally(bench: Bench) -> None:
     receipt = await bench.receipt(bench.call(domain="edge-a1", needs_authority=False))
     assert not receipt.unconfirmed
 
 
-async def test_forwarders_word_counts_within_its_own_subtree_only(bench: Bench) -> None:
+async def test_forwarder_is_trusted_only_within_its_subtree(bench: Bench) -> None:
     with pytest.raises(DomainOutOfScope, match="edge-a1-control forwarded"):
         await bench.writer.execute(bench.call(via=("edge-a1-control",)))
     with pytest.raises(DomainOutOfScope, match="nobody forwarded"):
@@ -429,7 +431,7 @@ REFUSED = ForwardedStatus(grpc.StatusCode.ABORTED.value[0], "refused", b"")
 
 
 @pytest.mark.parametrize("failure", [UNKNOWN, UNKNOWN_FURTHER_ON])
-async def test_write_passed_on_with_unknown_outcome_is_never_made_here_instead(
+async def test_forwarded_write_with_unknown_outcome_never_executes_locally(
     bench: Bench, failure: Exception
 ) -> None:
     bench.link.up, bench.link.failure = {"edge-a1-control"}, failure
@@ -450,7 +452,7 @@ async def test_write_passed_on_with_unknown_outcome_is_never_made_here_instead(
 
 
 @pytest.mark.parametrize("failure", [NOT_SENT, REFUSED])
-async def test_write_that_surely_was_not_made_elsewhere_may_be_made_here(
+async def test_write_known_not_to_have_executed_remotely_may_execute_locally(
     bench: Bench, failure: Exception
 ) -> None:
     bench.link.up, bench.link.failure = {"edge-a1-control"}, failure
@@ -461,7 +463,7 @@ async def test_write_that_surely_was_not_made_elsewhere_may_be_made_here(
     assert (await bench.receipt(call)).unconfirmed
 
 
-async def test_write_to_which_a_link_further_on_is_down_is_made_here_under_autonomy(
+async def test_write_executes_under_autonomy_if_a_later_hop_is_down(
     bench: Bench,
 ) -> None:
     bench.link.up, bench.link.failure = {"edge-a1-control"}, NoRoute("edge-a1-control", "between")
@@ -473,7 +475,7 @@ async def test_write_to_which_a_link_further_on_is_down_is_made_here_under_auton
     assert refused.value.metadata["master_of_record"] == "edge-a1-control"
 
 
-async def test_try_that_did_not_arrive_says_nothing_of_an_earlier_one(bench: Bench) -> None:
+async def test_undelivered_retry_does_not_clear_an_earlier_unknown_outcome(bench: Bench) -> None:
     call = bench.call(domain="edge-a1", request_id="r1")
     bench.link.up, bench.link.failure = {"edge-a1-control"}, UNKNOWN
     with pytest.raises(ServiceError):

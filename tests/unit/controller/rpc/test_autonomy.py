@@ -1,4 +1,4 @@
-"""The flags of autonomy bind a controller that cannot reach its parent, whichever method has the effect."""
+"""Tests that autonomy flags restrict a disconnected controller in every RPC that has the restricted effect."""
 
 from __future__ import annotations
 
@@ -192,7 +192,7 @@ async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
         yield made
 
 
-async def test_each_way_to_an_effect_needs_its_flag_and_only_while_the_parent_is_away(
+async def test_every_restricted_rpc_needs_its_flag_only_while_the_parent_is_unreachable(
     pair: Pair,
 ) -> None:
     for flag in (OPERATE, POLICIES, VERSIONS):
@@ -206,7 +206,7 @@ async def test_each_way_to_an_effect_needs_its_flag_and_only_while_the_parent_is
         await call(pair.here, what)
 
 
-async def test_one_flag_is_enough_for_what_it_names(pair: Pair) -> None:
+async def test_each_flag_alone_allows_its_operations(pair: Pair) -> None:
     for flag, what in (
         (VERSIONS, job(apply_config=APPLY_V2)),
         (VERSIONS, ("node", "UpdateNode", desired(**V2))),
@@ -217,13 +217,13 @@ async def test_one_flag_is_enough_for_what_it_names(pair: Pair) -> None:
         await call(pair.here, what)
 
 
-async def test_a_site_tells_what_it_may_decide_now(pair: Pair) -> None:
+async def test_site_reports_its_current_autonomy(pair: Pair) -> None:
     await pair.declare(POLICIES)
     told = describe_site(pair.here.replica, is_always_visible).autonomy
     assert (told.can_modify_policies, told.can_deploy_versions) == (True, False)
 
 
-async def test_a_batch_is_bound_item_by_item(pair: Pair) -> None:
+async def test_batch_is_restricted_per_item(pair: Pair) -> None:
     await pair.declare(OPERATE)
     items = [
         {"domain": ZONE, "node_id": "a"},
@@ -234,7 +234,7 @@ async def test_a_batch_is_bound_item_by_item(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("master", ["zone-control", PARENT])
-async def test_what_protects_is_allowed_without_any_flag(pair: Pair, master: str) -> None:
+async def test_protective_actions_need_no_flag(pair: Pair, master: str) -> None:
     await pair.declare(master_of_record=master)
     for what in ALWAYS_ALLOWED:
         await call(pair.here, what, dry_run=False)
@@ -242,7 +242,9 @@ async def test_what_protects_is_allowed_without_any_flag(pair: Pair, master: str
         await call(pair.here, transition("RELEASE_FROM_QUARANTINE"))
 
 
-async def test_the_root_is_never_bound_and_takes_what_a_bound_zone_wrote(pair: Pair) -> None:
+async def test_root_is_never_restricted_and_accepts_writes_from_a_restricted_zone(
+    pair: Pair,
+) -> None:
     await pair.declare()
     key = Key(ZONE, "nodes/n1", aspects.DESIRED_STATE)
     await pair.here.write(key, node_pb2.DesiredState(components=app("2.0")))
@@ -255,7 +257,7 @@ async def test_the_root_is_never_bound_and_takes_what_a_bound_zone_wrote(pair: P
 @pytest.mark.parametrize(
     ("mode", "on_time_s"), [("PERIODIC", 60 + 60), ("OPPORTUNISTIC", 120), ("MANUAL", 120)]
 )
-async def test_a_zone_that_syncs_at_intervals_is_bound_only_when_it_is_late(
+async def test_periodic_zone_is_restricted_only_when_its_sync_is_overdue(
     tmp_path: Path, mode: str, on_time_s: int
 ) -> None:
     async with pair_in(tmp_path) as pair:
@@ -266,7 +268,7 @@ async def test_a_zone_that_syncs_at_intervals_is_bound_only_when_it_is_late(
         assert is_autonomy_restricted(pair.here.replica)
 
 
-async def test_a_new_bundle_makes_a_zone_on_time_and_an_old_one_does_not(tmp_path: Path) -> None:
+async def test_only_a_recent_bundle_makes_a_zone_count_as_on_time(tmp_path: Path) -> None:
     async with pair_in(tmp_path) as pair:
         here, began_ms = pair.here, wall_clock_ms()
         await pair.declare(sync={"mode": "SYNC_MODE_MANUAL"})
@@ -281,7 +283,7 @@ async def test_a_new_bundle_makes_a_zone_on_time_and_an_old_one_does_not(tmp_pat
             assert is_autonomy_restricted(here.replica) == is_late
 
 
-async def test_a_rollout_from_above_goes_on_within_its_slots(tmp_path: Path) -> None:
+async def test_upstream_rollout_continues_within_its_slots(tmp_path: Path) -> None:
     async with pair_in(tmp_path) as pair:
         top, here = pair.top, pair.here
         await pair.declare()

@@ -1,4 +1,4 @@
-"""What every call has in common, over a real server: who calls, errors as status, refusals in the audit log."""
+"""Tests behaviour common to all RPCs on a real server: caller identity, error statuses and auditing of rejections."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ async def _last(call: Any) -> Any:
     return [answer async for answer in call][-1]
 
 
-async def test_an_unnamed_caller_is_anonymous_and_a_named_one_is_believed(calling: Calling) -> None:
+async def test_unnamed_caller_is_anonymous_and_a_claimed_name_is_trusted(calling: Calling) -> None:
     await calling.unary()
     await calling.unary(metadata=(("souverix-principal", "user:alice"),))
     assert [c.principal for c in calling.service.callers] == [ANONYMOUS, "user:alice"]
@@ -140,7 +140,7 @@ async def test_an_unnamed_caller_is_anonymous_and_a_named_one_is_believed(callin
 
 
 @pytest.mark.parametrize("principal", ["alice", "user:", "user:a b", "User:x", "user:" + "x" * 129])
-async def test_a_principal_that_is_none_is_refused(calling: Calling, principal: str) -> None:
+async def test_invalid_principal_is_rejected(calling: Calling, principal: str) -> None:
     metadata = (("souverix-principal", principal),)
     code, info, message = await refusal(calling.unary(metadata=metadata))
     assert code is grpc.StatusCode.UNAUTHENTICATED
@@ -148,14 +148,14 @@ async def test_a_principal_that_is_none_is_refused(calling: Calling, principal: 
     assert "souverix-principal" in message
 
 
-async def test_a_malformed_request_is_refused_before_the_handler(calling: Calling) -> None:
+async def test_malformed_request_is_rejected_before_the_handler(calling: Calling) -> None:
     code, info, _ = await refusal(calling.unary(request=b"\xff\xff\xff"))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert info.reason == "MALFORMED"
     assert not calling.service.callers
 
 
-async def test_a_malformed_frame_ends_its_stream_with_the_cause(calling: Calling) -> None:
+async def test_malformed_frame_closes_its_stream_with_a_reason(calling: Calling) -> None:
     frames: Any = calling.channel.stream_stream("/test.Service/Talk")
     good = REQUEST.SerializeToString()
     code, info, _ = await refusal(_last(frames(iter([good, b"\xff\xff"]), timeout=DEADLINE_S)))
@@ -163,7 +163,7 @@ async def test_a_malformed_frame_ends_its_stream_with_the_cause(calling: Calling
     assert info.reason == "MALFORMED"
 
 
-async def test_a_time_that_is_none_is_refused_before_the_handler(calling: Calling) -> None:
+async def test_invalid_timestamp_is_rejected_before_the_handler(calling: Calling) -> None:
     request = node_pb2.ListNodeEventsRequest(name="nodes/n1")
     request.start_time.nanos = -1
     call: Any = calling.channel.unary_unary("/test.Service/GetHistory")
@@ -173,7 +173,7 @@ async def test_a_time_that_is_none_is_refused_before_the_handler(calling: Callin
     assert not calling.service.callers
 
 
-async def test_a_method_that_is_not_built_is_unimplemented(calling: Calling) -> None:
+async def test_method_without_a_handler_is_unimplemented(calling: Calling) -> None:
     calling.service.raises = NotImplementedError("Method not implemented!")
     code, info, _ = await refusal(calling.unary())
     assert (code, info.reason) == (grpc.StatusCode.UNIMPLEMENTED, "METHOD_UNKNOWN")
@@ -187,7 +187,7 @@ async def test_errors_become_status_with_reason_and_metadata(calling: Calling) -
     assert dict(info.metadata) == {"domain": "elsewhere"}
 
 
-async def test_a_fault_tells_the_caller_nothing_of_its_text(
+async def test_internal_error_message_is_hidden_from_the_caller(
     calling: Calling, caplog: pytest.LogCaptureFixture
 ) -> None:
     calling.service.raises = RuntimeError("the secret")
@@ -198,7 +198,7 @@ async def test_a_fault_tells_the_caller_nothing_of_its_text(
     assert "the secret" in caplog.text
 
 
-async def test_a_text_that_quotes_a_huge_request_still_arrives(calling: Calling) -> None:
+async def test_error_that_quotes_a_huge_request_is_still_delivered(calling: Calling) -> None:
     calling.service.raises = NotFound("no " + "x" * 100_000, subject="y" * 100_000)
     code, info, message = await refusal(calling.unary())
     assert code is grpc.StatusCode.NOT_FOUND
@@ -209,7 +209,9 @@ async def test_a_text_that_quotes_a_huge_request_still_arrives(calling: Calling)
 
 
 @pytest.mark.parametrize("method", ["Follow", "Written"])
-async def test_a_streams_error_comes_after_what_was_sent(calling: Calling, method: str) -> None:
+async def test_stream_error_follows_the_messages_already_sent(
+    calling: Calling, method: str
+) -> None:
     calling.service.raises = NotFound("gone")
     stream = calling.stream(method)
     assert await stream.read() is not grpc.aio.EOF
@@ -222,7 +224,7 @@ async def test_a_streams_error_comes_after_what_was_sent(calling: Calling, metho
     assert info.reason == "NOT_FOUND"
 
 
-async def test_a_stream_whose_caller_does_not_read_and_goes_is_closed(calling: Calling) -> None:
+async def test_stream_is_closed_when_a_stalled_caller_disconnects(calling: Calling) -> None:
     calling.service.endless = True
     stream = calling.stream("Follow")
     await stream.read()
@@ -231,7 +233,7 @@ async def test_a_stream_whose_caller_does_not_read_and_goes_is_closed(calling: C
     await until(lambda: calling.service.open_streams == 0, "the end of the stream")
 
 
-async def test_refused_changes_are_audited_and_refused_reads_are_not(
+async def test_rejected_writes_are_audited_but_rejected_reads_are_not(
     calling: Calling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(calls, "READ_METHODS", {"/test.Service/GetThing"})
@@ -246,7 +248,7 @@ async def test_refused_changes_are_audited_and_refused_reads_are_not(
     assert record.resource == "x", "what the request names"
 
 
-async def test_refusals_are_audited_at_a_bounded_rate_and_what_is_held_back_is_counted(
+async def test_rejection_auditing_is_rate_limited_and_counts_suppressed_entries(
     calling: Calling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = 1000.0
@@ -266,7 +268,7 @@ async def test_refusals_are_audited_at_a_bounded_rate_and_what_is_held_back_is_c
     assert len(calling.audited()) == 2 * REJECTIONS_BURST + 1
 
 
-async def test_a_refusal_that_cannot_be_written_is_counted_in_the_next(
+async def test_failed_audit_write_is_counted_in_the_next_entry(
     calling: Calling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     audit = RejectionAudit(calling.served.replica)
@@ -298,7 +300,7 @@ async def test_a_service_error_keeps_its_own_code_and_retry(calling: Calling) ->
     assert retry.retry_delay.ToMilliseconds() == 250
 
 
-async def test_a_controller_that_serves_answers_health_watches(tmp_path: Path) -> None:
+async def test_serving_controller_answers_health_watches(tmp_path: Path) -> None:
 
     async with tree_in(tmp_path) as tree:
         tree.add("global")

@@ -1,4 +1,4 @@
-"""Reads that must be current or refused: of a domain whose controller is out of reach, and what is no read."""
+"""Tests reads that require current data when a domain's controller is unreachable."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def read(
     return fleet.ListNodes(request, timeout=DEADLINE_S, metadata=metadata)
 
 
-async def test_what_may_have_changed_beyond_a_cut_is_refused_and_all_else_answered(
+async def test_only_reads_that_may_be_stale_due_to_a_partition_are_rejected(
     above: tuple[Controller, Tree],
 ) -> None:
     top, tree = above
@@ -86,7 +86,7 @@ async def test_what_may_have_changed_beyond_a_cut_is_refused_and_all_else_answer
         assert "zone" in message
 
 
-async def test_an_answer_without_a_field_for_its_age_says_it_too(
+async def test_staleness_is_also_reported_in_response_metadata(
     above: tuple[Controller, Tree],
 ) -> None:
     top, tree = above
@@ -105,7 +105,7 @@ async def test_an_answer_without_a_field_for_its_age_says_it_too(
     assert cut_s - 60 < as_of.timestamp() <= time.time()
 
 
-async def test_a_current_list_waits_for_nodes_that_it_would_leave_out(
+async def test_current_list_waits_for_nodes_that_it_would_otherwise_omit(
     above: tuple[Controller, Tree], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     top, _ = above
@@ -123,7 +123,7 @@ async def test_a_current_list_waits_for_nodes_that_it_would_leave_out(
     assert [node.id for node in (await read(top, "global")).nodes] == ["n1"]
 
 
-async def test_a_link_that_is_closed_until_the_next_sync_is_not_called_down(
+async def test_link_between_periodic_syncs_is_not_reported_as_down(
     above: tuple[Controller, Tree],
 ) -> None:
     top, tree = above
@@ -141,7 +141,7 @@ async def test_a_link_that_is_closed_until_the_next_sync_is_not_called_down(
     assert await cause() == "schedule"
 
 
-async def test_a_list_without_ages_says_that_a_part_of_it_is_old(
+async def test_list_without_age_fields_reports_partial_staleness(
     above: tuple[Controller, Tree],
 ) -> None:
     top, tree = above
@@ -159,7 +159,9 @@ async def test_a_list_without_ages_says_that_a_part_of_it_is_old(
     assert not await told(domain="global")
 
 
-async def test_who_has_just_come_back_is_not_believed_about_those_behind_it(three: Tree) -> None:
+async def test_domains_behind_a_just_reconnected_controller_are_not_yet_current(
+    three: Tree,
+) -> None:
     top, region = three["global"], three["region"]
     await region.stop()
     await three["zone"].stop()
@@ -174,7 +176,7 @@ async def test_who_has_just_come_back_is_not_believed_about_those_behind_it(thre
     assert datetime.fromisoformat(as_of).timestamp() <= cut_s
 
 
-async def test_beside_a_cut_facts_are_current_and_what_policies_above_decide_is_not(
+async def test_local_records_stay_current_in_a_partition_but_inherited_policies_do_not(
     three: Tree,
 ) -> None:
     zone = three["zone"]
@@ -192,7 +194,7 @@ async def test_beside_a_cut_facts_are_current_and_what_policies_above_decide_is_
         assert info.reason == "NOT_CURRENT"
 
 
-async def test_a_write_is_made_whatever_its_caller_demands_of_reads(
+async def test_read_mode_does_not_affect_writes(
     above: tuple[Controller, Tree],
 ) -> None:
     top, tree = above
@@ -205,6 +207,6 @@ async def test_a_write_is_made_whatever_its_caller_demands_of_reads(
     assert made.receipt.unconfirmed
 
 
-async def test_a_demand_that_is_none_is_refused(above: tuple[Controller, Tree]) -> None:
+async def test_invalid_read_mode_is_rejected(above: tuple[Controller, Tree]) -> None:
     code, info, _ = await refusal(read(above[0], "global", (("souverix-read", "fresh"),)))
     assert (code, info.reason) == (grpc.StatusCode.INVALID_ARGUMENT, "READ_MODE_UNKNOWN")

@@ -1,4 +1,4 @@
-"""The rule of a kind of fact holds when a conflict's value is restored, as it does for the kind's own methods."""
+"""Tests that restoring a conflict value is subject to the same admission rules as a direct write."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def stage(entered: LifecycleStage, **fields: Any) -> lifecycle_pb2.LifecycleStat
     return lifecycle_pb2.LifecycleState(phase=entered.phase, state=entered.state, **fields)
 
 
-def test_every_kind_of_fact_that_can_conflict_has_a_rule() -> None:
+def test_every_record_type_that_can_conflict_has_a_rule() -> None:
     contested = {aspect for aspect, rule in ASPECTS.items() if rule.contested}
     assert contested - set(RULES) == {"authority", "existence"}
     assert aspects_to_check(Key(ZONE, NODE, EXISTENCE)) == ["node_spec", "desired_state"]
@@ -138,9 +138,7 @@ OF_ADMINS: dict[str, tuple[str, Any, Any]] = {
 
 
 @pytest.mark.parametrize("aspect", [ASPECTS[name] for name in OF_ADMINS])
-async def test_an_operator_does_not_restore_what_only_admins_write(
-    zone: CutOffZone, aspect: Aspect
-) -> None:
+async def test_operator_cannot_restore_admin_only_records(zone: CutOffZone, aspect: Aspect) -> None:
     subject, loser, winner = OF_ADMINS[aspect]
     key = Key(ZONE, subject, aspect)
     request = await zone.lose(key, loser, winner)
@@ -162,7 +160,7 @@ async def test_the_master_of_record_checks_a_restoration_that_is_forwarded(
         await zone.top.api.restore_conflict_value(request, OPERATOR)
 
 
-async def test_a_deleted_binding_comes_back_only_by_somebody_who_may_give_it(
+async def test_restoring_a_deleted_binding_requires_permission_to_grant_it(
     zone: CutOffZone,
 ) -> None:
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
@@ -174,7 +172,7 @@ async def test_a_deleted_binding_comes_back_only_by_somebody_who_may_give_it(
     assert zone.value(Key(*key[:2], EXISTENCE)).exists
 
 
-async def test_nobody_restores_a_fleet_admin_below_the_root(zone: CutOffZone) -> None:
+async def test_fleet_admin_binding_cannot_be_restored_outside_the_root(zone: CutOffZone) -> None:
     key = Key(ZONE, "bindings/b", ROLE_BINDING)
     higher = binding(Role.FLEET_ADMIN, ADMIN.principal)
     request = await zone.lose(key, higher, binding(Role.VIEWER, ADMIN.principal))
@@ -182,7 +180,7 @@ async def test_nobody_restores_a_fleet_admin_below_the_root(zone: CutOffZone) ->
         await restore(zone, request, ADMIN)
 
 
-async def test_an_operator_does_not_take_a_decommissioning_back(zone: CutOffZone) -> None:
+async def test_operator_cannot_undo_a_decommissioning(zone: CutOffZone) -> None:
     key = Key(ZONE, NODE, LIFECYCLE)
     request = await zone.lose(
         key, stage(LifecycleStage.ACTIVE), stage(LifecycleStage.DECOMMISSIONING_EMERGENCY)
@@ -193,7 +191,7 @@ async def test_an_operator_does_not_take_a_decommissioning_back(zone: CutOffZone
     await restore(zone, request, OPERATOR)
 
 
-async def test_a_restored_deletion_of_a_domain_needs_its_parents_admin_and_no_nodes(
+async def test_restoring_a_domain_deletion_requires_a_parent_admin_and_no_nodes(
     zone: CutOffZone,
 ) -> None:
     request = await zone.lose(Key(ZONE, DOMAIN, EXISTENCE), GONE, EXISTS)
@@ -226,7 +224,7 @@ async def test_a_restored_edge_must_lie_in_its_domain(zone: CutOffZone) -> None:
     ],
     ids=["node", "policy"],
 )
-async def test_a_restored_version_passes_the_supply_gate(
+async def test_restored_version_must_pass_the_supply_gate(
     zone: CutOffZone, subject: str, aspect: Aspect, loser: Any, winner: Any
 ) -> None:
     request = await zone.lose(Key(ZONE, subject, aspect), loser, winner)
@@ -236,7 +234,7 @@ async def test_a_restored_version_passes_the_supply_gate(
         await restore(zone, request, ADMIN)
 
 
-async def test_a_restored_placement_needs_the_role_where_it_leads(zone: CutOffZone) -> None:
+async def test_restoring_a_placement_requires_the_role_in_the_destination(zone: CutOffZone) -> None:
     here, above = (facts_pb2.Placement(domain=each, epoch=1) for each in (ZONE, ROOT))
     request = await zone.lose(Key(ZONE, NODE, PLACEMENT), above, here)
     with pytest.raises(AccessDenied, match="role operator"):
@@ -244,7 +242,7 @@ async def test_a_restored_placement_needs_the_role_where_it_leads(zone: CutOffZo
 
 
 @pytest.mark.parametrize("target", [ROOT, "zone-b"])
-async def test_a_conflict_that_a_node_left_behind_is_no_way_to_change_it(
+async def test_conflict_in_a_former_domain_cannot_be_used_to_change_a_node(
     zone: CutOffZone, target: str
 ) -> None:
     key = Key(ZONE, NODE, DESIRED_STATE)
@@ -258,7 +256,7 @@ async def test_a_conflict_that_a_node_left_behind_is_no_way_to_change_it(
         await restore(zone, request, ADMIN)
 
 
-async def test_a_binding_is_restored_under_autonomy_only_with_the_permission_for_policies(
+async def test_restoring_a_binding_offline_requires_policy_autonomy(
     zone: CutOffZone,
 ) -> None:
     record = copy.copy(zone.top.state.authority.records[ZONE])

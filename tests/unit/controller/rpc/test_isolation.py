@@ -1,4 +1,4 @@
-"""Somebody with a role in one domain learns nothing of another: not by refusals, tokens, watches or the graph."""
+"""Tests that errors, tokens, watches and the graph leak nothing about domains in which the caller has no role."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ async def refused(top: Controller, method: MethodDescriptor, request: Any) -> st
     return "allowed"
 
 
-async def test_a_refusal_is_the_same_for_what_is_foreign_and_what_does_not_exist(
+async def test_forbidden_and_nonexistent_resources_return_the_same_error(
     top: Controller,
 ) -> None:
     command = command_pb2.IssueCommandRequest(
@@ -178,7 +178,7 @@ async def test_a_refusal_is_the_same_for_what_is_foreign_and_what_does_not_exist
     assert len(compared) > 90
 
 
-async def test_a_refusal_that_hides_a_domain_is_audited_there(top: Controller) -> None:
+async def test_rejection_is_audited_in_the_domain_that_it_hides(top: Controller) -> None:
     _, info, text = await refusal(
         top.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/foreign"), **ALICE)
     )
@@ -189,7 +189,9 @@ async def test_a_refusal_that_hides_a_domain_is_audited_there(top: Controller) -
 
 
 @pytest.mark.parametrize("domain", [THEIRS, OURS])
-async def test_a_page_token_leads_to_events_of_no_other_node(top: Controller, domain: str) -> None:
+async def test_page_token_cannot_expose_events_of_another_node(
+    top: Controller, domain: str
+) -> None:
     other = Key(domain, "nodes/other", DESIRED_STATE)
     await record(top, other, node_pb2.DesiredState(components=app("secret")))
     (write,) = top.replica.state.siblings(other)
@@ -200,7 +202,7 @@ async def test_a_page_token_leads_to_events_of_no_other_node(top: Controller, do
     assert not (await top.stub.ListNodeEvents(request, **ALICE)).events
 
 
-async def test_events_are_listed_only_of_the_time_in_the_callers_domains(top: Controller) -> None:
+async def test_events_are_limited_to_the_nodes_time_in_the_callers_domains(top: Controller) -> None:
     key = Key(THEIRS, "nodes/foreign", ACTUAL_STATE)
     updated = {"name": "secret", "updates": [{"state": "UPDATE_STATE_SUCCEEDED"}]}
     await record(top, key, node_pb2.ActualState(components=[updated]))
@@ -218,7 +220,7 @@ async def test_events_are_listed_only_of_the_time_in_the_callers_domains(top: Co
     assert THEIRS not in shown
 
 
-async def test_the_past_of_a_moved_node_stays_with_its_former_domain(top: Controller) -> None:
+async def test_history_of_a_moved_node_stays_with_its_former_domain(top: Controller) -> None:
     key = Key(THEIRS, "nodes/foreign", DESIRED_STATE)
     await record(top, key, node_pb2.DesiredState(components=app("secret")))
     then_ms = wall_clock_ms()
@@ -237,7 +239,7 @@ async def test_the_past_of_a_moved_node_stays_with_its_former_domain(top: Contro
     assert code is grpc.StatusCode.PERMISSION_DENIED
 
 
-async def test_a_resumed_watch_of_nodes_names_no_foreign_node_or_domain(top: Controller) -> None:
+async def test_resumed_node_watch_leaks_no_hidden_node_or_domain(top: Controller) -> None:
     first = top.stub.WatchNodes(node_pb2.WatchNodesRequest(), **ALICE)
     token = (await until_bookmark(first))[-1].resume_token
     first.cancel()
@@ -251,7 +253,7 @@ async def test_a_resumed_watch_of_nodes_names_no_foreign_node_or_domain(top: Con
     assert (step.deleted, step.moved_to_domain) == ("nodes/own", "")
 
 
-async def test_a_resumed_watch_of_attention_names_no_foreign_item(top: Controller) -> None:
+async def test_resumed_attention_watch_leaks_no_hidden_item(top: Controller) -> None:
     await foreign_item(top)
     request = attention_pb2.WatchAttentionItemsRequest()
     first = top.stub.WatchAttentionItems(request, **ALICE)
@@ -263,7 +265,7 @@ async def test_a_resumed_watch_of_attention_names_no_foreign_item(top: Controlle
     watch.cancel()
 
 
-async def test_a_resumed_watch_of_conflicts_names_no_foreign_conflict(tmp_path: Path) -> None:
+async def test_resumed_conflict_watch_leaks_no_hidden_conflict(tmp_path: Path) -> None:
     async with federation_in(tmp_path) as federation:
         pair = await pair_in(federation)
         request = conflict_pb2.WatchConflictsRequest(domain="global")
@@ -276,7 +278,7 @@ async def test_a_resumed_watch_of_conflicts_names_no_foreign_conflict(tmp_path: 
         await watch.aclose()
 
 
-async def test_a_list_of_commands_shows_no_delivery_to_a_foreign_node(top: Controller) -> None:
+async def test_command_list_leaks_no_delivery_to_a_hidden_node(top: Controller) -> None:
     both = command_pb2.IssueCommandRequest(
         targets={"nodes": ["own", "foreign"]}, action={"restart": {}}
     )
@@ -286,7 +288,7 @@ async def test_a_list_of_commands_shows_no_delivery_to_a_foreign_node(top: Contr
         assert len((await top.stub.ListCommands(request, **ALICE)).commands) == count
 
 
-async def test_a_zones_controller_shows_its_users_nothing_of_the_nodes_above(
+async def test_zone_controller_hides_upstream_nodes_from_its_users(
     tmp_path: Path,
 ) -> None:
     async with tree_in(tmp_path) as tree:

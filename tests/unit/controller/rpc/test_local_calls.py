@@ -39,7 +39,7 @@ def creation(policy: str) -> bytes:
     ).SerializeToString()
 
 
-async def test_a_forwarded_write_is_made_by_the_same_handler_under_the_users_name(
+async def test_forwarded_write_runs_the_same_handler_as_the_original_user(
     root: Controller, calls: LocalCalls
 ) -> None:
     data = await calls.execute(f"{METHOD}/CreatePolicy", creation("p"), CALLER)
@@ -64,7 +64,7 @@ async def test_a_forwarded_write_is_made_by_the_same_handler_under_the_users_nam
         (f"{METHOD}/CreatePolicy", b"\xff\xff", grpc.StatusCode.INVALID_ARGUMENT),
     ],
 )
-async def test_what_cannot_be_called_is_said(
+async def test_unsupported_call_is_reported(
     calls: LocalCalls, method: str, request_bytes: bytes, code: grpc.StatusCode
 ) -> None:
     with pytest.raises(ServiceError) as refused:
@@ -72,7 +72,7 @@ async def test_what_cannot_be_called_is_said(
     assert refused.value.code is code
 
 
-async def test_a_refusal_is_raised_as_it_is_and_audited_where_it_was_decided(
+async def test_rejection_propagates_unchanged_and_is_audited_where_it_was_decided(
     root: Controller, calls: LocalCalls
 ) -> None:
     await calls.execute(f"{METHOD}/CreatePolicy", creation("p"), CALLER)

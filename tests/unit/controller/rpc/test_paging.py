@@ -16,12 +16,12 @@ from souverix.v1 import node_pb2, policy_pb2
 MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 
 
-def test_size_defaults_and_is_cut_to_the_largest() -> None:
+def test_page_size_has_a_default_and_a_maximum() -> None:
     assert parse_page(node_pb2.ListNodesRequest()).size == 100
     assert parse_page(node_pb2.ListNodesRequest(page_size=5000)).size == MAX_PAGE_SIZE
 
 
-def test_token_outlives_a_change_of_page_size_but_not_of_the_query() -> None:
+def test_token_survives_a_page_size_change_but_not_a_query_change() -> None:
     request = node_pb2.ListNodesRequest(page_size=1)
     request.page_token = parse_page(request).token("a")
     request.page_size = 50
@@ -49,7 +49,7 @@ def pages(items: dict[str, policy_pb2.Policy], size: int = 100) -> list[list[str
             return found
 
 
-def test_pages_cover_all_items_once_though_new_ones_come_between() -> None:
+def test_pages_cover_all_items_once_despite_concurrent_inserts() -> None:
     items = policies_of(dict.fromkeys(("a", "b", "c", "d"), 10))
     request = policy_pb2.ListPoliciesRequest(page_size=2)
     first = paginate(request, sorted(items), items.get)
@@ -68,18 +68,18 @@ def test_a_page_ends_before_the_item_that_would_make_it_too_large() -> None:
     assert pages(items) == [["a", "b"], ["c", "d"]]
 
 
-def test_an_item_larger_than_a_page_has_one_of_its_own() -> None:
+def test_oversized_item_gets_its_own_page() -> None:
     items = policies_of({"a": 10, "b": MAX_PAGE_BYTES + 10, "c": 10})
     assert pages(items) == [["a"], ["b"], ["c"]]
 
 
-def test_what_has_gone_since_takes_no_place() -> None:
+def test_deleted_items_do_not_count_toward_the_page_size() -> None:
     items = {**policies_of({"a": 10, "c": 10}), "b": None}
     assert pages(items, 2) == [["a", "c"]]  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("token", ["!", "bm9uc2Vuc2U", "W10", "x" * (MAX_TOKEN_BYTES + 1), "ü"])
-def test_token_that_was_not_made_here_is_refused(token: str) -> None:
+def test_invalid_token_is_rejected(token: str) -> None:
     with pytest.raises(InvalidWrite) as caught:
         parse_page(node_pb2.ListNodesRequest(page_token=token))
 

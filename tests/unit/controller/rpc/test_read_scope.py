@@ -1,4 +1,4 @@
-"""Which reads rest on policies: the table names methods that there are."""
+"""Tests the table of read methods that depend on policies."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from controller.auth.scope import ScopeRule
 from controller.rpc.current_reads import EVALUATING_METHODS
 
 
-def test_every_read_that_judges_is_a_method_whose_domains_are_known() -> None:
+def test_every_policy_dependent_read_is_a_domain_scoped_method() -> None:
     places = {method.rpartition("/")[2]: rule.scope for method, rule in METHODS.items()}
     assert places.keys() >= EVALUATING_METHODS
     assert all(places[method] is not ScopeRule.ANYWHERE for method in EVALUATING_METHODS)

@@ -1,4 +1,4 @@
-"""Enum values in writes that this controller does not know."""
+"""Tests unknown enum values in write requests."""
 
 from __future__ import annotations
 
@@ -34,19 +34,21 @@ ODD_NODE = node_pb2.NodeSpec(kind=UNKNOWN)
         ),
     ],
 )
-def test_they_are_refused_with_their_place(request_: Message, field: str) -> None:
+def test_unknown_values_are_rejected_with_their_field_path(request_: Message, field: str) -> None:
     with pytest.raises(InvalidWrite, match=f"^{field} is 99, but must be one of ") as refused:
         check_enums(request_)
     assert refused.value.metadata["field"] == field
 
 
-def test_output_only_fields_may_hold_values_of_newer_controllers() -> None:
+def test_output_only_fields_may_contain_values_from_newer_controllers() -> None:
     node = node_pb2.Node(spec=node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE))
     node.connectivity.link.mode = UNKNOWN
     check_enums(node_pb2.UpdateNodeRequest(node=node))
 
 
-async def test_no_write_stores_them_and_in_a_batch_only_their_item_fails(root: Controller) -> None:
+async def test_unknown_values_are_never_stored_and_fail_only_their_batch_item(
+    root: Controller,
+) -> None:
     items = [node_pb2.CreateNodeRequest(node_id="n1", spec=ODD_NODE), node_pb2.CreateNodeRequest()]
     code, info, _ = await refusal(root.stub.CreateNode(items[0]))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "spec.kind")

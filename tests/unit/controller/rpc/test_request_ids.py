@@ -1,4 +1,4 @@
-"""A request id stands for one request: method and content."""
+"""Tests that a request ID is bound to one method and request content."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ async def used(root: Controller) -> Controller:
 @pytest.mark.parametrize(
     ("service", "request_"), OTHERS, ids=[method_of(request) for _, request in OTHERS]
 )
-async def test_no_write_is_swallowed_under_a_used_id(
+async def test_reused_id_never_silently_drops_a_write(
     used: Controller, service: str, request_: Any
 ) -> None:
     code, info, message = await refusal(write(used, service, request_, USED))
@@ -134,7 +134,7 @@ async def test_no_write_is_swallowed_under_a_used_id(
 @pytest.mark.parametrize(
     ("service", "request_"), OTHERS[1:], ids=[method_of(request) for _, request in OTHERS[1:]]
 )
-async def test_the_very_same_request_is_written_once(
+async def test_identical_request_is_written_once(
     used: Controller, service: str, request_: Any
 ) -> None:
     first = await write(used, service, request_, "job-2")

@@ -1,4 +1,4 @@
-"""What a reply returns can be sent back: references take an id or a full name."""
+"""Tests that references accept either an ID or a full resource name."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from souverix.v1 import command_pb2, domain_pb2, node_pb2, policy_pb2
 from tests.unit.controller.harness import Controller
 
 
-async def test_a_domain_is_found_by_its_name_as_by_its_id(root: Controller) -> None:
+async def test_domain_is_found_by_name_or_id(root: Controller) -> None:
     created = await root.stub.CreateNode(
         node_pb2.CreateNodeRequest(domain="domains/global", node_id="n1")
     )
@@ -22,7 +22,7 @@ async def test_a_domain_is_found_by_its_name_as_by_its_id(root: Controller) -> N
     assert below.domain.spec.parent == "global"
 
 
-async def test_a_request_is_the_same_by_either_spelling(root: Controller) -> None:
+async def test_requests_by_name_and_by_id_are_equivalent(root: Controller) -> None:
     request = policy_pb2.CreatePolicyRequest(
         domain="global", policy_id="p1", spec=policy_pb2.PolicySpec(), request_id="r-1"
     )
@@ -31,7 +31,7 @@ async def test_a_request_is_the_same_by_either_spelling(root: Controller) -> Non
     assert (await root.stub.CreatePolicy(request)).receipt.repeated_request
 
 
-def test_targets_of_a_command_are_named_either_way() -> None:
+def test_command_targets_accept_names_and_ids() -> None:
     request = command_pb2.IssueCommandRequest(targets=command_pb2.Targets(nodes=["nodes/n1", "n2"]))
     names_to_ids(request)
     assert list(request.targets.nodes) == ["n1", "n2"]

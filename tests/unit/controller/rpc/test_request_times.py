@@ -1,4 +1,4 @@
-"""Times and spans in requests that are none."""
+"""Tests validation of timestamps and durations in requests."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def issue(ttl: Duration) -> Message:
         issue(Duration(seconds=315_576_000_000)),
     ],
 )
-def test_real_times_pass(request_: Message) -> None:
+def test_valid_times_are_accepted(request_: Message) -> None:
     check_times(request_)
 
 
@@ -56,7 +56,7 @@ def test_real_times_pass(request_: Message) -> None:
         ),
     ],
 )
-def test_others_are_refused_with_their_place(request_: Message, field: str) -> None:
+def test_invalid_times_are_rejected_with_their_field_path(request_: Message, field: str) -> None:
     with pytest.raises(InvalidWrite, match=f"^{field} is not a ") as refused:
         check_times(request_)
     assert refused.value.metadata["field"] == field

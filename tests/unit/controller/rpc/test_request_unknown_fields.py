@@ -1,4 +1,4 @@
-"""What a controller does with fields that only a later release knows."""
+"""Tests the handling of request fields from a newer release."""
 
 from __future__ import annotations
 

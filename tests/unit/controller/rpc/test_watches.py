@@ -59,7 +59,7 @@ async def collect(
     return [step async for step in watched.events(token, age_s)]
 
 
-async def test_stream_ends_by_age_with_a_token_that_shows_nothing_twice() -> None:
+async def test_stream_ends_at_its_maximum_age_and_resumes_without_duplicates() -> None:
     root, changes = root_controller(), Changes()
     put(root, changes, "a", "north")
 
@@ -89,7 +89,7 @@ async def test_commit_during_the_initial_state_is_not_missed() -> None:
     ]
 
 
-async def test_what_was_never_shown_is_not_removed() -> None:
+async def test_no_removal_is_sent_for_an_item_that_was_never_sent() -> None:
     root, changes = root_controller(), Changes()
     steps = watch(root, changes).events("", 60.0)
     await anext(steps)
@@ -141,7 +141,7 @@ async def test_slow_watcher_gets_a_token_before_it_is_dropped() -> None:
         await anext(steps)
 
 
-def test_settled_offset_stands_before_what_waits_for_a_key() -> None:
+def test_settled_offset_precedes_events_that_wait_for_a_key() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
     zone = controller_below(region, "edge-a1-control", "edge-a1")

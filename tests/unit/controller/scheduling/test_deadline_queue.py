@@ -1,4 +1,4 @@
-"""Turns: in order, one each, and bounded however often nodes come and go."""
+"""Tests that the deadline queue is ordered, has one entry per key, and stays bounded under churn."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def taken(turns: DeadlineQueue[str], now_s: float) -> list[str]:
     return found
 
 
-def test_turns_come_in_order_once_their_time_has_come() -> None:
+def test_due_keys_are_returned_in_order() -> None:
     turns = DeadlineQueue[str]()
     for node, at_s in (("c", 3.0), ("a", 1.0), ("b", 2.0)):
         turns.put(node, at_s)
@@ -26,7 +26,7 @@ def test_turns_come_in_order_once_their_time_has_come() -> None:
     assert turns.next_deadline() == 3.0
 
 
-def test_a_later_word_on_a_node_counts_and_one_that_left_has_no_turn() -> None:
+def test_latest_deadline_wins_and_removed_keys_are_not_returned() -> None:
     turns = DeadlineQueue[str]()
     turns.put("sooner", 9.0)
     turns.put("sooner", 1.0)
@@ -40,7 +40,7 @@ def test_a_later_word_on_a_node_counts_and_one_that_left_has_no_turn() -> None:
     assert turns.next_deadline() is None
 
 
-def test_nodes_that_come_and_go_leave_a_bounded_number_of_times_behind() -> None:
+def test_churn_leaves_a_bounded_number_of_stale_entries() -> None:
     turns, chance, nodes = (
         DeadlineQueue[str](),
         random.Random(7),
@@ -57,7 +57,7 @@ def test_nodes_that_come_and_go_leave_a_bounded_number_of_times_behind() -> None
     assert set(taken(turns, 2 * far_s)) == left
 
 
-def test_after_a_clear_nobody_has_a_turn() -> None:
+def test_clear_removes_all_keys() -> None:
     turns = DeadlineQueue[str]()
     turns.put("n1", 1.0)
     turns.clear()

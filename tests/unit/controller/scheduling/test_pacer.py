@@ -1,4 +1,4 @@
-"""The pacer: when batches start."""
+"""Tests when the pacer starts batches."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ async def added(pacer: Pacer, clock: Clock, **limit: float) -> asyncio.Event:
     return wake
 
 
-async def test_a_burst_starts_at_once_and_later_items_start_together(clock: Clock) -> None:
+async def test_burst_starts_immediately_and_later_items_are_batched(clock: Clock) -> None:
     pacer = Pacer(interval_s=1, burst=2, batch_size=10)
     wakes = [await added(pacer, clock) for _ in range(4)]
     await clock.advance(seconds=0.9)
@@ -31,7 +31,7 @@ async def test_a_full_batch_never_waits(clock: Clock) -> None:
     assert [wake.is_set() for wake in wakes] == [True] * 7 + [False] * 2
 
 
-async def test_an_urgent_item_takes_its_batch_along(clock: Clock) -> None:
+async def test_urgent_item_flushes_its_batch(clock: Clock) -> None:
     pacer = Pacer(interval_s=1, burst=1, batch_size=10)
     await added(pacer, clock)
     wakes = [await added(pacer, clock, max_delay_s=delay_s) for delay_s in (5, 0.1, 5)]

@@ -1,4 +1,4 @@
-"""The time by which things end, when clocks are wrong for a while."""
+"""Tests the expiry clock while the wall clock is temporarily wrong."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Clocks:
             self.parent_ms += span_ms
 
 
-def test_time_passes_as_the_wall_clock_says_and_small_corrections_are_followed() -> None:
+def test_clock_follows_the_wall_clock_and_small_corrections() -> None:
     clocks = Clocks()
     assert clocks.steady.now_ms() == NOW_MS
     clocks.go_on(DAY_MS)
@@ -41,7 +41,7 @@ def test_time_passes_as_the_wall_clock_says_and_small_corrections_are_followed()
     assert clocks.steady.now_ms() == clocks.wall_ms
 
 
-def test_a_jump_ahead_that_does_not_last_ends_no_command() -> None:
+def test_temporary_forward_jump_expires_no_command() -> None:
     clocks = Clocks()
     clocks.wall_ms += DAY_MS
     assert clocks.steady.now_ms() == NOW_MS
@@ -51,7 +51,7 @@ def test_a_jump_ahead_that_does_not_last_ends_no_command() -> None:
     assert clocks.steady.now_ms() == NOW_MS + 20_000 == clocks.wall_ms
 
 
-def test_a_jump_ahead_is_believed_once_it_has_lasted() -> None:
+def test_sustained_forward_jump_is_accepted() -> None:
     clocks = Clocks()
     clocks.wall_ms += DAY_MS
     assert clocks.steady.now_ms() == NOW_MS
@@ -61,7 +61,7 @@ def test_a_jump_ahead_is_believed_once_it_has_lasted() -> None:
     assert clocks.steady.now_ms() == clocks.wall_ms
 
 
-def test_a_clock_that_was_ahead_from_the_start_is_held_to_the_parents() -> None:
+def test_clock_that_starts_ahead_is_capped_by_the_parent_clock() -> None:
     clocks = Clocks(wall_ms=NOW_MS + DAY_MS)
     assert clocks.steady.now_ms() == NOW_MS + DAY_MS
     clocks.parent_ms = NOW_MS
@@ -71,12 +71,12 @@ def test_a_clock_that_was_ahead_from_the_start_is_held_to_the_parents() -> None:
     assert clocks.steady.now_ms() == NOW_MS + 1_000
 
 
-def test_a_parents_clock_that_runs_ahead_ends_no_command() -> None:
+def test_fast_parent_clock_expires_no_command() -> None:
     clocks = Clocks(parent_ms=NOW_MS + DAY_MS)
     assert clocks.steady.now_ms() == NOW_MS
 
 
-def test_a_paced_clock_catches_up_slowly_and_is_not_held_back_by_a_jump_back() -> None:
+def test_paced_clock_catches_up_slowly_and_is_not_delayed_by_a_backward_jump() -> None:
     clock = PacedClock(reached_ms=1000, boot_ms=0)
     assert clock.advance(9000, 10) == 1020
     assert clock.advance(5, 20) == 5

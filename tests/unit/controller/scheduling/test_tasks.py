@@ -16,7 +16,7 @@ from controller.scheduling.tasks import (
 from tests.clock import Clock
 
 
-async def test_tasks_are_cancelled_and_waited_for() -> None:
+async def test_tasks_are_cancelled_and_awaited() -> None:
     cleaned = []
 
     async def work(number: int) -> None:
@@ -33,7 +33,7 @@ async def test_tasks_are_cancelled_and_waited_for() -> None:
     assert all(task.cancelled() for task in tasks)
 
 
-async def test_a_task_that_missed_its_cancellation_is_told_again() -> None:
+async def test_task_that_swallows_cancellation_is_cancelled_again() -> None:
     told: list[None] = []
 
     async def deaf_once() -> None:
@@ -53,7 +53,7 @@ async def test_a_task_that_missed_its_cancellation_is_told_again() -> None:
     assert task.cancelled()
 
 
-async def test_what_tasks_raised_is_taken_and_not_raised() -> None:
+async def test_task_exceptions_are_retrieved_and_not_reraised() -> None:
     async def failing() -> None:
         raise ValueError("before or at the end")
 
@@ -64,9 +64,7 @@ async def test_what_tasks_raised_is_taken_and_not_raised() -> None:
     assert isinstance(done.exception(), ValueError)
 
 
-async def test_work_that_must_not_be_broken_off_is_finished_however_often_its_caller_is_told() -> (
-    None
-):
+async def test_shielded_work_finishes_despite_repeated_cancellation() -> None:
     done = []
 
     async def write() -> None:
@@ -86,7 +84,7 @@ async def test_work_that_must_not_be_broken_off_is_finished_however_often_its_ca
     assert task.cancelled()
 
 
-async def test_what_finished_work_raised_is_raised() -> None:
+async def test_exception_from_shielded_work_propagates() -> None:
     async def fail() -> None:
         raise OSError("full")
 
@@ -94,7 +92,7 @@ async def test_what_finished_work_raised_is_raised() -> None:
         await run_uninterrupted(fail())
 
 
-async def test_an_ended_task_holds_nothing_any_more() -> None:
+async def test_finished_task_retains_no_references() -> None:
     async def work(held: asyncio.Event) -> None:
         await held.wait()
 

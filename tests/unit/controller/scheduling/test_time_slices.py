@@ -55,12 +55,12 @@ IDLE_PAUSE_S = 0.004 * (1 / IDLE_SHARE - 1)
 BUSY_PAUSE_S = 0.004 * (1 / BUSY_SHARE - 1)
 
 
-async def test_a_slice_that_stalled_does_not_stop_its_work_for_long(loop: Loop) -> None:
+async def test_stalled_slice_does_not_pause_work_for_long(loop: Loop) -> None:
     await TimeSlices(RpcCounter()).pause(30.0)
     assert loop.pauses == [MAX_PAUSE_S]
 
 
-async def test_slices_keep_to_their_share_where_the_loop_has_time(loop: Loop) -> None:
+async def test_slices_stay_within_their_share_on_an_idle_loop(loop: Loop) -> None:
     pace = TimeSlices()
     loop.load = BUSY_LOAD - 0.01
     for _ in range(2):
@@ -68,7 +68,7 @@ async def test_slices_keep_to_their_share_where_the_loop_has_time(loop: Loop) ->
     assert loop.pauses == pytest.approx([IDLE_PAUSE_S, IDLE_PAUSE_S])
 
 
-async def test_work_gives_way_while_the_loop_is_busy_and_no_longer(loop: Loop) -> None:
+async def test_work_yields_only_while_the_loop_is_busy(loop: Loop) -> None:
     pace = TimeSlices()
     loop.load = BUSY_LOAD + 0.01
     await pace.pause(0.004)
@@ -78,7 +78,7 @@ async def test_work_gives_way_while_the_loop_is_busy_and_no_longer(loop: Loop) -
     assert loop.pauses == pytest.approx([IDLE_PAUSE_S, BUSY_PAUSE_S, IDLE_PAUSE_S])
 
 
-async def test_work_gives_way_to_calls_that_follow_one_another_though_each_takes_little(
+async def test_work_yields_to_a_series_of_short_calls(
     loop: Loop,
 ) -> None:
     calls = RpcCounter()

@@ -1,4 +1,4 @@
-"""A work queue: each key once, now or later; scans at a lower priority; failures repeated, counted and told."""
+"""Tests deduplication, delays, low-priority scans and retries in the work queue."""
 
 from __future__ import annotations
 
@@ -66,14 +66,14 @@ def fail(queue: WorkQueue[str], key: str, text: str) -> None:
         raise OSError(text)
 
 
-def test_a_key_that_is_added_often_is_looked_at_once(queue: WorkQueue[str]) -> None:
+def test_key_added_repeatedly_is_processed_once(queue: WorkQueue[str]) -> None:
     for key in ("a", "b", "a"):
         queue.add(key)
     assert taken(queue) == ["a", "b"]
     assert queue.is_idle
 
 
-def test_a_key_for_later_comes_at_its_time_or_as_soon_as_it_is_added_again(
+def test_delayed_key_is_processed_when_due_or_when_added_again(
     queue: WorkQueue[str], still_clock: Clock
 ) -> None:
     queue.add("later", 10.0)
@@ -86,7 +86,7 @@ def test_a_key_for_later_comes_at_its_time_or_as_soon_as_it_is_added_again(
     assert taken(queue) == ["later"]
 
 
-def test_keys_of_scans_come_after_all_others_and_a_scan_asked_for_meanwhile_runs_again(
+def test_scan_keys_have_lowest_priority_and_a_scan_requested_mid_scan_reruns(
     queue: WorkQueue[str],
 ) -> None:
     def scan() -> Iterator[str | None]:
@@ -117,7 +117,7 @@ def test_a_slice_of_work_is_bounded(queue: WorkQueue[str], still_clock: Clock) -
     assert queue.has_due
 
 
-def test_a_failure_is_repeated_at_growing_and_bounded_intervals(
+def test_failure_is_retried_with_capped_backoff(
     queue: WorkQueue[str], still_clock: Clock, errors: Counted
 ) -> None:
     pauses = []
@@ -137,7 +137,7 @@ def test_a_failure_is_repeated_at_growing_and_bounded_intervals(
     assert queue.has_due
 
 
-def test_an_error_that_persists_is_told_once(
+def test_persistent_error_is_reported_once(
     queue: WorkQueue[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(3):
@@ -151,7 +151,7 @@ def test_an_error_that_persists_is_told_once(
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
 
 
-def test_a_scan_that_fails_ends_and_costs_no_other_key(
+def test_failed_scan_stops_without_affecting_other_keys(
     queue: WorkQueue[str], errors: Counted
 ) -> None:
     def broken() -> Iterator[str]:
@@ -164,7 +164,7 @@ def test_a_scan_that_fails_ends_and_costs_no_other_key(
     assert errors.counts == {"tested": 1}
 
 
-async def test_waiting_ends_with_the_next_key(queue: WorkQueue[str]) -> None:
+async def test_adding_a_key_ends_the_wait(queue: WorkQueue[str]) -> None:
     async with asyncio.timeout(60):
         queue.add("soon", 0.01)
         await queue.wait()

@@ -1,4 +1,4 @@
-"""What children have used of their limits is remembered over a restart."""
+"""Tests that each child's usage of its sync limits is persisted."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def used(budgets: ChildBudgets, child: str) -> dict[DataCategory, int]:
     return {use.measure.data: round(use.used) for use in uses}
 
 
-async def test_what_a_child_has_used_counts_after_a_restart(tree: Tree) -> None:
+async def test_child_usage_survives_a_restart(tree: Tree) -> None:
     tree.add("global")
     top = tree["global"]
     await top.start()
@@ -45,7 +45,7 @@ async def test_what_a_child_has_used_counts_after_a_restart(tree: Tree) -> None:
 @pytest.mark.parametrize(
     "content", ["", "{}", "[]", '{"time_ms": 1, "children": {"c": [[9, 0, 1]]}}']
 )
-async def test_a_damaged_file_counts_as_nothing_used(tree: Tree, content: str) -> None:
+async def test_corrupt_file_resets_usage(tree: Tree, content: str) -> None:
     tree.add("global")
     top = tree["global"]
     await top.start()

@@ -1,4 +1,4 @@
-"""Controllers follow the clock above them, so that a wrong clock costs nothing as long as the link is up."""
+"""Tests that controllers follow the upstream clock, so that local clock skew is harmless while the link is up."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tools.lab.waiting import until
 BEHIND_MS = 10_000
 
 
-async def test_timestamps_follow_the_clock_of_the_highest_linked_controller(tree: Tree) -> None:
+async def test_timestamps_follow_the_clock_of_the_highest_connected_controller(tree: Tree) -> None:
     tree.add("global")
     tree.add("region", "global")
     tree.add("zone", "region")

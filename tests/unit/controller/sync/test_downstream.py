@@ -1,4 +1,4 @@
-"""A parent's downstream settings: what waits for the frequency, what does not, and the size of runs."""
+"""Tests a parent's downstream settings: which changes are batched, and the batch size."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def child_of(top: Controller) -> Any:
     return (await top.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers[0]
 
 
-async def test_in_batches_a_policy_waits_for_the_frequency(tree: Tree) -> None:
+async def test_batch_mode_delays_a_policy_until_the_next_interval(tree: Tree) -> None:
     top, zone = await started(tree, DownstreamSection("batch", 9.0))
     await top.create_policy("global", "p")
     assert (await child_of(top)).HasField("next_sync_time")
@@ -81,13 +81,13 @@ async def test_what_somebody_waits_for_takes_the_batch_along(tree: Tree, cause: 
     ],
     ids=["quarantine", "verdict"],
 )
-async def test_what_decides_about_trust_does_not_wait(tree: Tree, key: Key, body: Any) -> None:
+async def test_trust_changes_are_not_delayed(tree: Tree, key: Key, body: Any) -> None:
     top, zone = await started(tree, DownstreamSection("batch", 300.0))
     await top.write(key, body)
     await until(lambda: zone.iter_body(*key) is not None, "the change")
 
 
-async def test_what_the_child_writes_does_not_end_the_wait(tree: Tree) -> None:
+async def test_child_writes_do_not_flush_the_batch(tree: Tree) -> None:
     top, zone = await started(tree, DownstreamSection("batch", 300.0))
     await top.create_policy("global", "p")
     key = Key("zone", "nodes/n1", LIFECYCLE)
@@ -97,7 +97,7 @@ async def test_what_the_child_writes_does_not_end_the_wait(tree: Tree) -> None:
     assert not zone.knows("global", "p")
 
 
-async def test_a_write_that_was_forwarded_twice_comes_back_at_once(tree: Tree) -> None:
+async def test_write_forwarded_over_two_hops_replicates_back_immediately(tree: Tree) -> None:
     tree.add("global")
     area = tree.add("area", "global", master="global-control")
     zone = tree.add("zone", "area", master="global-control")
@@ -108,7 +108,7 @@ async def test_a_write_that_was_forwarded_twice_comes_back_at_once(tree: Tree) -
     await until(lambda: zone.knows("zone", "q"), "the write")
 
 
-async def test_a_link_on_which_changes_wait_as_planned_is_healthy(tree: Tree) -> None:
+async def test_link_with_batched_changes_is_healthy(tree: Tree) -> None:
     top, _ = await started(tree, DownstreamSection("batch", 300.0))
     await top.create_policy("global", "p")
     for _ in range(6):
@@ -117,7 +117,7 @@ async def test_a_link_on_which_changes_wait_as_planned_is_healthy(tree: Tree) ->
     assert "DEGRADED" not in str(graph)
 
 
-async def test_push_sends_policies_at_once_and_lets_other_changes_wait(tree: Tree) -> None:
+async def test_push_mode_sends_policies_immediately_and_batches_other_changes(tree: Tree) -> None:
     top, zone = await started(tree, DownstreamSection("push", 300.0))
     key = Key("zone", "nodes/n1", DESIRED_STATE)
     await top.write(key, node_pb2.DesiredState(components=app("2")))

@@ -1,4 +1,4 @@
-"""Writes for other controllers over the links: up, down, over two hops, refused, lost."""
+"""Tests write forwarding upstream, downstream and over two hops, including rejections and lost links."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def three(tree: Tree) -> Tree:
     return tree
 
 
-async def test_writes_are_made_by_the_master_of_record_over_one_hop_and_two(three: Tree) -> None:
+async def test_master_of_record_executes_writes_forwarded_over_one_or_two_hops(three: Tree) -> None:
     down = await three["region"].create_policy("zone", "from-the-region")
     assert down.receipt.controller == "zone-control"
     far = await three["global"].create_policy("zone", "from-the-top")
@@ -67,7 +67,7 @@ async def test_a_request_is_executed_once_however_often_it_is_forwarded(three: T
     assert first.policy.etag == again.policy.etag == nearer.policy.etag
 
 
-async def test_a_refusal_arrives_as_the_master_gave_it(three: Tree) -> None:
+async def test_rejection_from_the_master_arrives_unchanged(three: Tree) -> None:
     await three["zone"].create_policy("zone", "taken")
     with pytest.raises(grpc.aio.AioRpcError) as near:
         await three["zone"].create_policy("zone", "taken")
@@ -116,7 +116,7 @@ async def test_a_child_may_not_speak_for_others_than_those_below_it(childless: T
         ("oidc:alice@corp", ["group:noc@corp"] * (MAX_GROUPS + 1)),
     ],
 )
-async def test_names_that_are_none_are_not_passed_on(
+async def test_invalid_names_are_not_forwarded(
     childless: Tree, principal: str, groups: list[str]
 ) -> None:
     child = PlayedChild(childless["global"], "zone-control", "zone")
@@ -142,7 +142,7 @@ async def test_names_that_are_none_are_not_passed_on(
     ("issued_by", "good"),
     [("", True), ("zone", True), ("global", False), ("sibling", False), ("no such", False)],
 )
-async def test_a_child_may_not_speak_for_people_of_other_domains(
+async def test_child_cannot_forward_for_users_of_other_domains(
     childless: Tree, issued_by: str, good: bool
 ) -> None:
     """A zone in hostile hands names the region's admin: not even for a write in the zone."""
@@ -195,7 +195,7 @@ async def test_a_child_may_not_write_beyond_its_subtree_in_its_own_name(childles
     child.call.cancel()
 
 
-async def test_a_write_that_comes_round_again_ends(childless: Tree) -> None:
+async def test_forwarding_loop_is_stopped(childless: Tree) -> None:
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     await child.send(
@@ -214,7 +214,7 @@ async def test_a_write_that_comes_round_again_ends(childless: Tree) -> None:
     child.call.cancel()
 
 
-async def test_an_unknown_method_and_a_malformed_request_are_refused(childless: Tree) -> None:
+async def test_unknown_method_and_malformed_request_are_rejected(childless: Tree) -> None:
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     expected = {
@@ -237,7 +237,7 @@ async def test_an_unknown_method_and_a_malformed_request_are_refused(childless: 
     child.call.cancel()
 
 
-async def test_a_cut_further_on_counts_like_one_at_the_next_hop(three: Tree) -> None:
+async def test_partition_at_a_later_hop_is_treated_like_one_at_the_next_hop(three: Tree) -> None:
     await three["zone"].stop()
     await until(lambda: "zone-control" not in three["region"].links.children, "the end of the link")
     assert three["region"].session_up()
@@ -252,7 +252,7 @@ async def test_a_cut_further_on_counts_like_one_at_the_next_hop(three: Tree) -> 
     assert after.receipt.controller == "zone-control"
 
 
-async def test_a_request_too_large_to_pass_on_is_refused_and_the_link_stands(pair: Tree) -> None:
+async def test_oversized_request_is_rejected_without_closing_the_link(pair: Tree) -> None:
     session = await until(
         lambda: pair["global"].links.children.get("zone-control"), "the child's session"
     )
@@ -270,7 +270,7 @@ async def test_a_request_too_large_to_pass_on_is_refused_and_the_link_stands(pai
     ).receipt.controller == "zone-control"
 
 
-async def test_acknowledgements_reach_a_waiting_caller_over_two_hops_and_after_a_cut(
+async def test_acknowledgements_reach_a_waiting_caller_over_two_hops_and_after_a_partition(
     tmp_path: Path,
 ) -> None:
     async with tree_in(tmp_path / "levels") as tree:
@@ -296,7 +296,7 @@ async def test_acknowledgements_reach_a_waiting_caller_over_two_hops_and_after_a
         await tree.stop()
 
 
-async def test_a_restarted_child_is_told_at_once_what_is_durable_above(tree: Tree) -> None:
+async def test_restarted_child_immediately_learns_upstream_durability(tree: Tree) -> None:
     tree.add("global")
     tree.add("region", "global")
     tree.add("zone", "region")

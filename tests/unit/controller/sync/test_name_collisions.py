@@ -1,4 +1,6 @@
-"""Ids that two subtrees have given, with real controllers: links stay up, nothing changes hands, the way out works."""
+"""Tests ID collisions between subtrees with real controllers: links stay up, ownership is unchanged, and the suggested
+fix works.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +88,7 @@ async def in_sync(place: Controller, mark: str) -> None:
     await until(lambda: place.links.parent and place.links.parent.session.is_in_sync, "level")
 
 
-async def test_a_second_domain_with_an_id_is_declined_alone_and_the_way_out_ends_the_item(
+async def test_only_the_duplicate_domain_is_declined_and_the_suggested_fix_resolves_the_item(
     siblings: Tree,
 ) -> None:
     await siblings.start()
@@ -125,7 +127,7 @@ async def test_a_second_domain_with_an_id_is_declined_alone_and_the_way_out_ends
     assert exists(root.replica.state, "staging", "domains/staging")
 
 
-async def test_a_clash_from_before_a_restart_is_found_by_the_next_session(siblings: Tree) -> None:
+async def test_collision_from_before_a_restart_is_found_by_the_next_session(siblings: Tree) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_domain(a, "staging", "a")
@@ -153,7 +155,7 @@ async def carry(exporter: Controller, importer: Controller, directory: Path) -> 
         return (await taking.run(volume, check_only=False)).outcome
 
 
-async def test_bundles_carry_a_clash_to_both_ends(siblings: Tree, tmp_path: Path) -> None:
+async def test_bundles_report_a_collision_to_both_sides(siblings: Tree, tmp_path: Path) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_domain(a, "staging", "a")
@@ -175,7 +177,7 @@ async def test_bundles_carry_a_clash_to_both_ends(siblings: Tree, tmp_path: Path
 
 
 @pytest.mark.parametrize("zone_of_b", ["edge", "other"])
-async def test_a_second_controller_with_an_id_works_on_below_its_parent(
+async def test_controller_with_a_duplicate_id_keeps_working_under_its_parent(
     siblings: Tree, zone_of_b: str
 ) -> None:
     """With the same domain, too, both write streams with the same names."""
@@ -243,7 +245,7 @@ async def test_a_new_site_with_the_id_of_a_deleted_domain_is_rejected(siblings: 
     assert not root.replica.state.keys.domains_of("zone-control")
 
 
-async def test_a_second_node_with_an_id_takes_nothing_from_the_first_however_often_it_moves(
+async def test_duplicate_node_never_displaces_the_original_however_often_it_moves(
     siblings: Tree,
 ) -> None:
     await siblings.start()
@@ -275,7 +277,9 @@ async def test_a_second_node_with_an_id_takes_nothing_from_the_first_however_oft
     assert await gateway(root) == ("b", "of b")
 
 
-async def test_a_forwarded_deletion_means_the_node_of_the_subtree_that_asks(siblings: Tree) -> None:
+async def test_forwarded_deletion_targets_the_node_in_the_requesting_subtree(
+    siblings: Tree,
+) -> None:
     await siblings.start()
     root, a, b = siblings.places.values()
     await create_node(b, "b")

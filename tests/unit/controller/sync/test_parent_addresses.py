@@ -13,7 +13,7 @@ from tests.unit.controller.linked_federation import PlayedChild, tree_in
 from tools.lab.waiting import until
 
 
-async def test_a_restarted_child_finds_a_replica_that_it_has_learned(tmp_path: Path) -> None:
+async def test_restarted_child_finds_a_previously_advertised_replica(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
@@ -30,7 +30,7 @@ async def test_a_restarted_child_finds_a_replica_that_it_has_learned(tmp_path: P
         assert zone.links.peers()[0].address == second
 
 
-async def test_a_child_that_connects_later_is_told_the_addresses(tmp_path: Path) -> None:
+async def test_child_that_connects_later_receives_the_addresses(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top = tree.add("global")
         tree.add("zone", "global")

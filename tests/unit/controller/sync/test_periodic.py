@@ -1,4 +1,4 @@
-"""A region that syncs every 15 minutes, with a zone below it: what each level shows, and what commands are told."""
+"""Tests status and command warnings for a region that syncs every 15 minutes and has a child zone."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ async def issue(place: Controller, **fields: Any) -> Any:
     return (await place.api.issue_command(request, as_caller())).command
 
 
-async def test_every_level_shows_it_on_time_also_after_a_restart_of_the_parent(tree: Tree) -> None:
+async def test_every_level_shows_the_region_on_time_even_after_a_parent_restart(tree: Tree) -> None:
     top, area, region = tree.places.values()
     for _ in range(2):
         for place, far in ((top, "region"), (area, "region"), (region, "area")):
@@ -94,7 +94,7 @@ async def test_every_level_shows_it_on_time_also_after_a_restart_of_the_parent(t
         await until(lambda: top.links.link_up(area.name), "the link to the area")
 
 
-async def test_only_the_parent_finds_it_overdue_and_a_level_cut_off_from_it_does_not(
+async def test_parent_reports_an_overdue_sync_but_a_disconnected_level_does_not(
     tree: Tree,
 ) -> None:
     top, area, region = tree.places.values()
@@ -114,7 +114,7 @@ async def test_only_the_parent_finds_it_overdue_and_a_level_cut_off_from_it_does
     assert not any("overdue" in cause for cause in await cut_off_at(top))
 
 
-async def test_a_node_that_was_away_at_the_last_sync_needs_attention_above(tree: Tree) -> None:
+async def test_node_offline_at_the_last_sync_needs_attention_upstream(tree: Tree) -> None:
     top, region = tree["global"], tree["region"]
     await region.write(
         Key("region", "nodes/n1", LIFECYCLE), LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE")
@@ -129,7 +129,7 @@ async def test_a_node_that_was_away_at_the_last_sync_needs_attention_above(tree:
     assert item.HasField("unreachable_since_time")
 
 
-async def test_a_command_outlasts_the_next_sync_by_default_and_a_shorter_one_is_warned_of(
+async def test_default_command_ttl_covers_the_next_sync_and_a_shorter_ttl_warns(
     tree: Tree,
 ) -> None:
     top = tree["global"]
@@ -153,7 +153,7 @@ def has(place: Controller, command: Any) -> bool:
     return command.name in set(place.state.subjects_of("region", "commands"))
 
 
-async def test_the_events_of_a_node_are_only_as_old_as_its_own_domain(tree: Tree) -> None:
+async def test_node_event_freshness_depends_only_on_its_own_domain(tree: Tree) -> None:
     top = tree["global"]
     await top.create_node("near", "global")
     await top.clock.advance(seconds=30)
@@ -162,7 +162,7 @@ async def test_the_events_of_a_node_are_only_as_old_as_its_own_domain(tree: Tree
     assert near.as_of_time.seconds - far.as_of_time.seconds > 25
 
 
-async def test_a_dry_run_is_warned_too(tree: Tree) -> None:
+async def test_dry_run_also_warns(tree: Tree) -> None:
     command = await issue(tree["global"], ttl={"seconds": 300}, validate_only=True)
     assert [wait.expires_first for wait in command.waits] == [True]
 
@@ -170,7 +170,7 @@ async def test_a_dry_run_is_warned_too(tree: Tree) -> None:
 @pytest.mark.parametrize(
     ("next_s", "interval_s"), [(1, -(10**11)), (1, 3 * 10**11), (253_402_300_799, 900)]
 )
-async def test_an_absurd_schedule_from_below_breaks_no_command(
+async def test_extreme_child_schedule_does_not_break_commands(
     tree: Tree, next_s: int, interval_s: int
 ) -> None:
     top, area, region = tree.places.values()
@@ -207,7 +207,7 @@ async def test_a_long_interval_gives_a_warning_instead_of_a_long_default_ttl(
     assert (command.expire_time.seconds - command.issue_time.seconds > 300) == is_reached
 
 
-async def test_a_sync_of_its_region_makes_an_air_gapped_zone_no_younger(tmp_path: Path) -> None:
+async def test_region_sync_does_not_refresh_an_air_gapped_zone(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top = tree.add("global")
         region = tree.add("region", "global", sync=SyncSection("periodic"))

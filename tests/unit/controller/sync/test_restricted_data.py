@@ -1,4 +1,4 @@
-"""What a zone keeps does not pass its link with the domain above, whatever that domain requests."""
+"""Tests that a zone's restricted data never reaches its parent, even on request."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def refusals(place: Controller) -> list[str]:
     return [r.reason for r in records if r.outcome == audit_pb2.AUDIT_OUTCOME_DENIED]
 
 
-async def test_kept_chunks_stay_and_their_event_is_acknowledged(pair: Tree) -> None:
+async def test_restricted_chunks_stay_local_and_their_event_is_acknowledged(pair: Tree) -> None:
     zone, top = pair["zone"], pair["global"]
     await keep(pair, BLOBS)
     stream = await observe(zone, "n1", b"secret")
@@ -62,7 +62,7 @@ async def test_kept_chunks_stay_and_their_event_is_acknowledged(pair: Tree) -> N
     assert refusals(zone) == []
 
 
-async def test_a_parent_that_asks_in_spite_of_the_policy_is_refused_and_that_is_audited(
+async def test_parent_request_for_restricted_data_is_rejected_and_audited(
     pair: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     zone, top = pair["zone"], pair["global"]
@@ -74,7 +74,7 @@ async def test_a_parent_that_asks_in_spite_of_the_policy_is_refused_and_that_is_
     await until(lambda: refusals(zone) == ["DATA_RESTRICTED"], "the audit entry")
 
 
-async def test_a_parent_cannot_ask_for_single_runs_of_kept_observations(pair: Tree) -> None:
+async def test_parent_cannot_request_individual_runs_of_restricted_observations(pair: Tree) -> None:
     zone, top = pair["zone"], pair["global"]
     await keep(pair, OBSERVATIONS)
     stream = await observe(zone, "n1", b"secret")
@@ -84,7 +84,7 @@ async def test_a_parent_cannot_ask_for_single_runs_of_kept_observations(pair: Tr
     assert top.replica.state.received(stream) == 0
 
 
-async def test_the_reply_to_a_forwarded_write_leaves_out_kept_observations(pair: Tree) -> None:
+async def test_reply_to_a_forwarded_write_omits_restricted_observations(pair: Tree) -> None:
     zone, top = pair["zone"], pair["global"]
     create = node_pb2.CreateNodeRequest(node_id="n1", domain="zone")
     await zone.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
@@ -111,7 +111,7 @@ async def test_the_reply_to_a_forwarded_write_leaves_out_kept_observations(pair:
         ("zone", OBSERVATIONS, "firmware = 1.2", 1),
     ],
 )
-async def test_the_counts_of_a_job_from_outside_do_not_tell_a_kept_inventory(
+async def test_counts_of_an_external_job_do_not_leak_a_restricted_inventory(
     pair: Tree, owner: str, kind: data_policy_pb2.DataKind, text: str, count: int
 ) -> None:
     zone, place = pair["zone"], pair[owner]
@@ -134,7 +134,7 @@ async def test_the_counts_of_a_job_from_outside_do_not_tell_a_kept_inventory(
     assert sum(wave.deferred for wave in run.waves) == count
 
 
-async def test_kept_data_is_downloaded_only_by_callers_of_the_domain(pair: Tree) -> None:
+async def test_only_callers_in_the_domain_can_download_restricted_data(pair: Tree) -> None:
     replica = pair["zone"].replica
     await keep(pair, BLOBS)
     with pytest.raises(DataRestricted, match="user:alice belongs to global"):
@@ -144,7 +144,7 @@ async def test_kept_data_is_downloaded_only_by_callers_of_the_domain(pair: Tree)
 
 
 @pytest.mark.parametrize("kind", [BLOBS, OBSERVATIONS, PAYLOADS])
-async def test_a_backup_with_kept_data_is_only_for_callers_of_the_domain(
+async def test_only_callers_in_the_domain_can_back_up_restricted_data(
     pair: Tree, kind: data_policy_pb2.DataKind, tmp_path: Path
 ) -> None:
     zone = pair["zone"]

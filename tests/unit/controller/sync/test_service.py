@@ -1,4 +1,4 @@
-"""What the dialled side holds back and gives back: places of replays, calls, tasks."""
+"""Tests that the sync service limits replay slots and releases slots, RPCs and tasks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tools.lab.waiting import DEADLINE_S, until
 MANY = MIN_REPLAY_EVENTS + 1
 
 
-def test_a_bounded_number_of_children_replays_and_the_others_come_back_at_spread_times() -> None:
+def test_concurrent_replays_are_limited_and_other_children_retry_with_jitter() -> None:
     replaying: dict[str, ReplayLimiter] = {}
     for number in range(MAX_REPLAYS):
         assert ReplayLimiter(replaying).try_admit(f"c{number}", MANY) is None
@@ -29,7 +29,7 @@ def test_a_bounded_number_of_children_replays_and_the_others_come_back_at_spread
     assert ReplayLimiter(replaying).try_admit("late", MIN_REPLAY_EVENTS - 1) is None
 
 
-def test_a_place_taken_over_by_a_newer_session_is_not_freed_by_the_earlier_one() -> None:
+def test_old_session_does_not_free_a_slot_taken_over_by_a_newer_one() -> None:
     replaying: dict[str, ReplayLimiter] = {}
     earlier, newer = ReplayLimiter(replaying), ReplayLimiter(replaying)
     for replay_limit in (earlier, newer):
@@ -40,7 +40,7 @@ def test_a_place_taken_over_by_a_newer_session_is_not_freed_by_the_earlier_one()
     assert not replaying
 
 
-async def test_a_place_is_free_again_when_the_child_is_level_and_when_it_is_gone(
+async def test_slot_is_freed_when_the_child_catches_up_or_disconnects(
     tree: Tree,
 ) -> None:
     top = tree.add("global")
@@ -74,7 +74,7 @@ async def test_a_place_is_free_again_when_the_child_is_level_and_when_it_is_gone
         played.call.cancel()
 
 
-async def test_a_child_that_reads_no_more_is_let_go(childless: Tree) -> None:
+async def test_child_that_stops_reading_is_disconnected(childless: Tree) -> None:
     top, zone = childless["global"], childless["zone"]
     child = PlayedChild(top, "zone-control", "zone")
     await child.begin()
@@ -93,7 +93,7 @@ async def test_a_child_that_reads_no_more_is_let_go(childless: Tree) -> None:
     child.call.cancel()
 
 
-async def test_a_goodbye_arrives_and_the_call_ends(childless: Tree) -> None:
+async def test_goodbye_is_delivered_and_the_rpc_ends(childless: Tree) -> None:
     top = childless["global"]
     child = PlayedChild(top, "zone-control", "zone")
     await child.begin()
@@ -102,7 +102,7 @@ async def test_a_goodbye_arrives_and_the_call_ends(childless: Tree) -> None:
     assert await child.ended()
 
 
-async def test_a_childs_goodbye_arrives_though_it_ends_the_call(tree: Tree) -> None:
+async def test_child_goodbye_is_delivered_even_though_the_child_ends_the_rpc(tree: Tree) -> None:
     tree.add("global")
     tree.add("zone", "global", sync=SyncSection(mode="manual"))
     await tree.start()
@@ -129,7 +129,7 @@ def lasting_tasks() -> int:
     return sum(getattr(each, "__qualname__", "") not in waits for each in coroutines)
 
 
-async def test_two_hundred_sessions_opened_and_cut_leave_nothing_behind(
+async def test_two_hundred_interrupted_sessions_leak_nothing(
     childless: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     top, zone = childless["global"], childless["zone"]

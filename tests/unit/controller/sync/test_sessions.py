@@ -1,4 +1,4 @@
-"""Sessions of parent and child over real sockets: beginnings, resumption, refusals, ends."""
+"""Tests starting, resuming, rejecting and closing sync sessions over real sockets."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.controller.linked_federation import PlayedChild, Tree
 from tools.lab.waiting import until
 
 
-async def test_a_child_learns_its_place_at_first_contact(pair: Tree) -> None:
+async def test_child_learns_its_tree_position_at_first_contact(pair: Tree) -> None:
     record = pair["zone"].replica.state.authority.records["zone"]
     assert record.master_of_record == "zone-control"
     assert pair["zone"].replica.state.authority.path_of("zone") == ("global", "zone")
@@ -32,7 +32,7 @@ async def test_events_flow_both_ways(pair: Tree) -> None:
     await until(lambda: pair["global"].knows("zone", "from-below"), "the child's policy above")
 
 
-async def test_a_sync_with_the_parent_tells_nothing_about_a_child_without_a_link(
+async def test_sync_with_the_parent_implies_nothing_about_a_disconnected_child(
     tree: Tree,
 ) -> None:
     top, region = tree.add("global"), tree.add("region", "global")
@@ -47,7 +47,7 @@ async def test_a_sync_with_the_parent_tells_nothing_about_a_child_without_a_link
     assert region.links.known_until_s("island-control", 0) is None
 
 
-async def test_sessions_resume_by_position_after_cuts(tree: Tree) -> None:
+async def test_sessions_resume_by_position_after_disconnects(tree: Tree) -> None:
     tree.add("global")
     link = MemoryLink(tree["global"].address)
     tree.add("zone", "global", dial=link.address)
@@ -83,7 +83,7 @@ async def test_sessions_resume_by_position_after_cuts(tree: Tree) -> None:
     await tree.stop()
 
 
-async def test_a_controller_that_is_no_child_is_told_that_it_is_unknown(childless: Tree) -> None:
+async def test_unregistered_controller_is_rejected_as_unknown(childless: Tree) -> None:
     stranger = PlayedChild(childless["global"], "stranger", "zone")
     await stranger.greet()
     goodbye = await stranger.receive("goodbye")
@@ -92,14 +92,14 @@ async def test_a_controller_that_is_no_child_is_told_that_it_is_unknown(childles
     assert await stranger.ended()
 
 
-async def test_a_child_of_another_version_is_told_which_are_spoken(childless: Tree) -> None:
+async def test_incompatible_child_receives_the_supported_versions(childless: Tree) -> None:
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.greet(versions=[99])
     assert (await child.receive("goodbye")).reason == sync_pb2.GOODBYE_REASON_VERSION
     assert await child.ended()
 
 
-async def test_a_standby_says_that_it_is_not_the_leader(childless: Tree) -> None:
+async def test_standby_reports_that_it_is_not_the_leader(childless: Tree) -> None:
     top = childless["global"]
     with patch.object(top.replica, "journal", side_effect=JournalClosed("a standby")):
         child = PlayedChild(top, "zone-control", "zone")
@@ -107,7 +107,7 @@ async def test_a_standby_says_that_it_is_not_the_leader(childless: Tree) -> None
         assert await child.ended()
 
 
-async def test_a_lost_leadership_ends_sessions_and_the_child_comes_back(childless: Tree) -> None:
+async def test_losing_leadership_closes_sessions_and_the_child_reconnects(childless: Tree) -> None:
     top, zone = childless["global"], childless["zone"]
     child = PlayedChild(top, "zone-control", "zone")
     await child.begin()
@@ -120,7 +120,7 @@ async def test_a_lost_leadership_ends_sessions_and_the_child_comes_back(childles
     await until(lambda: top.knows("zone", "afterwards"), "a write after the change of leader")
 
 
-async def test_a_newer_session_of_a_child_ends_the_earlier_one(childless: Tree) -> None:
+async def test_newer_session_of_a_child_replaces_the_earlier_one(childless: Tree) -> None:
     top = childless["global"]
     first = PlayedChild(top, "zone-control", "zone")
     await first.begin()
@@ -139,7 +139,7 @@ async def test_a_newer_session_of_a_child_ends_the_earlier_one(childless: Tree) 
         ({}, "unexpected frame none"),
     ],
 )
-async def test_a_frame_out_of_place_ends_the_session_with_the_reason(
+async def test_unexpected_frame_closes_the_session_with_a_reason(
     childless: Tree, frame: dict[str, object], why: str
 ) -> None:
     child = PlayedChild(childless["global"], "zone-control", "zone")
@@ -150,7 +150,7 @@ async def test_a_frame_out_of_place_ends_the_session_with_the_reason(
     assert await child.ended()
 
 
-async def test_bytes_that_are_no_frame_end_the_session_only(pair: Tree) -> None:
+async def test_malformed_frame_closes_only_the_session(pair: Tree) -> None:
     top = pair["global"]
     call: Any = top.channel.stream_stream("/souverix.internal.v1.SyncService/Connect")()
     await call.write(b"\xff\xff\xff no message")
@@ -162,7 +162,7 @@ async def test_bytes_that_are_no_frame_end_the_session_only(pair: Tree) -> None:
     await until(lambda: top.knows("zone", "unharmed"), "the other session goes on")
 
 
-async def test_an_empty_frame_of_runs_ends_the_session(childless: Tree) -> None:
+async def test_empty_runs_frame_closes_the_session(childless: Tree) -> None:
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     await child.send(runs=sync_pb2.Runs())
@@ -171,7 +171,7 @@ async def test_an_empty_frame_of_runs_ends_the_session(childless: Tree) -> None:
     assert "empty event frame" in goodbye.message
 
 
-async def test_a_quarantined_run_holds_up_its_own_stream_only(childless: Tree) -> None:
+async def test_quarantined_run_blocks_only_its_own_stream(childless: Tree) -> None:
     top = childless["global"]
     child = PlayedChild(top, "zone-control", "zone")
     await child.begin()
@@ -195,7 +195,7 @@ async def test_a_quarantined_run_holds_up_its_own_stream_only(childless: Tree) -
     child.call.cancel()
 
 
-async def test_what_comes_while_the_log_has_no_room_is_taken_later_in_the_same_session(
+async def test_events_received_while_the_log_is_full_are_accepted_later_in_the_session(
     pair: Tree, caplog: pytest.LogCaptureFixture
 ) -> None:
     top, zone = pair["global"], pair["zone"]
@@ -209,7 +209,7 @@ async def test_what_comes_while_the_log_has_no_room_is_taken_later_in_the_same_s
 
 
 @pytest.mark.parametrize(("replica", "goes_on"), [("r1", True), ("r2", False)])
-async def test_a_link_stands_on_when_its_peer_changes_over_to_a_new_certificate(
+async def test_link_survives_a_peer_certificate_change(
     childless: Tree, replica: str, goes_on: bool
 ) -> None:
     links = childless["global"].links
@@ -223,7 +223,7 @@ async def test_a_link_stands_on_when_its_peer_changes_over_to_a_new_certificate(
     assert links.in_sync_since_s("zone-control") == (since_s if goes_on else None)
 
 
-async def test_a_gap_ends_the_session_so_that_positions_are_compared_anew(childless: Tree) -> None:
+async def test_gap_closes_the_session_so_that_positions_are_compared_again(childless: Tree) -> None:
     child = PlayedChild(childless["global"], "zone-control", "zone")
     await child.begin()
     stream = stream_to_message(StreamId("zone", Origin("hasty", 1), Lane.STATE))
@@ -234,7 +234,7 @@ async def test_a_gap_ends_the_session_so_that_positions_are_compared_anew(childl
     assert await child.ended()
 
 
-async def test_a_demand_to_truncate_what_is_not_held_ends_the_session(pair: Tree) -> None:
+async def test_request_to_truncate_unknown_events_closes_the_session(pair: Tree) -> None:
     """The parent sends nothing more after its demand, so the link would stand still."""
     zone, top = pair["zone"], pair["global"]
     first = top.links.children[zone.name]

@@ -1,4 +1,4 @@
-"""A zone whose reports always wait for the next tick: what operators see of its link."""
+"""Tests the link status of a zone that always has reports waiting for the next batch."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ async def zone(tree: Tree) -> AsyncIterator[Controller]:
     await cancel_and_wait(reporting)
 
 
-async def test_its_link_is_live(zone: Controller) -> None:
+async def test_link_is_live(zone: Controller) -> None:
     (parent,) = (await zone.api.list_peers(controller_pb2.ListPeersRequest(), as_caller())).peers
     assert zone.links.peers()[0].debt.events > 0  # type: ignore[union-attr]
     assert parent.state == controller_pb2.PEER_STATE_LIVE
 
 
-async def test_sync_now_ends(zone: Controller) -> None:
+async def test_sync_now_completes(zone: Controller) -> None:
     request = controller_pb2.SyncNowRequest(timeout={"seconds": 20})
     replies = [reply async for reply in zone.api.sync_now(request, as_caller())]
     assert replies[-1].in_sync

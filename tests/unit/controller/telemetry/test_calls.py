@@ -1,4 +1,4 @@
-"""What is recorded of calls."""
+"""Tests RPC metrics and spans."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def handler(request: str, context: Call) -> str:
     return "node"
 
 
-async def test_a_call_has_a_span_in_its_callers_trace_and_a_duration() -> None:
+async def test_rpc_records_a_span_in_the_callers_trace_and_a_duration() -> None:
     telemetry, trace = RecordingTelemetry(), new_trace()
     recorded = CallTelemetry(telemetry).instrument(f"/{METHOD}", handler)
     assert await recorded("n1", Call(trace)) == "node"
@@ -61,7 +61,7 @@ async def test_a_call_has_a_span_in_its_callers_trace_and_a_duration() -> None:
     ]
 
 
-async def test_a_stream_has_a_duration_only() -> None:
+async def test_stream_records_only_a_duration() -> None:
     telemetry = RecordingTelemetry()
     recorded = CallTelemetry(telemetry).instrument(f"/{METHOD}", handler, spanned=False)
     await recorded("n1", Call(new_trace()))
@@ -69,6 +69,6 @@ async def test_a_stream_has_a_duration_only() -> None:
     assert len(telemetry.values[catalogue.RPC_DURATION.name]) == 1
 
 
-def test_off_a_handler_is_not_wrapped() -> None:
+def test_handler_is_not_wrapped_when_telemetry_is_disabled() -> None:
     call: Any = handler
     assert CallTelemetry(OFF).instrument(METHOD, call) is call

@@ -1,4 +1,4 @@
-"""The metrics there are."""
+"""Tests the metric catalogue."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from controller.telemetry import catalogue
 from souverix.node.telemetry import AGENT_METRICS, RELAY_METRICS
 
 
-def test_no_metric_is_told_apart_by_node() -> None:
+def test_no_metric_has_a_per_node_attribute() -> None:
     allowed = {
         "rpc.system.name", "rpc.method", "rpc.response.status_code", "error.type", "souverix.peer", "souverix.domain",
         "souverix.backlog.kind", "souverix.connectivity.mode", "souverix.drift.state",
@@ -19,7 +19,7 @@ def test_no_metric_is_told_apart_by_node() -> None:
     assert {name for metric in catalogue.METRICS for name in metric.attributes} <= allowed
 
 
-def test_units_give_the_same_name_when_scraped_and_behind_a_collector() -> None:
+def test_scraped_and_collected_metrics_have_the_same_names() -> None:
     """Before you allow another unit, compare both routes with `.ci/release monitoring`."""
     for metric in (*catalogue.METRICS, *AGENT_METRICS, *RELAY_METRICS):
         assert re.fullmatch(r"s|By|\{\w+\}", metric.unit), metric.name

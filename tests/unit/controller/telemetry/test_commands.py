@@ -1,4 +1,4 @@
-"""Spans of commands beyond their calls."""
+"""Tests the trace spans of command delivery."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def tell(root: MemoryController, telemetry: RecordingTelemetry) -> None:
         ("SUCCEEDED", "another-control", []),
     ],
 )
-def test_the_outcome_is_told_once_where_the_command_was_issued(
+def test_outcome_is_recorded_once_at_the_issuing_controller(
     state: str, by: str, told: list[str]
 ) -> None:
     root, telemetry, trace = root_controller(), RecordingTelemetry(), new_trace()
@@ -51,7 +51,7 @@ def test_the_outcome_is_told_once_where_the_command_was_issued(
     assert all(span.parent == trace for span in telemetry.spans)
 
 
-def test_what_is_sent_carries_the_place_of_its_own_span() -> None:
+def test_sent_command_carries_its_span_context() -> None:
     telemetry, trace = RecordingTelemetry(), new_trace()
     traces = CommandTraces(telemetry, root_controller().state, "global-control")
     carried = traces.record_send(TARGET, trace, 2)
@@ -66,7 +66,7 @@ def test_what_is_sent_carries_the_place_of_its_own_span() -> None:
     assert telemetry.spans[-1].attributes["souverix.delivery.state"] == "SUCCEEDED"
 
 
-def test_without_a_trace_or_while_off_nothing_is_made_of_it() -> None:
+def test_no_span_is_created_without_a_trace_or_when_disabled() -> None:
     telemetry, trace = RecordingTelemetry(), new_trace()
     traces = CommandTraces(telemetry, root_controller().state, "global-control")
     assert traces.record_send(TARGET, "", 1) == ""
@@ -78,7 +78,7 @@ def test_without_a_trace_or_while_off_nothing_is_made_of_it() -> None:
     assert off.record_send(TARGET, trace, 1) == trace
 
 
-def test_the_outcome_is_told_once_if_one_commit_brings_several_steps_of_a_delivery() -> None:
+def test_outcome_is_recorded_once_if_a_commit_has_several_delivery_steps() -> None:
     """After an outage, the runs of several commits of a zone arrive in one commit."""
     root, telemetry = root_controller(), RecordingTelemetry()
     zone = controller_below(root, "zone-control", "zone")

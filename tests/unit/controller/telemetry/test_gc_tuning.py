@@ -1,4 +1,4 @@
-"""How often cycles are looked for while commits come in."""
+"""Tests garbage collector tuning under commit load."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def _thresholds() -> Iterator[None]:
     gc.set_threshold(*before)
 
 
-async def test_looks_are_rarer_while_large_commits_follow_one_another(
+async def test_collections_are_less_frequent_during_consecutive_large_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     looks = gc_tuning.GcTuner()

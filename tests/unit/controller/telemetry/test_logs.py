@@ -46,7 +46,7 @@ def test_a_record_is_one_line_with_its_extras(logger: logging.Logger) -> None:
     assert set(line) == {"time", "level", "logger", "message", "peer", "path"}
 
 
-def test_an_exception_is_told_with_its_place(logger: logging.Logger) -> None:
+def test_exception_is_logged_with_its_location(logger: logging.Logger) -> None:
     try:
         raise ValueError("the cause")
     except ValueError:
@@ -56,7 +56,7 @@ def test_an_exception_is_told_with_its_place(logger: logging.Logger) -> None:
     assert "test_logs.py" in str(line["exception"])
 
 
-def test_messages_below_the_level_are_left_out(capsys: pytest.CaptureFixture[str]) -> None:
+def test_messages_below_the_level_are_omitted(capsys: pytest.CaptureFixture[str]) -> None:
     root = logging.getLogger()
     before = root.level, root.handlers[:]
     try:
@@ -70,7 +70,7 @@ def test_messages_below_the_level_are_left_out(capsys: pytest.CaptureFixture[str
     assert [line["message"] for line in lines] == ["told"]
 
 
-def test_a_line_logged_in_a_span_names_its_trace() -> None:
+def test_line_logged_in_a_span_includes_its_trace_id() -> None:
     context = new_trace()
     record = logging.LogRecord("a", logging.INFO, "", 0, "hello", (), None)
     with OFF.span("x", parent=context):
@@ -79,7 +79,7 @@ def test_a_line_logged_in_a_span_names_its_trace() -> None:
     assert "trace_id" not in json.loads(logs.JsonFormatter().format(record))
 
 
-def test_a_caller_who_hangs_up_on_an_answer_is_no_fault(logger: logging.Logger) -> None:
+def test_client_disconnect_during_a_response_is_not_an_error(logger: logging.Logger) -> None:
     heard: list[logging.LogRecord] = []
 
     class Listener(logging.Handler):

@@ -1,4 +1,4 @@
-"""Spans of sync sessions."""
+"""Tests the trace spans of sync sessions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def session(phase: SyncPhase) -> Any:
     return SimpleNamespace(phase=phase, peer="region-a-control")
 
 
-def test_each_phase_is_a_span_below_the_first() -> None:
+def test_each_phase_is_a_child_of_the_first_span() -> None:
     telemetry = RecordingTelemetry()
     trace = SessionTrace(telemetry)
     for phase in (SyncPhase.HANDSHAKE, SyncPhase.HANDSHAKE, SyncPhase.COMPARING, SyncPhase.SYNCING):
@@ -30,7 +30,7 @@ def test_each_phase_is_a_span_below_the_first() -> None:
     assert len(telemetry.spans) == 3
 
 
-def test_spans_of_batches_are_bounded() -> None:
+def test_batch_spans_are_limited() -> None:
     telemetry = RecordingTelemetry()
     trace = SessionTrace(telemetry)
     trace.update_phase(session(SyncPhase.SYNCING))
@@ -40,7 +40,7 @@ def test_spans_of_batches_are_bounded() -> None:
     assert len(telemetry.spans) - 1 <= 2 * MAX_INGEST_SPANS_PER_S
 
 
-def test_off_there_are_none() -> None:
+def test_no_spans_are_created_when_disabled() -> None:
     trace = SessionTrace(OFF)
     trace.update_phase(session(SyncPhase.SYNCING))
     assert trace.ingest([], 10) is NO_SPAN

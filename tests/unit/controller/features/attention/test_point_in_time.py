@@ -1,4 +1,4 @@
-"""What needed attention at a past time is what was listed then."""
+"""Tests point-in-time views of the attention queue."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def told(item: attention_pb2.AttentionItem) -> attention_pb2.AttentionItem:
     return item
 
 
-async def test_items_of_the_past_are_those_that_were_listed_then(root: Controller) -> None:
+async def test_historical_items_match_the_list_at_that_time(root: Controller) -> None:
     await create(root, "gone", "drifts", "later")
     await link(root, "gone", DISCONNECTED)
     policy = policy_pb2.CreatePolicyRequest(domain="global", policy_id="base")
@@ -67,7 +67,7 @@ async def test_items_of_the_past_are_those_that_were_listed_then(root: Controlle
     assert {each.state for each in past} == set(ANY_STATE)
 
 
-async def test_kinds_that_are_not_in_the_log_are_named(root: Controller) -> None:
+async def test_kinds_that_cannot_be_derived_from_the_log_are_reported(root: Controller) -> None:
     request = attention_pb2.ListAttentionItemsRequest(as_of_time=await moment())
     reply = await root.stub.ListAttentionItems(request)
     assert reply.complete
@@ -75,7 +75,7 @@ async def test_kinds_that_are_not_in_the_log_are_named(root: Controller) -> None
     assert attention_pb2.ATTENTION_KIND_NODE_DRIFT not in reply.unknown_kinds
 
 
-async def test_times_and_domains_out_of_reach_are_refused(
+async def test_unavailable_times_and_domains_are_rejected(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create(root, "n1")

@@ -1,4 +1,4 @@
-"""What a backup has, and what it leaves out."""
+"""Tests the contents of a backup."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def members(maker: BackupBuilder, key: EncryptionKey | None) -> dict[str, 
     return {each.name: each.content(1 << 20) for each in BackupReader(file, key).members()}
 
 
-async def test_secrets_leave_the_host_only_for_the_key_in_the_configuration(
+async def test_secrets_are_encrypted_only_to_the_configured_key(
     sources: BackupSources,
 ) -> None:
     secret = "files/trust.signing_key"
@@ -40,7 +40,7 @@ async def test_secrets_leave_the_host_only_for_the_key_in_the_configuration(
     assert secret not in await members(plain, None)
 
 
-async def test_what_is_damaged_on_disk_spoils_no_backup(
+async def test_corrupt_file_on_disk_does_not_fail_the_backup(
     sources: BackupSources, tmp_path: Path
 ) -> None:
     good, bad = b"good", b"bad"
@@ -58,7 +58,7 @@ async def test_what_is_damaged_on_disk_spoils_no_backup(
     assert [data for name, data in found.items() if name.startswith("payloads/")] == [good]
 
 
-async def test_the_log_ends_where_it_ended_when_the_backup_began(sources: BackupSources) -> None:
+async def test_backup_contains_the_log_as_of_its_start(sources: BackupSources) -> None:
     maker, log = BackupBuilder(sources), sources.replica.log
     manifest = await maker.prepare()
     head = await log.head()
@@ -69,7 +69,7 @@ async def test_the_log_ends_where_it_ended_when_the_backup_began(sources: Backup
     assert segment == f"log/{0:016x}-{3:016x}-{head.hash.hex()}.segment"
 
 
-async def test_a_foreign_file_among_the_payloads_spoils_no_backup(
+async def test_stray_file_among_payloads_does_not_fail_the_backup(
     sources: BackupSources, tmp_path: Path
 ) -> None:
     (tmp_path / "payloads" / RETAINED).mkdir(parents=True, exist_ok=True)

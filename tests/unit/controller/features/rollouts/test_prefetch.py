@@ -81,7 +81,7 @@ class _Link:
         pass
 
 
-async def test_waiting_nodes_are_told_a_few_at_a_time_and_not_in_a_freeze_or_after_an_abort(
+async def test_nodes_prefetch_in_small_batches_except_during_a_freeze_or_after_an_abort(
     controller: Controller,
 ) -> None:
     await add_nodes(controller, "n1", "n2")

@@ -251,7 +251,7 @@ async def test_revocation_in_a_region_cannot_block_key_creation_at_the_root(tree
     assert (await key_of(root, "global")).generation == incarnation_block(seal.incarnation) + 1
 
 
-async def test_a_secret_is_refused_where_no_node_could_read_it(tree: Tree) -> None:
+async def test_secret_that_no_node_could_decrypt_is_rejected(tree: Tree) -> None:
     root = tree["global"]
     for domain in ("t1", "t2"):
         await call(root, "CreateDomain", domain_id=domain, spec={"parent": "global"})
@@ -266,7 +266,7 @@ async def test_a_secret_is_refused_where_no_node_could_read_it(tree: Tree) -> No
     await call(root, "CreatePolicy", domain="global", **writes["CreatePolicy"])
 
 
-async def test_a_new_authority_confirms_the_same_key_again(
+async def test_new_ca_certifies_the_same_key_again(
     tree: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     region = tree["b"]

@@ -1,4 +1,4 @@
-"""The gate of a supply policy: which versions nodes may be told to run, and who runs what is not verified."""
+"""Tests the supply policy's admission gate, and the reporting of nodes that run unverified software."""
 
 from __future__ import annotations
 
@@ -175,7 +175,7 @@ async def test_closed_gate_admits_verified_content_only_in_commands_and_rollouts
     await command(root)
 
 
-async def test_open_gate_lets_no_other_content_pass_for_a_verified_version(
+async def test_open_gate_rejects_different_content_for_a_verified_version(
     root: Controller, builder: CryptoSigner
 ) -> None:
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
@@ -199,7 +199,7 @@ async def test_open_gate_admits_everything(
     ].target_version == "9.9"
 
 
-async def test_version_that_came_by_another_way_is_held_back_where_it_would_govern(
+async def test_version_that_bypassed_admission_is_blocked_where_it_would_take_effect(
     root: Controller, builder: CryptoSigner
 ) -> None:
     await create_node(root, "n1", "9.9")
@@ -237,7 +237,7 @@ async def test_version_that_came_by_another_way_is_held_back_where_it_would_gove
     )
 
 
-async def test_cut_off_zone_is_gated_by_the_verdicts_of_its_region(
+async def test_disconnected_zone_uses_the_verdicts_of_its_region(
     tmp_path: Any, builder: CryptoSigner
 ) -> None:
     autonomy = authority_pb2.Autonomy(
@@ -308,7 +308,7 @@ async def violations(root: Controller) -> list[Any]:
     return list((await root.stub.ListAttentionItems(request)).items)
 
 
-async def test_nodes_that_run_what_is_not_verified_are_listed_and_raised(
+async def test_nodes_running_unverified_software_are_listed_and_raise_items(
     root: Controller, builder: CryptoSigner
 ) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
@@ -340,7 +340,7 @@ async def test_nodes_that_run_what_is_not_verified_are_listed_and_raised(
             await asyncio.sleep(0.05)
 
 
-async def test_firmware_is_shown_with_the_chain_that_vouches_for_it(root: Controller) -> None:
+async def test_firmware_is_shown_with_its_signature_chain(root: Controller) -> None:
     now_ms = int(time.time() * 1000)
     factory = Authority("factory-ca", now_ms=now_ms)
     key = ec.generate_private_key(ec.SECP256R1())

@@ -1,4 +1,4 @@
-"""Artifacts by calls over gRPC: declared, proved, judged, listed; what has no proof, or a wrong one, is said so."""
+"""Tests creating, verifying and listing artifacts over gRPC, including missing and invalid evidence."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ from tests.unit.controller.single_controllers import hand_over, refusal, zone_se
 from tools.lab.waiting import DEADLINE_S
 
 
-async def test_created_artifact_is_judged_and_its_verdict_is_a_fact(
+async def test_created_artifact_is_verified_and_its_verdict_is_recorded(
     root: Controller, builder: CryptoSigner
 ) -> None:
     await verify_controller(
@@ -67,7 +67,9 @@ async def test_created_artifact_is_judged_and_its_verdict_is_a_fact(
     assert (await get(root)) == artifact
 
 
-async def test_change_of_trust_is_judged_anew(root: Controller, builder: CryptoSigner) -> None:
+async def test_trust_change_triggers_reverification(
+    root: Controller, builder: CryptoSigner
+) -> None:
     artifact = await create(root, spec(enveloped(builder, provenance())))
     assert artifact.verdict.state == UNVERIFIABLE
 
@@ -80,7 +82,7 @@ async def test_change_of_trust_is_judged_anew(root: Controller, builder: CryptoS
     assert (worse.etag, worse.verdict.summary) == (artifact.etag, b"")
 
 
-async def test_change_of_the_gate_alone_keeps_verdicts(
+async def test_changing_only_the_gate_preserves_verdicts(
     root: Controller, builder: CryptoSigner
 ) -> None:
     entry = trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE)
@@ -92,7 +94,7 @@ async def test_change_of_the_gate_alone_keeps_verdicts(
     assert (await get(root)).verdict == artifact.verdict
 
 
-async def test_a_changed_artifact_is_judged_anew(root: Controller, builder: CryptoSigner) -> None:
+async def test_changed_artifact_is_reverified(root: Controller, builder: CryptoSigner) -> None:
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
     old = await create(root, spec(enveloped(builder, provenance())))
     assert old.verdict.state == VERIFIED
@@ -126,7 +128,7 @@ async def test_envelope_is_attached_once(root: Controller, builder: CryptoSigner
     assert code is grpc.StatusCode.ALREADY_EXISTS
 
 
-async def test_forgotten_certificates_are_added_to_an_envelope(
+async def test_missing_certificates_can_be_added_to_an_envelope(
     root: Controller, builder: CryptoSigner
 ) -> None:
     factory = Authority("factory-ca", now_ms=time.time_ns() // 1_000_000)
@@ -155,7 +157,7 @@ async def test_forgotten_certificates_are_added_to_an_envelope(
         assert code is grpc.StatusCode.ALREADY_EXISTS
 
 
-async def test_artifact_that_cannot_be_judged_costs_no_other_its_verdict(
+async def test_verification_error_in_one_artifact_does_not_affect_others(
     root: Controller, builder: CryptoSigner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await verify_controller(root, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
@@ -207,7 +209,9 @@ async def test_uploaded_sbom_counts_towards_the_verdict(
         (bom()[:-1] + b', "extra": 1}', "SBOM_INVALID"),
     ],
 )
-async def test_bad_sbom_is_refused_and_not_kept(root: Controller, data: bytes, reason: str) -> None:
+async def test_invalid_sbom_is_rejected_and_not_stored(
+    root: Controller, data: bytes, reason: str
+) -> None:
     code, info, _ = await refusal(root.stub.UploadSbom(pieces(data, 100_000)))
     assert code is grpc.StatusCode.INVALID_ARGUMENT
     assert info.metadata["document_reason"] == reason
@@ -215,7 +219,9 @@ async def test_bad_sbom_is_refused_and_not_kept(root: Controller, data: bytes, r
     assert await root.host.blobs.missing([digest]) == [digest]
 
 
-async def test_uploads_are_bounded(root: Controller, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_upload_limits_are_enforced(
+    root: Controller, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(supply_artifacts, "MAX_SBOM_BYTES", 10_000)
     _, _, message = await refusal(root.stub.UploadSbom(pieces(b"[" * 20_000)))
     assert "10000 bytes" in message
@@ -238,14 +244,14 @@ async def test_uploads_are_bounded(root: Controller, monkeypatch: pytest.MonkeyP
     assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-async def test_validate_only_judges_and_writes_nothing(root: Controller) -> None:
+async def test_validate_only_returns_a_verdict_and_writes_nothing(root: Controller) -> None:
     before = root.replica.state.next_offset
     artifact = await create(root, spec(), validate_only=True)
     assert artifact.verdict.state == artifact_pb2.VERIFICATION_STATE_UNSIGNED
     assert root.replica.state.next_offset == before
 
 
-async def test_bad_field_is_named(root: Controller, builder: CryptoSigner) -> None:
+async def test_invalid_field_is_reported(root: Controller, builder: CryptoSigner) -> None:
     good = spec()
 
     def changed(**fields: Any) -> artifact_pb2.ArtifactSpec:
@@ -335,7 +341,7 @@ async def test_artifacts_are_listed_filtered_watched_and_deleted(root: Controlle
     assert code is grpc.StatusCode.NOT_FOUND
 
 
-async def test_zone_that_has_only_the_regions_summary_verifies_by_it(
+async def test_zone_can_verify_with_only_the_regions_summary(
     tmp_path: Any, builder: CryptoSigner
 ) -> None:
     autonomy = authority_pb2.Autonomy(

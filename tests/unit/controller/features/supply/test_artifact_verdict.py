@@ -77,7 +77,7 @@ def reasons(judgement: Verification) -> list[str]:
     ],
     ids=lambda signer: signer.public_key.scheme,
 )
-def test_provenance_by_a_believed_builder_verifies(signer: CryptoSigner) -> None:
+def test_provenance_from_a_trusted_builder_verifies(signer: CryptoSigner) -> None:
     believed = trust(trusted(signer, PROVENANCE, slsa_build_level=3))
 
     found = verify_artifact(spec(enveloped(signer, provenance())), believed, None, NOW_MS)
@@ -90,18 +90,18 @@ def test_provenance_by_a_believed_builder_verifies(signer: CryptoSigner) -> None
     assert found.findings[0].signer == "build-system"
 
 
-def test_nothing_signed_is_unsigned(builder: CryptoSigner) -> None:
+def test_artifact_without_signatures_is_unsigned(builder: CryptoSigner) -> None:
     found = verify_artifact(spec(), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
     assert (found.state, reasons(found)) == (UNSIGNED, ["REQUIREMENT_MISSING"])
 
 
-def test_strangers_signature_proves_nothing(builder: CryptoSigner) -> None:
+def test_untrusted_signature_proves_nothing(builder: CryptoSigner) -> None:
     envelope = enveloped(CryptoSigner.generate_ed25519(), provenance())
     found = verify_artifact(spec(envelope), trust(trusted(builder, *ALL_USES)), None, NOW_MS)
     assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "SIGNER_UNKNOWN")
 
 
-def test_key_id_of_a_believed_key_proves_nothing(builder: CryptoSigner) -> None:
+def test_trusted_key_id_alone_proves_nothing(builder: CryptoSigner) -> None:
     envelope = json.loads(enveloped(CryptoSigner.generate_ed25519(), provenance()).document)
     envelope["signatures"][0]["keyid"] = builder.public_key.keyid
     forged = artifact_pb2.SignedEnvelope(document=json.dumps(envelope).encode())
@@ -118,13 +118,13 @@ def test_changed_payload_and_changed_type_break_the_signature(builder: CryptoSig
         assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "SIGNER_UNKNOWN")
 
 
-def test_statement_about_another_payload_contradicts(builder: CryptoSigner) -> None:
+def test_statement_about_another_payload_fails_verification(builder: CryptoSigner) -> None:
     good, other = enveloped(builder, provenance()), enveloped(builder, provenance("0" * 64))
     found = verify_artifact(spec(good, other), trust(trusted(builder, PROVENANCE)), None, NOW_MS)
     assert (found.state, reasons(found)) == (FAILED, ["VALID", "SUBJECT_MISMATCH"])
 
 
-def test_signer_is_believed_only_about_what_it_is_named_for(builder: CryptoSigner) -> None:
+def test_signer_is_trusted_only_within_its_configured_scope(builder: CryptoSigner) -> None:
     artifact = spec(enveloped(builder, provenance()))
     for entry, reason in (
         (trusted(builder, SBOM), "USE_NOT_ALLOWED"),
@@ -138,13 +138,13 @@ def test_signer_is_believed_only_about_what_it_is_named_for(builder: CryptoSigne
     assert verify_artifact(artifact, trust(allowed), None, NOW_MS).state == VERIFIED
 
 
-def test_verdict_ends_with_the_signer_it_rests_on(builder: CryptoSigner) -> None:
+def test_verdict_expires_with_its_signer(builder: CryptoSigner) -> None:
     entry = trusted(builder, PROVENANCE, expire_time=timestamp(NOW_MS + DAY_MS))
     found = verify_artifact(spec(enveloped(builder, provenance())), trust(entry), None, NOW_MS)
     assert (found.state, found.expire_ms) == (VERIFIED, NOW_MS + DAY_MS)
 
 
-def test_demands_beyond_a_signature_must_be_met(builder: CryptoSigner) -> None:
+def test_requirements_beyond_a_signature_must_be_met(builder: CryptoSigner) -> None:
     entry = trusted(builder, *ALL_USES, slsa_build_level=2)
     demanded = BASE_REQUIREMENTS | {
         artifact_pb2.REQUIREMENT_PROVENANCE,
@@ -160,7 +160,9 @@ def test_demands_beyond_a_signature_must_be_met(builder: CryptoSigner) -> None:
 
 
 @pytest.mark.parametrize("way", ["reference", "bom", "subject"])
-def test_sbom_is_proved_by_a_statement_that_names_it(builder: CryptoSigner, way: str) -> None:
+def test_sbom_is_verified_by_a_statement_that_references_it(
+    builder: CryptoSigner, way: str
+) -> None:
     payload = {
         "reference": statement(
             "https://in-toto.io/attestation/reference/v0.1",
@@ -181,7 +183,7 @@ def test_sbom_is_proved_by_a_statement_that_names_it(builder: CryptoSigner, way:
     assert "SBOM_NOT_STORED" in reasons(not_held)
 
 
-def test_sbom_that_is_not_the_one_named_contradicts(builder: CryptoSigner) -> None:
+def test_mismatched_sbom_fails_verification(builder: CryptoSigner) -> None:
     believed = trust(trusted(builder, *ALL_USES))
     other = statement("https://cyclonedx.org/bom", {"bomFormat": "CycloneDX"}, DIGEST)
     held = verify_artifact(
@@ -200,7 +202,7 @@ def test_sbom_that_is_not_the_one_named_contradicts(builder: CryptoSigner) -> No
     assert (changed.state, reasons(changed)[0]) == (FAILED, "SBOM_MISMATCH")
 
 
-def test_invalid_sbom_is_no_sbom(builder: CryptoSigner) -> None:
+def test_invalid_sbom_is_treated_as_missing(builder: CryptoSigner) -> None:
     data = b'{"bomFormat": "CycloneDX", "specVersion": "1.6", "surprise": 1}'
     digest = hashlib.sha256(data).hexdigest()
     reference = observation_pb2.BlobRef(digest=f"sha256:{digest}", size_bytes=len(data))
@@ -251,7 +253,7 @@ def test_hostile_envelopes_prove_nothing(builder: CryptoSigner, document: bytes)
         statement("https://cyclonedx.org/bom", {}, DIGEST),
     ],
 )
-def test_odd_statements_of_a_believed_signer_prove_nothing(
+def test_malformed_statements_from_a_trusted_signer_prove_nothing(
     builder: CryptoSigner, payload: bytes
 ) -> None:
     found = verify_artifact(
@@ -294,7 +296,7 @@ def signed_by_factory(
     ],
     ids=lambda key: type(key).__name__,
 )
-def test_firmware_signature_is_followed_to_the_factorys_root(key: Any) -> None:
+def test_firmware_signature_chains_to_the_factory_root(key: Any) -> None:
     _, line, entry = factory()
     artifact = spec(payload_signature=signed_by_factory(line, key))
 
@@ -304,7 +306,7 @@ def test_firmware_signature_is_followed_to_the_factorys_root(key: Any) -> None:
     assert found.expire_ms == NOW_MS + 30 * DAY_MS
 
 
-def test_broken_chains_prove_nothing_and_broken_signatures_contradict() -> None:
+def test_broken_chain_proves_nothing_and_broken_signature_fails_verification() -> None:
     root, line, entry = factory()
     key = ec.generate_private_key(ec.SECP256R1())
     good = signed_by_factory(line, key)
@@ -335,7 +337,7 @@ def test_broken_chains_prove_nothing_and_broken_signatures_contradict() -> None:
     assert (found.state, reasons(found)[0]) == (FAILED, "SIGNATURE_BROKEN")
 
 
-def test_certificates_count_only_while_they_are_valid() -> None:
+def test_certificates_are_trusted_only_while_valid() -> None:
     _, line, entry = factory()
     key = ec.generate_private_key(ec.SECP256R1())
     artifact = spec(payload_signature=signed_by_factory(line, key))
@@ -344,7 +346,7 @@ def test_certificates_count_only_while_they_are_valid() -> None:
         assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "CHAIN_BROKEN")
 
 
-def test_damaged_certificate_costs_its_own_evidence_only(builder: CryptoSigner) -> None:
+def test_corrupt_certificate_invalidates_only_its_own_evidence(builder: CryptoSigner) -> None:
     """Its names are read when they are asked for, long after it was taken for a certificate."""
     _, line, entry = factory()
     key = ec.generate_private_key(ec.SECP256R1())
@@ -359,7 +361,7 @@ def test_damaged_certificate_costs_its_own_evidence_only(builder: CryptoSigner) 
     assert [each.subject for each in describe_chain(signature.certificates)] == ["CN=line-1"]
 
 
-def test_envelope_may_come_with_its_signers_certificates() -> None:
+def test_envelope_can_include_signer_certificates() -> None:
     _, line, entry = factory()
     entry.uses[:] = [PROVENANCE]
     signer = CryptoSigner.generate_ecdsa()
@@ -395,7 +397,7 @@ def summarised(
     return artifact_pb2.SignedEnvelope(document=sign_summary(artifact, verdict, URI, signer))
 
 
-def test_summary_by_a_controller_above_is_enough() -> None:
+def test_summary_from_an_upstream_controller_is_sufficient() -> None:
     region = Ed25519Signer.generate()
     keys = [SummaryKey("region-a-control", Ed25519PublicKey.from_public_bytes(region.public_key))]
     demanded = BASE_REQUIREMENTS | {
@@ -412,7 +414,7 @@ def test_summary_by_a_controller_above_is_enough() -> None:
     assert verify_artifact(artifact, believed, None, NOW_MS).state == UNVERIFIABLE
 
 
-def test_summary_by_an_outdated_trust_or_past_its_end_counts_no_more() -> None:
+def test_summary_is_ignored_after_a_trust_change_or_expiry() -> None:
     region = Ed25519Signer.generate()
     keys = [SummaryKey("region-a-control", Ed25519PublicKey.from_public_bytes(region.public_key))]
     artifact = spec(summarised(spec(), region))
@@ -423,7 +425,7 @@ def test_summary_by_an_outdated_trust_or_past_its_end_counts_no_more() -> None:
     assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "SUMMARY_OUTDATED")
 
 
-def test_summary_by_a_named_verifier_counts_and_one_that_failed_contradicts(
+def test_summary_from_a_trusted_verifier_can_pass_or_fail_verification(
     builder: CryptoSigner,
 ) -> None:
     def told(result: str, resource: str = "souverix:souverix-rempart@1.4.7") -> Any:
@@ -446,7 +448,7 @@ def test_summary_by_a_named_verifier_counts_and_one_that_failed_contradicts(
     assert reasons(unnamed)[0] == "USE_NOT_ALLOWED"
 
 
-def test_policy_names_keys_that_are_strong_enough() -> None:
+def test_policy_requires_strong_keys() -> None:
     weak = rsa.generate_private_key(65537, 1024).public_key()  # noqa: S505 it is to be refused
     with pytest.raises(ValueError, match="2048"):
         read_signer(artifact_pb2.TrustedSigner(public_key_pem=pem_of(weak)))

@@ -1,4 +1,4 @@
-"""A blob belongs to the domains that have sent it. Naming its digest gives no right."""
+"""Tests that a blob belongs to the domains that uploaded it, and that knowing its digest grants no access."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ async def exposure_once_read(place: Controller, domain: str, field: str) -> None
             await asyncio.sleep(0.01)
 
 
-async def test_a_foreign_blob_is_like_one_that_does_not_exist(top: Controller) -> None:
+async def test_another_domains_blob_appears_not_to_exist(top: Controller) -> None:
     assert await download(top, ADMIN) == DOCUMENT
     other = sha256_digest(b"nobody has this")
     code, _, text = await refusal(download(top, ALICE))
@@ -83,7 +83,9 @@ async def test_a_foreign_blob_is_like_one_that_does_not_exist(top: Controller) -
     assert text.replace(DIGEST, other) == (await refusal(download(top, ALICE, other)))[2]
 
 
-async def test_an_inventory_that_names_a_foreign_blob_gives_no_right(top: Controller) -> None:
+async def test_referencing_another_domains_blob_in_an_inventory_grants_no_access(
+    top: Controller,
+) -> None:
     await exposure_once_read(top, THEIRS, "affected")
     await name_document(top, OURS, "own")
     code, _, _ = await refusal(download(top, ALICE))
@@ -100,7 +102,7 @@ async def test_the_blobs_of_a_node_move_with_it(top: Controller) -> None:
     assert await download(top, ALICE) == DOCUMENT
 
 
-async def test_an_artifact_that_names_a_foreign_sbom_is_not_verified_with_it(
+async def test_artifact_cannot_be_verified_with_another_domains_sbom(
     top: Controller,
 ) -> None:
     async def findings(artifact: str) -> set[str]:
@@ -122,14 +124,14 @@ async def test_an_artifact_that_names_a_foreign_sbom_is_not_verified_with_it(
 
 
 @pytest.mark.parametrize("domain", ["", "global", THEIRS, "missing"])
-async def test_an_operator_stores_nothing_for_other_domains(top: Controller, domain: str) -> None:
+async def test_operator_cannot_upload_for_other_domains(top: Controller, domain: str) -> None:
     document = bom(4)
     code, _, _ = await refusal(upload(top, ALICE, domain, document))
     assert code is grpc.StatusCode.PERMISSION_DENIED
     assert await top.host.blobs.missing([sha256_digest(document)])
 
 
-async def test_an_operator_stores_nothing_above_the_controller_of_her_domain(
+async def test_operator_cannot_upload_to_an_upstream_controller(
     tmp_path: Path,
 ) -> None:
     async with tree_in(tmp_path) as tree:
@@ -161,7 +163,9 @@ async def test_a_child_gets_only_the_chunks_of_domains_that_it_shares(tmp_path: 
             child.call.cancel()
 
 
-async def test_a_zone_that_names_a_foreign_chunk_owns_it_at_no_level(tmp_path: Path) -> None:
+async def test_referencing_another_domains_chunk_grants_no_ownership_at_any_level(
+    tmp_path: Path,
+) -> None:
     async with tree_in(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         ours, theirs = tree.add(OURS, "region"), tree.add(THEIRS, "region")

@@ -1,4 +1,4 @@
-"""Evidence as the tools of the field write it: what is true counts, what cannot be compared says nothing."""
+"""Tests evidence in the formats that common signing tools produce."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def about(*digests: dict[str, str]) -> bytes:
     [[SHA512], [COMMIT], [SHA512, COMMIT], [{"sha256": OTHER}, SHA512], [{"sha256": "n/a"}]],
     ids=str,
 )
-def test_statement_that_names_no_sha256_neither_proves_nor_contradicts(
+def test_statement_without_a_sha256_is_inconclusive(
     builder: CryptoSigner, digests: list[dict[str, str]]
 ) -> None:
     believed = believing(trusted(builder, PROVENANCE))
@@ -91,7 +91,7 @@ def test_statement_that_names_no_sha256_neither_proves_nor_contradicts(
     assert (beside.state, reasons(beside)) == (VERIFIED, ["VALID", "SUBJECT_NOT_COMPARABLE"])
 
 
-def test_statement_about_another_sha256_still_contradicts(builder: CryptoSigner) -> None:
+def test_statement_about_another_sha256_still_fails_verification(builder: CryptoSigner) -> None:
     other = enveloped(builder, about({"sha256": OTHER, **SHA512}))
     artifact = spec(enveloped(builder, provenance()), other)
     found = verify_artifact(artifact, believing(trusted(builder, PROVENANCE)), None, NOW_MS)
@@ -106,7 +106,7 @@ def test_statement_about_another_sha256_still_contradicts(builder: CryptoSigner)
         ({"digest": {"sha256": OTHER}}, FAILED, "SBOM_MISMATCH"),
     ],
 )  # fmt: skip
-def test_reference_contradicts_an_sbom_only_where_it_names_another(
+def test_sbom_reference_fails_verification_only_if_it_points_to_another_sbom(
     builder: CryptoSigner, reference: dict[str, Any], state: int, reason: str
 ) -> None:
     bom = b'{"bomFormat": "CycloneDX", "specVersion": "1.6"}'
@@ -126,7 +126,7 @@ def test_reference_contradicts_an_sbom_only_where_it_names_another(
 # How it is wrapped, and signed.
 
 
-def test_sigstore_bundle_is_read_by_its_envelope(builder: CryptoSigner) -> None:
+def test_envelope_is_extracted_from_a_sigstore_bundle(builder: CryptoSigner) -> None:
     believed = believing(trusted(builder, PROVENANCE))
     found = verify_artifact(spec(bundled(enveloped(builder, provenance()))), believed, None, NOW_MS)
     assert (found.state, reasons(found)) == (VERIFIED, ["VALID"])
@@ -135,7 +135,9 @@ def test_sigstore_bundle_is_read_by_its_envelope(builder: CryptoSigner) -> None:
 
 
 @pytest.mark.parametrize("form", ["certificate", "x509CertificateChain"])
-def test_sigstore_bundle_brings_its_certificates(builder: CryptoSigner, form: str) -> None:
+def test_certificates_are_extracted_from_a_sigstore_bundle(
+    builder: CryptoSigner, form: str
+) -> None:
     root = Authority("factory-ca")
     leaf = root.issue("builder", public_key(builder))
     entry = {"rawBytes": base64.b64encode(der(leaf)[0]).decode()}
@@ -151,7 +153,7 @@ def test_sigstore_bundle_brings_its_certificates(builder: CryptoSigner, form: st
     ("weights", "state", "reason"),
     [(DIGEST, VERIFIED, "VALID"), ("ab" * 32, UNVERIFIABLE, "SUBJECT_NOT_COMPARABLE")],
 )
-def test_model_signature_is_about_each_of_the_models_files(
+def test_model_signature_covers_each_model_file(
     builder: CryptoSigner, weights: str, state: int, reason: str
 ) -> None:
     """The payload may be one of them, or all of them packed, of which it says nothing."""
@@ -193,7 +195,7 @@ def prehashed(key: ed25519.Ed25519PrivateKey, message: bytes) -> bytes:
     return signature
 
 
-def test_schemes_of_cosign_count_for_the_keys_they_are_made_with() -> None:
+def test_cosign_schemes_are_accepted_with_matching_key_types() -> None:
     plain, curve = ed25519.Ed25519PrivateKey.generate(), ec.generate_private_key(ec.SECP384R1())
     payload = provenance()
     message = signed_message(payload)
@@ -211,7 +213,7 @@ def test_schemes_of_cosign_count_for_the_keys_they_are_made_with() -> None:
         assert (found.state, reasons(found)[0]) == (UNVERIFIABLE, "SIGNER_UNKNOWN")
 
 
-def test_payload_may_be_signed_by_either_padding_of_rsa() -> None:
+def test_payload_signature_can_use_either_rsa_padding() -> None:
     key = rsa.generate_private_key(65537, 2048)
     entry = artifact_pb2.TrustedSigner(
         name="manufacturer", public_key_pem=pem_of(key.public_key()), uses=[PAYLOAD_USE]
@@ -227,7 +229,7 @@ def test_payload_may_be_signed_by_either_padding_of_rsa() -> None:
 # Who is believed.
 
 
-def test_certificates_that_lead_nowhere_take_nothing_from_a_believed_key(
+def test_untrusted_certificates_do_not_invalidate_a_trusted_key(
     builder: CryptoSigner,
 ) -> None:
     """They may be of another tree; a root that the policy names for others changes nothing."""
@@ -242,7 +244,7 @@ def test_certificates_that_lead_nowhere_take_nothing_from_a_believed_key(
     assert (found.state, found.findings[0].signer) == (VERIFIED, "build-system")
 
 
-def test_every_root_and_every_key_of_one_pem_is_believed() -> None:
+def test_all_roots_and_keys_in_a_pem_file_are_trusted() -> None:
     roots = [Authority("ca-2025"), Authority("ca-2026")]
     keys = [CryptoSigner.generate_ecdsa(), CryptoSigner.generate_ed25519()]
     by_root = artifact_pb2.TrustedSigner(
@@ -260,7 +262,7 @@ def test_every_root_and_every_key_of_one_pem_is_believed() -> None:
         assert verify_artifact(spec(signed), believing(by_root), None, NOW_MS).state == VERIFIED
 
 
-def test_a_weak_key_and_too_many_are_refused_with_the_policy(builder: CryptoSigner) -> None:
+def test_policy_with_a_weak_key_or_too_many_keys_is_rejected(builder: CryptoSigner) -> None:
     weak = pem_of(ec.generate_private_key(ec.SECP256K1()).public_key())
     entry = trusted(builder, PROVENANCE)
     entry.public_key_pem += weak

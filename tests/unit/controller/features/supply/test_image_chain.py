@@ -1,4 +1,4 @@
-"""A signed digest makes an image VERIFIED only with the manifests, image ids and layers that it leads to."""
+"""Tests that an image is VERIFIED only if its manifests, image IDs and layers match the signed digest."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ async def upload(place: Controller, **call: Any) -> None:
         await place.stub.UploadPayload(iter([request]), **call)
 
 
-async def test_a_false_manifest_image_id_platform_or_layer_fails(root: Controller) -> None:
+async def test_wrong_manifest_image_id_platform_or_layer_fails_verification(
+    root: Controller,
+) -> None:
     await verify_controller(root, SIGNER)
     await upload(root)
     other = content(OTHER, "amd64")
@@ -82,7 +84,7 @@ async def test_a_false_manifest_image_id_platform_or_layer_fails(root: Controlle
         assert (finding.evidence, finding.reason) == ("platforms[1]", "IMAGE_MISMATCH")
 
 
-async def test_an_image_is_verified_once_its_documents_are_there(
+async def test_image_is_verified_once_its_documents_are_available(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verifier, "MAX_RECHECK_INTERVAL_S", 0.05)
@@ -94,7 +96,7 @@ async def test_an_image_is_verified_once_its_documents_are_there(
 
 
 @pytest.mark.parametrize(("digest", "verdict"), [(SIGNED, "VERIFIED"), (OTHER, "UNVERIFIED")])
-async def test_a_platform_that_only_a_copy_has_counts_by_the_verdict_of_the_copy(
+async def test_platform_listed_only_in_a_second_artifact_uses_that_artifacts_verdict(
     root: Controller, digest: str, verdict: str
 ) -> None:
     await verify_controller(root, SIGNER)
@@ -106,7 +108,7 @@ async def test_a_platform_that_only_a_copy_has_counts_by_the_verdict_of_the_copy
     assert supply_chain_pb2.ComponentVerdict.Name(found) == f"COMPONENT_VERDICT_{verdict}"
 
 
-async def test_a_zone_reads_the_documents_that_were_uploaded_above(tmp_path: Path) -> None:
+async def test_zone_reads_documents_uploaded_upstream(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()

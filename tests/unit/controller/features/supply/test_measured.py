@@ -1,4 +1,4 @@
-"""Drift, "verified", attention and rollouts follow the digest that a node measures, for each of its components."""
+"""Tests that drift, verification, attention items and rollouts use each component's measured digest."""
 
 from __future__ import annotations
 
@@ -84,7 +84,9 @@ async def listed_drift(root: Controller) -> Any:
 
 
 @pytest.mark.parametrize("changed", ["app", "modem"])
-async def test_each_component_counts_by_what_is_measured(root: Controller, changed: str) -> None:
+async def test_each_component_is_evaluated_by_its_measured_digest(
+    root: Controller, changed: str
+) -> None:
     await verify_controller(root, FACTORY)
     await create_node(root)
     for component in ("app", "modem"):
@@ -153,7 +155,7 @@ async def test_a_release_that_is_declared_later_shows_drift_and_needs_attention(
     await until(is_raised, "the item")
 
 
-async def test_a_twin_shows_system_containers_and_firmware_and_only_a_real_provenance(
+async def test_twin_shows_system_containers_firmware_and_only_genuine_provenance(
     root: Controller, builder: CryptoSigner
 ) -> None:
     await verify_controller(root, FACTORY, trusted(builder, artifact_pb2.SIGNER_USE_PROVENANCE))
@@ -184,7 +186,7 @@ async def test_a_twin_shows_system_containers_and_firmware_and_only_a_real_prove
     assert node.supply_chain.components[1].verdict == UNKNOWN
 
 
-async def test_a_rollout_does_not_succeed_with_another_content(root: Controller) -> None:
+async def test_rollout_does_not_succeed_with_different_content(root: Controller) -> None:
     await release(root, "app")
     await add_nodes(root, "n1")
     await report(root, intact("app", digest=OTHER))

@@ -1,4 +1,4 @@
-"""Evidence with seeded faults: nothing but `BadDocument` is raised, and nothing changed is ever verified."""
+"""Tests that mutated evidence is either parsed or cleanly rejected, and is never verified."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def mutated(data: bytes, chance: random.Random) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_mutated_sboms_are_read_or_refused(seed: int) -> None:
+def test_mutated_sboms_are_parsed_or_rejected(seed: int) -> None:
     chance = random.Random(seed)
     components = [
         {"type": "library", "name": f"c{n}", "version": "1", "purl": f"pkg:deb/debian/c{n}@1"}

@@ -1,4 +1,6 @@
-"""Machines get a payload that was uploaded for their domain, or declared above by somebody who has it."""
+"""Tests that machines can download only payloads that were uploaded for their domain or declared by an
+upstream owner.
+"""
 
 from __future__ import annotations
 
@@ -68,14 +70,16 @@ async def gets(place: Controller, domain: str, kind: str = "node") -> bool:
 
 
 @pytest.mark.parametrize("kind", ["node", "relay", "controller"])
-async def test_machines_get_no_payload_of_a_sibling(top: Controller, kind: str) -> None:
+async def test_machines_cannot_download_a_sibling_domains_payload(
+    top: Controller, kind: str
+) -> None:
     await upload(top)
     await declare(top, ADMIN, THEIRS)
     assert await gets(top, THEIRS, kind)
     assert not await gets(top, OURS, kind)
 
 
-async def test_an_artifact_of_ones_own_gives_no_right_but_an_upload_does(top: Controller) -> None:
+async def test_uploading_grants_access_but_declaring_an_artifact_does_not(top: Controller) -> None:
     await upload(top, THEIRS)
     artifact = await declare(top, ALICE, OURS)
     assert not await gets(top, OURS)
@@ -86,7 +90,7 @@ async def test_an_artifact_of_ones_own_gives_no_right_but_an_upload_does(top: Co
     assert await gets(top, OURS)
 
 
-async def test_an_artifact_above_gives_a_right_while_it_exists(top: Controller) -> None:
+async def test_upstream_artifact_grants_access_while_it_exists(top: Controller) -> None:
     await upload(top)
     assert not await gets(top, OURS)
     artifact = await declare(top, ADMIN, "global")
@@ -95,7 +99,7 @@ async def test_an_artifact_above_gives_a_right_while_it_exists(top: Controller) 
     assert not await gets(top, OURS)
 
 
-async def test_a_region_passes_on_a_copy_only_to_its_owners(tmp_path: Path) -> None:
+async def test_region_forwards_a_payload_only_to_its_owners(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         for domain in (OURS, THEIRS):
@@ -129,7 +133,7 @@ async def desire(place: Controller, caller: Any, domain: str) -> None:
     await place.stub.CreateNode(request, **caller)
 
 
-async def test_a_bundle_has_no_payload_that_its_recipient_has_only_named(tmp_path: Path) -> None:
+async def test_bundle_omits_payloads_that_its_recipient_only_references(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top = tree.add("global")
         for domain in (OURS, THEIRS):
@@ -144,7 +148,7 @@ async def test_a_bundle_has_no_payload_that_its_recipient_has_only_named(tmp_pat
         assert (await export(top, THEIRS))[1] == {DIGEST: payload_pb2.PAYLOAD_STATE_PRESENT}
 
 
-async def test_a_bundle_brings_the_owners_of_its_payloads(tmp_path: Path) -> None:
+async def test_bundle_includes_payload_owners(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         for domain in (OURS, THEIRS):

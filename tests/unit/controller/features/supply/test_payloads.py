@@ -1,4 +1,4 @@
-"""Payloads by calls over gRPC: uploaded, continued, downloaded, refused."""
+"""Tests payload uploads, resumption, downloads and access control over gRPC."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def download(root: Controller, offset: int = 0, digest: str = DIGEST) -> b
     )
 
 
-async def test_an_upload_goes_on_where_it_ended(root: Controller) -> None:
+async def test_interrupted_upload_resumes(root: Controller) -> None:
     code, info, text = await refusal(root.stub.UploadPayload(pieces(CONTENT[:CHUNK_BYTES])))
     assert (code, info.reason) == (grpc.StatusCode.UNAVAILABLE, "PAYLOAD_UNAVAILABLE"), text
     stored_bytes = (await look(root)).stored_bytes
@@ -64,7 +64,7 @@ async def test_an_upload_goes_on_where_it_ended(root: Controller) -> None:
     assert await download(root, offset=CHUNK_BYTES + 1) == CONTENT[CHUNK_BYTES + 1 :]
 
 
-async def test_an_upload_of_other_content_is_refused_and_forgotten(root: Controller) -> None:
+async def test_upload_with_mismatched_content_is_rejected_and_discarded(root: Controller) -> None:
     code, info, _ = await refusal(root.stub.UploadPayload(pieces(CONTENT[::-1])))
     assert (code, info.reason) == (grpc.StatusCode.DATA_LOSS, "PAYLOAD_CORRUPT")
     state = await look(root)
@@ -72,7 +72,7 @@ async def test_an_upload_of_other_content_is_refused_and_forgotten(root: Control
     assert "does not match digest" in state.reason
 
 
-async def test_what_nobody_uploaded_is_not_found(root: Controller) -> None:
+async def test_missing_payload_returns_not_found(root: Controller) -> None:
     code, info, text = await refusal(download(root))
     assert (code, info.reason) == (grpc.StatusCode.NOT_FOUND, "PAYLOAD_NOT_FOUND")
     assert "has not been uploaded" in text
@@ -109,7 +109,7 @@ async def test_machines_may_read_and_operators_may_upload(
         assert code is uploaded
 
 
-async def test_machines_of_other_parts_of_the_tree_get_nothing(root: Controller) -> None:
+async def test_machines_in_other_subtrees_cannot_download(root: Controller) -> None:
     rights = PayloadAuthorizer(root.replica, root.host.blobs.owners.uploaded)
     methods = PayloadMethods(
         root.replica, root.host.payloads, rights, root.host.blobs, lambda _: None

@@ -1,4 +1,4 @@
-"""Controllers carry successions of pins, and compare our statements with their artifacts."""
+"""Tests that controllers forward pin successions and check release statements against their artifacts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from tests.unit.controller.harness import Controller
 OWNER = Signer("owner")
 
 
-async def test_successions_change_no_verdict_and_are_not_removed_unasked(root: Controller) -> None:
+async def test_successions_do_not_affect_verdicts_and_are_not_removed_implicitly(
+    root: Controller,
+) -> None:
     before = await verify_controller(root)
     document = succession(pins(OWNER.pinned("app"), generation=2), [OWNER])
     published = await verify_controller(root, pin_successions=[document])

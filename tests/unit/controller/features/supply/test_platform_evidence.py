@@ -1,4 +1,4 @@
-"""Evidence about one platform of a release, envelopes in blobs, and chains in any order."""
+"""Tests per-platform evidence, envelopes stored as blobs, and certificate chain ordering."""
 
 from __future__ import annotations
 
@@ -75,18 +75,18 @@ def test_signed_manifests_do_not_sign_an_index_but_signed_files_sign_their_list(
     assert verified(*signatures, image_id="").state == artifact_pb2.VERIFICATION_STATE_VERIFIED
 
 
-def test_each_platform_needs_an_attestation_of_the_sbom_that_holds_for_it() -> None:
+def test_each_platform_needs_an_attestation_for_its_sbom() -> None:
     assert verified(attested(1, DIGEST)).fulfilled == set()
     assert verified(attested(1, DIGEST), attested(2, ARM64)).fulfilled == {REQUIREMENT_SBOM}
     assert verified(attested(1, AMD64), attested(2, ARM64)).fulfilled == {REQUIREMENT_SBOM}
     assert verified(attested(1, ARM64)).state == artifact_pb2.VERIFICATION_STATE_FAILED
 
 
-def test_a_statement_in_spdx_counts_as_before_for_an_artifact_without_such_an_sbom() -> None:
+def test_spdx_statement_counts_as_a_signature_if_the_artifact_has_no_spdx_sbom() -> None:
     assert verified(statement(SPDX_TYPES[0], {}, DIGEST)).fulfilled == {REQUIREMENT_SIGNATURE}
 
 
-def test_an_envelope_in_a_blob_counts_only_if_it_is_held() -> None:
+def test_envelope_blob_is_used_only_if_it_is_stored() -> None:
     document, other = (
         enveloped(BUILDER, each).document for each in (provenance(), provenance(DIGEST, AMD64))
     )
@@ -99,7 +99,7 @@ def test_an_envelope_in_a_blob_counts_only_if_it_is_held() -> None:
     assert reasons == ["VALID", "ENVELOPE_NOT_STORED", "ENVELOPE_NOT_STORED"]
 
 
-def test_a_chain_may_come_in_any_order_but_not_with_a_gap() -> None:
+def test_chain_can_be_in_any_order_but_must_be_complete() -> None:
     root, key = Authority(), ec.generate_private_key(ec.SECP256R1()).public_key()
     line = Authority("line", root)
     chain = (line.issue("station", key), line.certificate, root.certificate)

@@ -1,4 +1,4 @@
-"""A version names one release for ever, and resolves to it where it is declared."""
+"""Tests that a version permanently identifies one release, resolved in the domain that declares the version."""
 
 from __future__ import annotations
 
@@ -166,7 +166,7 @@ async def why(call: Any) -> str:
     return (await refusal(call))[2]
 
 
-async def test_a_version_gets_no_other_content_by_any_write(top: Controller) -> None:
+async def test_no_write_can_change_the_content_of_a_version(top: Controller) -> None:
     await create(top, "global/app", release(A))
     for name in ("global/a", "za/app"):
         assert FOR_EVER in await why(create(top, name, release(B)))
@@ -180,7 +180,7 @@ async def test_a_version_gets_no_other_content_by_any_write(top: Controller) -> 
     await create(top, "global/again", release(A))
 
 
-async def test_siblings_never_clash_and_an_ancestor_holds_back_only_the_lower_one(
+async def test_sibling_releases_never_collide_and_an_ancestor_blocks_only_mismatches(
     top: Controller,
 ) -> None:
     for zone, digest in (("za", A), ("zb", B)):
@@ -206,7 +206,7 @@ async def test_siblings_never_clash_and_an_ancestor_holds_back_only_the_lower_on
 
 
 @pytest.mark.parametrize("by", ["policy", "job"])
-async def test_what_is_declared_above_never_gets_the_content_of_a_zone(
+async def test_upstream_declaration_never_resolves_to_zone_content(
     top: Controller, by: str
 ) -> None:
     await create(top, "za/app", release(A))
@@ -232,7 +232,7 @@ async def test_what_is_declared_above_never_gets_the_content_of_a_zone(
 
 
 @pytest.mark.parametrize("other_id", ["app", "a"])
-async def test_of_two_contents_that_were_declared_at_once_all_controllers_take_the_same(
+async def test_all_controllers_choose_the_same_of_two_concurrent_releases(
     tmp_path: Path, other_id: str
 ) -> None:
     async with federation_in(tmp_path) as federation:
@@ -273,7 +273,7 @@ async def test_of_two_contents_that_were_declared_at_once_all_controllers_take_t
         assert [sent(each, "za").payload_digest for each in (root, zone)] == [A, A]
 
 
-async def test_the_first_reported_model_counts_unless_one_is_registered(top: Controller) -> None:
+async def test_first_reported_model_is_used_unless_one_is_registered(top: Controller) -> None:
     await create(top, "global/app", files(("arm64", "", B), ("arm64", "gw-100", C)))
     await policy(top, "global")
     inventory = INVENTORY.message(architecture="aarch64", first_hardware={"model": "gw-100"})
@@ -302,7 +302,7 @@ async def test_replacement_hardware_does_not_get_the_content_of_the_old_model(
         assert sent(top, "gw", "za").payload_digest == digest, serial
 
 
-async def test_a_node_gets_the_content_of_its_platform_or_is_told_that_there_is_none(
+async def test_node_gets_the_content_for_its_platform_or_an_error(
     top: Controller,
 ) -> None:
     spec = files(("amd64", "", A), ("arm64", "", B), ("arm64", "gw-100", C))
@@ -328,7 +328,7 @@ async def test_a_node_gets_the_content_of_its_platform_or_is_told_that_there_is_
     assert find_release_by_digest(AdmissionPolicy(top.state, 0), "za", "app", spec.digest) is None
 
 
-async def test_platforms_must_be_what_the_digest_names(top: Controller) -> None:
+async def test_platform_list_must_match_the_digest(top: Controller) -> None:
     swapped = files(("amd64", "", A))
     swapped.platforms[0].digest = B
     for spec, words in (
@@ -346,7 +346,7 @@ async def test_platforms_must_be_what_the_digest_names(top: Controller) -> None:
         assert "different platform contents" in await why(create(top, "za/app", copy))
 
 
-async def test_a_command_gets_the_release_of_its_version_and_names_no_other(
+async def test_command_resolves_its_release_and_cannot_specify_another(
     top: Controller,
 ) -> None:
     await create(top, "global/app", release(A))
@@ -372,7 +372,7 @@ async def test_a_node_gets_the_smallest_signatures_that_fit(top: Controller) -> 
     assert sent(top, "za").release.signatures == [b"1", b"22"]
 
 
-async def test_content_that_is_declared_or_runs_is_deleted_only_by_force(top: Controller) -> None:
+async def test_deleting_declared_or_running_content_requires_force(top: Controller) -> None:
     await top.stub.UploadPayload(
         iter([payload_pb2.UploadPayloadRequest(digest=A, size_bytes=1, data=b"a")])
     )

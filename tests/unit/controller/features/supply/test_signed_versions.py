@@ -41,7 +41,7 @@ def declared_as(version: str, stated_as: str = "") -> artifact_pb2.ArtifactSpec:
     return declared
 
 
-async def test_a_signature_of_the_digest_counts_for_the_first_version_only(
+async def test_digest_signature_applies_only_to_the_first_version(
     root: Controller,
 ) -> None:
     await verify_controller(root, SIGNER, enforcement=ENFORCE)
@@ -70,7 +70,7 @@ async def test_a_policy_can_require_that_the_version_is_signed(root: Controller)
         assert (await create(root, declared, name)).verdict.state == state
 
 
-async def test_verdict_and_twin_say_if_only_the_content_is_signed(root: Controller) -> None:
+async def test_verdict_and_twin_show_when_only_the_content_is_signed(root: Controller) -> None:
     await verify_controller(root, SIGNER)
     await root.stub.CreateNode(node_pb2.CreateNodeRequest(domain="global", node_id="n1"))
     for version, stated_as in (("9.0", ""), ("1.0", "1.0")):
@@ -101,7 +101,7 @@ async def test_a_summary_proves_only_the_version_that_was_verified(root: Control
         assert (await create(root, declared, f"v{version[0]}")).verdict.state == state
 
 
-async def test_a_signed_file_is_no_other_version_as_the_file_of_a_platform(
+async def test_signed_file_cannot_be_reused_as_a_platform_file_of_another_version(
     root: Controller,
 ) -> None:
     await verify_controller(root, SIGNER)

@@ -1,4 +1,4 @@
-"""Which child is asked for a tunnel, and who may attach to it."""
+"""Tests routing of tunnels to children, and which child may attach."""
 
 from __future__ import annotations
 
@@ -42,21 +42,23 @@ async def open_tunnel(top: Controller) -> Any:
     return call
 
 
-async def test_a_periodic_child_is_named(top: Controller) -> None:
+async def test_error_identifies_a_child_that_syncs_periodically(top: Controller) -> None:
     child = await linked(top, sync_interval_ms=60_000)
     with pytest.raises(grpc.aio.AioRpcError, match="no continuous link to zone-control"):
         await (await open_tunnel(top)).read()
     child.call.cancel()
 
 
-async def test_a_controller_that_enforces_no_roles_vouches_for_none(top: Controller) -> None:
+async def test_controller_without_rbac_does_not_claim_to_have_checked_the_role(
+    top: Controller,
+) -> None:
     child = await linked(top)
     call = await open_tunnel(top)
     assert not (await child.receive("tunnel")).role_checked
     call.cancel()
 
 
-async def test_only_the_child_that_was_asked_attaches_and_only_once(top: Controller) -> None:
+async def test_only_the_requested_child_can_attach_and_only_once(top: Controller) -> None:
     child = await linked(top)
     call = await open_tunnel(top)
     asked = await child.receive("tunnel")
@@ -83,7 +85,7 @@ async def test_only_the_child_that_was_asked_attaches_and_only_once(top: Control
         await call.read()
 
 
-async def test_one_caller_has_a_limited_number_and_they_end_when_the_node_moves(
+async def test_tunnels_are_limited_per_caller_and_close_when_the_node_moves(
     top: Controller,
 ) -> None:
     child, calls = await linked(top), []

@@ -1,4 +1,4 @@
-"""Which reports of a node are evidence that its update has succeeded."""
+"""Tests which node reports prove that an update has succeeded."""
 
 from __future__ import annotations
 
@@ -102,25 +102,25 @@ def test_only_the_measured_target_and_health_are_evidence(
     assert seen(step(), told) is expected
 
 
-def test_a_node_that_was_degraded_before_may_stay_so() -> None:
+def test_previously_degraded_node_may_stay_degraded() -> None:
     assert seen(step(known=DEGRADED), report(10, health=DEGRADED)) is StepObservation.TARGET_RUNNING
 
 
-def test_the_soak_time_begins_when_the_node_shows_the_target() -> None:
+def test_soak_starts_when_the_node_reports_the_target() -> None:
     soaking = step(StepPhase.SOAKING, since_ms=50_000)
     assert seen(soaking, report(50_000), SOAK_MS) is None
     assert seen(soaking, report(50_000), 50_000 + SOAK_MS) is StepObservation.SOAKED
     assert seen(soaking, report(50_000), 50_000 + SOAK_MS, is_live=False) is None
 
 
-def test_a_linked_node_that_had_the_target_before_need_not_report_again() -> None:
+def test_connected_node_already_at_the_target_need_not_report_again() -> None:
     assert seen(step(), report(-10), REACTION_MS - 1) is None
     assert seen(step(), report(-10), REACTION_MS) is StepObservation.TARGET_RUNNING
     assert seen(step(), report(-10), REACTION_MS, is_live=False) is None
     assert seen(step(), report(-10, version="1.0"), REACTION_MS) is None
 
 
-def test_a_node_that_has_just_come_back_gets_time_to_report() -> None:
+def test_reconnected_node_gets_time_to_report() -> None:
     now_ms, limits = BEGAN_MS + 5 * REACTION_MS, StepLimits(SOAK_MS, TIMEOUT_MS)
     for linked_ms, expected in (
         (REACTION_MS - 1, None),
@@ -132,7 +132,7 @@ def test_a_node_that_has_just_come_back_gets_time_to_report() -> None:
         )
 
 
-def test_an_earlier_update_to_the_target_that_failed_says_nothing_about_this_one() -> None:
+def test_earlier_failed_update_to_the_same_target_is_ignored() -> None:
     failed_before = report(-10, update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     assert seen(step(), failed_before, REACTION_MS) is StepObservation.TARGET_RUNNING
 
@@ -143,7 +143,7 @@ def test_a_node_that_is_silent_until_the_deadline_is_overdue() -> None:
     assert (away, unchanged) == (StepObservation.OVERDUE, StepObservation.OVERDUE)
 
 
-def test_an_update_counts_by_its_step_also_when_the_clock_of_the_node_was_set_back() -> None:
+def test_update_is_matched_by_step_even_if_the_node_clock_jumps_back() -> None:
     told = report(-10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     told.components[0].updates[0].attempt = step().id
     assert seen(step(), told) is StepObservation.FELL_BACK
@@ -152,13 +152,13 @@ def test_an_update_counts_by_its_step_also_when_the_clock_of_the_node_was_set_ba
     assert seen(step(), later) is None
 
 
-def test_a_node_that_watches_its_update_is_not_updated_yet() -> None:
+def test_update_is_not_complete_while_the_agent_is_soaking_it() -> None:
     watching = report(10, update=node_pb2.UPDATE_STATE_SOAKING)
     assert seen(step(), watching) is StepObservation.TARGET_RUNNING
     assert seen(step(StepPhase.SOAKING), watching, 2 * SOAK_MS) is None
 
 
-def test_one_failed_component_fails_the_step_when_all_have_gone_back() -> None:
+def test_failed_component_fails_the_step_once_all_have_rolled_back() -> None:
     both, told = step(), report(10, version="1.0", update=node_pb2.UPDATE_STATE_ROLLED_BACK)
     both.components.add(name="db", version="2.1")
     of_db = told.components.add(name="db").updates.add(version="2.1", attempt=both.id)
@@ -168,6 +168,6 @@ def test_one_failed_component_fails_the_step_when_all_have_gone_back() -> None:
     assert seen(both, told) is StepObservation.FELL_BACK
 
 
-def test_a_node_that_had_failed_before_must_not_stay_so() -> None:
+def test_previously_failed_node_must_recover() -> None:
     failed = node_pb2.RUNTIME_HEALTH_FAILED
     assert seen(step(known=failed), report(10, health=failed)) is StepObservation.UNHEALTHY

@@ -38,7 +38,7 @@ def corrected(components: dict[str, node_pb2.ComponentSpec]) -> Site:
 
 @pytest.mark.parametrize("installed", ["2.0", "3.0"])
 @pytest.mark.parametrize("source", ["staged", "unstaged", "override"])
-def test_no_source_crosses_no_way_back_and_other_components_proceed(
+def test_irreversible_release_is_never_downgraded_and_other_components_proceed(
     installed: str, source: str
 ) -> None:
     site = corrected({"sip": spec(installed), "db": spec("5.0")})
@@ -52,7 +52,7 @@ def test_no_source_crosses_no_way_back_and_other_components_proceed(
     assert "new schema" in site.node.rendered.guarded["sip"]
 
 
-def test_without_drift_correction_a_retry_delivers_what_the_guard_has_released() -> None:
+def test_retry_delivers_unblocked_components_without_drift_correction() -> None:
     site = corrected(V2)
     site.configure()
     site.edit(V1)
@@ -72,7 +72,7 @@ def test_other_downgrades_are_delivered() -> None:
     assert site.delivered() == V2
 
 
-def test_an_abort_does_not_roll_a_stuck_node_back_across_no_way_back() -> None:
+def test_abort_does_not_roll_a_stuck_node_back_from_an_irreversible_release() -> None:
     site = corrected(V1)
     site.edit(V2)
     site.step()
@@ -83,13 +83,13 @@ def test_an_abort_does_not_roll_a_stuck_node_back_across_no_way_back() -> None:
     assert (site.delivered(), site.state()) == ({}, StepPhase.STUCK)
 
 
-def test_the_agent_learns_which_versions_it_must_not_leave() -> None:
+def test_agent_receives_the_irreversible_versions() -> None:
     assert corrected(V1).sent().components["sip"].irreversible_versions["2.0"] == "new schema"
     assert "2.0" not in corrected(V3).sent().components["sip"].irreversible_versions
 
 
 @pytest.mark.parametrize("was_declared", [True, False])
-def test_only_a_component_whose_version_was_never_declared_accepts_values_alone(
+def test_values_without_a_version_are_accepted_only_if_none_was_ever_declared(
     was_declared: bool,
 ) -> None:
     site = corrected({"sip": spec("1.0", password="secret")})

@@ -54,7 +54,7 @@ def test_a_tag_starts_and_ends_a_trial_at_its_stable_revision() -> None:
     assert site.delivered() == V1
 
 
-def test_naming_a_policy_assigns_its_stable_revision() -> None:
+def test_referencing_a_policy_assigns_its_stable_revision() -> None:
     site = running()
     site.edit(V2, "gold", tags=["gold"])
     site.promote("gold")

@@ -1,4 +1,4 @@
-"""Which revision a node gets, when that needs a slot, and what is delivered."""
+"""Tests revision selection, slot usage and delivery for a node's steps."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.unit.controller.fleet.assignment.assigned_node import (
 )
 
 
-def test_the_three_rules() -> None:
+def test_revision_choice_depends_on_pin_wave_and_rollout_state() -> None:
     site = running()
     stable, second = site.standing().pinned, site.edit(V2)
 
@@ -77,7 +77,7 @@ def test_an_unstaged_revision_replaces_older_pins() -> None:
     assert site.node.rendered.components == V2
 
 
-def test_an_overridden_node_needs_no_slot_and_names_the_source() -> None:
+def test_overridden_node_needs_no_slot_and_reports_the_source() -> None:
     site = running()
     site.edit(V1, "trial", priority=1, strategy=None)
     site.edit(V2)
@@ -114,7 +114,7 @@ def test_a_failed_spec_is_tried_again_only_after_a_retry() -> None:
     assert site.sent().terms.attempt not in ("", first_attempt)
 
 
-def test_a_fix_also_delivers_the_components_that_fell_back_with_the_bad_one() -> None:
+def test_fix_also_delivers_the_components_that_rolled_back_with_the_failed_one() -> None:
     site = running(V1 | {"db": spec("5.0")})
     site.edit(V2 | {"db": spec("6.0")})
     site.step()
@@ -125,7 +125,7 @@ def test_a_fix_also_delivers_the_components_that_fell_back_with_the_bad_one() ->
 
 
 @pytest.mark.parametrize(("action", "expected"), [("ABORT", V1), ("OVERRIDE", V2)])
-def test_an_urgent_rollback_or_an_emergency_passes_a_freeze_alone(
+def test_urgent_rollback_or_emergency_bypasses_a_freeze_only_for_its_own_changes(
     action: str, expected: object
 ) -> None:
     site = updating()
@@ -180,7 +180,7 @@ def test_an_unverified_version_blocks_the_step() -> None:
     assert site.step() is StartResult.NOTHING
 
 
-def test_a_step_does_not_uncover_another_policys_purge() -> None:
+def test_step_does_not_reactivate_another_policys_purge() -> None:
     site = running({"sip": node_pb2.ComponentSpec(target_version="1.0", updater="systemd")})
     site.edit({"sip": node_pb2.ComponentSpec(updater="purged")}, "old", priority=-1, strategy=None)
     site.edit(None)

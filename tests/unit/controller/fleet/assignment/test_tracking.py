@@ -39,7 +39,7 @@ def soaked() -> Site:
     return site
 
 
-def test_deadlines_lead_to_the_end_of_the_soak_which_needs_a_heartbeat() -> None:
+def test_soak_ends_at_its_deadline_and_requires_a_heartbeat() -> None:
     site = updating()
     site.report(V2)
     soak_end_ms = site.node.record.steps[0].update_time.ToMilliseconds() + SOAK_MS
@@ -102,7 +102,7 @@ def test_a_step_also_waits_for_values_that_another_source_adds() -> None:
     assert site.state() is StepPhase.SOAKING
 
 
-def test_a_repair_by_an_override_frees_the_slot_but_proves_nothing() -> None:
+def test_repair_by_override_frees_the_slot_but_is_not_a_success() -> None:
     site = updating()
     site.report(V2, DOWN)
     site.override(sip=spec("3.0"))
@@ -112,7 +112,7 @@ def test_a_repair_by_an_override_frees_the_slot_but_proves_nothing() -> None:
     assert site.state() is StepPhase.INCONCLUSIVE
 
 
-def test_an_overridden_step_keeps_its_slot_while_the_agent_can_still_fall_back() -> None:
+def test_overridden_step_keeps_its_slot_while_the_agent_can_still_roll_back() -> None:
     site = updating()
     site.report(V2)
     actual = ACTUAL_STATE.message()
@@ -144,7 +144,7 @@ def test_a_failed_repair_keeps_the_slot() -> None:
     assert site.state() is StepPhase.STUCK
 
 
-def test_a_component_that_was_already_down_is_not_the_revisions_failure() -> None:
+def test_already_failed_component_is_not_blamed_on_the_revision() -> None:
     site = running()
     site.report(V1, DOWN)
     site.edit(V2)
@@ -154,7 +154,9 @@ def test_a_component_that_was_already_down_is_not_the_revisions_failure() -> Non
 
 
 @pytest.mark.parametrize("goes_down", [False, True])
-def test_another_policys_bad_value_excuses_a_fallback_but_not_an_outage(goes_down: bool) -> None:
+def test_bad_value_from_another_policy_excuses_a_rollback_but_not_an_outage(
+    goes_down: bool,
+) -> None:
     site = updating()
     site.report(V1, fell_back=True)
     site.edit({"sip": spec(port=1)}, "site")
@@ -166,7 +168,7 @@ def test_another_policys_bad_value_excuses_a_fallback_but_not_an_outage(goes_dow
     assert site.state("site") is (StepPhase.STUCK if goes_down else StepPhase.EXCUSED)
 
 
-def test_a_node_that_disconnects_while_soaking_is_silent_until_it_returns() -> None:
+def test_node_that_disconnects_while_soaking_is_silent_until_it_reconnects() -> None:
     site = updating()
     site.report(V2)
     site.connect("AUTONOMOUS")
@@ -206,7 +208,9 @@ def test_a_command_with_a_lost_result_frees_its_slot_and_is_repeated_only_by_a_r
 @pytest.mark.parametrize(
     ("result", "expected"), [("FAILED", StepPhase.FAILED), ("SUCCEEDED", StepPhase.SOAKING)]
 )
-def test_a_recovered_node_is_judged_by_its_command_result(result: str, expected: StepPhase) -> None:
+def test_recovered_node_is_evaluated_by_its_command_result(
+    result: str, expected: StepPhase
+) -> None:
     site = running()
     start_job(site)
     delivery = command_pb2.Delivery(command_id="c1", node="n1", state=f"DELIVERY_STATE_{result}")
@@ -217,7 +221,7 @@ def test_a_recovered_node_is_judged_by_its_command_result(result: str, expected:
     assert StepPhase(site.node.record.steps[0].state) is expected
 
 
-def test_an_excused_failure_prevents_promotion_without_a_canary_until_the_node_recovers() -> None:
+def test_excused_failure_blocks_promotion_without_a_canary_until_the_node_recovers() -> None:
     site = running()
     site.report(V1, DOWN)
     site.edit(V2)
@@ -252,7 +256,7 @@ def test_hiding_only_the_value_that_broke_a_node_does_not_make_it_a_successful_c
     assert site.state() is StepPhase.INCONCLUSIVE
 
 
-def test_an_overridden_step_ends_although_a_wrong_clock_has_dated_the_link() -> None:
+def test_overridden_step_ends_even_if_the_link_timestamp_is_wrong() -> None:
     site = updating()
     link = connectivity_pb2.LinkState(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE)
     link.since.FromMilliseconds(site.root.now_ms + DAY_MS)

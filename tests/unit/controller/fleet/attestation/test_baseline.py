@@ -1,4 +1,4 @@
-"""What an update may change in a node's measurements, before, while and after it is installed."""
+"""Tests which measurements may change before, during and after an update."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ AT_1, AT_2 = reports(1), reports(2)
         pytest.param([update(2, program=2)], AT_2, Host(2, program=3), False, id="another agent"),
     ],
 )
-def test_exactly_what_an_update_states_may_change(
+def test_only_measurements_declared_by_the_update_may_change(
     sent: list[Update], reported: node_pb2.ActualState, host: Host, holds: bool
 ) -> None:
     baseline = first_baseline()
@@ -129,7 +129,7 @@ def test_only_the_unexpected_files_are_findings() -> None:
     assert [(part.name, part.digest) for part in finding.parts] == [(BESIDE, value(7))]
 
 
-def test_an_installed_update_is_over() -> None:
+def test_installed_update_is_no_longer_pending() -> None:
     baseline = accept_installed_updates(add_planned_update(first_baseline(), V2), AT_2, NOW_MS)
     assert (
         appraise(Host(gateway=1).says(), PINNED, baseline).evidence
@@ -141,20 +141,20 @@ def test_an_installed_update_is_over() -> None:
     assert accept_installed_updates(baseline, AT_2, NOW_MS + 1) is baseline
 
 
-def test_what_an_artifact_states_late_counts_until_the_update_is_accepted() -> None:
+def test_late_artifact_measurements_apply_until_the_update_is_accepted() -> None:
     silent = Update(component="gateway", version="2.0")
     first = add_planned_update(first_baseline(), update(3))
     baseline = add_planned_update(add_planned_update(first, silent), V2)
     assert baseline.updates == (update(3), V2)
 
 
-def test_an_update_that_changes_no_measurement_is_not_noted() -> None:
+def test_update_that_changes_no_measurement_is_not_recorded() -> None:
     baseline = first_baseline()
     assert add_planned_update(baseline, Update(component="gateway", version="2.0")) is baseline
     assert add_planned_update(add_planned_update(baseline, V2), Update()).updates == (V2,)
 
 
-def test_updates_that_no_node_follows_are_limited() -> None:
+def test_number_of_uninstalled_updates_is_limited() -> None:
     baseline = first_baseline()
     for version in range(2, 20):
         baseline = add_planned_update(baseline, update(version))
@@ -162,7 +162,7 @@ def test_updates_that_no_node_follows_are_limited() -> None:
     assert len(baseline.updates) == MAX_UPDATES
 
 
-def test_what_an_operator_accepts_stands_against_what_the_update_stated() -> None:
+def test_operator_accepted_measurements_override_those_of_the_update() -> None:
     baseline = accept_installed_updates(add_planned_update(first_baseline(), V2), AT_2, NOW_MS)
     said = Host(gateway=7).says()
     after = accept_measurements(said.registers, KEY, PINNED, baseline)
@@ -173,7 +173,7 @@ def test_what_an_operator_accepts_stands_against_what_the_update_stated() -> Non
 
 
 @pytest.mark.parametrize(("back_to", "holds"), [("1.0", True), ("0.9", False)])
-def test_the_version_before_is_known_though_no_artifact_states_it(
+def test_previous_version_is_recognized_without_artifact_measurements(
     back_to: str, holds: bool
 ) -> None:
     sent = update(2, config=2, program=2)
@@ -188,7 +188,7 @@ def test_the_version_before_is_known_though_no_artifact_states_it(
     assert (verdict.evidence is AttestationEvidence.HOLDS) == holds
 
 
-def test_a_version_without_a_statement_of_its_own_is_not_known() -> None:
+def test_version_without_declared_measurements_is_not_recognized() -> None:
     baseline = add_planned_update(add_planned_update(first_baseline(), V2), V3)
     baseline = accept_installed_updates(baseline, reports(3), NOW_MS)
     baseline = add_planned_update(baseline, Update(component="gateway", version="2.0"))

@@ -1,4 +1,4 @@
-"""Challenges: single use, ending, bounded, each for one link."""
+"""Tests that challenges are single-use, expire, are limited in number and are bound to one link."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def refusal(challenges: Challenges, *asked: object) -> str:
     return refused.value.reason
 
 
-def test_a_challenge_is_good_once() -> None:
+def test_challenge_is_single_use() -> None:
     challenges = Challenges(ttl_s=30)
     made = challenge("n1", b"a")
     challenges.add(made)
@@ -31,7 +31,7 @@ def test_a_challenge_is_good_once() -> None:
     assert refusal(challenges, "n1", LINK, b"a", 1) == "REPLAYED"
 
 
-def test_a_challenge_ends() -> None:
+def test_challenge_expires() -> None:
     challenges = Challenges(ttl_s=30)
     challenges.add(challenge("n1", b"a"))
     assert challenges.expire_unanswered(30) == []
@@ -44,7 +44,7 @@ def test_a_challenge_ends() -> None:
     assert len(challenges) == 1
 
 
-def test_a_delayed_answer_is_waited_for_up_to_a_limit() -> None:
+def test_delayed_response_is_accepted_up_to_a_limit() -> None:
     challenges = Challenges(ttl_s=30)
     for node in ("fast", "slow", "endless"):
         challenges.add(challenge(node, b"a"))
@@ -54,7 +54,7 @@ def test_a_delayed_answer_is_waited_for_up_to_a_limit() -> None:
     assert MAX_CHALLENGE_AGE_S - 30 < ended_s <= MAX_CHALLENGE_AGE_S + 1
 
 
-def test_a_challenge_is_of_one_node_and_one_link() -> None:
+def test_challenge_is_bound_to_one_node_and_link() -> None:
     challenges = Challenges()
     challenges.add(challenge("n1", b"a"))
     assert refusal(challenges, "n2", LINK, b"a", 1) == "UNSOLICITED"
@@ -62,7 +62,7 @@ def test_a_challenge_is_of_one_node_and_one_link() -> None:
     assert challenges.consume("n1", LINK, b"a", 1).attester.node == "n1"
 
 
-def test_a_new_challenge_voids_the_nodes_earlier_one() -> None:
+def test_new_challenge_invalidates_the_previous_one() -> None:
     challenges = Challenges()
     challenges.add(challenge("n1", b"a"))
     challenges.add(challenge("n1", b"b", 1))
@@ -70,7 +70,7 @@ def test_a_new_challenge_voids_the_nodes_earlier_one() -> None:
     assert challenges.consume("n1", LINK, b"b", 2).nonce == b"b"
 
 
-def test_only_so_many_wait_and_are_remembered() -> None:
+def test_pending_and_remembered_challenges_are_limited() -> None:
     challenges = Challenges(capacity=2)
     fullness = []
     for node in ("n1", "n2"):
@@ -87,7 +87,7 @@ def test_only_so_many_wait_and_are_remembered() -> None:
     assert refusal(challenges, "n3", LINK, latest, 1) == "UNSOLICITED"
 
 
-def test_by_chance_no_nonce_is_ever_taken_twice() -> None:
+def test_no_nonce_is_accepted_twice_in_random_sequences() -> None:
     chance = random.Random(3)
     challenges = Challenges(ttl_s=5, capacity=8)
     taken: set[bytes] = set()

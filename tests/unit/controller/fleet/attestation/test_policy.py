@@ -1,4 +1,4 @@
-"""Policies along a path, joined: a nearer domain may expect more, never less."""
+"""Tests merging of inherited attestation policies. A subdomain can only add requirements."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def rule(register: str, *allowed: int) -> Any:
     return attestation_pb2.RegisterRule(register=register, allowed=map(value, allowed))
 
 
-def test_where_nobody_declares_anything_nothing_is_expected() -> None:
+def test_nothing_is_required_without_a_policy() -> None:
     expected = resolve_attestation_policy(tree().state, "region-a")
     assert not expected.has_expectations
     assert (expected.interval_ms, expected.max_age_ms) == (
@@ -57,7 +57,7 @@ def test_where_nobody_declares_anything_nothing_is_expected() -> None:
     assert expected.on_failure == ATTENTION
 
 
-def test_levels_add_up_and_the_strictest_of_each_counts() -> None:
+def test_policies_combine_and_the_strictest_setting_wins() -> None:
     root = tree()
     declare(
         root,
@@ -96,7 +96,7 @@ def test_levels_add_up_and_the_strictest_of_each_counts() -> None:
         assert (verdict.evidence is AttestationEvidence.HOLDS) == (number == 2)
 
 
-def test_by_chance_whatever_holds_below_holds_above() -> None:
+def test_statement_that_passes_in_a_child_never_fails_in_its_parent() -> None:
     chance = random.Random(5)
     registers = ("a", "b", "c")
     for _ in range(60):

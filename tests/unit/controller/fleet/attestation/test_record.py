@@ -1,4 +1,4 @@
-"""What is recorded when: changes always, successes now and then, ages honestly."""
+"""Tests when attestation results are recorded: every change, and successes periodically."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def verified(now_ms: int = NOW_MS) -> attestation_pb2.NodeAttestation:
     return entry
 
 
-def test_a_success_is_recorded_at_first_and_then_when_half_its_time_is_over() -> None:
+def test_success_is_recorded_initially_and_after_half_its_validity() -> None:
     entry = verified()
     assert recorded_integrity(entry) is Integrity.VERIFIED
     assert entry.reason == "AS_EXPECTED"
@@ -73,7 +73,7 @@ def test_a_success_is_recorded_at_first_and_then_when_half_its_time_is_over() ->
     assert renewed.transition_time == entry.transition_time
 
 
-def test_what_is_recorded_is_never_newer_than_the_truth_and_at_most_half_its_time_older() -> None:
+def test_recorded_time_never_leads_and_lags_by_at_most_half_the_validity() -> None:
     entry: Any = None
     truth_ms = 0
     for step in range(60):
@@ -86,7 +86,7 @@ def test_what_is_recorded_is_never_newer_than_the_truth_and_at_most_half_its_tim
         assert integrity_at(entry, now_ms) is Integrity.VERIFIED
 
 
-def test_a_policy_that_counts_shorter_is_recorded_at_once() -> None:
+def test_shortened_validity_is_recorded_immediately() -> None:
     entry = verified()
     shorter = EffectiveAttestationPolicy((), frozenset({"r"}), 10_000, 60_000, ATTENTION)
     made = build_next_record(entry, came(1), shorter, NOW_MS + 1_000, "c", None)
@@ -94,7 +94,7 @@ def test_a_policy_that_counts_shorter_is_recorded_at_once() -> None:
     assert made.expire_time.ToMilliseconds() == NOW_MS + 61_000
 
 
-def test_a_verification_runs_out_whether_or_not_that_is_recorded() -> None:
+def test_verification_expires_even_if_the_expiry_is_not_recorded() -> None:
     entry = verified()
     end_ms = NOW_MS + MAX_AGE_MS
     assert integrity_at(entry, end_ms - 1) is Integrity.VERIFIED
@@ -112,7 +112,7 @@ def test_a_verification_runs_out_whether_or_not_that_is_recorded() -> None:
     assert again.previous_state == Integrity.EXPIRED
 
 
-def test_a_failure_is_recorded_once_and_again_when_something_else_is_wrong() -> None:
+def test_failure_is_recorded_again_only_if_its_findings_change() -> None:
     failed = record(verified(), came(2), NOW_MS + 1)
     assert (failed.renewal, failed.state) == (False, Integrity.FAILED)
     assert failed.previous_state == Integrity.VERIFIED
@@ -125,13 +125,13 @@ def test_a_failure_is_recorded_once_and_again_when_something_else_is_wrong() -> 
     assert other.last_verified_time.ToMilliseconds() == NOW_MS
 
 
-def test_a_demanded_statement_is_recorded_whatever_it_says() -> None:
+def test_triggered_statement_is_always_recorded() -> None:
     answered = record(verified(), came(1), NOW_MS + 5, demand_ms=NOW_MS + 4)
     assert answered.trigger_time.ToMilliseconds() == NOW_MS + 4
     assert answered.renewal
 
 
-def test_what_is_measured_anew_is_recorded_though_nothing_is_expected_of_it() -> None:
+def test_new_measurements_are_recorded_even_if_not_required() -> None:
     statement = said(r=1, other=8)
     verdict = appraise(statement, expected("r"), PINNED)
     made = record(verified(), verdict, NOW_MS + 1)
@@ -139,7 +139,7 @@ def test_what_is_measured_anew_is_recorded_though_nothing_is_expected_of_it() ->
     assert made.renewal
 
 
-def test_silence_is_recorded_of_a_node_that_never_attested() -> None:
+def test_missing_response_is_recorded_for_a_node_that_never_attested() -> None:
     silent = record(None, AttestationVerdict(AttestationEvidence.SILENT))
     assert (silent.state, silent.reason) == (
         Integrity.UNKNOWN,
@@ -159,7 +159,7 @@ def test_silence_is_recorded_of_a_node_that_never_attested() -> None:
         (QUARANTINE, True, LifecycleStage.RETIRED, False),
     ],
 )
-def test_a_failure_quarantines_where_the_domain_has_it_so(
+def test_failure_quarantines_the_node_if_the_policy_requires_it(
     on_failure: int, is_fresh: bool, stage: LifecycleStage, isolates: bool
 ) -> None:
     entry = record(verified(), came(2), NOW_MS + 1)
@@ -188,7 +188,7 @@ def release(**fields: Any) -> TransitionRequest:
     return TransitionRequest(LifecycleTrigger.RELEASE_FROM_QUARANTINE, "mended", **fields)
 
 
-def test_release_needs_a_verification_since_or_an_override() -> None:
+def test_release_requires_a_new_verification_or_an_override() -> None:
     held = quarantined()
     for too_early_ms in (None, NOW_MS, NOW_MS + 1):
         with pytest.raises(WrongState, match="has not been verified since"):
@@ -200,20 +200,20 @@ def test_release_needs_a_verification_since_or_an_override() -> None:
     )
 
 
-def test_release_from_another_quarantine_asks_for_no_attestation() -> None:
+def test_release_from_an_unrelated_quarantine_requires_no_attestation() -> None:
     asked = TransitionRequest(LifecycleTrigger.QUARANTINE, "bad seal", exit_condition="a new one")
     held = apply_transition(None, asked, NOW_MS)
     assert apply_transition(held, release(), NOW_MS + 1).phase == LifecycleStage.ACTIVE.phase
 
 
-def test_an_override_belongs_to_a_release() -> None:
+def test_override_is_valid_only_for_a_quarantine_release() -> None:
     with pytest.raises(InvalidWrite, match="override_attestation"):
         apply_transition(
             None, TransitionRequest(LifecycleTrigger.ENROLL, overrides_attestation=True), NOW_MS
         )
 
 
-def test_what_a_node_measured_fills_no_log() -> None:
+def test_node_measurements_cannot_flood_the_log() -> None:
     names = [f"r{n}" for n in range(20)]
     parts = [(f"part-{n}", value(n)) for n in range(40)]
     registers = {name: value(9) for name in names}

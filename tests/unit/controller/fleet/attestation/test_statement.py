@@ -1,4 +1,4 @@
-"""Statements: bounds, form, signature; what is signed is all of it."""
+"""Tests the size limits, structure and signature of attestation statements."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def refusal(said: Statement, attester: Attester = SPEAKER) -> str:
     return refused.value.reason
 
 
-def test_a_statement_in_order_is_read() -> None:
+def test_valid_statement_is_parsed() -> None:
     said = verify_statement(signed(unsigned(a=[b"\x01" * 32], b=[])), SPEAKER, VERIFIER)
     assert said.registers["b"] == "sha256:" + "0" * 64
     assert said.get_parts("a") == [("f0", "sha256:" + "01" * 32)]
@@ -64,7 +64,7 @@ def test_a_statement_in_order_is_read() -> None:
         Attester("cn", "1", "s1", "r1"),
     ],
 )
-def test_a_statement_is_of_one_node_one_run_and_for_one_controller(attester: Attester) -> None:
+def test_statement_is_bound_to_its_node_run_and_controller(attester: Attester) -> None:
     assert refusal(signed(unsigned(a=[b"\x01" * 32])), attester) == "BAD_SIGNATURE"
 
 
@@ -109,7 +109,7 @@ def _other_key(said: Statement) -> None:
         _other_key,
     ],
 )
-def test_nothing_of_it_can_be_changed(change: Callable[[Statement], None]) -> None:
+def test_modifying_any_field_invalidates_the_statement(change: Callable[[Statement], None]) -> None:
     said = signed(unsigned(a=[b"\x01" * 32]))
     change(said)
     assert refusal(said) == "BAD_SIGNATURE"
@@ -124,13 +124,11 @@ def test_nothing_of_it_can_be_changed(change: Callable[[Statement], None]) -> No
         (unsigned(**{"Not a name": []}), "MALFORMED"),
     ],
 )
-def test_what_is_out_of_bounds_is_refused_before_its_signature(
-    said: Statement, reason: str
-) -> None:
+def test_limits_are_checked_before_the_signature(said: Statement, reason: str) -> None:
     assert refusal(said) == reason
 
 
-def test_a_large_part_name_and_a_large_statement_are_refused() -> None:
+def test_oversized_part_name_or_statement_is_rejected() -> None:
     named = unsigned(a=[b"\x01" * 32])
     named.registers[0].events[0].name = "x" * 257
     assert refusal(named) == "MALFORMED"
@@ -140,7 +138,7 @@ def test_a_large_part_name_and_a_large_statement_are_refused() -> None:
     assert refusal(large) == "OVERSIZED"
 
 
-def test_registers_are_named_once_in_order_and_follow_from_their_parts() -> None:
+def test_registers_must_be_unique_sorted_and_consistent_with_their_parts() -> None:
     twice = unsigned(a=[])
     twice.registers.add(name="a", value=bytes(32))
     assert refusal(signed(twice)) == "MALFORMED"
@@ -152,7 +150,7 @@ def test_registers_are_named_once_in_order_and_follow_from_their_parts() -> None
     assert refusal(signed(chosen)) == "PARTS_CONTRADICT"
 
 
-def test_no_mutated_statement_says_anything_else() -> None:
+def test_mutated_statement_never_verifies_with_different_content() -> None:
     chance = random.Random(11)
     whole = signed(unsigned(a=[b"\x01" * 32], b=[b"\x02" * 32] * 3)).SerializeToString()
     original = verify_statement(Statement.FromString(whole), SPEAKER, VERIFIER)

@@ -1,4 +1,4 @@
-"""The table of states: what leads where, and what does not."""
+"""Tests the attestation state machine."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from controller.fleet.attestation.states import (
 from souverix.v1 import supply_chain_pb2
 
 
-def test_numbers_are_the_wires() -> None:
+def test_state_values_match_the_wire_format() -> None:
     names = {
         Integrity.NEVER_ATTESTED: "UNSPECIFIED",
         **{state: state.name for state in Integrity if state},
@@ -27,7 +27,7 @@ def test_numbers_are_the_wires() -> None:
 @pytest.mark.parametrize(
     ("state", "evidence"), list(itertools.product(Integrity, AttestationEvidence))
 )
-def test_each_kind_of_evidence_at_each_state(
+def test_transition_for_every_state_and_evidence(
     state: Integrity, evidence: AttestationEvidence
 ) -> None:
     after = next_integrity_state(state, evidence)
@@ -44,7 +44,7 @@ def test_each_kind_of_evidence_at_each_state(
             assert after is (Integrity.EXPIRED if state is Integrity.VERIFIED else state)
 
 
-def test_only_evidence_that_holds_leads_out_of_failure() -> None:
+def test_only_valid_evidence_clears_a_failure() -> None:
     ways = [
         evidence
         for (state, evidence), transition in TRANSITIONS.items()

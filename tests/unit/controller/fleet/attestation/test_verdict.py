@@ -1,4 +1,4 @@
-"""What a statement proves: every combination of what is expected of a register and what it holds."""
+"""Tests the appraisal of every combination of expected and measured register values."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def wrong_by_definition(
     return None
 
 
-def test_one_register_is_judged_as_defined() -> None:
+def test_single_register_is_appraised_as_specified() -> None:
     for case in itertools.product(MEASURED, ALLOWED, PINNED, BASELINE):
         judge_register(*case)
 
@@ -72,7 +72,7 @@ def judge_register(
         assert (verdict.new_baseline is not None) == new
 
 
-def test_a_chance_fleet_fails_by_exactly_the_registers_that_differ() -> None:
+def test_random_fleet_fails_on_exactly_the_mismatched_registers() -> None:
     chance = random.Random(7)
     for _ in range(500):
         names = [f"r{number}" for number in range(chance.randrange(1, 8))]
@@ -85,7 +85,7 @@ def test_a_chance_fleet_fails_by_exactly_the_registers_that_differ() -> None:
         assert (verdict.evidence is AttestationEvidence.HOLDS) == (not differing)
 
 
-def test_every_level_of_rules_must_hold() -> None:
+def test_rules_at_every_level_must_pass() -> None:
     demands = expected(rules={"r": {1, 2}})
     stricter = demands.__class__(
         (*demands.rules, ("r", frozenset({value(2)}))),
@@ -99,7 +99,7 @@ def test_every_level_of_rules_must_hold() -> None:
     assert appraise(said(r=2), stricter, Baseline()).evidence is AttestationEvidence.HOLDS
 
 
-def test_the_first_key_is_believed_where_all_holds_and_another_contradicts() -> None:
+def test_first_key_is_pinned_on_success_and_a_different_key_fails() -> None:
     first = appraise(said(r=1), expected("r"), Baseline())
     assert first.new_baseline == Baseline({"r": value(1)}, KEY)
     failed = appraise(said(r=2), expected(rules={"r": {1}}), Baseline())
@@ -109,7 +109,7 @@ def test_the_first_key_is_believed_where_all_holds_and_another_contradicts() -> 
     assert [(finding.register, finding.reason) for finding in other.findings] == [("key", reason)]
 
 
-def test_a_key_that_was_given_up_is_believed_anew_and_the_rest_stays_pinned() -> None:
+def test_key_is_pinned_again_after_a_reset_and_registers_stay_pinned() -> None:
     held = Baseline({"r": value(1)}, b"")
     assert appraise(said(OTHER_KEY, r=1), expected("r"), held).new_baseline == Baseline(
         {"r": value(1)}, OTHER_KEY
@@ -120,14 +120,14 @@ def test_a_key_that_was_given_up_is_believed_anew_and_the_rest_stays_pinned() ->
     )
 
 
-def test_a_register_pinned_later_is_believed_at_the_next_statement() -> None:
+def test_newly_pinned_register_takes_its_value_from_the_next_statement() -> None:
     held = Baseline({"r": value(1)}, KEY)
     assert appraise(said(r=1, s=5), expected("r", "s"), held).new_baseline == Baseline(
         {"r": value(1), "s": value(5)}, KEY
     )
 
 
-def test_what_is_accepted_is_what_is_pinned_and_no_rule_is_got_around() -> None:
+def test_accepted_measurements_are_pinned_and_cannot_bypass_rules() -> None:
     registers = {"r": value(2), "s": value(9)}
     held = Baseline({"r": value(1), "old": value(3)}, KEY)
     assert accept_measurements(registers, OTHER_KEY, expected("r"), held) == Baseline(

@@ -1,4 +1,4 @@
-"""The deliverer: what it records, sends and waits for."""
+"""Tests when the deliverer records, sends and defers commands."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def answered(state: DeliveryState, recorded: Delivery | None = None) -> Answered
     return Answered(DeliveryTarget("zone", "c1", "n1"), CommandAnswer(state), recorded)
 
 
-def test_a_command_for_a_linked_node_is_recorded_and_then_sent() -> None:
+def test_command_for_a_connected_node_is_recorded_before_it_is_sent() -> None:
     core = deliverer()
     assert core.step(opened("n1", "zone"), NOW_MS) == []
     effects = core.step(seen(command()), NOW_MS)
@@ -115,7 +115,7 @@ def test_a_command_for_a_linked_node_is_recorded_and_then_sent() -> None:
     assert sent(effects) == [("n1", "c1", 1)]
 
 
-def test_a_command_that_changes_a_node_waits_until_this_is_allowed() -> None:
+def test_mutating_command_waits_until_changes_are_allowed() -> None:
     allowed: set[str] = set()
 
     def may_change(command: CommandForNodes, node: str) -> bool:
@@ -139,7 +139,7 @@ def test_a_command_that_changes_a_node_waits_until_this_is_allowed() -> None:
     assert ("n1", "c1", 1) in sent(core.tick(later_ms + PERMISSION_RECHECK_MS))
 
 
-def test_a_command_for_a_node_that_is_away_waits_and_says_so() -> None:
+def test_command_for_an_offline_node_is_reported_as_waiting() -> None:
     core = deliverer()
     effects = core.step(seen(command()), NOW_MS)
     assert states(effects) == [("n1", S.PENDING, "NODE_NOT_LINKED")]
@@ -147,7 +147,7 @@ def test_a_command_for_a_node_that_is_away_waits_and_says_so() -> None:
     assert sent(core.step(opened("n1", "zone"), NOW_MS + 1)) == [("n1", "c1", 1)]
 
 
-def test_at_most_once_is_never_sent_twice_whatever_happens_to_the_link() -> None:
+def test_at_most_once_command_is_never_resent_after_link_failures() -> None:
     core = deliverer()
     core.step(opened("n1", "zone"), NOW_MS)
     assert len(sent(core.step(seen(command(Semantics.AT_MOST_ONCE)), NOW_MS))) == 1
@@ -160,7 +160,7 @@ def test_at_most_once_is_never_sent_twice_whatever_happens_to_the_link() -> None
     assert states(core.tick(EXPIRE_MS)) == [("n1", S.EXPIRED, "NO_ANSWER")]
 
 
-def test_nothing_is_sent_again_over_a_link_that_lives() -> None:
+def test_nothing_is_resent_on_a_live_link() -> None:
     core, link, expire_ms = deliverer(), opened("n1", "zone"), NOW_MS + 86_400_000
     core.step(link, NOW_MS)
     core.step(seen(replace(command(), expire_ms=expire_ms)), NOW_MS)
@@ -178,7 +178,7 @@ def test_at_least_once_is_sent_again_over_a_new_link() -> None:
     assert sent(core.tick(NOW_MS + RESEND_AFTER_RELINK_MS)) == [("n1", "c1", 2), ("n1", "c2", 1)]
 
 
-def test_a_command_that_the_node_holds_is_not_sent_again_unless_it_never_was() -> None:
+def test_command_known_to_the_node_is_sent_only_if_never_dispatched() -> None:
     core, more = deliverer(), Semantics.AT_LEAST_ONCE
     core.step(seen(command(), n1=dispatched(mine=False, semantics=more)), NOW_MS)
     core.step(seen(command(command_id="c2")), NOW_MS)
@@ -194,7 +194,7 @@ def test_an_unconfirmed_at_most_once_dispatch_of_an_earlier_leader_is_indetermin
     assert core.step(opened("n1", "zone"), NOW_MS) == []
 
 
-def test_ones_own_at_most_once_dispatch_stands_when_facts_are_read_anew() -> None:
+def test_own_at_most_once_dispatch_survives_a_state_reload() -> None:
     core = deliverer()
     once = Semantics.AT_MOST_ONCE
     core.step(opened("n1", "zone"), NOW_MS)
@@ -212,7 +212,7 @@ def test_an_at_least_once_dispatch_of_an_earlier_leader_is_sent_again() -> None:
     assert [e.delivery.fencing_token for e in effects if isinstance(e, RecordDelivery)] == [TOKEN]
 
 
-def test_after_a_rewind_an_older_at_most_once_command_is_indeterminate_and_never_sent() -> None:
+def test_older_at_most_once_command_is_indeterminate_and_unsent_after_log_rollback() -> None:
     core = deliverer(rewound_ms=NOW_MS)
     core.step(opened("n1", "zone"), NOW_MS)
     effects = core.step(seen(command(Semantics.AT_MOST_ONCE)), NOW_MS)
@@ -220,7 +220,7 @@ def test_after_a_rewind_an_older_at_most_once_command_is_indeterminate_and_never
     assert sent(effects) == []
 
 
-def test_after_a_rewind_what_this_incarnation_recorded_as_waiting_is_sent() -> None:
+def test_command_queued_by_this_incarnation_is_sent_after_log_rollback() -> None:
     core = deliverer(rewound_ms=NOW_MS)
     core.step(opened("n1", "zone"), NOW_MS)
     waiting = RecordedDelivery(
@@ -229,7 +229,7 @@ def test_after_a_rewind_what_this_incarnation_recorded_as_waiting_is_sent() -> N
     assert len(sent(core.step(seen(command(Semantics.AT_MOST_ONCE), n1=waiting), NOW_MS))) == 1
 
 
-def test_after_a_rewind_at_least_once_and_newer_commands_are_sent() -> None:
+def test_at_least_once_and_newer_commands_are_sent_after_log_rollback() -> None:
     core = deliverer(rewound_ms=NOW_MS)
     core.step(opened("n1", "zone"), NOW_MS)
     assert len(sent(core.step(seen(command()), NOW_MS))) == 1
@@ -237,7 +237,7 @@ def test_after_a_rewind_at_least_once_and_newer_commands_are_sent() -> None:
     assert len(sent(core.step(seen(newer), NOW_MS))) == 1
 
 
-def test_a_command_expires_where_it_waits() -> None:
+def test_queued_command_expires() -> None:
     core = deliverer()
     core.step(seen(command()), NOW_MS)
     assert core.next_due_ms() == EXPIRE_MS
@@ -253,7 +253,7 @@ def test_an_expired_command_is_not_sent_even_when_the_tick_comes_late() -> None:
     assert states(deliverer().step(seen(command()), EXPIRE_MS)) == [("n1", S.EXPIRED, "NOT_SENT")]
 
 
-def test_a_cancel_takes_effect_before_dispatch_and_is_a_wish_after_it() -> None:
+def test_cancel_is_guaranteed_before_dispatch_and_best_effort_after() -> None:
     core = deliverer()
     core.step(opened("n1", "zone"), NOW_MS)
     core.step(seen(command(nodes=("n1", "n2"))), NOW_MS)
@@ -264,7 +264,7 @@ def test_a_cancel_takes_effect_before_dispatch_and_is_a_wish_after_it() -> None:
     assert states(core.step(answered(S.SUCCEEDED), NOW_MS)) == [("n1", S.SUCCEEDED, "")]
 
 
-def test_a_cancel_is_asked_again_over_a_new_link_and_the_command_is_not_sent_again() -> None:
+def test_new_link_resends_the_cancel_but_not_the_command() -> None:
     core = deliverer()
     core.step(opened("n1", "zone"), NOW_MS)
     core.step(seen(command()), NOW_MS)
@@ -284,7 +284,7 @@ def test_a_cancel_that_arrived_before_its_command_stops_it() -> None:
     assert sent(effects) == []
 
 
-def test_an_answer_is_acknowledged_after_its_record() -> None:
+def test_result_is_acknowledged_after_it_is_recorded() -> None:
     core = deliverer()
     core.step(opened("n1", "zone"), NOW_MS)
     core.step(seen(command()), NOW_MS)
@@ -292,7 +292,7 @@ def test_an_answer_is_acknowledged_after_its_record() -> None:
     assert [type(e) for e in effects] == [RecordDelivery, AcknowledgeAnswer]
 
 
-def test_a_late_answer_is_recorded_once_and_acknowledged_always() -> None:
+def test_late_result_is_recorded_once_and_always_acknowledged() -> None:
     core = deliverer()
     expired = Delivery(DeliveryTarget("zone", "c1", "n1"), S.EXPIRED, "NO_ANSWER", 1, 1, 2)
     effects = core.step(answered(S.SUCCEEDED, expired), NOW_MS)
@@ -302,7 +302,7 @@ def test_a_late_answer_is_recorded_once_and_acknowledged_always() -> None:
     assert [type(e) for e in again] == [AcknowledgeAnswer]
 
 
-def test_an_answer_that_comes_with_the_expiry_does_not_change_what_was_just_decided() -> None:
+def test_result_racing_with_expiry_does_not_change_the_outcome() -> None:
     core = deliverer()
     core.step(opened("n1", "zone"), NOW_MS)
     core.step(seen(command()), NOW_MS)
@@ -317,11 +317,11 @@ def test_an_answer_that_comes_with_the_expiry_does_not_change_what_was_just_deci
     ]
 
 
-def test_an_answer_to_a_command_not_known_here_is_not_acknowledged() -> None:
+def test_result_for_an_unknown_command_is_not_acknowledged() -> None:
     assert deliverer().step(answered(S.SUCCEEDED), NOW_MS) == []
 
 
-def test_an_answer_in_a_state_that_is_none_changes_nothing() -> None:
+def test_result_with_an_invalid_state_is_ignored() -> None:
     core = deliverer()
     core.step(opened("n1", "zone"), NOW_MS)
     core.step(seen(command()), NOW_MS)
@@ -329,7 +329,7 @@ def test_an_answer_in_a_state_that_is_none_changes_nothing() -> None:
     assert core.open_count() == 1
 
 
-def test_a_node_gets_no_more_at_a_time_than_its_window_and_the_rest_in_order() -> None:
+def test_commands_are_sent_in_order_within_the_per_node_window() -> None:
     core = deliverer()
     core.step(opened("n1", "zone"), NOW_MS)
     ids = [f"c{i}" for i in range(1, MAX_IN_FLIGHT_PER_NODE + 3)]
@@ -339,7 +339,7 @@ def test_a_node_gets_no_more_at_a_time_than_its_window_and_the_rest_in_order() -
     assert [c for _, c, _ in sent(core.step(answered(S.SUCCEEDED), NOW_MS))] == [ids[-2]]
 
 
-def test_a_node_linked_as_one_of_another_domain_gets_no_command_of_this_one() -> None:
+def test_node_connected_in_another_domain_does_not_get_the_command() -> None:
     core = deliverer()
     core.step(opened("n1", "elsewhere"), NOW_MS)
     assert states(core.step(seen(command()), NOW_MS)) == [("n1", S.PENDING, "NODE_NOT_LINKED")]
@@ -352,7 +352,7 @@ def test_a_command_seen_again_is_not_sent_again() -> None:
     assert core.step(seen(command()), NOW_MS) == []
 
 
-def test_a_finished_delivery_is_not_opened_again() -> None:
+def test_finished_delivery_is_not_reopened() -> None:
     core = deliverer()
     core.step(opened("n1", "zone"), NOW_MS)
     done = RecordedDelivery(Delivery(DeliveryTarget("zone", "c1", "n1"), S.SUCCEEDED), False, True)
@@ -360,7 +360,7 @@ def test_a_finished_delivery_is_not_opened_again() -> None:
     assert core.open_count() == 0
 
 
-def test_a_cancel_that_comes_with_the_answer_does_not_open_the_delivery_again() -> None:
+def test_cancel_racing_with_the_result_does_not_reopen_the_delivery() -> None:
     core = deliverer()
     core.step(opened("n1", "zone"), NOW_MS)
     core.step(seen(command()), NOW_MS)
@@ -385,7 +385,7 @@ def test_timers_of_finished_deliveries_do_not_pile_up(monkeypatch: pytest.Monkey
     assert due_ms is None or due_ms > NOW_MS + 15_000
 
 
-def test_a_node_that_takes_no_command_is_sent_none_linked_or_not() -> None:
+def test_nothing_is_sent_to_a_node_that_accepts_no_commands() -> None:
     signing_blocked = {"n1", "n2"}
     core = Ticking(
         TOKEN, None, lambda: 0.0, lambda domain, node, action: node not in signing_blocked
@@ -404,7 +404,7 @@ def test_a_node_that_takes_no_command_is_sent_none_linked_or_not() -> None:
     assert core.open_count() == 0
 
 
-def test_nothing_is_ended_or_sent_again_while_its_outcome_may_still_come_back() -> None:
+def test_delivery_is_neither_ended_nor_resent_while_its_outcome_may_be_recovered() -> None:
     ignorant = Ticking(TOKEN, NOW_MS, lambda: 0.0, has_recovered=False)
     ignorant.step(opened("n1", "zone"), NOW_MS)
     assert ignorant.step(seen(command()), NOW_MS) == []
@@ -414,6 +414,6 @@ def test_nothing_is_ended_or_sent_again_while_its_outcome_may_still_come_back() 
     assert states(deliverer().step(seen(command()), EXPIRE_MS)) == [("n1", S.EXPIRED, "NOT_SENT")]
 
 
-def test_a_cancel_waits_until_it_is_known_what_became_of_a_command() -> None:
+def test_cancel_waits_until_the_command_outcome_is_known() -> None:
     ignorant = Ticking(TOKEN, None, lambda: 0.0, has_recovered=False)
     assert ignorant.step(seen(command(), cancel=True), NOW_MS) == []

@@ -1,4 +1,4 @@
-"""The table of deliveries, state by state and trigger by trigger."""
+"""Tests every state and trigger of the delivery state machine."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def answer_for(trigger: DeliveryTrigger) -> CommandAnswer | None:
     )
 
 
-def test_every_trigger_in_every_state_does_what_the_contract_says() -> None:
+def test_transitions_match_the_api_specification() -> None:
     for state, trigger in itertools.product(S, T):
         before = Delivery(TARGET, state)
         after = advance(before, trigger, NOW_MS, fencing_token=7, answer=answer_for(trigger))
@@ -57,7 +57,7 @@ def test_every_trigger_in_every_state_does_what_the_contract_says() -> None:
         assert led_to == EXPECTED.get((state, trigger)), (state, trigger)
 
 
-def test_every_edge_says_why() -> None:
+def test_every_transition_has_a_reason() -> None:
     assert all(transition.description for transition in TRANSITIONS.values())
     assert all(
         transition.reason == transition.reason.upper() for transition in TRANSITIONS.values()
@@ -81,7 +81,7 @@ def test_dispatch_counts_attempts_and_keeps_the_first_time() -> None:
     assert (first.fencing_token, again.fencing_token) == (7, 9)
 
 
-def test_a_late_answer_is_kept_and_the_state_stands() -> None:
+def test_late_result_is_stored_without_changing_the_state() -> None:
     output = Struct()
     output.update({"pong": True})
     expired = advance(Delivery(TARGET, S.DISPATCHED), T.EXPIRY, NOW_MS)
@@ -94,7 +94,7 @@ def test_a_late_answer_is_kept_and_the_state_stands() -> None:
     assert late.answer.output == output
 
 
-def test_the_first_answer_is_the_record() -> None:
+def test_first_result_wins() -> None:
     done = advance(
         Delivery(TARGET, S.DISPATCHED), T.NODE_SUCCEEDED, NOW_MS, answer=CommandAnswer(S.SUCCEEDED)
     )
@@ -103,7 +103,7 @@ def test_the_first_answer_is_the_record() -> None:
 
 
 @pytest.mark.parametrize("state", list(S))
-def test_a_delivery_survives_its_message(state: DeliveryState) -> None:
+def test_delivery_round_trips_through_protobuf(state: DeliveryState) -> None:
     output = Struct()
     output.update({"uptime": 4.0})
     answered = state in TERMINAL_STATES and state is not S.INDETERMINATE
@@ -121,7 +121,7 @@ def test_a_delivery_survives_its_message(state: DeliveryState) -> None:
     assert delivery_from_message(TARGET.domain, delivery_to_message(delivery)) == delivery
 
 
-def test_a_late_answer_survives_its_message() -> None:
+def test_late_result_round_trips_through_protobuf() -> None:
     delivery = Delivery(
         TARGET,
         S.EXPIRED,
@@ -136,5 +136,5 @@ def test_a_late_answer_survives_its_message() -> None:
     assert delivery_from_message(TARGET.domain, delivery_to_message(delivery)) == delivery
 
 
-def test_a_state_of_a_later_version_is_not_taken_for_one_of_ours() -> None:
+def test_state_from_a_newer_release_is_not_mistaken_for_a_known_one() -> None:
     assert delivery_from_message("d", command_pb2.Delivery(state=99)) is None  # type: ignore[arg-type]

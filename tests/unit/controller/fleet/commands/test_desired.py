@@ -1,4 +1,4 @@
-"""What a node is sent so that what governs it comes into force."""
+"""Tests the messages that deliver a node's effective desired state."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_a_nodes_own_configuration_is_sent_with_the_policy_name() -> None:
     assert apply.components[APP].document["log"] == "info"
 
 
-def test_a_policy_without_a_configuration_is_named_alone() -> None:
+def test_policy_without_configuration_sends_only_its_name() -> None:
     root = root_controller()
     policy(root, "base", "v3")
     apply = sent(root).apply_config
@@ -89,7 +89,7 @@ def test_a_policy_without_a_configuration_is_named_alone() -> None:
     assert (apply.policy, apply.policy_version) == ("base", "v3")
 
 
-def test_where_nothing_governs_and_for_other_actions_the_action_stays() -> None:
+def test_action_is_unchanged_without_desired_state_or_for_other_action_types() -> None:
     root = root_controller()
     assert sent(root).HasField("apply_desired_state")
     ping = command_pb2.Action(ping=command_pb2.Ping(payload="x"))
@@ -111,7 +111,7 @@ def test_a_resolved_message_has_every_client_field(public: Any, resolved: Any) -
     assert fields(public) <= fields(resolved)
 
 
-def test_a_version_comes_with_its_content_and_one_that_is_not_admitted_does_not_come() -> None:
+def test_version_is_sent_with_its_content_only_if_admitted() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("1.4.7")))
     assert sent(root).apply_config.components[APP] == action_pb2.ResolvedComponent(
@@ -131,7 +131,7 @@ def test_a_version_comes_with_its_content_and_one_that_is_not_admitted_does_not_
     assert sent(root).HasField("apply_desired_state")
 
 
-def test_a_node_keeps_to_its_desired_state_only_where_drift_is_corrected() -> None:
+def test_desired_state_is_pushed_only_with_drift_correction() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("1.4.7")))
     assert not DesiredStates(root.state).maintained_state(ROOT, "n1", SUNDAY_MS).apply.ByteSize()
@@ -141,7 +141,7 @@ def test_a_node_keeps_to_its_desired_state_only_where_drift_is_corrected() -> No
     assert (kept.apply.components[APP].target_version, kept.until_ms) == ("1.4.7", None)
 
 
-def test_a_node_keeps_to_nothing_while_its_window_is_closed() -> None:
+def test_no_desired_state_is_pushed_while_the_window_is_closed() -> None:
     root = root_controller()
     write(root, "nodes/n1", desired_state=node_pb2.DesiredState(components=app("1.4.7")))
     window = node_pb2.Constraints(maintenance_window="Sun 02:00-04:00")
@@ -162,7 +162,7 @@ def test_a_node_keeps_to_nothing_while_its_window_is_closed() -> None:
     )
 
 
-def test_other_components_come_with_the_content_of_their_own_versions() -> None:
+def test_other_components_include_the_content_for_their_versions() -> None:
     root = root_controller()
     desired = node_pb2.DesiredState(components=app("1.5"))
     desired.components["agent"].target_version = "1.5"

@@ -1,4 +1,4 @@
-"""Whom a command is for, and what of it becomes facts."""
+"""Tests command target resolution and the records that a command creates."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def asking(**fields: object) -> command_pb2.IssueCommandRequest:
     return command_pb2.IssueCommandRequest(**{"action": action, **fields})  # type: ignore[arg-type]
 
 
-def test_the_nearest_controller_on_the_way_up_delivers(root: MemoryController) -> None:
+def test_nearest_upstream_controller_delivers(root: MemoryController) -> None:
     table = root.state.authority
     assert delivering_controller(table, "cluster-1") == "edge-a1-control"
     assert delivering_controller(table, ROOT) == "global-control"
@@ -76,12 +76,14 @@ def test_the_nearest_controller_on_the_way_up_delivers(root: MemoryController) -
     assert delivered_domains(table, "global-control") == {ROOT}
 
 
-def test_a_list_of_nodes_is_sorted_into_their_domains_each_once(root: MemoryController) -> None:
+def test_nodes_are_deduplicated_and_grouped_by_domain(root: MemoryController) -> None:
     placed = resolve_targets(root.state, ROOT, nodes("n3", "n1", "n0", "n1"))
     assert placed == {"cluster-1": ("n3",), "edge-a1": ("n1",), ROOT: ("n0",)}
 
 
-def test_a_domain_means_its_living_nodes_and_its_subtree_if_asked(root: MemoryController) -> None:
+def test_domain_target_selects_existing_nodes_and_optionally_the_subtree(
+    root: MemoryController,
+) -> None:
     assert resolve_targets(root.state, ROOT, within("edge-a1")) == {"edge-a1": ("n1", "n2")}
     assert resolve_targets(root.state, ROOT, within("edge-a1", subtree=True)) == {
         "edge-a1": ("n1", "n2"),
@@ -89,19 +91,19 @@ def test_a_domain_means_its_living_nodes_and_its_subtree_if_asked(root: MemoryCo
     }
 
 
-def test_unknown_and_deleted_nodes_are_all_named(root: MemoryController) -> None:
+def test_all_unknown_and_deleted_nodes_are_reported(root: MemoryController) -> None:
     with pytest.raises(NotFound, match="gone, n8, n9"):
         resolve_targets(root.state, ROOT, nodes("n1", "n9", "gone", "n8"))
 
 
-def test_nodes_beyond_the_subtree_are_named_with_where_they_live(root: MemoryController) -> None:
+def test_nodes_outside_the_subtree_are_reported_with_their_domain(root: MemoryController) -> None:
     with pytest.raises(DomainOutOfScope, match=r"n0 \(domain global, controller global-control\)"):
         resolve_targets(root.state, "edge-a1", nodes("n1", "n0"))
     with pytest.raises(DomainOutOfScope, match="issue the command at global-control"):
         resolve_targets(root.state, "edge-a1", within(ROOT))
 
 
-def test_targets_that_say_nothing_or_two_things_are_refused(root: MemoryController) -> None:
+def test_empty_or_ambiguous_targets_are_rejected(root: MemoryController) -> None:
     for targets in (nodes(), command_pb2.Targets(nodes=["n1"], domain="edge-a1")):
         with pytest.raises(InvalidWrite, match="exactly one"):
             resolve_targets(root.state, ROOT, targets)
@@ -109,21 +111,21 @@ def test_targets_that_say_nothing_or_two_things_are_refused(root: MemoryControll
         resolve_targets(root.state, ROOT, within("nowhere"))
 
 
-def test_a_command_has_at_most_so_many_targets(root: MemoryController) -> None:
+def test_target_count_is_limited(root: MemoryController) -> None:
     root.declare("big", ROOT)
     create(root, "big", *(f"b{i}" for i in range(MAX_TARGETS + 1)))
     with pytest.raises(InvalidWrite, match="limit 10000"):
         resolve_targets(root.state, ROOT, within("big"))
 
 
-def test_the_id_is_the_same_for_the_same_request_of_the_same_principal_only() -> None:
+def test_command_id_is_determined_by_request_and_principal() -> None:
     ids = {derive_command_id(*p) for p in (("user:a", "r"), ("user:b", "r"), ("user:a", "s"))}
     assert len(ids) == 3
     assert derive_command_id("user:a", "r") in ids
     assert derive_command_id("user:ar", "") != derive_command_id("user:a", "r")
 
 
-def test_every_domain_gets_its_own_targets_and_the_count_of_all() -> None:
+def test_each_domain_gets_its_own_targets_and_the_total_count() -> None:
     facts = build_command_facts(asking(), "c1", {"a": ("n1", "n2"), "b": ("n3",)}, "me", START_MS)
     assert [list(f.nodes) for f in facts.values()] == [["n1", "n2"], ["n3"]]
     assert {f.target_count for f in facts.values()} == {3}
@@ -131,7 +133,7 @@ def test_every_domain_gets_its_own_targets_and_the_count_of_all() -> None:
     assert facts["a"].expire_time.seconds - facts["a"].issue_time.seconds == 300
 
 
-def test_a_command_that_would_not_fit_into_a_commit_is_refused() -> None:
+def test_command_too_large_for_a_commit_is_rejected() -> None:
     document = Struct()
     document.update({"x": "y" * 60_000})
     action = command_pb2.Action(

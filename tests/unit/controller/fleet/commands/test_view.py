@@ -1,4 +1,4 @@
-"""A command as a reader sees it: its cancel and its etag."""
+"""Tests cancellation details and etags in the API view of a command."""
 
 from __future__ import annotations
 
@@ -54,11 +54,11 @@ def told_of_cancel(view: command_pb2.Command) -> tuple[bool, str, str, int]:
     return view.cancel_requested, view.cancel_reason, view.cancel_principal, asked_ms
 
 
-def test_a_command_nobody_knows_has_no_view(root: MemoryController) -> None:
+def test_unknown_command_has_no_view(root: MemoryController) -> None:
     assert build_command_view(root.state, "unknown") is None
 
 
-def test_a_cancel_is_shown_with_its_reason_who_asked_and_when(root: MemoryController) -> None:
+def test_cancellation_shows_its_reason_author_and_time(root: MemoryController) -> None:
     issue(root, **{ROOT: ("n0",)})
     assert not seen(root).cancel_requested
     assert not seen(root).HasField("cancel_time")
@@ -68,7 +68,7 @@ def test_a_cancel_is_shown_with_its_reason_who_asked_and_when(root: MemoryContro
     assert seen(root).principal == "user:a"
 
 
-def test_of_cancels_in_several_domains_the_earliest_known_is_shown(root: MemoryController) -> None:
+def test_earliest_cancellation_across_domains_is_shown(root: MemoryController) -> None:
     zone = controller_below(root, ZONE + "-control", ZONE)
     issue(root, **{ROOT: ("n0",), "edge_a1": ("n1",)})
     zone.receive_from(root)
@@ -94,9 +94,7 @@ def test_a_views_etag_changes_with_every_step(root: MemoryController) -> None:
 
 
 @pytest.mark.parametrize("state", [0, 99, -1])
-def test_a_delivery_in_a_state_that_this_release_does_not_know_counts_as_pending(
-    root: MemoryController, state: int
-) -> None:
+def test_unknown_delivery_state_counts_as_pending(root: MemoryController, state: int) -> None:
     issue(root, **{ROOT: ("n0",)})
     delivery = command_pb2.Delivery(command_id="c1", node="n0", state=state)  # type: ignore[arg-type]
     key = delivery_key(DeliveryTarget(ROOT, "c1", "n0"))

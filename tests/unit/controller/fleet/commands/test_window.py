@@ -1,4 +1,4 @@
-"""Commands to many nodes: the window bounds what is under way, starves nobody, and changes no outcome."""
+"""Tests that the delivery window limits in-flight commands without starving any or changing outcomes."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_five_large_commands_finish_with_one_send_and_two_records_for_each_node(
     assert (len(zone.sends), len(zone.records)) == (5 * MAX_SLOTS, 10 * MAX_SLOTS)
 
 
-def test_silent_nodes_hold_their_places_only_for_a_short_time() -> None:
+def test_silent_nodes_release_their_slots_quickly() -> None:
     zone = Zone(MAX_SLOTS)
     zone.issue(zone.nodes)
     zone.run(MAX_HOLD_MS - 1)
@@ -120,7 +120,7 @@ def test_silent_nodes_hold_their_places_only_for_a_short_time() -> None:
     assert len(zone.sends) == MAX_SLOTS
 
 
-def test_a_small_command_overtakes_a_large_one_but_not_at_its_own_node() -> None:
+def test_small_command_overtakes_a_large_one_except_on_the_same_node() -> None:
     zone = Zone(MAX_SLOTS)
     large = zone.issue(zone.nodes)
     zone.run()
@@ -130,7 +130,7 @@ def test_a_small_command_overtakes_a_large_one_but_not_at_its_own_node() -> None
     assert [send.target[1:] for send in zone.sends] == [(large, last), (small, last)]
 
 
-def test_a_cancel_stops_what_waits_for_its_turn() -> None:
+def test_cancel_stops_queued_deliveries() -> None:
     zone = Zone(MAX_SLOTS)
     name = zone.issue(zone.nodes)
     zone.run()
@@ -198,7 +198,7 @@ def happen(zone: Zone, kind: str, nodes: tuple[str, ...]) -> None:
 @examples(percent=60)
 @given(_HAPPENINGS, st.sampled_from([1, 2, 5, MAX_SLOTS]))
 @example([("once", ("n0",), 0), ("fail over", ("n0",), None)], 1)
-def test_the_promises_of_delivery_hold_with_any_window(
+def test_delivery_guarantees_hold_for_any_window_size(
     happenings: list[Happening], places: int
 ) -> None:
     zone = played(happenings, places)
@@ -223,7 +223,7 @@ def test_the_promises_of_delivery_hold_with_any_window(
 
 @examples(percent=40)
 @given(_HAPPENINGS)
-def test_a_window_changes_no_outcome_of_commands_that_may_be_repeated(
+def test_window_does_not_change_the_outcome_of_repeatable_commands(
     happenings: list[Happening],
 ) -> None:
     uncancelled = [each for each in happenings if each[0] not in ("once", "cancel")]

@@ -1,4 +1,4 @@
-"""Evidence that time alone makes, of one row; all of it in the life of a node: `test_table`."""
+"""Tests time-based connectivity evidence for a single row. See `test_table` for complete scenarios."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def due(columns: Columns, now_s: float) -> list[LinkEvidence]:
 
 
 @pytest.mark.parametrize("mode", list(Mode))
-def test_a_node_that_was_never_heard_becomes_nothing(mode: Mode) -> None:
+def test_node_that_never_connected_produces_no_evidence(mode: Mode) -> None:
     assert due(row(mode=mode), 1e9) == []
 
 
@@ -59,7 +59,7 @@ def test_a_node_that_was_never_heard_becomes_nothing(mode: Mode) -> None:
         ),
     ],
 )
-def test_evidence_is_there_once_its_time_has_come(
+def test_evidence_is_produced_at_its_deadline(
     measured: dict[str, float], before_s: float, at_s: float, evidence: LinkEvidence
 ) -> None:
     columns = row(**measured)
@@ -69,7 +69,7 @@ def test_evidence_is_there_once_its_time_has_come(
     assert any(letter.isdigit() for letter in told)
 
 
-def test_a_round_trip_counts_once_it_has_been_long_for_long_enough() -> None:
+def test_high_round_trip_time_counts_only_when_sustained() -> None:
     columns = row(mode=Mode.LIVE, linked_at=0.0, rtt=LIMITS.delayed_rtt_s + 1)
     assert due(columns, 1.0) == []
     columns["rtt"][0] = LIMITS.delayed_rtt_s

@@ -11,7 +11,7 @@ from controller.fleet.connectivity.table import MAX_RTT_S, ConnectivityTable, Di
 
 @pytest.mark.parametrize("backlog", [0, 100])
 @pytest.mark.parametrize(("rtt_s", "mode"), [(0.6, Mode.LIVE), (5.0, Mode.DELAYED)])
-def test_the_handshake_tells_the_first_mode(backlog: int, rtt_s: float, mode: Mode) -> None:
+def test_handshake_determines_the_initial_mode(backlog: int, rtt_s: float, mode: Mode) -> None:
     table = ConnectivityTable()
     changes = [
         table.record_connect("n1", "zone", backlog, 0.0, rtt_s),
@@ -24,7 +24,7 @@ def test_the_handshake_tells_the_first_mode(backlog: int, rtt_s: float, mode: Mo
 @pytest.mark.parametrize(
     ("rtt_s", "more_s"), [(0.0, 0.0), (5.0, 5.0 * CONNECT_ROUND_TRIPS), (MAX_RTT_S, MAX_CONNECT_S)]
 )
-def test_a_node_gets_the_round_trips_that_it_needs_to_return(rtt_s: float, more_s: float) -> None:
+def test_reconnect_timeout_allows_for_the_required_round_trips(rtt_s: float, more_s: float) -> None:
     table = ConnectivityTable()
     table.record_connect("n1", "zone", 0, 0.0, rtt_s)
     table.record_disconnect("n1", Disconnect("connection_lost", ""), 0.0, stopped=False)

@@ -1,4 +1,4 @@
-"""What is remembered of when a link had brought all there was."""
+"""Tests the history of periods in which a link was in sync."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from controller.fleet.connectivity.peer_links import (
 )
 
 
-def test_what_lies_behind_a_link_is_known_by_the_last_span_that_was_long_enough() -> None:
+def test_freshness_beyond_a_link_uses_the_last_sufficiently_long_period() -> None:
     spans = [InSyncPeriod(0, 100), InSyncPeriod(110, 115)]
     assert known_until_s(spans, 0) == 115
     assert known_until_s(spans, 12) == 88
     assert known_until_s(spans, 200) is None
 
 
-def test_a_flapping_link_does_not_push_out_what_tells_most() -> None:
+def test_flapping_link_does_not_evict_the_longest_period() -> None:
     spans: list[InSyncPeriod] = [InSyncPeriod(0, 100)]
     for start_s in range(200, 300, 2):
         spans = append_period(spans, InSyncPeriod(start_s, start_s + 1 - start_s / 1000))

@@ -1,4 +1,4 @@
-"""Links between controllers as one end sees them: every state by every piece of evidence, hysteresis, and its bound."""
+"""Tests the state machine, hysteresis and rate limit of links between controllers."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ EXPECTED = {
 
 @pytest.mark.parametrize("state", PeerLinkState)
 @pytest.mark.parametrize("evidence", PeerEvidence)
-def test_every_state_by_every_piece_of_evidence(
+def test_transition_for_every_state_and_evidence(
     state: PeerLinkState, evidence: PeerEvidence
 ) -> None:
     transition = TRANSITIONS.get((state, evidence))
     assert (transition.to if transition is not None else None) == EXPECTED.get((state, evidence))
 
 
-def test_numbers_are_the_wires() -> None:
+def test_state_values_match_the_wire_format() -> None:
     assert {s.name: int(s) for s in (UP, DOWN)} == {
         name.removeprefix("PEER_LINK_STATE_"): number
         for name, number in facts_pb2.PeerLinkState.items()
@@ -63,7 +63,7 @@ def gone(links: PeerLinks, now_s: float) -> PeerChange | None:
     return links.update(CHILD, PeerContact(None, None), LIMIT_S, now_s)
 
 
-def test_a_link_that_is_gone_for_long_is_down_since_it_was_last_heard() -> None:
+def test_lost_link_is_down_since_its_last_contact() -> None:
     links = watched()
     assert linked(links, 1.0) is None
     assert gone(links, 2.0) is None
@@ -75,7 +75,7 @@ def test_a_link_that_is_gone_for_long_is_down_since_it_was_last_heard() -> None:
     assert gone(links, 50.0) is None
 
 
-def test_a_session_that_no_look_found_is_lost_as_well() -> None:
+def test_session_that_ended_between_polls_is_also_reported_as_lost() -> None:
     links = watched(heard_s=None)
     assert gone(links, 1.0) is None
     assert links.update(CHILD, PeerContact(1.5, None), LIMIT_S, 2.0) is None
@@ -84,7 +84,7 @@ def test_a_session_that_no_look_found_is_lost_as_well() -> None:
     assert (change.state, change.heard_s) == (DOWN, 1.5)
 
 
-def test_a_short_gap_is_no_news() -> None:
+def test_short_interruption_is_not_recorded() -> None:
     links = watched()
     assert gone(links, 1.0) is None
     assert linked(links, 9.0) is None
@@ -92,7 +92,7 @@ def test_a_short_gap_is_no_news() -> None:
     assert gone(links, 21.9) is None
 
 
-def test_it_is_up_again_when_what_waited_has_arrived() -> None:
+def test_link_is_up_again_once_its_backlog_has_arrived() -> None:
     links = watched(DOWN)
     assert linked(links, 1.0, in_sync=False) is None
     change = linked(links, 2.0, in_sync=True)
@@ -109,7 +109,7 @@ def test_a_link_that_is_never_idle_is_up_after_a_while() -> None:
     assert change.state is UP
 
 
-def test_a_visit_too_short_to_be_a_link_moves_the_time_since_when_nothing_is_known() -> None:
+def test_brief_connection_updates_the_last_contact_of_a_down_link() -> None:
     links = watched(DOWN)
     assert linked(links, 20.0, in_sync=False) is None
     assert gone(links, 21.0) is None
@@ -123,20 +123,20 @@ def test_a_visit_too_short_to_be_a_link_moves_the_time_since_when_nothing_is_kno
     assert gone(links, 60.0) is None
 
 
-def test_a_peer_that_was_never_heard_is_not_lost() -> None:
+def test_peer_that_never_connected_is_not_reported_as_lost() -> None:
     links = watched(heard_s=None)
     assert gone(links, 1.0) is None
     assert gone(links, 100.0) is None
 
 
-def test_a_process_that_was_held_up_counts_absence_from_when_it_finds_it() -> None:
+def test_stalled_process_starts_the_grace_period_when_it_resumes() -> None:
     links = watched()
     assert linked(links, 1.0) is None
     assert gone(links, 500.0) is None
     assert gone(links, 510.0) is not None
 
 
-def test_a_flapping_link_is_recorded_at_a_bounded_rate_and_its_last_state_always() -> None:
+def test_flapping_is_rate_limited_and_the_final_state_is_always_recorded() -> None:
     links = watched()
     now_s, records = 0.0, []
     for _ in range(100):
@@ -155,7 +155,7 @@ def test_a_flapping_link_is_recorded_at_a_bounded_rate_and_its_last_state_always
     assert last is UP
 
 
-def test_a_periodic_link_is_recorded_once_for_each_sync_and_is_down_when_one_is_overdue() -> None:
+def test_periodic_link_is_recorded_once_per_sync_and_is_down_when_overdue() -> None:
     links, changes = watched(), []
     for now_s in range(3000):
         synced_s = min(now_s // 900, 1) * 900.0
@@ -169,7 +169,7 @@ def test_a_periodic_link_is_recorded_once_for_each_sync_and_is_down_when_one_is_
     ]
 
 
-def test_a_sync_that_was_due_while_this_end_was_away_gets_its_grace_after_the_start() -> None:
+def test_sync_missed_during_local_downtime_gets_a_grace_period_after_startup() -> None:
     links, missed = PeerLinks(), NextSync.restore(-5000.0, 900.0, 0.0)
     links.restore(CHILD, SCHEDULED, -5900.0, 0.0, missed)
     contact = PeerContact(None, None, missed)
@@ -188,14 +188,14 @@ def test_a_link_is_not_up_while_the_backlog_of_its_outage_arrives() -> None:
     assert change.state is UP
 
 
-def test_a_visit_that_leaves_a_backlog_makes_nothing_known() -> None:
+def test_connection_that_leaves_a_backlog_does_not_advance_freshness() -> None:
     links = watched(DOWN)
     draining(links, 100.0)
     for now_s in (101.0, 200.0):
         assert links.update(CHILD, PeerContact(100.5, None), LIMIT_S, now_s) is None
 
 
-def test_a_periodic_sync_that_had_a_backlog_is_recorded_with_its_end() -> None:
+def test_periodic_sync_with_a_backlog_is_recorded_with_its_end_time() -> None:
     links = watched(SCHEDULED)
     draining(links, 100.0)
     change = links.update(

@@ -1,4 +1,4 @@
-"""The table of the spectrum, every mode by every piece of evidence."""
+"""Tests every mode and kind of evidence in the connectivity state machine."""
 
 from __future__ import annotations
 
@@ -67,21 +67,21 @@ for each in set(Mode) - {M.EDGE_CACHED}:
 
 
 @pytest.mark.parametrize("mode", Mode)
-def test_every_mode_by_every_evidence(mode: Mode) -> None:
+def test_transition_for_every_mode_and_evidence(mode: Mode) -> None:
     transitions = {evidence: TRANSITIONS.get((mode, evidence)) for evidence in LinkEvidence}
     assert {e: transition.to for e, transition in transitions.items() if transition} == EXPECTED[
         mode
     ]
 
 
-def test_every_edge_has_a_reason_word_and_says_why() -> None:
+def test_every_transition_has_a_reason_code_and_a_description() -> None:
     for transition in TRANSITIONS.values():
         assert transition.reason.replace("_", "").isalpha()
         assert transition.reason.islower()
         assert transition.description
 
 
-def test_modes_are_those_of_the_contract() -> None:
+def test_modes_match_the_api_schema() -> None:
     words = {m.value: m.name for m in Mode if m is not Mode.UNKNOWN}
     values = connectivity_pb2.ConnectivityMode.items()
     assert words == {v: n.removeprefix("CONNECTIVITY_MODE_") for n, v in values if v}

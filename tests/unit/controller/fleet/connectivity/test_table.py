@@ -1,4 +1,4 @@
-"""What the table finds: each evidence, hysteresis, and the sweep against a model of one node at a time."""
+"""Tests evidence detection and hysteresis in the connectivity table, and compares its sweep with a per-node model."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def visit(table: ConnectivityTable, at_s: float, interval_s: float = 100.0) -> l
     return [change for change in changes if change is not None]
 
 
-def test_a_node_never_heard_is_not_measured() -> None:
+def test_node_that_never_connected_is_not_measured() -> None:
     table = ConnectivityTable(LIMITS)
     table.record_heartbeat("n1", 0.1, 0, 1.0)
     assert table.get_measurements("n1", 1.0) is None
@@ -93,7 +93,7 @@ def test_a_node_never_heard_is_not_measured() -> None:
     assert swept(table, 1.0) == []
 
 
-def test_long_round_trips_make_it_delayed_once_they_have_settled() -> None:
+def test_sustained_high_round_trip_time_marks_a_node_delayed() -> None:
     table = linked_table()
     heartbeats(table, 5.0, 1.0, 10.0)
     assert mode_of(table) is Mode.LIVE
@@ -103,7 +103,7 @@ def test_long_round_trips_make_it_delayed_once_they_have_settled() -> None:
     assert mode_of(table) is Mode.LIVE
 
 
-def test_a_link_that_is_gone_counts_as_lost_after_the_grace_with_its_cause() -> None:
+def test_closed_link_is_reported_as_lost_with_its_cause_after_the_grace_period() -> None:
     table = linked_table()
     table.record_disconnect("n1", LOST, 100.0, stopped=False)
     assert swept(table, 109.9) == []
@@ -119,7 +119,7 @@ def test_a_link_that_is_gone_counts_as_lost_after_the_grace_with_its_cause() -> 
     assert swept(table, 111.0) == []
 
 
-def test_silence_beyond_what_a_node_is_trusted_for_makes_it_disconnected() -> None:
+def test_silence_beyond_the_threshold_marks_a_node_disconnected() -> None:
     table = linked_table()
     table.record_disconnect("n1", LOST, 0.0, stopped=False)
     swept(table, 10.0)
@@ -128,7 +128,7 @@ def test_silence_beyond_what_a_node_is_trusted_for_makes_it_disconnected() -> No
     assert (change.mode, change.reason) == (Mode.DISCONNECTED, "silent_too_long")
 
 
-def test_an_agents_own_word_counts_at_once() -> None:
+def test_announced_agent_shutdown_takes_effect_immediately() -> None:
     table = linked_table()
     gone = Disconnect("agent_stopped", "the host is shut down")
     change = table.record_disconnect("n1", gone, 5.0, stopped=True)
@@ -140,7 +140,7 @@ def test_an_agents_own_word_counts_at_once() -> None:
     )
 
 
-def test_a_return_with_a_backlog_is_replayed_with_its_progress_rate_and_end() -> None:
+def test_backlog_replay_reports_progress_rate_and_end() -> None:
     table = linked_table()
     table.record_disconnect("n1", LOST, 0.0, stopped=False)
     swept(table, 10.0)
@@ -166,7 +166,7 @@ def test_a_return_with_a_backlog_is_replayed_with_its_progress_rate_and_end() ->
     assert "replayed all 100 reports in 10.0 s" in last.evidence
 
 
-def test_a_small_backlog_is_no_replay() -> None:
+def test_small_backlog_does_not_count_as_a_replay() -> None:
     table = linked_table()
     table.record_disconnect("n1", LOST, 0.0, stopped=False)
     swept(table, 10.0)
@@ -177,7 +177,7 @@ def test_a_small_backlog_is_no_replay() -> None:
     assert table.record_replay_complete("n1", 51.0) is None
 
 
-def test_a_replay_whose_link_breaks_goes_on_over_the_next() -> None:
+def test_interrupted_replay_continues_on_the_next_link() -> None:
     table = linked_table(100)
     table.record_replay_progress("n1", 40, 1.0)
     table.record_disconnect("n1", LOST, 2.0, stopped=False)
@@ -188,7 +188,7 @@ def test_a_replay_whose_link_breaks_goes_on_over_the_next() -> None:
     assert last.mode is Mode.LIVE
 
 
-def test_a_replay_that_ended_while_the_link_was_away_is_complete_at_the_next() -> None:
+def test_replay_that_finished_while_disconnected_completes_on_the_next_link() -> None:
     table = linked_table(100)
     table.record_replay_progress("n1", 99, 1.0)
     table.record_disconnect("n1", LOST, 2.0, stopped=False)
@@ -197,14 +197,14 @@ def test_a_replay_that_ended_while_the_link_was_away_is_complete_at_the_next() -
     assert (change.mode, change.reason) == (Mode.LIVE, "replay_completed")
 
 
-def test_a_node_that_says_so_is_edge_cached_at_once_and_each_visit_is_one_change() -> None:
+def test_scheduled_node_is_edge_cached_immediately_with_one_change_per_connection() -> None:
     table = ConnectivityTable(LIMITS)
     assert [change.mode for change in visit(table, 0.0)] == [Mode.EDGE_CACHED] * 2
     (change,) = visit(table, 105.0)
     assert (change.mode, change.interval_s, change.expected_s) == (Mode.EDGE_CACHED, 100.0, 210.0)
 
 
-def test_a_visit_that_does_not_come_is_overdue_and_silence_counts_from_when_it_was_due() -> None:
+def test_missed_connection_is_overdue_and_silence_is_measured_from_its_due_time() -> None:
     table = ConnectivityTable(LIMITS)
     visit(table, -5.0, interval_s=5000.0)
     assert swept(table, 5499.0) == []
@@ -218,7 +218,7 @@ def test_a_visit_that_does_not_come_is_overdue_and_silence_counts_from_when_it_w
     assert [change.mode for change in swept(table, 6000.0)] == [Mode.DISCONNECTED]
 
 
-def test_a_long_visit_is_recorded_once_and_a_broken_one_is_expected_to_go_on() -> None:
+def test_long_scheduled_connection_is_recorded_once_and_expected_to_resume_if_lost() -> None:
     table = ConnectivityTable(LIMITS)
     visit(table, 0.0)
     table.record_connect("n1", "zone", 0, 100.0, interval_s=100.0)
@@ -230,7 +230,7 @@ def test_a_long_visit_is_recorded_once_and_a_broken_one_is_expected_to_go_on() -
     assert (broken.reason, broken.expected_s) == ("connection_lost", 900.0)
 
 
-def test_an_edge_cached_node_that_names_no_interval_any_more_is_live() -> None:
+def test_edge_cached_node_without_an_interval_becomes_live() -> None:
     table = ConnectivityTable(LIMITS)
     visit(table, 0.0)
     change = table.record_connect("n1", "zone", 0, 50.0)
@@ -238,7 +238,7 @@ def test_an_edge_cached_node_that_names_no_interval_any_more_is_live() -> None:
     assert (change.mode, change.interval_s, change.expected_s) == (Mode.LIVE, None, None)
 
 
-def test_a_domain_has_thresholds_of_its_own() -> None:
+def test_domain_can_override_thresholds() -> None:
     table = ConnectivityTable(LIMITS, {"moon": Thresholds(autonomous_after_s=100.0)})
     for node, domain in (("n1", "zone"), ("n2", "moon")):
         table.record_connect(node, domain, 0, 0.0)
@@ -247,7 +247,7 @@ def test_a_domain_has_thresholds_of_its_own() -> None:
     assert [c.node for c in swept(table, 100.0)] == ["n2"]
 
 
-def test_what_was_recorded_before_goes_on_and_gets_time_to_come_back() -> None:
+def test_recorded_mode_is_restored_with_a_grace_period_to_reconnect() -> None:
     table = ConnectivityTable(LIMITS)
     gone = Disconnect("failover_reconnect_timeout", "no link since")
     table.restore("n1", "zone", Mode.LIVE, None, None, 30.0, gone)
@@ -257,7 +257,7 @@ def test_what_was_recorded_before_goes_on_and_gets_time_to_come_back() -> None:
 
 
 @pytest.mark.parametrize(("expected_s", "overdue_s"), [(80.0, 180.0), (-10.0, 230.0)])
-def test_a_recorded_visit_is_awaited_and_one_that_may_have_been_missed_gets_an_interval(
+def test_restored_schedule_allows_an_extra_interval_for_a_possibly_missed_connection(
     expected_s: float, overdue_s: float
 ) -> None:
     table = ConnectivityTable(LIMITS)
@@ -267,7 +267,7 @@ def test_a_recorded_visit_is_awaited_and_one_that_may_have_been_missed_gets_an_i
     assert change.reason == "contact_overdue"
 
 
-def test_a_link_that_takes_anothers_place_is_no_visit() -> None:
+def test_replacement_link_is_not_a_scheduled_connection() -> None:
     table = linked_table()
     for second in range(1, 10):
         assert table.record_connect("n1", "zone", 0, float(second)) is None
@@ -276,7 +276,7 @@ def test_a_link_that_takes_anothers_place_is_no_visit() -> None:
     assert change.mode is Mode.AUTONOMOUS
 
 
-def test_rows_grow_and_are_used_again() -> None:
+def test_table_grows_and_reuses_rows() -> None:
     table = ConnectivityTable(LIMITS)
     for number in range(INITIAL_ROWS * 3):
         table.record_connect(f"n{number}", "zone", 0, 0.0)
@@ -294,7 +294,7 @@ def test_rows_grow_and_are_used_again() -> None:
 
 
 @given(st.lists(st.floats(0.1, 9.9), min_size=1, max_size=60), st.floats(0.01, 5.0))
-def test_a_link_that_flaps_faster_than_the_grace_changes_nothing(
+def test_flapping_within_the_grace_period_changes_nothing(
     gaps_s: list[float], stay_s: float
 ) -> None:
     table = linked_table()
@@ -310,7 +310,7 @@ def test_a_link_that_flaps_faster_than_the_grace_changes_nothing(
 
 
 @given(st.floats(10.5, 300.0), st.floats(0.1, 50.0), st.integers(5, 30))
-def test_a_link_that_flaps_steadily_is_not_taken_for_visits(
+def test_regular_flapping_is_not_mistaken_for_scheduled_connections(
     gap_s: float, stay_s: float, rounds: int
 ) -> None:
     table = linked_table()
@@ -326,7 +326,9 @@ def test_a_link_that_flaps_steadily_is_not_taken_for_visits(
 
 
 @given(st.lists(st.floats(0.71, 0.99), min_size=1, max_size=100), st.booleans())
-def test_round_trips_between_both_lines_change_nothing(rtts_s: list[float], long: bool) -> None:
+def test_round_trip_times_between_the_thresholds_change_nothing(
+    rtts_s: list[float], long: bool
+) -> None:
     table = linked_table()
     heartbeats(table, 5.0 if long else 0.8, 1.0, 40.0)
     before = mode_of(table)
@@ -341,7 +343,7 @@ def test_round_trips_between_both_lines_change_nothing(rtts_s: list[float], long
 
 
 @given(st.lists(st.booleans(), min_size=10, max_size=80))
-def test_round_trips_that_swing_across_a_line_move_it_no_faster_than_they_settle(
+def test_oscillating_round_trip_times_are_debounced(
     swings: list[bool],
 ) -> None:
     table = linked_table()
@@ -451,7 +453,7 @@ STEP = st.tuples(
 
 
 @given(st.lists(STEP, max_size=120))
-def test_the_sweep_finds_what_a_model_of_one_node_at_a_time_finds(
+def test_sweep_matches_a_per_node_model(
     steps: list[tuple[str, int, float, float]],
 ) -> None:
     table = ConnectivityTable(LIMITS)
@@ -496,7 +498,7 @@ def test_the_sweep_finds_what_a_model_of_one_node_at_a_time_finds(
     assert seen == [model.history for model in models]
 
 
-def test_a_sweep_in_parts_finds_what_is_due_in_each_while_the_table_grows() -> None:
+def test_sliced_sweep_finds_all_due_changes_while_the_table_grows() -> None:
     table = ConnectivityTable()
     gone = Disconnect("connection_lost", "")
     for number in range(SWEEP_BATCH_ROWS + 10):

@@ -1,4 +1,4 @@
-"""The timing of heartbeats by the number of nodes, and the thresholds that follow it."""
+"""Tests how heartbeat timing and its thresholds scale with the number of nodes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ def test_a_small_zone_keeps_the_configured_times(nodes: int) -> None:
 
 
 @given(st.integers(0, 10**6), st.floats(1, 60))
-def test_agents_can_keep_to_every_timing_whatever_the_lease(nodes: int, lease_ttl_s: float) -> None:
+def test_agents_can_meet_every_timing_for_any_lease_duration(
+    nodes: int, lease_ttl_s: float
+) -> None:
     timing = timing_of(nodes, lease_ttl_s)
     assert timing.interval_s == timing_of(nodes).interval_s
     assert timing.interval_s <= MAX_HEARTBEAT_FRACTION * timing.leader_silence_s + 1e-9
@@ -50,14 +52,14 @@ def test_agents_can_keep_to_every_timing_whatever_the_lease(nodes: int, lease_tt
     )
 
 
-def test_a_node_is_not_autonomous_for_the_pause_that_it_was_told() -> None:
+def test_assigned_heartbeat_interval_does_not_make_a_node_autonomous() -> None:
     table = large_zone()
     table.record_disconnect("n1", Disconnect("connection_lost", ""), 0.0, stopped=False)
     assert modes(table, timing_of(10_000).spread_s + 1) == []
     assert modes(table, 43.0) == [Mode.AUTONOMOUS]
 
 
-def test_one_late_heartbeat_delays_no_node_but_a_slow_link_does() -> None:
+def test_slow_link_marks_a_node_delayed_but_one_late_heartbeat_does_not() -> None:
     table, seen = large_zone(), []
     rtts_s = [5.0, 0.01, 0.01, 0.01, 1.5, 1.5, 1.5, 1.5]
     for second in range(40 * len(rtts_s)):

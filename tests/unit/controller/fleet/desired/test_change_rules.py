@@ -1,4 +1,4 @@
-"""When a change of a node may begin, by all that its domains and itself demand."""
+"""Tests when a change may start, given the constraints of a node and its domains."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_a_node_and_its_domain_must_both_allow_a_change() -> None:
     assert judged(root, "01T03:00") == ChangeVerdict(unmet, None)
 
 
-def test_the_usual_duration_is_that_of_successful_updates() -> None:
+def test_typical_duration_is_based_on_successful_updates() -> None:
     report = node_pb2.ActualState()
     assert estimate_update_s(report) == DEFAULT_UPDATE_S
     component = report.components.add(name="gateway")

@@ -46,7 +46,9 @@ def effective(tree: MemoryController) -> EffectiveState:
     return effective_state(tree.state, "edge-a1", NODE)
 
 
-def test_nearer_policy_overrides_and_the_farther_fills_in(tree: MemoryController) -> None:
+def test_nearer_policy_overrides_and_farther_policy_supplies_defaults(
+    tree: MemoryController,
+) -> None:
     put_policy(
         tree, ROOT, components=app("v1"), constraints=node_pb2.Constraints(requires_online=True)
     )
@@ -62,7 +64,7 @@ def test_nearer_policy_overrides_and_the_farther_fills_in(tree: MemoryController
     }
 
 
-def test_enforced_policy_above_overrides_policies_below_and_the_node(
+def test_enforced_upstream_policy_overrides_downstream_policies_and_the_node(
     tree: MemoryController,
 ) -> None:
     put_policy(tree, ROOT, components=app("v1"), enforced=True)
@@ -91,7 +93,7 @@ def test_policy_applies_to_nodes_with_all_its_tags(tree: MemoryController) -> No
     assert app_of(effective(tree).desired).target_version == "v1"
 
 
-def test_named_bundle_is_the_nearest_of_its_id_and_leaves_only_enforced_ones_beside(
+def test_referenced_policy_resolves_to_the_nearest_and_excludes_unenforced_ones(
     tree: MemoryController,
 ) -> None:
     put_policy(tree, ROOT, "gold", components=app("v1"))
@@ -108,7 +110,7 @@ def test_named_bundle_is_the_nearest_of_its_id_and_leaves_only_enforced_ones_bes
     assert state.desired.constraints.min_battery_pct == 30
 
 
-def test_deleted_policy_governs_nothing(tree: MemoryController) -> None:
+def test_deleted_policy_has_no_effect(tree: MemoryController) -> None:
     put_policy(tree, ROOT, components=app("v1"))
     delete_policy(tree, ROOT)
 
@@ -142,7 +144,7 @@ def test_names_break_priority_ties_regardless_of_write_order(
     assert policy_to_follow(state) == state.policies[-1]
 
 
-def test_a_policy_that_only_has_limits_is_not_one_to_follow(tree: MemoryController) -> None:
+def test_policy_with_only_limits_is_not_the_desired_policy(tree: MemoryController) -> None:
     limit = policy_pb2.ValueLimit(value="gateway.calls", max=100)
     put_policy(tree, "edge-a1", "limits", version="v1", value_limits=[limit])
     assert policy_to_follow(effective(tree)) is None
@@ -153,7 +155,7 @@ def test_a_policy_that_only_has_limits_is_not_one_to_follow(tree: MemoryControll
     assert policy_to_follow(state) == state.policies[0]
 
 
-def test_a_higher_priority_decides_over_the_name(tree: MemoryController) -> None:
+def test_priority_takes_precedence_over_name(tree: MemoryController) -> None:
     put_policy(tree, "edge-a1", "a", components=app("v1"), priority=5)
     tree.now_ms += 1000
     put_policy(tree, "edge-a1", "aa", components=app("v2"))
@@ -162,7 +164,7 @@ def test_a_higher_priority_decides_over_the_name(tree: MemoryController) -> None
     assert app_of(effective(tree).desired).target_version == "v1"
 
 
-def test_priority_and_name_decide_among_enforced_policies_too(tree: MemoryController) -> None:
+def test_priority_and_name_also_order_enforced_policies(tree: MemoryController) -> None:
     for name, version, priority in (("a", "v1", 2), ("b", "v2", 2), ("c", "v3", 1)):
         put_policy(tree, ROOT, name, components=app(version), priority=priority, enforced=True)
         tree.now_ms += 1000
@@ -198,7 +200,7 @@ def test_version_and_configuration_of_each_component_are_decided_separately(
     }
 
 
-def test_an_enforced_version_of_a_component_stands_and_leaves_the_others(
+def test_enforced_version_applies_only_to_its_component(
     tree: MemoryController,
 ) -> None:
     put_policy(tree, ROOT, enforced=True, components=agent("1.4"))
@@ -212,7 +214,7 @@ def test_an_enforced_version_of_a_component_stands_and_leaves_the_others(
 
 
 @pytest.mark.parametrize("enforced", [False, True])
-def test_a_removal_ends_the_version_of_a_component_unless_that_is_enforced(
+def test_removal_clears_a_component_version_unless_it_is_enforced(
     tree: MemoryController, enforced: bool
 ) -> None:
     version, removal = (

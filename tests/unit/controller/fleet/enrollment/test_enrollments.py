@@ -1,4 +1,4 @@
-"""Who is let in, as pure decisions over facts, at times that are given."""
+"""Tests enrollment decisions as pure functions of the replicated state and the time."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def zone() -> Zone:
     return Zone()
 
 
-def test_a_token_lets_one_key_in_and_gives_it_the_same_certificate_again(zone: Zone) -> None:
+def test_token_admits_one_key_and_a_retry_returns_the_same_certificate(zone: Zone) -> None:
     token = zone.token()
     first = zone.comes(token)
     assert (first.stage, first.record.certificate) == (EnrollmentStage.ISSUED, b"certificate 1")
@@ -109,7 +109,7 @@ def test_a_token_lets_one_key_in_and_gives_it_the_same_certificate_again(zone: Z
     assert zone.refusal(token, node="n2") == "JOIN_TOKEN_USED"
 
 
-def test_each_wrong_token_is_told_apart_as_far_as_it_helps_nobody(zone: Zone) -> None:
+def test_token_errors_are_specific_but_do_not_reveal_whether_the_id_exists(zone: Zone) -> None:
     token = zone.token(node="n1")
     assert zone.refusal(token, node="n2") == "ENROLLMENT_NODE_MISMATCH"
     assert zone.refusal(token._replace(secret_hash=bytes(32))) == "JOIN_TOKEN_UNKNOWN"
@@ -126,13 +126,13 @@ def test_each_wrong_token_is_told_apart_as_far_as_it_helps_nobody(zone: Zone) ->
     "text",
     ["", "a.b", "a.b.c", f"a.b.{'0' * 63}", f"A.b.{'0' * 64}", f"a.b.{'0' * 64}.d", "x" * 9999],
 )
-def test_what_is_no_token_is_none(text: str) -> None:
+def test_malformed_token_is_not_parsed(text: str) -> None:
     with pytest.raises(EnrollmentRejected):
         tokens.parse_token(text)
 
 
 @pytest.mark.parametrize("aspect", [ACTUAL_STATE, EXISTENCE, ENROLLMENT])
-def test_a_token_for_any_node_admits_new_ones_only(zone: Zone, aspect: Aspect) -> None:
+def test_unbound_token_admits_only_new_nodes(zone: Zone, aspect: Aspect) -> None:
     if aspect == "actual_state":
         zone.write("nodes/n1", aspect, node_pb2.ActualState())
     elif aspect == "existence":  # It is declared, and has not connected yet.
@@ -143,7 +143,7 @@ def test_a_token_for_any_node_admits_new_ones_only(zone: Zone, aspect: Aspect) -
     assert zone.comes(zone.token("t2", node="n1")).stage is EnrollmentStage.ISSUED
 
 
-def test_a_token_for_any_node_does_not_name_one_of_a_domain_below(zone: Zone) -> None:
+def test_unbound_token_cannot_claim_a_node_of_a_subdomain(zone: Zone) -> None:
     region = controller_below(zone.controller, "region-a-control", "region-a")
     home = facts_pb2.Placement(domain="region-a", epoch=1)
     seen = node_pb2.ActualState()
@@ -156,7 +156,7 @@ def test_a_token_for_any_node_does_not_name_one_of_a_domain_below(zone: Zone) ->
     assert zone.comes(zone.token("t2"), node="n2").stage is EnrollmentStage.ISSUED
 
 
-def test_who_waits_is_let_in_once_approved(zone: Zone) -> None:
+def test_pending_enrollment_is_admitted_once_approved(zone: Zone) -> None:
     token = zone.token(needs_approval=True)
     assert zone.comes(token).stage is EnrollmentStage.PENDING
     assert zone.comes(token).stage is EnrollmentStage.PENDING
@@ -174,7 +174,7 @@ def test_who_waits_is_let_in_once_approved(zone: Zone) -> None:
         zone.decide(EnrollmentStep.REJECT)
 
 
-def test_a_rejection_is_final_also_after_an_approval(zone: Zone) -> None:
+def test_rejection_is_final_even_after_approval(zone: Zone) -> None:
     token = zone.token(needs_approval=True)
     zone.comes(token)
     zone.decide(EnrollmentStep.APPROVE)
@@ -185,7 +185,7 @@ def test_a_rejection_is_final_also_after_an_approval(zone: Zone) -> None:
 
 
 @pytest.mark.parametrize("approved", [False, True])
-def test_what_waits_for_too_long_lapses(zone: Zone, approved: bool) -> None:
+def test_pending_enrollment_expires(zone: Zone, approved: bool) -> None:
     token = zone.token(needs_approval=True)
     zone.comes(token)
     if approved:
@@ -199,13 +199,13 @@ def test_what_waits_for_too_long_lapses(zone: Zone, approved: bool) -> None:
     assert zone.comes(zone.token("t2")).stage is EnrollmentStage.ISSUED
 
 
-def test_the_queue_has_an_end(zone: Zone) -> None:
+def test_pending_enrollments_are_limited(zone: Zone) -> None:
     token = zone.token(needs_approval=True)
     assert zone.refusal(token, pending=MAX_PENDING) == "TOO_MANY_ENROLLMENTS"
     assert zone.comes(token, pending=MAX_PENDING - 1).stage is EnrollmentStage.PENDING
 
 
-def test_what_is_open_is_counted_from_facts_alone(zone: Zone) -> None:
+def test_open_counts_are_derived_only_from_records(zone: Zone) -> None:
     zone.token("t1")
     zone.comes(zone.token("t2"))
     zone.token("t3")
@@ -214,7 +214,7 @@ def test_what_is_open_is_counted_from_facts_alone(zone: Zone) -> None:
         assert waiting.count_usable_tokens(ROOT, zone.now_ms + HOUR_MS) == 0
 
 
-def test_only_a_decision_or_time_leads_out_of_waiting() -> None:
+def test_pending_state_ends_only_by_decision_or_expiry() -> None:
     ends = {EnrollmentStage.REJECTED, EnrollmentStage.EXPIRED}
     assert not {stage for stage, _ in TRANSITIONS} & ends
     assert {to.to for (stage, _), to in TRANSITIONS.items() if stage is EnrollmentStage.ISSUED} == {

@@ -1,4 +1,4 @@
-"""Which moves a node's facts speak for: every stage by every health and mode, what is too old, what people decided."""
+"""Tests the automatic lifecycle transitions derived from a node's health and connectivity."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def lean(facts: LifecycleEvidence, **automation: Any) -> LifecycleTrigger | None
     return towards.transition if towards is not None else None
 
 
-def test_every_stage_by_every_evidence() -> None:
+def test_transition_for_every_stage_and_evidence() -> None:
     for case in itertools.product(LifecycleStage, [None, *Mode], HEALTHS):
         stage, mode, health = case
         facts = known(stage, mode, health, **BY_HEALTH)
@@ -74,7 +74,7 @@ def test_every_stage_by_every_evidence() -> None:
             assert not any((expected, towards, will_report_become_current(facts))), case
 
 
-def test_every_move_is_one_of_the_table() -> None:
+def test_every_automatic_transition_is_in_the_state_machine() -> None:
     at = get_lifecycle_stage(known(LifecycleStage.PROVISIONING).recorded)
     for asked in immediate_transitions(known(LifecycleStage.PROVISIONING), Automation()):
         at = TRANSITIONS[at, asked.transition].to
@@ -83,7 +83,7 @@ def test_every_move_is_one_of_the_table() -> None:
     assert (LifecycleStage.DEGRADED, T.RECOVER) in TRANSITIONS
 
 
-def test_reasons_tell_the_evidence() -> None:
+def test_reasons_describe_the_evidence() -> None:
     enroll, activate = immediate_transitions(known(LifecycleStage.PROVISIONING), Automation())
     assert enroll.reason == "agent admitted: LIVE, first_contact"
     assert activate.reason == "agent reported health OK, app 1.2.3"
@@ -94,14 +94,14 @@ def test_reasons_tell_the_evidence() -> None:
     assert (towards.after_s, towards.reason) == (5, "health FAILED for 5 s: disk full")
 
 
-def test_what_is_older_than_the_stage_speaks_for_nothing() -> None:
+def test_evidence_older_than_the_stage_is_ignored() -> None:
     assert at_once(known(LifecycleStage.PROVISIONING, stamps=(5, 2, 3))) == []
     assert at_once(known(LifecycleStage.PROVISIONING, stamps=(5, 6, 3))) == [T.ENROLL]
     assert lean(known(LifecycleStage.ACTIVE, health=DEGRADED, stamps=(5, 2, 3))) is None
     assert lean(known(LifecycleStage.DEGRADED, stamps=(5, 2, 3), **BY_HEALTH)) is None
 
 
-def test_a_node_enrolled_by_hand_is_activated_by_a_report_since_it_was_provisioned() -> None:
+def test_manually_enrolled_node_is_activated_by_any_report_since_provisioning() -> None:
     assert at_once(known(LifecycleStage.ENROLLED, stamps=(5, 2, 3))) == [T.ACTIVATE]
     assert at_once(known(LifecycleStage.ENROLLED, stamps=(5, 2, 1))) == []
 
@@ -114,11 +114,11 @@ def test_a_node_enrolled_by_hand_is_activated_by_a_report_since_it_was_provision
         {},
     ],
 )
-def test_only_what_health_decided_is_undone_by_health(decided: dict[str, Any]) -> None:
+def test_health_reverses_only_transitions_caused_by_health(decided: dict[str, Any]) -> None:
     assert lean(known(LifecycleStage.DEGRADED, **decided)) is None
 
 
-def test_what_is_left_to_operators_is_not_moved() -> None:
+def test_transitions_reserved_for_operators_are_not_automatic() -> None:
     facts = known(LifecycleStage.PROVISIONING)
     assert at_once(facts, enrollment=BY_OPERATOR) == []
     assert at_once(facts, activation=BY_OPERATOR) == [T.ENROLL]

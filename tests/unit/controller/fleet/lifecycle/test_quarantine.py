@@ -1,4 +1,4 @@
-"""Which breaches of a domain's rules lead to quarantine, and after how long."""
+"""Tests which violations of a domain's rules cause quarantine, and after how long."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ RULES = domain_pb2.QuarantineRules(drift_score=20, failed_after=timedelta(minute
         ({"failed_after": timedelta(minutes=30)}, math.inf, 1800),
     ],
 )
-def test_without_a_rule_a_breach_is_tolerated_for_ever(
+def test_violation_is_tolerated_indefinitely_without_a_rule(
     rules: dict[str, Any], drift_s: float, failed_s: float
 ) -> None:
     given = domain_pb2.QuarantineRules(**rules)
@@ -40,7 +40,7 @@ def test_without_a_rule_a_breach_is_tolerated_for_ever(
     assert grace_period_s(given, Breach.HEALTH_FAILED) == failed_s
 
 
-def test_the_reason_and_the_exit_condition_name_the_breach() -> None:
+def test_reason_and_exit_condition_describe_the_violation() -> None:
     failed = quarantine_for_breach(
         known(LifecycleStage.DEGRADED, health=FAILED), RULES, Breach.HEALTH_FAILED, 0
     )
@@ -52,7 +52,7 @@ def test_the_reason_and_the_exit_condition_name_the_breach() -> None:
     assert drifting.exit_condition == "the node's drift score is below 20"
 
 
-def test_facts_that_no_longer_show_the_breach_lead_nowhere() -> None:
+def test_resolved_violation_causes_no_quarantine() -> None:
     assert (
         quarantine_for_breach(
             known(LifecycleStage.ACTIVE, health=OK), RULES, Breach.HEALTH_FAILED, 25

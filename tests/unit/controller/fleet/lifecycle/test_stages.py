@@ -1,4 +1,4 @@
-"""The table of stages, every stage by every transition."""
+"""Tests every stage and trigger of the lifecycle state machine."""
 
 from __future__ import annotations
 
@@ -66,14 +66,14 @@ EXPECTED: dict[LifecycleStage, dict[LifecycleTrigger, LifecycleStage]] = {
 
 
 @pytest.mark.parametrize("stage", LifecycleStage)
-def test_every_stage_by_every_transition(stage: LifecycleStage) -> None:
+def test_transition_for_every_stage_and_trigger(stage: LifecycleStage) -> None:
     transitions = {trigger: TRANSITIONS.get((stage, trigger)) for trigger in LifecycleTrigger}
     assert {t: transition.to for t, transition in transitions.items() if transition} == EXPECTED[
         stage
     ]
 
 
-def test_every_edge_says_why_and_nothing_leads_out_of_the_end() -> None:
+def test_every_transition_has_a_reason_and_the_last_stage_is_terminal() -> None:
     assert all(transition.description for transition in TRANSITIONS.values())
     left = {
         before for (before, _), transition in TRANSITIONS.items() if transition.to is not before
@@ -81,7 +81,7 @@ def test_every_edge_says_why_and_nothing_leads_out_of_the_end() -> None:
     assert left == set(LifecycleStage) - {LifecycleStage.RETIRED}
 
 
-def test_transitions_and_phases_are_those_of_the_contract() -> None:
+def test_transitions_and_phases_match_the_api_schema() -> None:
     values = lifecycle_pb2.LifecycleTransition.items()
     words = {v: n.removeprefix("LIFECYCLE_TRANSITION_") for n, v in values if v}
     assert words == {t.value: t.name for t in LifecycleTrigger}
@@ -90,12 +90,12 @@ def test_transitions_and_phases_are_those_of_the_contract() -> None:
 
 
 @pytest.mark.parametrize("stage", LifecycleStage)
-def test_a_recorded_state_is_found_again(stage: LifecycleStage) -> None:
+def test_recorded_state_round_trips(stage: LifecycleStage) -> None:
     recorded = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state)
     assert get_lifecycle_stage(recorded) is stage
 
 
-def test_states_this_version_does_not_tell_apart_count_as_their_phase() -> None:
+def test_unrecognized_states_default_to_their_phase() -> None:
     assert get_lifecycle_stage(None) is LifecycleStage.PROVISIONING
     unheard = lifecycle_pb2.LifecycleState(
         phase=lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE, state="AUTONOMOUS_BUFFERING"
@@ -106,7 +106,7 @@ def test_states_this_version_does_not_tell_apart_count_as_their_phase() -> None:
 
 
 @pytest.mark.parametrize("stage", LifecycleStage)
-def test_isolated_nodes_take_only_commands_that_look(stage: LifecycleStage) -> None:
+def test_isolated_nodes_accept_only_read_only_commands(stage: LifecycleStage) -> None:
     recorded = lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state)
     assert accepts_command(recorded, "apply_config") == (stage not in ISOLATED)
     assert all(accepts_command(recorded, action) for action in ALLOWED_IN_ISOLATION)

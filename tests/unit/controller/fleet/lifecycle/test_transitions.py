@@ -1,4 +1,4 @@
-"""What transitions must bring, the checklist, expiry, and what a transition keeps."""
+"""Tests the required fields, checklists, expiry and history of lifecycle transitions."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def at(stage: LifecycleStage, **fields: Any) -> lifecycle_pb2.LifecycleState:
     return lifecycle_pb2.LifecycleState(phase=stage.phase, state=stage.state, **fields)
 
 
-def test_a_transition_keeps_where_it_came_from_why_and_who() -> None:
+def test_transition_records_previous_stage_reason_and_author() -> None:
     asked = TransitionRequest(
         T.QUARANTINE, "bad seal", exit_condition="new firmware", decided_by="user:a"
     )
@@ -40,7 +40,7 @@ def test_a_transition_keeps_where_it_came_from_why_and_who() -> None:
     assert entered.last_transition_time.ToMilliseconds() == NOW_MS
 
 
-def test_an_illegal_transition_names_the_legal_ones() -> None:
+def test_illegal_transition_error_lists_the_legal_ones() -> None:
     with pytest.raises(WrongState, match="ENROLL") as refused:
         apply_transition(at(LifecycleStage.PROVISIONING), TransitionRequest(T.ACTIVATE), NOW_MS)
     assert refused.value.metadata["state"] == "PROVISIONING"
@@ -74,7 +74,7 @@ def test_an_illegal_transition_names_the_legal_ones() -> None:
         (TransitionRequest(T.REPLACE_HARDWARE), "hardware"),
     ],
 )
-def test_what_a_transition_must_bring_is_named(asked: TransitionRequest, field: str) -> None:
+def test_missing_required_fields_are_reported(asked: TransitionRequest, field: str) -> None:
     with pytest.raises(InvalidWrite) as refused:
         apply_transition(at(LifecycleStage.ACTIVE), asked, NOW_MS)
     assert refused.value.metadata["field"] == field
@@ -112,7 +112,7 @@ def test_an_emergency_needs_no_checklist() -> None:
     )
 
 
-def test_after_an_emergency_the_wipe_stays_open_until_it_is_confirmed() -> None:
+def test_emergency_wipe_stays_pending_until_confirmed() -> None:
     wiped = TransitionRequest(
         T.CONFIRM_DECOMMISSION_STEP, step=lifecycle_pb2.DECOMMISSION_STEP_WIPED
     )
@@ -135,7 +135,7 @@ def test_after_an_emergency_the_wipe_stays_open_until_it_is_confirmed() -> None:
         apply_transition(at(LifecycleStage.DECOMMISSIONING_GRACEFUL), wiped, NOW_MS)
 
 
-def test_maintenance_ends_by_itself_when_its_time_is_over() -> None:
+def test_maintenance_expires_automatically() -> None:
     asked = TransitionRequest(T.ENTER_MAINTENANCE, expire_ms=NOW_MS + HOUR_MS)
     state = apply_transition(at(LifecycleStage.DEGRADED), asked, NOW_MS)
     assert end_expired_maintenance(state, NOW_MS + HOUR_MS - 1) is None

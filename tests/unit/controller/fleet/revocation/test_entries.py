@@ -1,4 +1,4 @@
-"""The index of what is revoked: the same whatever the order in which facts come, and free of what has expired."""
+"""Tests that the revocation index is independent of record order and drops expired entries."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def state_revocation(
     )
 
 
-def test_of_concurrent_statements_the_latest_time_counts_in_any_order() -> None:
+def test_latest_of_concurrent_revocations_wins_in_any_order() -> None:
     for first_s, second_s in ((100, 200), (200, 100)):
         root = root_controller()
         region = controller_below(root, "region-a-control", "region-a")
@@ -134,7 +134,7 @@ def test_a_zone_cannot_backdate_a_revocation_by_granting_a_key_to_its_ancestor(d
     assert not root.state.keys.has_key(root.name, grant.key_id)
 
 
-def test_it_follows_commits_as_it_reads_them_after_a_restart() -> None:
+def test_incremental_index_matches_the_index_after_a_restart() -> None:
     root = root_controller()
     index = Revocations(root.state, Clock())
     certificate = CertificateRef(ROOT, ONE, "1f")
@@ -148,7 +148,7 @@ def test_it_follows_commits_as_it_reads_them_after_a_restart() -> None:
         assert each.count(ROOT) == 1
 
 
-def test_what_has_expired_is_given_up_unless_it_was_prolonged() -> None:
+def test_expired_entry_is_dropped_unless_extended() -> None:
     root, clock = root_controller(), Clock()
     index = Revocations(root.state, clock)
     assert index.count(ROOT) == 0
@@ -166,7 +166,7 @@ def test_what_has_expired_is_given_up_unless_it_was_prolonged() -> None:
     assert index.find((), ROOT, "node:n1", 5, include_expired=True) is None
 
 
-def test_a_clock_that_ran_ahead_for_a_while_takes_no_revocation_back() -> None:
+def test_temporary_clock_jump_does_not_drop_revocations() -> None:
     root, clock = root_controller(), Clock(5_000)
     state_revocation(root, ROOT, 5, 10)
     state_revocation(root, ROOT, expire_s=20)
@@ -181,9 +181,7 @@ def test_a_clock_that_ran_ahead_for_a_while_takes_no_revocation_back() -> None:
     assert index.find((), ROOT, "node:n1", 1) is not None
 
 
-def test_what_was_revoked_by_a_clock_that_ran_ahead_takes_nothing_from_what_is_issued_after() -> (
-    None
-):
+def test_future_dated_revocation_does_not_affect_later_certificates() -> None:
     root = root_controller()
     true_ms = root.now_ms
     root.now_ms += 6 * 86_400_000
@@ -204,13 +202,13 @@ def test_what_was_revoked_by_a_clock_that_ran_ahead_takes_nothing_from_what_is_i
     assert index.find((), ROOT, "node:n1", true_ms // 1000 - 1) is not None
 
 
-def test_without_an_end_it_stays() -> None:
+def test_revocation_without_expiry_is_permanent() -> None:
     root = root_controller()
     state_revocation(root, ROOT)
     assert Revocations(root.state, Clock(2**45)).count(ROOT) == 1
 
 
-def test_a_value_that_contradicts_its_subject_takes_nothing_back() -> None:
+def test_value_that_contradicts_its_subject_does_not_undo_the_revocation() -> None:
     root = root_controller()
     state_revocation(root, ROOT)
     other = revocation_pb2.RevocationSpec(reason="none")
@@ -225,7 +223,7 @@ def test_a_value_that_contradicts_its_subject_takes_nothing_back() -> None:
     "subject",
     [f"revocations/sha256-{ONE}", "revocations/serial-1f", "revocations/identity-node-Edge_7.a-b"],
 )
-def test_subjects_are_told_from_others(subject: str) -> None:
+def test_revocation_subjects_are_distinguished_from_other_subjects(subject: str) -> None:
     assert is_revocation_subject(subject)
     for false in (
         subject + "/x",
@@ -236,7 +234,7 @@ def test_subjects_are_told_from_others(subject: str) -> None:
         assert not is_revocation_subject(false)
 
 
-def test_what_names_nothing_is_refused() -> None:
+def test_revocation_without_a_target_is_rejected() -> None:
     made = itertools.starmap(
         lambda field, value: revocation_pb2.RevokedCertificates(**{field: value}),
         [
@@ -255,7 +253,7 @@ def test_what_names_nothing_is_refused() -> None:
             identity_subject(principal)
 
 
-def test_callers_remembered_are_bounded_and_those_that_were_silent_longest_go() -> None:
+def test_tracked_callers_are_limited_and_the_least_recent_are_evicted() -> None:
     clock = Clock(1)
     revoked_callers = RevokedCallers(clock)
     for number in range(MAX_CALLERS + 1):

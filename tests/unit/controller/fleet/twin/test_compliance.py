@@ -1,4 +1,4 @@
-"""Whether a node complies with its policies, and what waits for it."""
+"""Tests a node's policy compliance and pending changes."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_compliance_is_unknown_only_while_no_violation_is_known_and_a_rule_is_un
     assert compliance(tree) == ("UNKNOWN", None)
 
 
-def test_changed_files_violate_the_policy_that_brings_them_and_go_back_to_it(
+def test_changed_files_violate_the_policy_that_declares_their_component(
     tree: MemoryController,
 ) -> None:
     put_policy(tree, ROOT, components={"web": {"target_version": "1"}})
@@ -69,7 +69,7 @@ def test_changed_files_violate_the_policy_that_brings_them_and_go_back_to_it(
     assert find_drift_onset(compared(tree)) == (None, True)
 
 
-def test_a_hash_does_not_tell_whether_the_key_of_a_policy_differs(tree: MemoryController) -> None:
+def test_hash_alone_cannot_show_whether_a_policy_key_differs(tree: MemoryController) -> None:
     put_policy(tree, ROOT, components={"web": {"configuration": {"a": 1}}})
     report(tree, components=[{"name": "web", "version": "1", "config_hash": "other"}])
     assert compliance(tree) == ("VIOLATING", 0)
@@ -78,7 +78,7 @@ def test_a_hash_does_not_tell_whether_the_key_of_a_policy_differs(tree: MemoryCo
     assert compliance(tree) == ("UNKNOWN", None)
 
 
-def test_what_a_policy_declares_waits_once_for_each_component(tree: MemoryController) -> None:
+def test_pending_policy_changes_are_counted_once_per_component(tree: MemoryController) -> None:
     web = {"web": {"target_version": "2", "updater": "files", "configuration": {"a": 1}}}
     put_policy(tree, ROOT, config={"a": 1, "b": 1}, target_version="2.0", components=web)
     report(tree, {}, reported_version="1.0", applications={})
@@ -88,7 +88,7 @@ def test_what_a_policy_declares_waits_once_for_each_component(tree: MemoryContro
 
 
 @pytest.mark.parametrize(("reported", "count"), [("files", 1), ("removed", 0)])
-def test_a_removal_is_owed_until_it_is_reported(
+def test_removal_is_pending_until_reported(
     tree: MemoryController, reported: str, count: int
 ) -> None:
     desire(tree, components={"web": {"updater": "removed"}})

@@ -31,15 +31,13 @@ def struct(document: dict[str, object]) -> Struct:
         ),
     ],
 )
-def test_document_is_hashed_in_its_canonical_spelling(
-    document: dict[str, object], spelled: str
-) -> None:
+def test_document_is_hashed_in_canonical_form(document: dict[str, object], spelled: str) -> None:
     expected = "sha256:" + hashlib.sha256(spelled.encode()).hexdigest()
 
     assert configuration_hash(struct(document)) == expected
 
 
-def test_document_that_no_json_stands_for_is_refused() -> None:
+def test_document_without_a_json_representation_is_rejected() -> None:
     endless: dict[str, object] = {}
     for _ in range(MAX_DEPTH):
         endless = {"a": endless}
@@ -50,7 +48,7 @@ def test_document_that_no_json_stands_for_is_refused() -> None:
             configuration_hash(made)
 
 
-def test_large_and_repeated_documents_are_hashed_as_all_others() -> None:
+def test_large_and_repeated_documents_hash_consistently() -> None:
     for size in (1, MAX_CACHED_BYTES):
         made = struct({"a": "x" * size})
         spelled = '{"a":"' + "x" * size + '"}'

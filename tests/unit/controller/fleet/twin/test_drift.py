@@ -44,7 +44,7 @@ def tree() -> MemoryController:
     return tree_with_node()
 
 
-def test_a_node_that_never_reported_is_unknown_not_in_spec(tree: MemoryController) -> None:
+def test_node_that_never_reported_has_unknown_drift(tree: MemoryController) -> None:
     found = shown(tree)
     assert found.state == UNKNOWN
     assert not found.HasField("stale_by")
@@ -60,7 +60,7 @@ def test_a_node_that_never_reported_is_unknown_not_in_spec(tree: MemoryControlle
     ]
 
 
-def test_a_node_of_which_nothing_is_desired_is_in_spec_once_it_reports(
+def test_node_without_desired_state_is_in_spec_once_it_reports(
     tree: MemoryController,
 ) -> None:
     report(tree, {"any": "thing"}, reported_version="0.1")
@@ -74,7 +74,7 @@ def test_a_version_that_is_not_reported_is_unknown(tree: MemoryController) -> No
     assert (found.state, list(found.unknown_fields)) == (UNKNOWN, ["components.app.target_version"])
 
 
-def test_version_drift_names_component_severity_and_impact(tree: MemoryController) -> None:
+def test_version_drift_reports_component_severity_and_impact(tree: MemoryController) -> None:
     desire(tree, target_version="1.4.7")
     report(tree, reported_version="1.4.6")
     found = shown(tree)
@@ -91,7 +91,7 @@ def test_version_drift_names_component_severity_and_impact(tree: MemoryControlle
     assert found.score == 2.0
 
 
-def test_configuration_drift_is_told_field_by_field(tree: MemoryController) -> None:
+def test_configuration_drift_is_reported_per_field(tree: MemoryController) -> None:
     desire(tree, {"stir": {"enforcement_mode": "hard"}, "rate_limit": {"max_cps": 2000}, "x": 1})
     report(tree, {"stir": {"enforcement_mode": "soft"}, "rate_limit": {"max_cps": 1500}, "x": "1"})
     found = shown(tree, later_ms=15 * 60_000)
@@ -105,7 +105,7 @@ def test_configuration_drift_is_told_field_by_field(tree: MemoryController) -> N
     assert found.score == 4.0
 
 
-def test_a_configuration_never_applied_is_missing_field_by_field(tree: MemoryController) -> None:
+def test_unapplied_configuration_reports_each_field_as_missing(tree: MemoryController) -> None:
     desire(tree, {"a": 1, "b": 2})
     report(tree, stores_documents=True)
     found = shown(tree)
@@ -113,7 +113,7 @@ def test_a_configuration_never_applied_is_missing_field_by_field(tree: MemoryCon
     assert not found.config_drift.details[0].HasField("actual")
 
 
-def test_details_are_bounded_and_all_are_counted(tree: MemoryController) -> None:
+def test_details_are_limited_but_counts_are_complete(tree: MemoryController) -> None:
     desire(tree, {f"f{number:04}": number for number in range(MAX_DETAILS + 20)})
     report(tree, {})
     found = shown(tree)
@@ -121,7 +121,7 @@ def test_details_are_bounded_and_all_are_counted(tree: MemoryController) -> None
     assert len(found.config_drift.details) == MAX_DETAILS
 
 
-def test_what_governs_is_the_effective_state_along_the_path(tree: MemoryController) -> None:
+def test_drift_is_measured_against_the_inherited_effective_state(tree: MemoryController) -> None:
     put_policy(tree, ROOT, target_version="1.0.0")
     put_policy(tree, "region-a", target_version="2.0.0", config={"a": 1})
     report(tree, {"a": 1}, reported_version="2.0.0")
@@ -132,7 +132,7 @@ def test_what_governs_is_the_effective_state_along_the_path(tree: MemoryControll
     assert found.severity == HIGH
 
 
-def test_rules_of_policies_say_defaults_and_severities(tree: MemoryController) -> None:
+def test_policy_rules_set_defaults_and_severities(tree: MemoryController) -> None:
     rules = drift_pb2.DriftRules(severities={"stir": drift_pb2.DRIFT_SEVERITY_CRITICAL})
     rules.defaults.update({"log": "info"})
     put_policy(tree, ROOT, config={"stir": {"mode": "hard"}, "log": "info"}, drift_rules=rules)
@@ -144,7 +144,7 @@ def test_rules_of_policies_say_defaults_and_severities(tree: MemoryController) -
     assert found.score == 10.0
 
 
-def test_policy_drift_tells_version_staleness_and_compliance(tree: MemoryController) -> None:
+def test_policy_drift_reports_version_staleness_and_compliance(tree: MemoryController) -> None:
     config = {f"f{number}": number for number in range(19)}
     put_policy(tree, "region-a", config=config, target_version="1.4.7", version="policy-v2.1")
     report(
@@ -164,7 +164,7 @@ def test_policy_drift_tells_version_staleness_and_compliance(tree: MemoryControl
     assert shown(tree).drifting_object_count == 2
 
 
-def test_a_node_that_does_not_name_its_policy_is_judged_by_the_rules(
+def test_node_that_reports_no_policy_is_evaluated_against_the_rules(
     tree: MemoryController,
 ) -> None:
     put_policy(tree, ROOT, version="v2", target_version="1.0.0")
@@ -177,7 +177,7 @@ def test_a_node_that_does_not_name_its_policy_is_judged_by_the_rules(
     assert found.drifting_object_count == 1
 
 
-def test_what_a_node_declares_itself_is_no_rule_of_a_policy(tree: MemoryController) -> None:
+def test_node_override_is_not_a_policy_rule(tree: MemoryController) -> None:
     put_policy(tree, ROOT, version="v2", target_version="1.0.0")
     desire(tree, target_version="2.0.0")
     report(tree, reported_version="1.0.0")
@@ -186,7 +186,7 @@ def test_what_a_node_declares_itself_is_no_rule_of_a_policy(tree: MemoryControll
     assert not found.HasField("policy_drift")
 
 
-def test_another_bundle_in_force_is_grave_and_a_missing_one_unknown(
+def test_wrong_active_policy_is_high_severity_and_missing_policy_is_unknown(
     tree: MemoryController,
 ) -> None:
     put_policy(tree, ROOT, policy="strict", version="v1")
@@ -198,7 +198,7 @@ def test_another_bundle_in_force_is_grave_and_a_missing_one_unknown(
     assert (found.state, list(found.unknown_fields)) == (UNKNOWN, ["policy_version"])
 
 
-def test_a_waived_drift_stands_apart_and_counts_again_when_the_waiver_ends(
+def test_waived_drift_is_listed_separately_until_the_waiver_expires(
     tree: MemoryController,
 ) -> None:
     desire(tree, {"a": {"b": 1, "c": 1}}, target_version="1.0.0")
@@ -232,7 +232,7 @@ def test_a_waiver_of_one_value_does_not_accept_another(tree: MemoryController) -
     assert shown(tree).state == DRIFTING
 
 
-def test_a_waived_violation_counts_as_fulfilled(tree: MemoryController) -> None:
+def test_waived_violation_counts_as_compliant(tree: MemoryController) -> None:
     put_policy(tree, ROOT, version="v1", config={"a": 1, "b": 1, "c": 1, "d": 1})
     report(tree, {"a": 1, "b": 1, "c": 2, "d": 2})
     waive(tree, waiver(tree, "components.app.configuration.c"))
@@ -262,7 +262,7 @@ def test_a_measured_value_outside_of_its_limit_is_drift_from_the_policy(
     assert shown(tree).state == IN_SPEC
 
 
-def test_a_value_that_no_component_reports_is_outside(tree: MemoryController) -> None:
+def test_unreported_value_violates_its_limit(tree: MemoryController) -> None:
     put_policy(tree, ROOT, value_limits=[limit(min=2)])
     report(tree)
     (outside,) = shown(tree).policy_drift.values
@@ -273,7 +273,7 @@ def test_a_value_that_no_component_reports_is_outside(tree: MemoryController) ->
     assert found.waived[0].value.value == "gateway.peers"
 
 
-def test_of_several_limits_that_of_the_nearest_policy_applies(tree: MemoryController) -> None:
+def test_limit_from_the_nearest_policy_applies(tree: MemoryController) -> None:
     put_policy(tree, ROOT, value_limits=[limit(min=5)])
     put_policy(tree, ZONE, value_limits=[limit(min=1)])
     report(tree, components=[node_pb2.ComponentState(name="gateway", values={"peers": "3"})])
@@ -282,7 +282,7 @@ def test_of_several_limits_that_of_the_nearest_policy_applies(tree: MemoryContro
     assert shown(tree).policy_drift.values[0].policy == f"domains/{ROOT}/policies/base"
 
 
-def test_a_date_leaves_its_limit_without_a_new_report(tree: MemoryController) -> None:
+def test_date_can_exceed_its_limit_without_a_new_report(tree: MemoryController) -> None:
     put_policy(tree, ROOT, value_limits=[limit(min_time_left=timedelta(days=10))])
     end = datetime.fromtimestamp(tree.now_ms / 1000, UTC) + timedelta(days=10, minutes=5)
     values = {"peers": end.isoformat()}
@@ -303,7 +303,7 @@ def test_lists_get_counts_without_details(tree: MemoryController) -> None:
     assert not found.HasField("config_drift")
 
 
-def test_age_is_that_of_the_report(tree: MemoryController) -> None:
+def test_drift_age_is_the_report_age(tree: MemoryController) -> None:
     report(tree)
     write = tree.state.winner(Key(ZONE, NODE, ACTUAL_STATE))
     assert write is not None
@@ -321,7 +321,7 @@ documents = st.dictionaries(
 
 
 @given(documents, st.sampled_from(["", "1.2.3", "souverix-1.4.7", "nightly"]))
-def test_a_node_that_reports_what_is_desired_never_drifts(
+def test_node_that_reports_its_desired_state_never_drifts(
     config: dict[str, Any], version: str
 ) -> None:
     root = root_controller()

@@ -1,4 +1,4 @@
-"""A difference that is not assigned yet has the true reason, and adds nothing to the score."""
+"""Tests that a difference awaiting assignment has the correct reason and does not add to the drift score."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def delays(tree: MemoryController) -> list[tuple[str, list[str]]]:
     ]
 
 
-def test_a_difference_counts_for_the_score_once_it_is_assigned(tree: MemoryController) -> None:
+def test_difference_adds_to_the_score_once_assigned(tree: MemoryController) -> None:
     found = shown(tree)
     assert (found.state, found.unassigned_object_count, found.score, found.severity) == (
         DRIFTING,

@@ -1,4 +1,4 @@
-"""What a node went through, in the order in which it happened: also while a clock ran ahead."""
+"""Tests that a node's transitions stay in order even if a clock runs ahead."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.federation_fixture import ROOT, root_controller
 DAY_MS = 86_400_000
 
 
-def test_a_transition_by_a_clock_that_ran_ahead_takes_its_place_among_the_others() -> None:
+def test_future_dated_transition_is_ordered_correctly() -> None:
     root = root_controller()
     histories = Histories(root.state)
 

@@ -1,4 +1,4 @@
-"""The way to another controller, and what is known of it two hops away: with real states of three controllers."""
+"""Tests routes and data freshness across two hops, using the state of three controllers."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def freshness(controller: MemoryController, seen: Seen | None) -> Freshness:
 TO_ZONE = Hop("region-a-control", "edge-a1-control", "edge-a1")
 
 
-def test_the_way_leads_down_up_and_over_the_common_ancestor(three: Three) -> None:
+def test_route_leads_down_up_or_through_the_common_ancestor(three: Three) -> None:
     table = three.region.state.authority
     assert hops_between(table, ROOT, "cluster-c") == [
         Hop("global-control", "region-a-control", "region-a"),
@@ -105,7 +105,7 @@ def test_the_way_leads_down_up_and_over_the_common_ancestor(three: Three) -> Non
     assert hops_between(table, ROOT, "nowhere") == []
 
 
-def test_a_cut_two_hops_away_is_known_and_its_healing_too(three: Three) -> None:
+def test_partition_and_recovery_are_visible_two_hops_away(three: Three) -> None:
     seen = linked()
     cut_ms = three.region.now_ms - MINUTE_MS
     assert freshness(three.top, seen).unreachable_since_ms("edge-a1") is None
@@ -124,7 +124,7 @@ def test_a_cut_two_hops_away_is_known_and_its_healing_too(three: Three) -> None:
     assert freshness(three.top, seen).unreachable_since_ms("edge-a1") is None
 
 
-def test_a_backlog_that_still_arrives_does_not_make_a_domain_newer(three: Three) -> None:
+def test_incomplete_backlog_does_not_make_a_domain_fresher(three: Three) -> None:
     now_ms = three.region.now_ms
     record(three.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
     three.region.now_ms += 10 * MINUTE_MS
@@ -134,7 +134,7 @@ def test_a_backlog_that_still_arrives_does_not_make_a_domain_newer(three: Three)
     assert freshness(three.region, linked()).as_of_ms("edge-a1") == three.region.now_ms
 
 
-def test_of_two_cuts_the_earlier_one_counts(three: Three) -> None:
+def test_earlier_of_two_partitions_takes_precedence(three: Three) -> None:
     now_ms = three.region.now_ms
     record(three.region, TO_ZONE, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
     three.top.receive_from(three.region)
@@ -143,7 +143,7 @@ def test_of_two_cuts_the_earlier_one_counts(three: Three) -> None:
     assert told.unreachable_since_ms("edge-a1") == now_ms - MINUTE_MS
 
 
-def test_a_link_that_stood_before_the_nearer_one_broke_is_unreachable_since_then(
+def test_domain_beyond_a_lost_link_is_unreachable_since_that_link_was_lost(
     three: Three,
 ) -> None:
     three.top.now_ms += 11 * MINUTE_MS
@@ -152,7 +152,7 @@ def test_a_link_that_stood_before_the_nearer_one_broke_is_unreachable_since_then
     assert told.unreachable_since_ms("edge-a1") == three.top.now_ms - MINUTE_MS - TOLD_AFTER_MS
 
 
-def test_below_a_cut_further_up_is_known_as_well(three: Three) -> None:
+def test_upstream_partition_is_visible_downstream(three: Three) -> None:
     hop = Hop("region-a-control", "global-control", "region-a")
     now_ms = three.region.now_ms
     record(three.region, hop, DOWN, heard_ms=now_ms - MINUTE_MS, decided_ms=now_ms)
@@ -171,9 +171,7 @@ def test_a_standby_knows_what_its_leader_recorded(three: Three) -> None:
 
 
 @pytest.mark.parametrize("ahead_ms", [-24 * 60 * MINUTE_MS, 24 * 60 * MINUTE_MS])
-def test_a_clock_that_is_wrong_never_makes_knowledge_newer_than_its_arrival(
-    three: Three, ahead_ms: int
-) -> None:
+def test_clock_skew_never_makes_data_fresher_than_its_arrival(three: Three, ahead_ms: int) -> None:
     arrived_ms = three.top.now_ms + 5 * MINUTE_MS
     three.top.now_ms = arrived_ms
     three.region.now_ms += ahead_ms
@@ -187,13 +185,13 @@ def test_a_clock_that_is_wrong_never_makes_knowledge_newer_than_its_arrival(
         assert since_ms == arrived_ms - MINUTE_MS
 
 
-def test_only_the_end_of_the_link_is_believed(three: Three) -> None:
+def test_only_a_link_endpoint_is_trusted_to_report_its_state(three: Three) -> None:
     now_ms = three.zone.now_ms
     record(three.zone, TO_ZONE, DOWN, heard_ms=now_ms, decided_ms=now_ms)
     assert recorded_down_since_ms(three.zone.state, TO_ZONE) is None
 
 
-def test_what_came_while_the_clock_ran_ahead_is_not_known_up_to_a_time_to_come(
+def test_freshness_is_never_in_the_future_after_a_clock_jump(
     three: Three,
 ) -> None:
     three.zone.write_policy("edge-a1", "before")
@@ -206,7 +204,7 @@ def test_what_came_while_the_clock_ran_ahead_is_not_known_up_to_a_time_to_come(
     assert freshness(three.region, None).as_of_ms("edge-a1") == before_ms
 
 
-def test_an_idle_domain_is_known_up_to_when_its_link_last_said_that_nothing_waits(
+def test_idle_domain_is_fresh_as_of_the_last_time_its_link_was_in_sync(
     three: Three,
 ) -> None:
     now_ms = three.top.now_ms = three.top.now_ms + 11 * MINUTE_MS
@@ -216,7 +214,7 @@ def test_an_idle_domain_is_known_up_to_when_its_link_last_said_that_nothing_wait
     assert told.as_of_ms("edge-a1") == now_ms - 1000 - TOLD_AFTER_MS
 
 
-def test_what_may_be_missing_is_as_old_as_the_last_event(three: Three) -> None:
+def test_freshness_defaults_to_the_last_event_if_data_may_be_missing(three: Three) -> None:
     event_ms = three.top.now_ms
     now_ms = three.top.now_ms = event_ms + 11 * MINUTE_MS
     assert freshness(three.top, Seen()).as_of_ms("region-a") == event_ms
@@ -227,7 +225,7 @@ def test_what_may_be_missing_is_as_old_as_the_last_event(three: Three) -> None:
     assert freshness(three.top, linked()).as_of_ms("region-a") == now_ms
 
 
-def test_how_old_knowledge_is_does_not_jump_when_a_link_breaks_and_comes_back(
+def test_freshness_does_not_jump_when_a_link_reconnects(
     three: Three,
 ) -> None:
     three.top.now_ms += 11 * MINUTE_MS
@@ -238,7 +236,7 @@ def test_how_old_knowledge_is_does_not_jump_when_a_link_breaks_and_comes_back(
     assert told.unreachable_since_ms("region-a") == told.as_of_ms("region-a")
 
 
-def test_a_controller_that_has_just_come_back_says_nothing_yet_of_who_is_behind_it(
+def test_domains_behind_a_just_reconnected_controller_are_not_yet_fresh(
     three: Three,
 ) -> None:
     now_ms = three.top.now_ms = three.top.now_ms + 11 * MINUTE_MS
@@ -253,7 +251,7 @@ def test_a_controller_that_has_just_come_back_says_nothing_yet_of_who_is_behind_
     assert freshness(three.top, settled).unreachable_since_ms("edge-a1") is None
 
 
-def test_the_same_holds_for_links_between_others(three: Three) -> None:
+def test_domains_behind_a_just_reconnected_remote_link_stay_unreachable(three: Three) -> None:
     """Of a link two hops away that stands again its nearer end tells, and from when it had been gone."""
     below = controller_below(three.zone, "cluster-control", "cluster")
     three.region.receive_from(three.zone)
@@ -270,7 +268,7 @@ def test_the_same_holds_for_links_between_others(three: Three) -> None:
     assert freshness(three.top, linked()).unreachable_since_ms("cluster") is None
 
 
-def test_a_replica_that_is_cut_from_its_log_knows_of_no_domain_what_happens_now(
+def test_replica_disconnected_from_its_log_reports_no_domain_as_current(
     three: Three,
 ) -> None:
     region, cut_ms = three.region, three.region.now_ms - MINUTE_MS

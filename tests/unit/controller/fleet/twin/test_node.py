@@ -40,7 +40,7 @@ def compose(controller: MemoryController, now_ms: int = START_MS) -> node_pb2.No
     return compose_node(controller.state, at, freshness)
 
 
-def test_what_nobody_wrote_is_unset() -> None:
+def test_unwritten_fields_are_unset() -> None:
     root = root_controller()
     create(root, "global")
 
@@ -75,9 +75,7 @@ def test_connectivity_is_the_last_transition() -> None:
         "nothing is known of its link",
     ],
 )
-def test_what_a_node_reported_holds_until_its_last_contact(
-    mode: Any, seen_ms: int, until_ms: int
-) -> None:
+def test_report_is_current_as_of_the_last_contact(mode: Any, seen_ms: int, until_ms: int) -> None:
     root = root_controller()
     create(root, "global")
     report = node_pb2.ActualState(components=running_app("v1"))
@@ -96,7 +94,7 @@ def test_what_a_node_reported_holds_until_its_last_contact(
     assert reported_until_ms(node, START_MS, freshness) == START_MS + until_ms
 
 
-def test_etag_follows_what_clients_write_and_not_what_nodes_report() -> None:
+def test_etag_changes_with_client_writes_but_not_node_reports() -> None:
     root = root_controller()
     create(root, "global")
     first = node_etag(root.state, "global", NODE)
@@ -110,7 +108,7 @@ def test_etag_follows_what_clients_write_and_not_what_nodes_report() -> None:
     assert node_etag(root.state, "global", NODE) != first
 
 
-def test_overlay_of_a_proposal_is_read_like_committed_facts() -> None:
+def test_proposal_overlay_reads_like_committed_records() -> None:
     root = root_controller()
 
     def decide(p: Proposal) -> None:
@@ -123,7 +121,7 @@ def test_overlay_of_a_proposal_is_read_like_committed_facts() -> None:
     root.submit(decide)
 
 
-def test_as_of_time_is_when_the_domains_controller_was_last_heard() -> None:
+def test_as_of_time_is_the_last_contact_with_the_domains_controller() -> None:
     root = root_controller()
     zone = controller_below(root, "edge-a1-control", "edge-a1")
     create(zone, "edge-a1")
@@ -139,7 +137,7 @@ def test_as_of_time_is_when_the_domains_controller_was_last_heard() -> None:
     assert own.as_of_time.ToMilliseconds() == START_MS + 60_000
 
 
-def test_authority_names_the_controllers_from_the_domain_up() -> None:
+def test_authority_lists_controllers_from_the_domain_to_the_root() -> None:
     root = root_controller()
     zone = controller_below(root, "edge-a1-control", "edge-a1")
     create(zone, "edge-a1")
@@ -151,7 +149,7 @@ def test_authority_names_the_controllers_from_the_domain_up() -> None:
     assert list(authority.term) == [1, 1]
 
 
-def test_node_is_out_of_sight_where_it_moved_away_from() -> None:
+def test_moved_node_is_not_visible_in_its_former_zone() -> None:
     root = root_controller()
     zone = controller_below(root, "edge-a1-control", "edge-a1")
     controller_below(root, "edge-a2-control", "edge-a2")
@@ -171,7 +169,7 @@ def test_node_is_out_of_sight_where_it_moved_away_from() -> None:
     assert (home.domain, home.epoch) == ("edge-a2", 2)
 
 
-def test_id_given_twice_while_cut_off_means_the_first_node_and_leaves_it_as_it_is() -> None:
+def test_id_collision_during_a_partition_resolves_to_the_unchanged_first_node() -> None:
     root = root_controller()
     zones = [controller_below(root, f"edge-a{i}-control", f"edge-a{i}") for i in (1, 2)]
     for number, zone in enumerate(zones):
@@ -201,7 +199,7 @@ def test_id_given_twice_while_cut_off_means_the_first_node_and_leaves_it_as_it_i
         ),
     ],
 )
-def test_an_estimate_that_cannot_be_made_says_why(
+def test_unavailable_estimate_reports_a_reason(
     mode: str, is_announced: bool, field: str, why: str
 ) -> None:
     link: Any = {"mode": f"CONNECTIVITY_MODE_{mode}", "return_time": {} if is_announced else None}

@@ -1,4 +1,4 @@
-"""Nodes that were kept are those that would be composed."""
+"""Tests that cached nodes equal freshly built nodes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.unit.controller.readmodel.fleets import RandomFleet
 
 
 @seeds(1, thorough=4)
-def test_nodes_are_those_composed_anew_after_every_write(seed: int) -> None:
+def test_cached_nodes_match_rebuilt_nodes_after_every_write(seed: int) -> None:
     fleet, kept = RandomFleet(seed, nodes=12), NodeCache()
     state, compared = fleet.state, 0
     for _ in range(250):
@@ -38,7 +38,7 @@ def test_nodes_are_those_composed_anew_after_every_write(seed: int) -> None:
     assert compared > 250
 
 
-def test_no_more_nodes_are_kept_than_the_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_size_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     compose = Mock(side_effect=fill_stored_fields)
     monkeypatch.setattr(node_module, "fill_stored_fields", compose)
     monkeypatch.setattr(node_module, "NODE_CACHE_SIZE", 3)

@@ -1,4 +1,4 @@
-"""Which values are within a limit and until when, and which limits are refused."""
+"""Tests evaluation and validation of limits on reported values."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def limit(**fields: Any) -> policy_pb2.ValueLimit:
         ({"allowed": ["on", "auto"]}, "on or auto", ["on", "auto"], ["off", "On", "", None]),
     ],
 )
-def test_numbers_and_words(
+def test_numeric_and_string_limits(
     fields: dict[str, Any], words: str, within: list[str], outside: list[str | None]
 ) -> None:
     assert format_limit(limit(**fields)) == words
@@ -42,7 +42,7 @@ def test_numbers_and_words(
     assert {limit_deadline_ms(limit(**fields), value) for value in outside} == {NEVER_MS}
 
 
-def test_dates_are_within_until_a_time() -> None:
+def test_date_is_within_its_limit_until_a_deadline() -> None:
     def ms(*date: int) -> int:
         return int(datetime(*date, tzinfo=UTC).timestamp() * 1000)  # type: ignore[misc, arg-type]
 
@@ -67,13 +67,13 @@ def test_dates_are_within_until_a_time() -> None:
         ({"max_age": -DAY}, "has a negative duration"),
     ],
 )
-def test_limits_that_make_no_sense_are_refused(fields: dict[str, Any], told: str) -> None:
+def test_invalid_limits_are_rejected(fields: dict[str, Any], told: str) -> None:
     with pytest.raises(InvalidWrite, match=told) as caught:
         check_value_limits([limit(value="a.b", max=1), limit(**fields)])
     assert caught.value.metadata["field"] == "spec.value_limits[1]"
 
 
-def test_a_value_has_one_limit_and_a_policy_not_too_many() -> None:
+def test_duplicate_or_too_many_limits_are_rejected() -> None:
     with pytest.raises(InvalidWrite, match="is set twice"):
         check_value_limits([limit(min=1), limit(max=2)])
     many = [limit(value=f"gateway.v{number}", min=1) for number in range(MAX_VALUE_LIMITS + 1)]

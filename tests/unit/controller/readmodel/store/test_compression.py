@@ -13,7 +13,7 @@ ROWS = [
 ]
 
 
-def test_what_was_packed_comes_back_in_every_form() -> None:
+def test_compression_round_trips_in_every_format() -> None:
     noise = random.Random(1).randbytes(500)
     trained = Compression(train_dictionary(ROWS))
     for compression in (Compression(), trained):
@@ -28,10 +28,10 @@ def test_rows_from_before_the_dictionary_can_still_be_read() -> None:
 
 
 @pytest.mark.parametrize("packed", [b"", b"\7abc", b"\1abc", b"\2abc"])
-def test_what_was_not_packed_here_is_refused(packed: bytes) -> None:
+def test_data_in_an_unknown_format_is_rejected(packed: bytes) -> None:
     with pytest.raises(ValueError, match=r"unsupported compression format|decompress|frame"):
         Compression().unpack(packed)
 
 
-def test_rows_with_nothing_in_common_make_no_dictionary() -> None:
+def test_dissimilar_rows_produce_no_dictionary() -> None:
     assert train_dictionary([b"a"]) == b""

@@ -1,4 +1,6 @@
-"""A start from the store has what a replay gives, or the store is discarded; and what happens when its file fails."""
+"""Tests that starting from the store equals a log replay, that an unusable store is discarded, and file error
+handling.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +31,7 @@ from tools.lab.waiting import DEADLINE_S, until
 # Starting.
 
 
-async def test_start_goes_on_from_the_store_and_has_what_a_replay_gives(
-    path: Path, log: Log
-) -> None:
+async def test_start_from_the_store_matches_a_replay(path: Path, log: Log) -> None:
     log.add_nodes(30)
     await stored(path, log)
     end = len(log.controller.commits)
@@ -70,7 +70,7 @@ async def test_stored_conflict_stays_in_memory(path: Path, log: Log) -> None:
 
 
 @pytest.mark.parametrize("case", ["another log", "set back", "rewritten", "damaged", "distrusted"])
-async def test_store_that_does_not_fit_is_discarded(path: Path, log: Log, case: str) -> None:
+async def test_mismatched_store_is_discarded(path: Path, log: Log, case: str) -> None:
     log.add_nodes(5)
     await stored(path, log)
     nonce = NONCE
@@ -101,7 +101,7 @@ async def test_store_that_does_not_fit_is_discarded(path: Path, log: Log, case: 
     ["UPDATE parts SET data = x'0942'", "UPDATE subjects SET aspects = x'0942'"],
     ids=["parts", "subjects"],
 )
-async def test_store_with_unreadable_contents_is_discarded_before_anything_of_it_counts(
+async def test_unreadable_store_is_discarded_before_any_of_it_is_applied(
     path: Path, log: Log, statement: str
 ) -> None:
     log.add_nodes(5)
@@ -115,7 +115,7 @@ async def test_store_with_unreadable_contents_is_discarded_before_anything_of_it
     await again.store.close()
 
 
-async def test_store_of_another_format_or_of_other_meaning_is_discarded(
+async def test_store_with_another_format_or_merge_rules_is_discarded(
     path: Path, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await stored(path, log)
@@ -131,7 +131,7 @@ async def test_store_of_another_format_or_of_other_meaning_is_discarded(
     await last.store.close()
 
 
-async def test_one_directory_serves_one_process(opened: Opened, path: Path, log: Log) -> None:
+async def test_directory_is_locked_by_one_process(opened: Opened, path: Path, log: Log) -> None:
     second = Opened(path, log)
     with pytest.raises(StoreInUse, match="data_dir for each replica"):
         await second.open()
@@ -141,9 +141,7 @@ async def test_one_directory_serves_one_process(opened: Opened, path: Path, log:
 # Failing.
 
 
-async def test_file_that_cannot_be_read_any_more_ends_the_process_and_is_made_anew(
-    path: Path, log: Log
-) -> None:
+async def test_unreadable_file_stops_the_process_and_is_recreated(path: Path, log: Log) -> None:
     log.add_nodes(10)
     await stored(path, log)
     one = Opened(path, log)
@@ -163,7 +161,7 @@ async def test_file_that_cannot_be_read_any_more_ends_the_process_and_is_made_an
     await again.store.close()
 
 
-async def test_disk_that_refuses_is_asked_again_and_nothing_is_cooled_meanwhile(
+async def test_failed_disk_write_is_retried_and_pauses_eviction(
     opened: Opened, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(under_test, "RETRY_S", 0.01)
@@ -183,7 +181,7 @@ async def test_disk_that_refuses_is_asked_again_and_nothing_is_cooled_meanwhile(
     assert contents(opened.state) == contents(log.controller.state)
 
 
-async def test_replay_does_not_wait_for_a_disk_that_takes_no_writes(
+async def test_replay_does_not_wait_for_a_read_only_disk(
     opened: Opened, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(file: StoreFile, batch: StoreBatch) -> object:
@@ -221,7 +219,7 @@ class Counter:
         self.commits = int.from_bytes(data, "big")
 
 
-async def test_other_folds_of_the_log_are_stored_at_the_same_cut(path: Path, log: Log) -> None:
+async def test_registered_folds_are_stored_at_the_same_offset(path: Path, log: Log) -> None:
     log.add_nodes(3)
     one, counter = Opened(path, log), Counter()
     one.store.register_fold("commits", counter)

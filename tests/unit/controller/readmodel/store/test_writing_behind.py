@@ -1,4 +1,4 @@
-"""The store is written behind what is committed: whatever a crash leaves, nothing of it counts that is not so."""
+"""Tests that the write-behind store stays consistent with the log after any crash."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.controller.readmodel.store.opened import Log, Opened, stored
 from tools.lab.waiting import until
 
 
-async def test_changes_are_written_within_the_interval_and_cooled_to_the_bound(
+async def test_changes_are_written_within_the_interval_and_evicted_down_to_the_limit(
     opened: Opened, log: Log
 ) -> None:
     log.add_nodes(20)
@@ -28,7 +28,7 @@ async def test_changes_are_written_within_the_interval_and_cooled_to_the_bound(
     assert contents(opened.state) == contents(log.controller.state)
 
 
-async def test_reading_makes_hot_and_others_cold(opened: Opened, log: Log) -> None:
+async def test_reading_loads_a_subject_and_evicts_others(opened: Opened, log: Log) -> None:
     log.add_nodes(20)
     opened.follow()
     await until(lambda: opened.cold() == 15, "cooling")
@@ -39,7 +39,7 @@ async def test_reading_makes_hot_and_others_cold(opened: Opened, log: Log) -> No
     assert opened.state.table.get_if_hot(ROOT, "nodes/n14") is not None
 
 
-async def test_write_to_a_cold_subject_is_not_lost_when_others_are_cooled(
+async def test_write_to_a_cold_subject_survives_eviction_of_others(
     opened: Opened, log: Log
 ) -> None:
     log.add_nodes(20)
@@ -63,7 +63,7 @@ async def test_write_to_a_cold_subject_is_not_lost_when_others_are_cooled(
     assert contents(opened.state) == contents(log.controller.state)
 
 
-async def test_marks_say_what_passes_over_all_nodes_look_for(path: Path, log: Log) -> None:
+async def test_stored_flags_summarize_each_node_for_scans(path: Path, log: Log) -> None:
     log.add_nodes(3)
     ends = lifecycle_pb2.LifecycleState()
     ends.expire_time.seconds = 1
@@ -112,7 +112,7 @@ async def summaries(path: Path, log: Log, form: str = "one") -> dict[str, bytes 
     return {subject: data for _, subject, data in found if subject.startswith("nodes/")}
 
 
-async def test_summaries_are_stored_though_nothing_is_committed_and_read_at_a_start(
+async def test_summaries_are_stored_without_a_commit_and_loaded_at_startup(
     path: Path, log: Log
 ) -> None:
     log.add_nodes(7)
@@ -131,7 +131,7 @@ async def test_summaries_are_stored_though_nothing_is_committed_and_read_at_a_st
     }
 
 
-async def test_summary_goes_with_the_facts_it_was_made_from(path: Path, log: Log) -> None:
+async def test_summary_is_invalidated_when_its_records_change(path: Path, log: Log) -> None:
     log.add_nodes(3)
     one, made = Opened(path, log), Made()
     one.store.register_summaries(made)
@@ -151,7 +151,7 @@ async def test_summary_goes_with_the_facts_it_was_made_from(path: Path, log: Log
     }
 
 
-async def test_summaries_of_another_form_are_dropped(path: Path, log: Log) -> None:
+async def test_summaries_in_another_format_are_dropped(path: Path, log: Log) -> None:
     log.add_nodes(2)
     one, made = Opened(path, log), Made()
     one.store.register_summaries(made)
@@ -162,7 +162,7 @@ async def test_summaries_of_another_form_are_dropped(path: Path, log: Log) -> No
     assert set((await summaries(path, log)).values()) == {None}
 
 
-async def test_links_are_read_apart_from_the_rest(path: Path, log: Log) -> None:
+async def test_link_states_are_read_separately(path: Path, log: Log) -> None:
     log.add_nodes(2)
     log.write("nodes/n1", LINK_STATE, connectivity_pb2.LinkState(reason="linked"))
     await stored(path, log)
@@ -178,7 +178,7 @@ async def test_links_are_read_apart_from_the_rest(path: Path, log: Log) -> None:
     await again.store.close()
 
 
-async def test_transitions_outlast_a_restart_within_their_bound(path: Path, log: Log) -> None:
+async def test_transitions_survive_a_restart_up_to_their_limit(path: Path, log: Log) -> None:
     log.add_nodes(1)
     for number in range(MAX_TRANSITIONS + 10):
         log.write("nodes/n0", LINK_STATE, connectivity_pb2.LinkState(reason=f"t{number}"))
@@ -199,7 +199,7 @@ async def test_transitions_outlast_a_restart_within_their_bound(path: Path, log:
     await last.store.close()
 
 
-async def test_rows_are_small_once_there_are_enough_to_learn_from(path: Path, log: Log) -> None:
+async def test_rows_shrink_once_a_dictionary_is_trained(path: Path, log: Log) -> None:
     log.add_nodes(600)
     await stored(path, log)
     with sqlite3.connect(path) as connection:

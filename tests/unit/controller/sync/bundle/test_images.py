@@ -1,4 +1,4 @@
-"""Of an image, a controller gets and passes on only the payloads that are missing, for the platforms of its nodes."""
+"""Tests that a controller fetches and forwards only the missing image payloads for its nodes' platforms."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def payloads(*contents: release_pb2.PlatformContent) -> set[str]:
     return {digest for content in contents for digest in required_payloads(content)}
 
 
-async def test_a_bundle_has_the_platform_of_the_nodes_and_then_only_the_changed_layer(
+async def test_bundle_contains_the_node_platform_and_later_only_the_changed_layer(
     tree: Tree,
 ) -> None:
     first, second = await publish(tree, "1"), await publish(tree, "2")
@@ -128,7 +128,7 @@ async def test_a_bundle_has_the_platform_of_the_nodes_and_then_only_the_changed_
     assert [each.release for each in summary.images] == ["web 2"]
 
 
-async def test_a_zone_whose_nodes_are_unknown_gets_all_platforms_and_images_can_be_named(
+async def test_zone_with_unknown_nodes_gets_all_platforms_and_images_can_be_requested(
     tree: Tree,
 ) -> None:
     first, second = await publish(tree, "1"), await publish(tree, "2")
@@ -138,7 +138,7 @@ async def test_a_zone_whose_nodes_are_unknown_gets_all_platforms_and_images_can_
     assert (await carry(tree, "region", THEIRS, **options))[0] == payloads(second.platforms[0])
 
 
-async def test_an_export_has_a_fetched_payload_whose_download_ends_late(tmp_path: Path) -> None:
+async def test_export_includes_a_payload_whose_download_finishes_late(tmp_path: Path) -> None:
     async def parent(digest: str, stored_bytes: int) -> PayloadChunks:
         yield PayloadChunk(0, b"layer", 5)
         for _ in range(50):  # A reader of the payload gets ahead.
@@ -150,7 +150,7 @@ async def test_an_export_has_a_fetched_payload_whose_download_ends_late(tmp_path
     assert [each.digest for each in choice.included] == [layer]
 
 
-async def test_the_layers_of_an_image_are_only_for_the_domain_that_declares_it(tree: Tree) -> None:
+async def test_image_layers_are_available_only_to_the_declaring_domain(tree: Tree) -> None:
     spec = await publish(tree, "1", THEIRS)
     rights = tree["global"].host.payload_rights
     for domain, is_allowed in ((THEIRS, True), (OURS, False)):

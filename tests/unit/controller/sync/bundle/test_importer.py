@@ -1,4 +1,4 @@
-"""Bundles are held against the roots that are known here before any event is looked at."""
+"""Tests that a bundle is checked against the known root keys before any of its events are read."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ async def gap(tmp_path: Path) -> AsyncIterator[Gap]:
         yield Gap(tmp_path, federation, top, zone, roots, chain)
 
 
-async def test_a_bundle_says_the_chain_and_brings_it_as_facts(gap: Gap) -> None:
+async def test_bundle_declares_the_root_chain_and_carries_its_records(gap: Gap) -> None:
     await gap.start_zone(gap.roots[0])
     path = await gap.carried()
     data = await asyncio.to_thread(path.read_bytes)
@@ -128,7 +128,7 @@ async def test_a_bundle_says_the_chain_and_brings_it_as_facts(gap: Gap) -> None:
     assert gap.zone.state.authority.path_of(ZONE) == (ROOT, ZONE)
 
 
-async def test_a_bundle_by_a_clock_that_ran_ahead_does_not_make_later_ones_expire(gap: Gap) -> None:
+async def test_future_dated_bundle_does_not_expire_later_bundles(gap: Gap) -> None:
     await gap.start_zone(gap.roots[0])
     ahead = await gap.carried(ahead_ms=365 * DAY_MS)
     assert await gap.imported(ahead) == controller_pb2.IMPORT_OUTCOME_APPLIED
@@ -147,7 +147,7 @@ async def test_a_chain_that_is_longer_than_what_is_known_is_good_and_teaches_not
     assert list(gap.zone.state.keys.roots.successions) == gap.chain[:1]
 
 
-async def test_an_exporter_that_has_not_heard_of_all_is_believed(gap: Gap) -> None:
+async def test_exporter_with_an_outdated_chain_is_trusted(gap: Gap) -> None:
     await gap.start_zone(gap.roots[2], gap.chain)
     for shorter in ((), gap.chain[:1]):
         path = await gap.carried(shorter)
@@ -156,12 +156,12 @@ async def test_an_exporter_that_has_not_heard_of_all_is_believed(gap: Gap) -> No
     assert gap.zone.state.authority.path_of(ZONE) == (ROOT, ZONE)
 
 
-async def test_a_later_root_without_its_chain_is_told_where_to_find_it(gap: Gap) -> None:
+async def test_newer_root_without_its_chain_is_rejected_with_a_remedy(gap: Gap) -> None:
     await gap.start_zone(gap.roots[1])
     assert await gap.refused() == "BUNDLE_ROOT_CHAIN_NEEDED"
 
 
-async def test_a_fork_of_the_known_chain_is_refused(gap: Gap) -> None:
+async def test_fork_of_the_known_chain_is_rejected(gap: Gap) -> None:
     await gap.start_zone(gap.roots[0])
     await gap.imported(await gap.carried())
     thief = Ed25519Signer.generate()
@@ -169,7 +169,7 @@ async def test_a_fork_of_the_known_chain_is_refused(gap: Gap) -> None:
     assert await gap.refused(fork) == "BUNDLE_ROOT_CHAIN_FORKED"
 
 
-async def test_roots_of_strangers_are_refused(gap: Gap) -> None:
+async def test_untrusted_roots_are_rejected(gap: Gap) -> None:
     thief = Ed25519Signer.generate()
     named = gap.chain[0].genesis_hash
     await gap.start_zone(gap.roots[1], gap.chain[:1])

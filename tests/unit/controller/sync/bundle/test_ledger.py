@@ -1,4 +1,4 @@
-"""What a replica remembers of bundles."""
+"""Tests the ledger of a replica's bundle exchanges."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from controller.sync.bundle.ledger import BundleLedger
 
 
-def test_ledger_that_cannot_be_stored_is_good_until_the_next_start(
+def test_ledger_that_cannot_be_stored_works_until_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(_: int) -> None:

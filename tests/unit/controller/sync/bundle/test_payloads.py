@@ -1,4 +1,4 @@
-"""An export contains the payloads that the recipient's nodes need, and those that somebody names."""
+"""Tests that an export contains the payloads that the recipient's nodes need, plus any that are requested."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Chunks over real sessions: asked for with the events that name them, passed on upwards when they come, and the
-acknowledgement that waits for them.
-"""
+"""Tests chunk transfer over sync sessions: requests, upstream forwarding and deferred acknowledgements."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ def path_of(place: Controller, digest: str) -> Path:
     return place.config.controller.data_dir / "values" / name[:2] / name
 
 
-async def test_chunks_come_with_the_event_and_then_it_is_acknowledged(pair: Tree) -> None:
+async def test_event_is_acknowledged_after_its_chunks_arrive(pair: Tree) -> None:
     stream = await observe(pair["zone"], "n1", b"one", b"two")
     await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
     for data in (b"one", b"two"):
@@ -43,14 +41,14 @@ async def test_a_failed_chunk_lookup_is_retried_in_the_same_session(pair: Tree) 
     assert pair["zone"].links.parent is session
 
 
-async def test_a_failed_chunk_transfer_is_repeated_in_a_new_session(pair: Tree) -> None:
+async def test_failed_chunk_transfer_is_retried_in_a_new_session(pair: Tree) -> None:
     with patch.object(BlobStore, "get_owned", side_effect=RuntimeError("broken")) as read:
         stream = await observe(pair["zone"], "n1", b"one")
         await until(lambda: read.called, "the request for the chunk")
     await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
 
 
-async def test_more_chunks_than_may_be_under_way_all_come(
+async def test_chunks_beyond_the_in_flight_limit_all_arrive(
     pair: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(blobs, "MAX_IN_FLIGHT", 3)
@@ -60,7 +58,7 @@ async def test_more_chunks_than_may_be_under_way_all_come(
     assert await store_of(pair["global"]).missing(map(sha256_digest, chunks)) == []
 
 
-async def test_an_event_whose_chunk_cannot_be_stored_is_acknowledged_once_there_is_room(
+async def test_event_whose_chunk_cannot_be_stored_is_acknowledged_once_space_is_freed(
     pair: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(blobs, "RETRY_S", 0.05)
@@ -103,13 +101,13 @@ async def test_an_event_is_acknowledged_once_another_replica_has_its_chunk(
     await until(lambda: acknowledged(zone, stream) == 1, "the acknowledgement")
 
 
-async def test_a_chunk_that_the_origin_has_lost_does_not_hold_up_its_stream(pair: Tree) -> None:
+async def test_chunk_lost_by_the_origin_does_not_block_its_stream(pair: Tree) -> None:
     stream = await observe(pair["zone"], "n1", b"lost", stored=False)
     await until(lambda: acknowledged(pair["zone"], stream) == 1, "the acknowledgement")
     assert await store_of(pair["global"]).missing([sha256_digest(b"lost")])
 
 
-async def test_a_parent_that_asks_before_the_child_has_brought_a_chunk_is_answered_when_it_comes(
+async def test_early_request_from_the_parent_is_answered_when_the_chunk_arrives(
     tree: Tree,
 ) -> None:
     tree.add("global")
@@ -125,7 +123,7 @@ async def test_a_parent_that_asks_before_the_child_has_brought_a_chunk_is_answer
     )
 
 
-async def test_a_chunk_that_comes_while_it_is_looked_for_is_sent_on(
+async def test_chunk_that_arrives_during_a_lookup_is_forwarded(
     tree: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tree.add("global")

@@ -1,4 +1,4 @@
-"""Uploads and deletions of payloads, as another replica repeats them."""
+"""Tests replication of payload uploads and deletions to other replicas."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def upload(payloads: ReplicatedPayloads, data: bytes) -> str:
     return sha256_digest(data)
 
 
-async def test_the_index_begins_with_the_deletions(payloads: ReplicatedPayloads) -> None:
+async def test_index_lists_deletions_first(payloads: ReplicatedPayloads) -> None:
     digests = [await upload(payloads, data) for data in (b"one", b"two")]
     await payloads.delete(max(digests))
     assert [each.kind for each in payloads.index()] == [CONTENT_KIND_DELETED, CONTENT_KIND_PAYLOAD]

@@ -1,4 +1,4 @@
-"""What SBOMs of different tools say of packages, their sources, and what is covered."""
+"""Tests parsing of packages, source packages and coverage from SBOMs of different tools."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def properties(**values: str) -> list[dict[str, str]]:
     ],
     ids=["syft", "syft, rebuilt", "trivy", "debsbom", "cdxgen", "syft, rpm", "syft, apk"],
 )
-def test_sources_are_read_as_each_tool_tells_them(
+def test_source_packages_are_parsed_from_each_tools_format(
     component: dict[str, Any], source: str, source_version: str
 ) -> None:
     found = contents(component)
@@ -62,7 +62,7 @@ def test_sources_are_read_as_each_tool_tells_them(
     assert found.without_sources == frozenset()
 
 
-def test_where_sources_are_told_the_rest_have_their_own() -> None:
+def test_package_is_its_own_source_if_others_of_its_type_declare_one() -> None:
     told = item("pkg:deb/debian/libssl3@3?upstream=openssl")
     bash = item("pkg:deb/debian/bash@5")
     musl = item("pkg:apk/alpine/musl@1.2")
@@ -71,7 +71,7 @@ def test_where_sources_are_told_the_rest_have_their_own() -> None:
     assert found.without_sources == {"apk"}
 
 
-def test_where_source_packages_are_listed_the_rest_are_none_themselves() -> None:
+def test_listed_source_packages_do_not_make_binary_packages_their_own_source() -> None:
     found = contents(
         item("pkg:deb/debian/openssl@3?arch=source"), item("pkg:deb/debian/libssl3@3?arch=amd64")
     )
@@ -79,7 +79,7 @@ def test_where_source_packages_are_listed_the_rest_are_none_themselves() -> None
     assert found.without_sources == frozenset()
 
 
-def test_an_sbom_that_says_nothing_covers_the_kinds_it_holds() -> None:
+def test_sbom_covers_its_listed_package_types_by_default() -> None:
     assert contents(item("pkg:npm/a@1"), item("pkg:pypi/b")).covers == {"npm", "pypi"}
     assert contents().covers == frozenset()
 
@@ -98,7 +98,7 @@ def test_an_sbom_that_says_nothing_covers_the_kinds_it_holds() -> None:
     ],
     ids=str,
 )
-def test_compositions_about_the_whole_say_what_is_covered(
+def test_document_level_compositions_determine_coverage(
     composition: dict[str, Any], covers: set[str]
 ) -> None:
     metadata = {"component": {"type": "device", "name": "host", "bom-ref": "root"}}
@@ -112,7 +112,7 @@ def test_the_package_that_a_document_describes_is_one_of_its_components() -> Non
     assert [each.package.name for each in found.components] == ["a", "app"]
 
 
-def test_names_without_a_package_url_and_packages_without_a_version_are_doubtful() -> None:
+def test_missing_package_url_or_version_is_flagged_as_uncertain() -> None:
     nameless = {"type": "library", "group": "Org", "name": "Core", "version": "1"}
     file = {"type": "file", "name": "core.jar"}
     found = contents(nameless, file, item("pkg:npm/a"))

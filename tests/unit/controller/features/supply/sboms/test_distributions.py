@@ -1,4 +1,4 @@
-"""Scanners, agents, advisories and people name the release of a distribution in different ways."""
+"""Tests normalization of the distribution release names used by scanners, agents, advisories and users."""
 
 from __future__ import annotations
 
@@ -31,7 +31,9 @@ from controller.features.supply.sboms.sbom import read_contents
         ("pkg:apk/a?distro=Alpine:v3.19", "alpine", "3.19"),
     ],
 )
-def test_a_package_url_names_its_release(purl: str, distribution: str, release: str) -> None:
+def test_distribution_release_is_parsed_from_the_package_url(
+    purl: str, distribution: str, release: str
+) -> None:
     found = read_purl(purl)
     assert found is not None
     assert (found.package.namespace, found.distro_release) == (distribution, release)
@@ -51,7 +53,7 @@ def test_a_package_url_names_its_release(purl: str, distribution: str, release: 
     ],
     ids=str,
 )
-def test_other_packages_have_the_release_of_their_only_system(
+def test_other_packages_default_to_the_release_of_the_only_operating_system(
     purl: str, systems: dict[str, str], release: str
 ) -> None:
     items = [

@@ -1,4 +1,4 @@
-"""Which nodes run what an advisory names, by their SBOMs: true, or unknown with its reason; by calls over gRPC."""
+"""Tests that package exposure queries over gRPC return either a correct result or unknown with a reason."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def exposure(root: Controller, purl: str, range_: str = "") -> str:
     return artifact_pb2.Exposure.Name(reply.nodes[0].exposure).removeprefix("EXPOSURE_")
 
 
-async def test_kinds_of_packages_that_nobody_looked_for_are_unknown(root: Controller) -> None:
+async def test_unscanned_package_types_are_unknown(root: Controller) -> None:
     await read(root, agents_document(DEBIAN_HOST))
 
     reply = await ask(root, "pkg:maven/org.apache.logging.log4j/log4j-core", "<2.17.1")
@@ -95,7 +95,7 @@ async def test_kinds_of_packages_that_nobody_looked_for_are_unknown(root: Contro
     assert await exposure(root, "pkg:pypi/zope-interface", "<7") == "AFFECTED"
 
 
-async def test_the_interpreter_that_the_package_brings_is_found(
+async def test_bundled_interpreter_is_found(
     root: Controller, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patched:
@@ -114,7 +114,7 @@ async def test_the_interpreter_that_the_package_brings_is_found(
     assert await exposure(root, "pkg:conda/numpy") == "UNKNOWN_NOT_COVERED"
 
 
-async def test_source_packages_find_what_was_built_from_them(root: Controller) -> None:
+async def test_source_package_query_finds_its_binary_packages(root: Controller) -> None:
     await read(root, agents_document(DEBIAN_HOST))
 
     reply = await ask(root, "pkg:deb/debian/gcc-12?arch=source", "<=12.2.0-14")
@@ -128,13 +128,13 @@ async def test_source_packages_find_what_was_built_from_them(root: Controller) -
     assert await exposure(root, "pkg:deb/debian/libc6") == "AFFECTED"
 
 
-async def test_sources_that_no_scanner_told_are_unknown(root: Controller) -> None:
+async def test_unreported_source_packages_are_unknown(root: Controller) -> None:
     await read(root, scanned("pkg:deb/debian/libssl3@3.0.9-1", "pkg:deb/debian/bash@5.2-1"))
     assert await exposure(root, "pkg:deb/debian/openssl?arch=source") == "UNKNOWN_NOT_COVERED"
     assert await exposure(root, "pkg:deb/debian/bash?arch=source", "<6") == "UNKNOWN_VERSION"
 
 
-async def test_ranges_of_advisories_are_read_as_they_are_meant(root: Controller) -> None:
+async def test_advisory_ranges_are_interpreted_correctly(root: Controller) -> None:
     await read(
         root,
         scanned(
@@ -180,7 +180,7 @@ async def test_ranges_of_advisories_are_read_as_they_are_meant(root: Controller)
         ("openssl", "=<1", "not a valid range"),
     ],
 )
-async def test_questions_that_cannot_be_read_are_refused_with_their_place(
+async def test_malformed_queries_are_rejected_with_the_error_position(
     root: Controller, purl: str, range_: str, place: str
 ) -> None:
     code, _, message = await refusal(ask(root, purl, range_))
@@ -197,7 +197,7 @@ async def test_questions_that_cannot_be_read_are_refused_with_their_place(
     ],
     ids=["syft and trivy", "cdxgen", "no namespace"],
 )
-async def test_an_epoch_counts_wherever_it_is_written(root: Controller, purl: str) -> None:
+async def test_epoch_applies_in_every_notation(root: Controller, purl: str) -> None:
     await read(root, scanned(purl))
     assert await exposure(root, "pkg:rpm/redhat/dbus", "<1:1.12.20-7.el9_1") == "NOT_AFFECTED"
     assert await exposure(root, "pkg:rpm/redhat/dbus", "<2:0") == "AFFECTED"
@@ -231,7 +231,7 @@ async def test_one_package_is_found_by_each_of_its_spellings(root: Controller) -
     assert await exposure(root, "pkg:deb/debian/openssl@3.0.9-1") == "NOT_AFFECTED"
 
 
-async def test_what_may_be_the_package_is_unknown(root: Controller) -> None:
+async def test_possible_package_match_is_unknown(root: Controller) -> None:
     nameless = {"type": "library", "name": "log4j-core", "version": "2.14.1"}
     document = json.loads(scanned("pkg:npm/lodash", "pkg:deb/curl@7.88", "pkg:maven/a/b@1"))
     document["components"].append(nameless)
@@ -246,7 +246,7 @@ async def test_what_may_be_the_package_is_unknown(root: Controller) -> None:
 @pytest.mark.parametrize(
     ("aggregate", "told"), [("complete", "NOT_AFFECTED"), ("incomplete", "UNKNOWN_NOT_COVERED")]
 )
-async def test_an_sbom_may_say_itself_whether_it_is_complete(
+async def test_sbom_can_declare_its_own_completeness(
     root: Controller, aggregate: str, told: str
 ) -> None:
     await read(root, scanned("pkg:npm/lodash@4.17.21", compositions=[{"aggregate": aggregate}]))
@@ -260,7 +260,7 @@ async def test_an_sbom_may_say_itself_whether_it_is_complete(
     ("version", "told"),
     [("12 (bookworm)", "AFFECTED"), ("11 (bullseye)", "NOT_AFFECTED"), ("", "UNKNOWN_VERSION")],
 )
-async def test_the_fix_of_one_release_says_nothing_about_another(
+async def test_fix_in_one_distribution_release_does_not_apply_to_another(
     root: Controller, version: str, told: str
 ) -> None:
     await read(root, agents_document(DEBIAN_HOST, version))
@@ -273,7 +273,7 @@ async def test_the_fix_of_one_release_says_nothing_about_another(
     assert await exposure(root, "pkg:deb/debian/glibc", "<2.36-9+deb12u5") == "AFFECTED"
 
 
-async def test_a_plain_name_finds_packages_of_all_kinds_each_by_its_own_order(
+async def test_plain_name_matches_all_package_types_with_their_own_version_ordering(
     root: Controller,
 ) -> None:
     await read(

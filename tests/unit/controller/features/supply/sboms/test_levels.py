@@ -1,4 +1,4 @@
-"""The SBOM of a release reaches the controllers that answer for its nodes, and no others."""
+"""Tests that a release's SBOM reaches only the controllers responsible for its nodes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ async def sync_now(zone: Controller) -> None:
         pass
 
 
-async def test_all_levels_answer_wherever_the_release_is_declared(tmp_path: Path) -> None:
+async def test_all_levels_can_answer_queries_wherever_the_release_is_declared(
+    tmp_path: Path,
+) -> None:
     async with tree_in(tmp_path) as tree:
         top, region = tree.add("global"), tree.add("region", "global")
         zone = tree.add("zone", "region")
@@ -79,7 +81,7 @@ async def test_short_sessions_stay_open_for_sboms(tmp_path: Path) -> None:
             await answer(place, a="AFFECTED", b="AFFECTED")
 
 
-async def test_bundles_bring_sboms_with_payloads_and_artifacts_or_when_asked(
+async def test_bundles_include_sboms_with_payloads_with_artifacts_or_on_request(
     tmp_path: Path,
 ) -> None:
     async with tree_in(tmp_path) as tree:
@@ -104,7 +106,7 @@ async def test_bundles_bring_sboms_with_payloads_and_artifacts_or_when_asked(
 
 
 @pytest.mark.parametrize("kind", ["DATA_KIND_BLOBS", "DATA_KIND_PAYLOADS"])
-async def test_a_data_policy_keeps_the_sboms_of_releases(tmp_path: Path, kind: Any) -> None:
+async def test_data_policy_restricts_release_sboms(tmp_path: Path, kind: Any) -> None:
     async with tree_in(tmp_path) as tree:
         top, zone = tree.add("global"), tree.add("zone", "global")
         await tree.start()
@@ -131,7 +133,7 @@ async def test_a_data_policy_keeps_the_sboms_of_releases(tmp_path: Path, kind: A
         await answer(top, a="AFFECTED")
 
 
-async def test_naming_the_sbom_of_another_zone_gives_no_right(tmp_path: Path) -> None:
+async def test_referencing_another_zones_sbom_grants_no_access(tmp_path: Path) -> None:
     async with tree_in(tmp_path) as tree:
         top = tree.add("global")
         ours = tree.add("ours", "global")

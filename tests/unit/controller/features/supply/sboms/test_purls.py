@@ -13,7 +13,7 @@ from controller.features.supply.sboms.version_ranges import InRange, InvalidRang
 OPENSSL = Package("deb", "debian", "openssl")
 
 
-def test_qualifiers_do_not_tell_packages_apart() -> None:
+def test_qualifiers_do_not_distinguish_packages() -> None:
     purl = read_purl("pkg:deb/debian/openssl@3.0.11-1~deb12u2?arch=amd64#docs")
     assert purl is not None
     assert (purl.package, purl.version) == (OPENSSL, "3.0.11-1~deb12u2")
@@ -34,7 +34,7 @@ def test_qualifiers_do_not_tell_packages_apart() -> None:
         ("pkg:golang/github.com/Foo/Bar@v2.0.0#v2", "pkg:golang/github.com/foo/bar/v2@v2.0.0"),
     ],
 )
-def test_spellings_of_one_package_are_one(one: str, other: str) -> None:
+def test_equivalent_package_spellings_are_equal(one: str, other: str) -> None:
     first, second = read_purl(one), read_purl(other)
     assert first is not None
     assert second is not None
@@ -51,7 +51,7 @@ def test_spellings_of_one_package_are_one(one: str, other: str) -> None:
         ("pkg:cargo/Rand", "pkg:cargo/rand"),
     ],
 )
-def test_what_may_be_two_packages_is_not_one(one: str, other: str) -> None:
+def test_potentially_distinct_packages_are_not_merged(one: str, other: str) -> None:
     first, second = read_purl(one), read_purl(other)
     assert first is not None
     assert second is not None
@@ -59,7 +59,7 @@ def test_what_may_be_two_packages_is_not_one(one: str, other: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "openssl", "http://a/b", "pkg:deb", "pkg:" + "x" * 2000])
-def test_what_is_no_package_url_is_none(text: str) -> None:
+def test_invalid_package_url_is_not_parsed(text: str) -> None:
     assert read_purl(text) is None
 
 
@@ -79,20 +79,20 @@ def test_ranges_follow_the_scheme_of_the_type(text: str, inside: str, outside: s
     assert (range_.evaluate(inside), range_.evaluate(outside)) == (InRange.YES, InRange.NO)
 
 
-def test_every_version_is_in_the_range_of_all() -> None:
+def test_wildcard_range_contains_every_version() -> None:
     for text in ("", "*", "vers:deb/*", "vers:bogus/*"):
         assert read_range(text, Package("unheard-of", "", "x")).evaluate("odd one") is InRange.YES
 
 
 @pytest.mark.parametrize("kind", ["generic", "oci", "unheard-of"])
-def test_unknown_scheme_is_unknown_and_never_outside(kind: str) -> None:
+def test_unknown_scheme_yields_unknown_instead_of_out_of_range(kind: str) -> None:
     range_ = read_range("<1", Package(kind, "", "x"))
     assert range_.scheme == ""
     assert range_.evaluate("2") is InRange.UNKNOWN
 
 
 @pytest.mark.parametrize("text", ["pkg:github/a/b@234fd47e", "pkg:oci/x@sha256:12"])
-def test_a_version_without_order_is_itself_and_nothing_more_is_known(text: str) -> None:
+def test_unordered_version_supports_only_equality(text: str) -> None:
     purl = read_purl(text)
     assert purl is not None
     range_ = purl_version_range(purl)
@@ -100,12 +100,12 @@ def test_a_version_without_order_is_itself_and_nothing_more_is_known(text: str) 
     assert range_.evaluate("sha256:13") is InRange.UNKNOWN
 
 
-def test_a_range_of_another_scheme_is_refused() -> None:
+def test_range_with_another_scheme_is_rejected() -> None:
     with pytest.raises(InvalidRange, match="uses deb versions"):
         read_range("vers:deb/<5", Package("npm", "", "lodash"))
 
 
-def test_version_that_is_none_of_its_scheme_is_unknown() -> None:
+def test_version_that_is_invalid_for_its_scheme_is_unknown() -> None:
     range_ = read_range("<2", Package("pypi", "", "x"))
     assert range_.evaluate("not a version") is InRange.UNKNOWN
     assert range_.evaluate("1" * 1000) is InRange.UNKNOWN
@@ -115,6 +115,6 @@ def test_version_that_is_none_of_its_scheme_is_unknown() -> None:
 @pytest.mark.parametrize(
     "text", ["<=<1", "vers:deb", "vers:/<1", "<1|" * 65 + "<1", "<" + "1" * 2000, "<é", "|", "<"]
 )
-def test_what_is_no_range_is_refused(text: str) -> None:
+def test_invalid_range_is_rejected(text: str) -> None:
     with pytest.raises(InvalidRange):
         read_range(text, OPENSSL)

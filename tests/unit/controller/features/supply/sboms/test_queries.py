@@ -1,4 +1,4 @@
-"""Who runs what: by component, version, serial and batch, and what is not known; by calls over gRPC."""
+"""Tests finding nodes by component, version, serial and batch over gRPC."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def settled(root: Controller, holds: Any) -> Any:
     return reply
 
 
-async def test_nodes_that_run_a_component_are_found_and_what_is_not_known_is_counted(
+async def test_nodes_running_a_component_are_found_and_unknown_nodes_are_counted(
     root: Controller,
 ) -> None:
     await report(root, "old", bom_of(openssl="3.0.9", bash="5"))
@@ -72,7 +72,7 @@ async def test_nodes_that_run_a_component_are_found_and_what_is_not_known_is_cou
     assert [n.node for n in plain.nodes] == ["old"]
 
 
-async def test_answers_come_in_pages_and_bad_questions_are_refused(root: Controller) -> None:
+async def test_results_are_paginated_and_invalid_queries_are_rejected(root: Controller) -> None:
     for node in ("a", "b", "c"):
         await report(root, node, bom_of(openssl="1.0"))
     await settled(root, lambda r: r.counts.affected == 3)
@@ -85,7 +85,7 @@ async def test_answers_come_in_pages_and_bad_questions_are_refused(root: Control
         assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, field)
 
 
-async def test_an_unknown_scheme_of_versions_is_unknown_for_whoever_runs_it(
+async def test_nodes_with_an_unknown_version_scheme_are_reported_as_unknown(
     root: Controller,
 ) -> None:
     document = json.loads(bom_of())
@@ -98,7 +98,7 @@ async def test_an_unknown_scheme_of_versions_is_unknown_for_whoever_runs_it(
     assert (await who_runs(root, "", "pkg:generic/x")).counts.affected == 1
 
 
-async def test_wrong_chunks_of_a_digest_do_not_spoil_it_for_others(root: Controller) -> None:
+async def test_wrong_chunks_for_a_digest_do_not_affect_other_nodes(root: Controller) -> None:
     good = bom_of(openssl="3.0.9")
     digest = f"sha256:{hashlib.sha256(good).hexdigest()}"
     other = bom_of(bash="1")
@@ -117,7 +117,7 @@ async def test_wrong_chunks_of_a_digest_do_not_spoil_it_for_others(root: Control
     assert "honest" in [n.node for n in reply.nodes if n.exposure == artifact_pb2.EXPOSURE_AFFECTED]
 
 
-async def test_lineage_of_a_nodes_sboms_is_kept_and_compared(root: Controller) -> None:
+async def test_node_sbom_lineage_is_stored_and_compared(root: Controller) -> None:
     first = await report(root, "n1", bom_of(openssl="3.0.9", bash="5"))
     await settled(root, lambda r: r.counts.affected == 1)
     request = artifact_pb2.GetSbomLineageRequest(node="n1")

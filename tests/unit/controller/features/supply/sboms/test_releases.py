@@ -1,4 +1,4 @@
-"""A node's SBOMs are its host's and those of the releases that it has measured."""
+"""Tests that a node's SBOMs include its host SBOM and the SBOMs of its measured releases."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from tools.lab.waiting import until
 ARTIFACT = "domains/global/artifacts/web-1"
 
 
-async def test_a_package_in_a_release_is_found_by_what_is_measured(root: Controller) -> None:
+async def test_release_package_is_found_by_measured_digest(root: Controller) -> None:
     await declare(root, "global", "1", sbom=await upload(root, VULNERABLE))
     await declare(root, "global", "2", sbom=await upload(root, FIXED))
     await declare(root, "global", "3")
@@ -97,7 +97,7 @@ async def test_each_platform_has_its_own_sbom(root: Controller) -> None:
     await answer(root, arm64="AFFECTED")
 
 
-async def test_the_answer_follows_changes_of_the_artifact(root: Controller) -> None:
+async def test_results_reflect_artifact_changes(root: Controller) -> None:
     await add_node(root, "n")
     await measure(root, "n", web("1"))
     await answer(root, n="UNKNOWN_NO_SBOM")
@@ -120,7 +120,7 @@ async def test_the_answer_follows_changes_of_the_artifact(root: Controller) -> N
     await answer(root, n="UNKNOWN_NO_SBOM")
 
 
-async def test_the_lineage_has_the_releases_and_compares_them(
+async def test_lineage_includes_and_compares_releases(
     root: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lineage, "MAX_VERSIONS", 3)
@@ -174,7 +174,7 @@ DOCUMENTS = st.integers(exposure.NOT_MEASURED, 4)
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), DOCUMENTS, st.lists(DOCUMENTS, max_size=3))))
-def test_shared_sets_of_documents_give_what_each_document_gives(
+def test_shared_document_sets_match_per_document_evaluation(
     changes: list[tuple[int, int, list[int]]],
 ) -> None:
     affected, unknown, uncovered, _ = np.eye(4, dtype=np.bool_)

@@ -48,7 +48,7 @@ def test_documents_of_the_cyclonedx_library_are_read(writer: Any, version: str) 
     )
 
 
-def test_components_within_components_count_and_those_without_identity_are_told() -> None:
+def test_nested_components_are_included_and_unidentified_ones_are_reported() -> None:
     inner = component("b")
     unnamed = {"type": "file", "name": "a.conf"}
     unversioned = {"type": "library", "name": "c", "purl": "pkg:deb/debian/c"}
@@ -59,7 +59,7 @@ def test_components_within_components_count_and_those_without_identity_are_told(
     assert (found.component_count, found.unidentified_count) == (4, 2)
 
 
-def test_version_beside_the_purl_counts_where_the_purl_has_none() -> None:
+def test_version_field_is_used_if_the_purl_has_no_version() -> None:
     found = read_sbom(document(component("a") | {"purl": "pkg:deb/debian/a", "version": "7"}))
     assert found.components[0].version == "7"
 
@@ -81,7 +81,7 @@ def test_version_beside_the_purl_counts_where_the_purl_has_none() -> None:
     ],
     ids=str,
 )
-def test_what_the_strict_schema_forbids_is_refused(changes: dict[str, Any]) -> None:
+def test_strict_schema_violations_are_rejected(changes: dict[str, Any]) -> None:
     assert reason(json.dumps(json.loads(document()) | changes).encode()) == "SBOM_INVALID"
 
 
@@ -91,7 +91,7 @@ def test_error_far_down_a_long_list_is_found() -> None:
     assert reason(document(*components)) == "SBOM_INVALID"
 
 
-def test_other_formats_and_versions_are_refused() -> None:
+def test_unsupported_formats_and_versions_are_rejected() -> None:
     assert reason(b'{"spdxVersion": "SPDX-2.2"}') == "SBOM_VERSION_UNKNOWN"
     assert reason(b'{"@context": "https://spdx.org/rdf/3.0.1"}') == "SBOM_FORMAT_UNKNOWN"
     assert reason(b"[]") == "SBOM_FORMAT_UNKNOWN"
@@ -99,7 +99,7 @@ def test_other_formats_and_versions_are_refused() -> None:
     assert reason(b'{"bomFormat": "CycloneDX", "specVersion": [1]}') == "SBOM_VERSION_UNKNOWN"
 
 
-def test_number_of_components_and_of_items_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_component_and_item_counts_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     properties = [{"name": str(n), "value": "v"} for n in range(sbom.MAX_INNER_ITEMS + 1)]
     assert reason(document(component("a", properties=properties))) == "SBOM_TOO_LARGE"
     monkeypatch.setattr(sbom, "MAX_COMPONENTS", 10)
@@ -117,7 +117,7 @@ def test_root_that_depends_on_every_package_is_read() -> None:
     assert read_sbom(document(component("os", components=packages))).component_count == 713
 
 
-def test_item_that_stands_twice_is_told_with_its_list() -> None:
+def test_duplicate_item_is_reported_with_its_list() -> None:
     depends = [{"ref": "a", "dependsOn": ["b", "c", "b"]}]
     with pytest.raises(
         BadDocument, match="dependencies/0/dependsOn: the list contains duplicate items"
@@ -125,19 +125,19 @@ def test_item_that_stands_twice_is_told_with_its_list() -> None:
         read_sbom(document(component("a"), dependencies=depends))
 
 
-def test_formats_of_texts_are_not_checked() -> None:
+def test_string_formats_are_not_validated() -> None:
     """As debsbom writes a maintainer's address."""
     supplier = {"name": "Example", "contact": [{"email": "https://example.org/team"}]}
     assert read_sbom(document(component("a", supplier=supplier), metadata={"timestamp": "today"}))
 
 
-def test_byte_order_mark_is_read_over_and_xml_is_named() -> None:
+def test_byte_order_mark_is_skipped_and_xml_is_reported() -> None:
     assert read_sbom(b"\xef\xbb\xbf" + document(component("a"))).component_count == 1
     with pytest.raises(BadDocument, match="the document is XML"):
         read_sbom(b'<?xml version="1.0"?>\n<bom xmlns="http://cyclonedx.org/schema/bom/1.6"/>')
 
 
-def test_names_too_long_to_be_found_count_as_unidentified() -> None:
+def test_overlong_names_count_as_unidentified() -> None:
     found = read_sbom(document(component("n" * 300)))
     assert (found.components, found.unidentified_count) == ((), 1)
 
@@ -195,6 +195,6 @@ def test_spdx_packages_are_read_by_their_package_urls() -> None:
     ],
     ids=str,
 )
-def test_spdx_that_cannot_be_read_is_refused_with_its_place(package: Any, place: str) -> None:
+def test_malformed_spdx_is_rejected_with_the_error_location(package: Any, place: str) -> None:
     with pytest.raises(BadDocument, match=place):
         read_sbom(spdx(package))

@@ -38,7 +38,7 @@ def affected(store: SbomStore, text: str, package: Package = OPENSSL) -> list[in
     return [int(n) for n in find(store, package, text).affected.nonzero()[0]]
 
 
-def test_documents_are_found_by_a_range_of_a_component(store: SbomStore) -> None:
+def test_documents_are_found_by_component_version_range(store: SbomStore) -> None:
     store.add([("a", sbom((OPENSSL, "3.0.9"), (BASH, "5"))), ("b", sbom((OPENSSL, "3.0.11")))])
     store.add([("c", sbom((BASH, "5")))])
     assert affected(store, "<3.0.11") == [0]
@@ -47,13 +47,13 @@ def test_documents_are_found_by_a_range_of_a_component(store: SbomStore) -> None
     assert affected(store, "*", Package("pypi", "", "openssl")) == []
 
 
-def test_a_document_is_taken_in_once(store: SbomStore) -> None:
+def test_document_is_indexed_once(store: SbomStore) -> None:
     first = store.add([("a", sbom((OPENSSL, "1")))])
     again = store.add([("a", sbom((OPENSSL, "1"))), ("a", sbom((OPENSSL, "1")))])
     assert first == again == store.lookup(["a", "b"])
 
 
-def test_versions_that_cannot_be_compared_are_told_apart(store: SbomStore) -> None:
+def test_incomparable_versions_are_reported_separately(store: SbomStore) -> None:
     package = Package("pypi", "", "x")
     store.add(
         [("a", sbom((package, "odd one"))), ("b", sbom((package, "odd one"), (package, "1")))]
@@ -63,13 +63,13 @@ def test_versions_that_cannot_be_compared_are_told_apart(store: SbomStore) -> No
     assert found.unknown.tolist() == [True, False]
 
 
-def test_refused_documents_have_a_number_and_no_components(store: SbomStore) -> None:
+def test_rejected_documents_have_a_number_and_no_components(store: SbomStore) -> None:
     held = store.add([("bad", "SBOM_INVALID"), ("good", sbom((OPENSSL, "1")))])
     assert held["bad"].reason == "SBOM_INVALID"
     assert affected(store, "*") == [1]
 
 
-def test_index_agrees_with_a_scan_over_segments_and_lots(
+def test_index_matches_a_scan_across_segments_and_batches(
     store: SbomStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tables, "SEGMENT_SIZE", 64)
@@ -96,7 +96,7 @@ def test_index_agrees_with_a_scan_over_segments_and_lots(
             assert affected(store, f"<{bound}", package) == scanned
 
 
-def test_index_is_kept_and_one_of_another_layout_is_begun_anew(
+def test_index_persists_and_is_rebuilt_if_its_layout_differs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "sboms.sqlite"
@@ -112,7 +112,7 @@ def test_index_is_kept_and_one_of_another_layout_is_begun_anew(
     third.close()
 
 
-def test_a_file_that_is_no_index_is_begun_anew(tmp_path: Path) -> None:
+def test_invalid_index_file_is_recreated(tmp_path: Path) -> None:
     path = tmp_path / "sboms.sqlite"
     path.write_bytes(b"no database at all" * 100)
     store = SbomStore(path)
@@ -120,13 +120,13 @@ def test_a_file_that_is_no_index_is_begun_anew(tmp_path: Path) -> None:
     store.close()
 
 
-def test_full_index_takes_in_nothing_more(tmp_path: Path) -> None:
+def test_full_index_accepts_no_more_documents(tmp_path: Path) -> None:
     store = SbomStore(tmp_path / "sboms.sqlite", max_bytes=1)
     assert store.add([("a", sbom((OPENSSL, "1")))]) == {}
     store.close()
 
 
-def test_on_a_disk_that_takes_no_writes_the_index_is_in_memory(
+def test_index_falls_back_to_memory_on_a_read_only_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tables, "disk_unwritable_reason", lambda directory: "the disk is full")
@@ -137,7 +137,7 @@ def test_on_a_disk_that_takes_no_writes_the_index_is_in_memory(
     assert not list(tmp_path.iterdir())
 
 
-def test_documents_are_found_by_the_source_of_a_component(store: SbomStore) -> None:
+def test_documents_are_found_by_source_package(store: SbomStore) -> None:
     libssl = Package("deb", "debian", "libssl3")
     told = SbomComponent(libssl, "3.0.9+b1", "openssl", "3.0.9")
     store.add([("a", Sbom("1.6", (told,), 1, 0, covers=frozenset({"deb"})))])
@@ -150,7 +150,9 @@ def test_documents_are_found_by_the_source_of_a_component(store: SbomStore) -> N
     assert not find(store, libssl, "", "?arch=source").affected.any()
 
 
-def test_documents_that_do_not_cover_a_kind_are_told_apart(store: SbomStore) -> None:
+def test_documents_that_do_not_cover_a_package_type_are_reported_separately(
+    store: SbomStore,
+) -> None:
     deb, all_ = frozenset({"deb"}), frozenset({ALL_TYPES})
     store.add(
         [

@@ -1,4 +1,4 @@
-"""Ranges as advisories and package managers write them, for each kind of package."""
+"""Tests the version range syntax of advisories and package managers."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ from controller.features.supply.sboms.version_schemes import SCHEMES
         ("ebuild", ">=1.9-r1", "1.10 1.9-r2", "1.9"),
     ],
 )
-def test_ranges_are_read_as_their_kind_of_package_means_them(
+def test_ranges_follow_the_semantics_of_their_package_type(
     scheme: str, text: str, inside: str, outside: str
 ) -> None:
     range_ = parse_range(text, SCHEMES[scheme])
@@ -97,7 +97,7 @@ def test_ranges_are_read_as_their_kind_of_package_means_them(
         ("deb", "1.0 - 2.0", "'- 2.0'"),
     ],
 )
-def test_what_cannot_be_translated_is_refused_with_its_place(
+def test_untranslatable_range_is_rejected_with_the_error_position(
     scheme: str, text: str, place: str
 ) -> None:
     with pytest.raises(InvalidRange) as caught:
@@ -116,7 +116,7 @@ def test_what_cannot_be_translated_is_refused_with_its_place(
         ("1.0%2Bb1", "1.0+b1", "1.0"),
     ],
 )
-def test_constraints_are_judged_as_vers_defines_them(text: str, inside: str, outside: str) -> None:
+def test_constraints_follow_the_vers_specification(text: str, inside: str, outside: str) -> None:
     range_ = parse_constraints(text, SCHEMES["deb"])
     assert {range_.evaluate(version) for version in inside.split()} == {InRange.YES}
     assert {range_.evaluate(version) for version in outside.split()} == {InRange.NO}
@@ -133,7 +133,9 @@ def test_constraints_are_judged_as_vers_defines_them(text: str, inside: str, out
         ("~1.0|2.0", "'~1.0'"),
     ],
 )
-def test_constraints_that_vers_forbids_are_refused_with_their_place(text: str, place: str) -> None:
+def test_invalid_vers_constraints_are_rejected_with_the_error_position(
+    text: str, place: str
+) -> None:
     with pytest.raises(InvalidRange) as caught:
         parse_constraints(text, SCHEMES["deb"])
     assert place in str(caught.value)
@@ -149,5 +151,5 @@ def test_constraints_that_vers_forbids_are_refused_with_their_place(text: str, p
         ("deb", "master"),
     ],
 )
-def test_a_version_that_is_none_of_its_scheme_is_unknown(scheme: str, version: str) -> None:
+def test_version_that_is_invalid_for_its_scheme_is_unknown(scheme: str, version: str) -> None:
     assert parse_range("<9.0.0", SCHEMES[scheme]).evaluate(version) is InRange.UNKNOWN

@@ -1,4 +1,4 @@
-"""The order of versions, for each kind of package."""
+"""Tests version ordering for each package type."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_versions_are_ordered_as_their_package_manager_orders_them(
         ("composer", "v1.0", "1.0.0.0-stable"),
     ],
 )
-def test_versions_that_mean_the_same_are_alike(scheme: str, one: str, other: str) -> None:
+def test_equivalent_versions_compare_equal(scheme: str, one: str, other: str) -> None:
     first, second = (SCHEMES[scheme].key(version) for version in (one, other))
     assert not first < second
     assert not second < first
