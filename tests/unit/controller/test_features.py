@@ -61,7 +61,7 @@ async def test_a_feature_starts_without_the_others(
     assert not host.failure.done()
 
 
-async def test_only_what_was_installed_is_there(config: ControllerConfig) -> None:
+async def test_only_installed_features_are_available(config: ControllerConfig) -> None:
     async with assemble(config, [policies.install]) as host:
         assert host.listeners.services.names == ["souverix.v1.PolicyService"]
         assert isinstance(host.get(PolicyMethods), PolicyMethods)

@@ -115,7 +115,7 @@ MISTYPED = [
 
 
 @pytest.mark.parametrize("line", MISTYPED)
-async def test_a_mistyped_name_is_answered_with_the_advice_to_look_at_it(
+async def test_mistyped_name_is_reported_as_unknown_without_suggesting_a_role_binding(
     operated: Operated, line: str
 ) -> None:
     words = line.split()

@@ -81,14 +81,16 @@ def last_run(controller: MemoryController) -> event_pb2.Run:
 # Genesis.
 
 
-def test_genesis_signed_by_the_root_key_puts_the_root_in_force(root: MemoryController) -> None:
+def test_genesis_signed_by_the_root_key_activates_the_root_controller(
+    root: MemoryController,
+) -> None:
     newcomer = MemoryController("newcomer", "anywhere", root.root_signer)
     assert Judge(newcomer).run(root.commits[0].runs[0]) == ""
     assert newcomer.state.authority.path_of(ROOT) == (ROOT,)
     assert newcomer.state.keys.domain_of(root.name) == ROOT
 
 
-def test_genesis_of_another_root_key_waits_for_a_root_that_stands_for_it(
+def test_genesis_signed_by_another_root_key_stays_pending(
     root: MemoryController,
 ) -> None:
     stranger = MemoryController("stranger", "anywhere", Ed25519Signer.generate())
@@ -103,7 +105,7 @@ def test_genesis_of_another_root_key_waits_for_a_root_that_stands_for_it(
         {"aspect": "authority"},
     ],
 )
-def test_genesis_counts_only_as_the_first_event_of_its_stream(
+def test_genesis_is_valid_only_as_the_first_event_of_its_stream(
     root: MemoryController, changed: dict[str, object]
 ) -> None:
     stream = StreamId(ROOT, root.identity.origin, Lane.CONTROL)
@@ -113,7 +115,7 @@ def test_genesis_counts_only_as_the_first_event_of_its_stream(
     assert not adopt_genesis(write._replace(**changed), stream, keys, AuthorityTable())  # type: ignore[arg-type]
 
 
-def test_genesis_in_a_foreign_stream_is_none(root: MemoryController) -> None:
+def test_genesis_in_another_stream_is_invalid(root: MemoryController) -> None:
     genesis = genesis_of(root.root_signer, root.name, root.signer)
     event = event_pb2.Event(subject="domains/global", genesis=genesis)
     for stream in (
@@ -135,7 +137,7 @@ def test_run_waits_until_its_key_is_known(root: MemoryController, region: Memory
     assert Judge(root).run(last_run(region)) == ""
 
 
-def test_seal_that_its_key_did_not_make_is_quarantined(
+def test_run_with_a_forged_seal_is_quarantined(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
@@ -145,7 +147,7 @@ def test_seal_that_its_key_did_not_make_is_quarantined(
     assert Judge(root).run(forged) == refused("SEAL_INVALID")
 
 
-def test_grant_whose_id_is_not_its_keys_is_void(root: MemoryController) -> None:
+def test_grant_with_a_mismatched_key_id_is_invalid(root: MemoryController) -> None:
     keys = KeyRing(Ed25519Verifier(), root.root_signer.public_key)
     key = Ed25519Signer.generate()
     keys.add_grant(
@@ -158,21 +160,21 @@ def test_grant_whose_id_is_not_its_keys_is_void(root: MemoryController) -> None:
 # Reach.
 
 
-def test_run_in_a_domain_nobody_declared_waits(
+def test_run_in_an_undeclared_domain_waits(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("edge-a9", "v1")
     assert Judge(root).run(last_run(region)) == pending("DOMAIN_UNKNOWN")
 
 
-def test_declaration_below_the_writers_domain_makes_the_domain_known(
+def test_declaration_within_the_writers_subtree_creates_the_domain(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.declare("edge-a1", "region-a")
     assert Judge(root).run(last_run(region)) == ""
 
 
-def test_declaration_below_a_domain_out_of_reach_makes_nothing_known(
+def test_declaration_outside_the_writers_subtree_creates_no_domain(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.receive_from(root)
@@ -181,7 +183,7 @@ def test_declaration_below_a_domain_out_of_reach_makes_nothing_known(
 
 
 @pytest.mark.parametrize("domain", [ROOT, "region-b"])
-def test_writer_reaches_its_own_subtree_only(
+def test_writer_is_limited_to_its_own_subtree(
     root: MemoryController, region: MemoryController, domain: str
 ) -> None:
     root.declare("region-b", ROOT)
@@ -189,7 +191,7 @@ def test_writer_reaches_its_own_subtree_only(
     assert Judge(root).run(last_run(region)) == refused("OUT_OF_SCOPE")
 
 
-def test_grant_of_a_foreign_domain_takes_nothing_from_a_controller(
+def test_grant_in_an_unrelated_domain_does_not_affect_a_controller(
     root: MemoryController, region: MemoryController
 ) -> None:
     """Another region grants keys to a name that is taken: a key of its own, and the very key of the first."""
@@ -238,7 +240,7 @@ def authorities_run(writer: MemoryController, domain: str) -> event_pb2.Run:
     return last_run(writer)
 
 
-def test_the_root_alone_says_which_certificate_authority_its_own_domain_has(
+def test_only_the_root_can_declare_its_own_ca(
     root: MemoryController, region: MemoryController
 ) -> None:
     assert Judge(root).event(authorities_run(root, ROOT)) == ""
@@ -247,7 +249,7 @@ def test_the_root_alone_says_which_certificate_authority_its_own_domain_has(
     assert Judge(root).event(self_made) == refused("SELF_GRANT")
 
 
-def test_grant_of_one_domain_in_anothers_stream_is_quarantined(
+def test_grant_in_another_domains_stream_is_quarantined(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.declare("edge-a1", "region-a")
@@ -294,7 +296,7 @@ def test_event_under_a_known_term_is_accepted(
     assert check_event(stream, write, SEAL, root.state.keys, root.state.authority) == ""
 
 
-def test_event_under_a_term_whose_record_lost_is_accepted(
+def test_event_under_a_term_whose_record_lost_a_conflict_is_accepted(
     root: MemoryController, region: MemoryController
 ) -> None:
     """Its writer knew that record, and not yet the one that won."""
@@ -308,7 +310,7 @@ def test_event_under_a_term_whose_record_lost_is_accepted(
 
 
 @pytest.mark.parametrize("term", [(1, 2), (2, 1), (1, 1, 1)])
-def test_event_under_a_term_not_known_yet_waits(
+def test_event_under_an_unknown_term_waits(
     root: MemoryController, region: MemoryController, term: tuple[int, ...]
 ) -> None:
     stream, write = policy_with_term(term)
@@ -334,7 +336,7 @@ def admission_run(writer: MemoryController, domain: str, **fields: object) -> ev
     return last_run(writer)
 
 
-def test_only_an_origin_and_a_controller_above_it_cap_its_stamps(
+def test_only_the_origin_or_an_upstream_controller_can_cap_timestamps(
     root: MemoryController, region: MemoryController
 ) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
@@ -345,7 +347,7 @@ def test_only_an_origin_and_a_controller_above_it_cap_its_stamps(
     assert Judge(root).event(run) == refused("NOT_ABOVE_ORIGIN")
 
 
-def test_admission_of_an_unknown_origin_waits(
+def test_timestamp_cap_for_an_unknown_origin_waits(
     root: MemoryController, region: MemoryController
 ) -> None:
     run = admission_run(region, "region-a")
@@ -353,7 +355,7 @@ def test_admission_of_an_unknown_origin_waits(
 
 
 @pytest.mark.parametrize("lane", [0, 99])
-def test_admission_that_names_no_lane_harms_nobody(
+def test_timestamp_cap_without_a_valid_lane_is_harmless(
     root: MemoryController, region: MemoryController, lane: int
 ) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")

@@ -1,4 +1,4 @@
-"""How far streams are durable on the two sides of a session; with a whole session: `test_session_acknowledgement`."""
+"""Tests tracking of durable stream positions. See `test_session_acknowledgement` for complete sessions."""
 
 from __future__ import annotations
 
@@ -44,13 +44,15 @@ def ack(stream: StreamId, sequence: int, durable_at: str = ROOT) -> sync_pb2.Ack
     return sync_pb2.Ack(durable_at=durable_at, streams=[entry])
 
 
-def test_a_peer_acknowledges_no_more_than_is_held(region: MemoryController, own: StreamId) -> None:
+def test_acknowledgement_is_capped_at_the_stored_position(
+    region: MemoryController, own: StreamId
+) -> None:
     both = towards_the_root(region)
     assert both.handle_ack(ack(own, 99), ROOT, NOW_MS) == {own: 2}
     assert both.acked == {own: 2}
 
 
-def test_acknowledgement_never_goes_back(region: MemoryController, own: StreamId) -> None:
+def test_acknowledged_position_never_decreases(region: MemoryController, own: StreamId) -> None:
     both = towards_the_root(region)
     both.handle_ack(ack(own, 2), ROOT, NOW_MS)
     both.handle_ack(ack(own, 1), ROOT, NOW_MS)
@@ -58,7 +60,7 @@ def test_acknowledgement_never_goes_back(region: MemoryController, own: StreamId
     assert both.acked == {own: 2}
 
 
-def test_acknowledgement_of_a_higher_level_is_not_the_peers(
+def test_upstream_acknowledgement_is_not_attributed_to_the_peer(
     region: MemoryController, own: StreamId
 ) -> None:
     both = towards_the_root(region)
@@ -66,14 +68,14 @@ def test_acknowledgement_of_a_higher_level_is_not_the_peers(
     assert both.acked == {}
 
 
-def test_debt_shrinks_with_what_is_acknowledged(region: MemoryController, own: StreamId) -> None:
+def test_sync_debt_shrinks_with_acknowledgements(region: MemoryController, own: StreamId) -> None:
     both = towards_the_root(region)
     before = both.debt(NOW_MS).events
     both.handle_ack(ack(own, 2), ROOT, NOW_MS)
     assert before - both.debt(NOW_MS).events == 2
 
 
-def test_position_of_telemetry_is_no_acknowledgement(region: MemoryController) -> None:
+def test_telemetry_position_is_not_an_acknowledgement(region: MemoryController) -> None:
     both = towards_the_root(region)
     telemetry = StreamId("region-a", region.identity.origin, Lane.TELEMETRY)
     both.record_peer_position(telemetry, 3)
@@ -82,14 +84,14 @@ def test_position_of_telemetry_is_no_acknowledgement(region: MemoryController) -
     assert both.acked == {telemetry: 3}
 
 
-def test_telemetry_is_not_spoken_of_before_blobs_were_compared(
+def test_telemetry_is_not_acknowledged_before_blobs_are_compared(
     region: MemoryController,
 ) -> None:
     both = towards_the_root(region, stores_blobs=True)
     assert both.telemetry_frames() == []
 
 
-def test_a_stream_named_twice_is_told_once(region: MemoryController, own: StreamId) -> None:
+def test_stream_listed_twice_is_reported_once(region: MemoryController, own: StreamId) -> None:
     [frame] = towards_the_root(region).build_ack_frames([own, own])
     [told] = frame.ack.streams
     assert (frame.ack.durable_at, told.sequence) == ("region-a", 2)

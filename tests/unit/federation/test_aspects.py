@@ -1,4 +1,4 @@
-"""Each kind of event is typed, and is declared once: by the option `aspect` in event.proto."""
+"""Tests that each event type is declared once, by the `aspect` option in event.proto."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def with_deletion(deletion: aspect_pb2.Deletion) -> list[Aspect]:
     return [aspect for aspect in DECLARED if aspect.options.deletion == deletion]
 
 
-def test_every_aspect_declares_all_that_is_required() -> None:
+def test_every_aspect_has_all_required_declarations() -> None:
     for aspect in DECLARED:
         options = aspect.options
         assert all((options.lane, options.backlog, options.merge, options.owner)), aspect
@@ -55,7 +55,7 @@ def test_only_an_aspect_with_a_write_rule_has_checks() -> None:
     assert CHECKS.keys() <= RULES.keys()
 
 
-def test_the_build_refuses_an_aspect_without_a_declaration(tmp_path: Path) -> None:
+def test_build_rejects_an_undeclared_aspect(tmp_path: Path) -> None:
     shutil.copytree(REPOSITORY / "proto", tmp_path / "proto")
     event = tmp_path / "proto/souverix/internal/v1/event.proto"
     event.write_text(
@@ -65,7 +65,7 @@ def test_the_build_refuses_an_aspect_without_a_declaration(tmp_path: Path) -> No
         hatch_build.generate(tmp_path)
 
 
-def test_released_aspects_are_treated_as_they_were() -> None:
+def test_rules_of_released_aspects_are_unchanged() -> None:
     tables: dict[str, Iterable[Aspect]] = {
         **{
             f"{lane.name.lower()}_lane": [each for each in ASPECTS.values() if each.lane is lane]

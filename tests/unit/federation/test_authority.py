@@ -57,7 +57,7 @@ def test_path_leads_from_the_root_to_the_domain() -> None:
     assert table().path_of("edge-a1") == ("global", "region-a", "edge-a1")
 
 
-def test_path_is_unknown_while_a_record_of_it_is_missing() -> None:
+def test_path_is_unknown_while_a_record_is_missing() -> None:
     made = AuthorityTable()
     made.put(record("edge-a1"))
     made.put(record("global"))
@@ -68,7 +68,7 @@ def test_path_is_unknown_while_a_record_of_it_is_missing() -> None:
     assert made.term_of("edge-a1") == (1, 1, 1)
 
 
-def test_records_that_name_each_other_as_parent_have_no_path() -> None:
+def test_parent_cycle_has_no_path() -> None:
     made = AuthorityTable()
     made.put(record("region-a", parent="edge-a1"))
     made.put(record("edge-a1"))
@@ -87,7 +87,7 @@ def test_domain_is_within_itself_and_its_ancestors() -> None:
     assert not made.is_within("edge-a1", "region-b")
 
 
-def test_controller_serves_the_domain_whose_record_names_it() -> None:
+def test_controller_serves_the_domain_whose_record_lists_it() -> None:
     assert table().domain_served_by("region-a-control") == "region-a"
     assert table().domain_served_by("nobody") is None
 
@@ -95,7 +95,7 @@ def test_controller_serves_the_domain_whose_record_names_it() -> None:
 # Terms.
 
 
-def test_term_is_the_path_of_terms() -> None:
+def test_term_has_one_counter_per_path_element() -> None:
     assert table(record("region-a", term=4)).term_of("edge-a1") == (1, 4, 1)
 
 
@@ -104,19 +104,19 @@ def test_event_of_an_unbroken_tenure_ranks_at_the_current_term() -> None:
     assert made.rank_term("edge-a1", write("edge-a1-control", (1, 1, 1))) == (1, 2, 1)
 
 
-def test_event_from_before_its_masters_tenure_keeps_its_own_term() -> None:
+def test_event_from_before_the_current_tenure_keeps_its_term() -> None:
     made = table(record("edge-a1", term=3, since=[1, 1, 3]))
     assert made.rank_term("edge-a1", write("edge-a1-control", (1, 1, 1))) == (1, 1, 1)
 
 
-def test_event_from_before_the_tenure_keeps_its_term_although_that_is_newer_above() -> None:
+def test_event_from_before_the_tenure_keeps_its_term_even_if_newer_upstream() -> None:
     """The transfer was written by a controller that did not yet know term 2 of the region."""
     made = table(record("region-a", term=2), record("edge-a1", term=2, since=[1, 1, 2]))
     assert made.rank_term("edge-a1", write("edge-a1-control", (1, 2, 1))) == (1, 2, 1)
     assert made.rank_term("edge-a1", write("edge-a1-control", (1, 1, 2))) == (1, 2, 2)
 
 
-def test_event_made_in_the_place_of_a_master_keeps_its_term_when_its_writer_is_master() -> None:
+def test_autonomous_write_keeps_its_term_when_its_writer_becomes_master() -> None:
     """It was written under a concurrent record with the same term, which named another master."""
     made = table(record("region-a", term=2), record("edge-a1", term=2, since=[1, 1, 2]))
     earlier = write("edge-a1-control", (1, 1, 2))._replace(unconfirmed=True)
@@ -144,7 +144,7 @@ def decide(
 
 
 @pytest.mark.parametrize("link_up", [True, False])
-def test_master_of_record_writes_itself(link_up: bool) -> None:
+def test_master_of_record_writes_locally(link_up: bool) -> None:
     assert decide(table(), "edge-a1-control", "edge-a1", link_up=link_up) is WriteRoute.LOCAL
 
 
@@ -156,7 +156,9 @@ def test_master_of_record_writes_itself(link_up: bool) -> None:
         ("region-b-control", "edge-a1"),
     ],
 )
-def test_others_pass_a_write_on_while_the_link_is_up(controller: str, domain: str) -> None:
+def test_other_controllers_forward_writes_while_the_link_is_up(
+    controller: str, domain: str
+) -> None:
     autonomous = record(table().domain_served_by(controller) or "", autonomy=autonomy(True))
     made = table(autonomous)
     assert decide(made, controller, domain, link_up=True) is WriteRoute.FORWARD
@@ -172,26 +174,26 @@ def autonomy(granted: bool) -> authority_pb2.Autonomy:
 
 
 @pytest.mark.parametrize("domain", ["global", "region-b"])
-def test_autonomy_reaches_no_further_than_the_own_subtree(domain: str) -> None:
+def test_autonomy_is_limited_to_the_local_subtree(domain: str) -> None:
     made = table(record("region-a", autonomy=autonomy(True)))
     with pytest.raises(DomainOutOfScope, match=TREE[domain][1]):
         decide(made, "region-a-control", domain, link_up=False)
 
 
-def test_domain_without_a_record_takes_no_writes() -> None:
+def test_domain_without_a_record_rejects_writes() -> None:
     for link_up in (True, False):
         with pytest.raises(AuthorityError, match="no authority record"):
             table().decide_write("edge-a1-control", "edge-a1", "nowhere", link_up=link_up)
 
 
-def test_master_that_is_to_hand_over_writes_no_more() -> None:
+def test_master_stops_writing_during_a_transfer() -> None:
     made = table(record("edge-a1", next_master="region-a-control"))
     for link_up in (True, False):
         with pytest.raises(WrongState, match="transferred to region-a-control"):
             decide(made, "edge-a1-control", "edge-a1", link_up=link_up)
 
 
-def test_next_master_writes_as_master_only_once_its_record_is_in_force() -> None:
+def test_next_master_writes_as_master_only_once_its_record_is_active() -> None:
     made = table(record("edge-a1", next_master="region-a-control"))
     assert decide(made, "region-a-control", "edge-a1", link_up=True) is WriteRoute.FORWARD
     assert (
@@ -202,7 +204,7 @@ def test_next_master_writes_as_master_only_once_its_record_is_in_force() -> None
 # The next record.
 
 
-def test_planned_transfer_first_names_who_is_to_follow() -> None:
+def test_planned_transfer_first_records_the_next_master() -> None:
     current = record("edge-a1", since=[1, 1, 1])
     made = next_authority_record(
         current, "region-a-control", force=False, reason="works", parent_term=(1, 1)
@@ -211,7 +213,7 @@ def test_planned_transfer_first_names_who_is_to_follow() -> None:
     assert (made.term, list(made.since)) == (1, [1, 1, 1])
 
 
-def test_forced_transfer_is_complete_one_term_later_and_begins_a_new_tenure() -> None:
+def test_forced_transfer_increments_the_term_and_starts_a_new_tenure() -> None:
     current = record("edge-a1", since=[1, 1, 1], next_master="region-a-control")
     made = next_authority_record(
         current, "region-a-control", force=True, reason="fire", parent_term=(1, 4)
@@ -222,7 +224,7 @@ def test_forced_transfer_is_complete_one_term_later_and_begins_a_new_tenure() ->
 
 
 @pytest.mark.parametrize("force", [True, False])
-def test_transfer_to_the_present_master_calls_a_pending_one_off(force: bool) -> None:
+def test_transfer_to_the_current_master_cancels_a_pending_transfer(force: bool) -> None:
     current = record("edge-a1", since=[1, 1, 1], next_master="region-a-control")
     made = next_authority_record(
         current, "edge-a1-control", force=force, reason="no", parent_term=(1, 1)
@@ -231,7 +233,7 @@ def test_transfer_to_the_present_master_calls_a_pending_one_off(force: bool) -> 
     assert list(made.since) == [1, 1, 1]
 
 
-def test_terms_of_successive_masters_grow() -> None:
+def test_terms_of_successive_masters_increase() -> None:
     current = record("edge-a1", since=[1, 1, 1])
     terms = []
     for controller in itertools.islice(itertools.cycle(("region-a-control", "edge-a1-control")), 5):

@@ -13,12 +13,12 @@ def index() -> StreamIndex:
     return found
 
 
-def test_event_is_found_in_the_commit_that_holds_it() -> None:
+def test_event_is_located_in_its_commit() -> None:
     assert [index().find_offset(n) for n in (1, 3, 4, 5, 9, 10)] == [10, 10, 12, 15, 15, None]
     assert [index().commit_time_ms(n) for n in (1, 4, 9, 10)] == [1000, 2000, 3000, None]
 
 
-def test_events_count_as_made_in_the_streams_order_and_not_after_they_came() -> None:
+def test_timestamps_are_monotonic_per_stream_and_capped_by_arrival_time() -> None:
     found = index()
     assert [found.run_timestamp(run) for run in (-1, 0, 1, 2)] == [
         0,
@@ -32,7 +32,7 @@ def test_events_count_as_made_in_the_streams_order_and_not_after_they_came() -> 
     assert [found.find_run(n) for n in (1, 3, 4, 9, 10)] == [0, 0, 1, 2, 3]
 
 
-def test_commit_names_the_last_event_it_holds() -> None:
+def test_commit_maps_to_its_last_event() -> None:
     assert [index().last_sequence_in_commit(offset) for offset in (9, 10, 11, 12, 15, 16)] == [
         None,
         3,
@@ -43,28 +43,28 @@ def test_commit_names_the_last_event_it_holds() -> None:
     ]
 
 
-def test_counts_are_of_events_beyond_a_position_by_kind() -> None:
+def test_events_after_a_position_are_counted_by_kind() -> None:
     assert index().counts_after(0) == {"message": 6, "config": 1, "policy": 2, "version": 0}
     assert index().counts_after(3) == {"message": 5, "config": 1, "policy": 0, "version": 0}
     assert sum(index().counts_after(9).values()) == 0
     assert sum(StreamIndex().counts_after(0).values()) == 0
 
 
-def test_level_peer_has_no_debt() -> None:
+def test_peer_in_sync_has_no_debt() -> None:
     debt = sync_debt(None, {"message": 0}, 100.0, 5000)
     assert (debt.behind_ms, debt.events, debt.estimated_duration_ms) == (0, 0, None)
 
 
-def test_debt_is_as_old_as_its_oldest_event_and_lasts_as_the_rate_says() -> None:
+def test_debt_age_uses_the_oldest_event_and_duration_uses_the_rate() -> None:
     debt = sync_debt(1000, {"message": 5, "config": 1}, 2.0, 5000)
     assert (debt.behind_ms, debt.events, debt.estimated_duration_ms) == (4000, 6, 3000)
 
 
-def test_no_duration_is_made_up_without_a_rate() -> None:
+def test_duration_is_unknown_without_a_rate() -> None:
     assert sync_debt(1000, {"message": 5}, 0.0, 5000).estimated_duration_ms is None
 
 
-def test_debt_is_not_negative_when_the_clock_went_back() -> None:
+def test_debt_is_not_negative_after_a_backward_clock_jump() -> None:
     assert sync_debt(9000, {"message": 5}, 0.0, 5000).behind_ms == 0
 
 

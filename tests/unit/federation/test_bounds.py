@@ -1,4 +1,4 @@
-"""Streams that are sealed from above: what that voids, and that its order of arrival makes no difference."""
+"""Tests which events a stream revocation invalidates, regardless of arrival order."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from tests.unit.federation.sealed_tree import (
 # What a seal voids.
 
 
-def test_what_was_written_above_the_seal_is_void_and_what_stood_below_it_stands_again(
+def test_revocation_invalidates_later_events_and_restores_earlier_values(
     tree: Tree,
 ) -> None:
     tree.zone.write_policy(ZONE, "honest")
@@ -57,7 +57,7 @@ def test_what_was_written_above_the_seal_is_void_and_what_stood_below_it_stands_
     assert (held.applied, held.received, held.quarantine_reason) == (1, 2, "STREAM_SEALED")
 
 
-def test_a_stream_the_seal_does_not_name_is_void_from_its_first_event(tree: Tree) -> None:
+def test_stream_omitted_from_the_revocation_is_entirely_invalid(tree: Tree) -> None:
     tree.region.expel(tree.zone.name, {})
     tree.zone.write_policy(ZONE, "evil")
     [run] = runs_of(tree.zone)
@@ -65,7 +65,7 @@ def test_a_stream_the_seal_does_not_name_is_void_from_its_first_event(tree: Tree
     assert version(tree.region.state) == ""
 
 
-def test_whoever_receives_the_seal_undoes_what_it_voids_also_the_sealed_controller_itself(
+def test_every_recipient_undoes_revoked_events_including_the_revoked_controller(
     tree: Tree,
 ) -> None:
     tree.zone.write_policy(ZONE, "evil")
@@ -81,7 +81,7 @@ def test_whoever_receives_the_seal_undoes_what_it_voids_also_the_sealed_controll
         assert contents(controller.replayed()) == contents(controller.state)
 
 
-def test_of_several_seals_the_lowest_position_holds(tree: Tree) -> None:
+def test_lowest_position_of_several_revocations_applies(tree: Tree) -> None:
     for number in range(4):
         tree.zone.write_policy(ZONE, f"v{number}")
     tree.root.receive_from(tree.zone)
@@ -95,7 +95,7 @@ def test_of_several_seals_the_lowest_position_holds(tree: Tree) -> None:
     assert version(tree.root.state) == version(tree.region.state) == "v0"
 
 
-def test_what_rests_on_a_voided_fact_falls_with_it(tree: Tree) -> None:
+def test_events_that_depend_on_an_invalidated_record_are_invalidated(tree: Tree) -> None:
     """The zone declares a domain below it after it was taken over; its controller's writes rest on that."""
     evil = controller_below(tree.zone, "evil-control", "evil")
     evil.write_policy("evil", "evil", subject="policies/p2")
@@ -112,7 +112,7 @@ def test_what_rests_on_a_voided_fact_falls_with_it(tree: Tree) -> None:
     assert (held.applied, held.waiting_reason) == (0, "KEY_UNKNOWN")
 
 
-def test_a_seal_by_one_who_is_sealed_below_it_is_void_itself(tree: Tree) -> None:
+def test_revocation_is_invalid_if_the_event_containing_it_is_revoked(tree: Tree) -> None:
     tree.zone.write_policy(ZONE, "v1")
     tree.root.receive_from(tree.zone)
     tree.region.receive_from(tree.zone)
@@ -134,7 +134,7 @@ def test_a_seal_by_one_who_is_sealed_below_it_is_void_itself(tree: Tree) -> None
     assert contents(tree.root.replayed()) == contents(tree.root.state)
 
 
-def test_a_branch_that_the_controller_above_does_not_hold_has_no_effect(tree: Tree) -> None:
+def test_branch_unknown_to_the_upstream_controller_has_no_effect(tree: Tree) -> None:
     """The compromised controller tells one side another history than its parent."""
     stream = stream_of(tree.zone)
     observer = tree.observer()
@@ -193,7 +193,7 @@ def test_a_relayed_fork_of_a_revoked_stream_is_quarantined(tree: Tree) -> None:
 # Who may seal.
 
 
-def test_nobody_seals_the_streams_of_one_who_is_not_below(tree: Tree) -> None:
+def test_only_streams_of_downstream_controllers_can_be_revoked(tree: Tree) -> None:
     sibling = controller_below(tree.region, "edge-a2-control", "edge-a2")
     tree.root.receive_from(tree.region)
     with pytest.raises(DomainOutOfScope):
@@ -214,7 +214,7 @@ def test_nobody_seals_the_streams_of_one_who_is_not_below(tree: Tree) -> None:
         ("region", "region-a-control", "region-a", "SELF_GRANT"),
     ],
 )
-def test_a_seal_from_below_is_refused(
+def test_revocation_from_downstream_is_rejected(
     tree: Tree, by: str, whose: str, domain: str, reason: str
 ) -> None:
     writer: MemoryController = getattr(tree, by)
@@ -231,7 +231,7 @@ def test_a_seal_from_below_is_refused(
 # The next incarnation.
 
 
-def test_a_sealed_controller_goes_on_under_a_new_incarnation_with_a_key_granted_for_it(
+def test_revoked_controller_continues_with_a_new_incarnation_and_granted_key(
     tree: Tree,
 ) -> None:
     tree.zone.write_policy(ZONE, "evil")
@@ -260,7 +260,7 @@ def test_a_sealed_controller_goes_on_under_a_new_incarnation_with_a_key_granted_
     assert standing == "KEY_NOT_VALID"
 
 
-def test_the_stolen_key_seals_nothing_of_a_later_incarnation_also_where_it_came_first(
+def test_stolen_key_cannot_sign_a_later_incarnation_even_if_it_arrives_first(
     tree: Tree,
 ) -> None:
     """Whoever holds the key writes as an incarnation of its own, before the seal arrives."""
@@ -295,7 +295,7 @@ def test_a_revocation_covers_incarnations_that_the_parent_has_not_seen(tree: Tre
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_a_restore_is_recorded_again_if_a_revocation_voids_it(
+def test_restore_is_recorded_again_if_a_revocation_invalidates_it(
     tree: Tree, is_restored: bool
 ) -> None:
     if is_restored:
@@ -389,7 +389,7 @@ def history(chance: random.Random) -> Tree:
 
 @examples(percent=60)
 @given(st.integers(0, 2**32), st.integers(0, 2**32))
-def test_whatever_the_order_of_arrival_the_outcome_is_the_same(seed: int, order: int) -> None:
+def test_outcome_is_independent_of_arrival_order(seed: int, order: int) -> None:
     tree = history(random.Random(seed))
     branch = tree.branch  # type: ignore[attr-defined]
     writers = [tree.root, tree.region, tree.zone, branch]
@@ -415,7 +415,7 @@ def test_whatever_the_order_of_arrival_the_outcome_is_the_same(seed: int, order:
 
 @examples(percent=30)
 @given(st.integers(0, 2**32))
-def test_a_checkpoint_and_what_follows_it_give_the_same_bounds_and_outcome(seed: int) -> None:
+def test_checkpoint_and_tail_give_the_same_bounds_and_outcome(seed: int) -> None:
     chance = random.Random(seed)
     tree = history(chance)
     branch = tree.branch  # type: ignore[attr-defined]

@@ -69,7 +69,7 @@ def take_in(controller: MemoryController, peer: str, runs: list[event_pb2.Run]) 
     return [controller.submit(lambda p, run=run: p.receive(peer, run)) for run in runs]  # type: ignore[misc]
 
 
-def test_a_bundle_brings_what_a_session_would(
+def test_bundle_delivers_the_same_events_as_a_session(
     root: MemoryController, region: MemoryController
 ) -> None:
     for number in range(7):
@@ -83,7 +83,7 @@ def test_a_bundle_brings_what_a_session_would(
             assert root.state.chain_hash(stream) == held.chain_hash
 
 
-def test_the_next_bundle_leaves_out_what_the_last_one_back_acknowledged(
+def test_next_bundle_omits_acknowledged_events(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
@@ -99,7 +99,7 @@ def write_node(region: MemoryController, name: str) -> None:
     region.submit(lambda p: p.write("region-a", "nodes/n1", NODE_SPEC, spec, principal="user:a"))
 
 
-def test_the_log_is_read_once_in_its_order(region: MemoryController) -> None:
+def test_log_is_read_once_in_order(region: MemoryController) -> None:
     for number in range(20):
         region.write_policy("region-a", f"v{number}")
         write_node(region, f"x{number}")
@@ -117,13 +117,15 @@ def test_the_log_is_read_once_in_its_order(region: MemoryController) -> None:
     assert lanes.index(int(Lane.STATE)) < len(lanes) - lanes[::-1].index(int(Lane.CONTROL))
 
 
-def test_audit_does_not_go_down(root: MemoryController, region: MemoryController) -> None:
+def test_audit_events_are_not_sent_downstream(
+    root: MemoryController, region: MemoryController
+) -> None:
     runs = list(selected(root, down(root), {}))
     assert runs
     assert Lane.AUDIT not in {Lane(run.stream.lane) for run in runs}
 
 
-def test_what_is_written_while_a_bundle_is_made_is_the_next_ones(
+def test_writes_during_an_export_go_into_the_next_bundle(
     root: MemoryController, region: MemoryController
 ) -> None:
     selection = BundleSelection(region.state, up(region).is_sent, {})
@@ -138,7 +140,7 @@ def test_what_is_written_while_a_bundle_is_made_is_the_next_ones(
     assert count == expected
 
 
-def test_runs_are_followed_without_being_taken(
+def test_checker_classifies_runs_without_applying_them(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
@@ -153,7 +155,7 @@ def test_runs_are_followed_without_being_taken(
     assert {again.classify(run) for run in runs} == {RunStatus.APPLIED}
 
 
-def test_a_gap_names_what_is_missing(root: MemoryController, region: MemoryController) -> None:
+def test_gap_reports_the_missing_events(root: MemoryController, region: MemoryController) -> None:
     for version in ("first", "second", "third"):
         region.write_policy("region-a", version)
     *_, last = [
@@ -166,7 +168,7 @@ def test_a_gap_names_what_is_missing(root: MemoryController, region: MemoryContr
     assert (missing.first_sequence, missing.last_sequence) == (held + 1, last.first_sequence - 1)
 
 
-def test_other_events_under_the_same_numbers_are_a_rollback(
+def test_different_events_with_the_same_sequence_numbers_indicate_a_rollback(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
@@ -178,7 +180,7 @@ def test_other_events_under_the_same_numbers_are_a_rollback(
     assert BundleChecker(down(root)).classify(run) is RunStatus.ROLLBACK
 
 
-def test_a_run_that_does_not_follow_what_is_held_is_a_rollback(
+def test_run_that_does_not_extend_the_stored_chain_indicates_a_rollback(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
@@ -189,7 +191,7 @@ def test_a_run_that_does_not_follow_what_is_held_is_a_rollback(
     assert BundleChecker(down(root)).classify(changed) is RunStatus.ROLLBACK
 
 
-def test_a_seal_that_a_known_key_did_not_make_is_forged(
+def test_seal_that_does_not_match_its_known_key_is_forged(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
@@ -200,7 +202,9 @@ def test_a_seal_that_a_known_key_did_not_make_is_forged(
     assert BundleChecker(down(root)).classify(changed) is RunStatus.FORGED
 
 
-def test_a_child_brings_its_subtree_only(root: MemoryController, region: MemoryController) -> None:
+def test_child_can_send_only_its_own_subtree(
+    root: MemoryController, region: MemoryController
+) -> None:
     other = controller_below(root, "region-b-control", "region-b")
     other.write_policy("region-b", "theirs")
     [run] = [
@@ -213,12 +217,12 @@ def test_a_child_brings_its_subtree_only(root: MemoryController, region: MemoryC
     assert BundleChecker(down(root)).classify(run) is RunStatus.OUT_OF_SCOPE
 
 
-def test_a_malformed_run_is_the_bringers_fault(root: MemoryController) -> None:
+def test_malformed_run_is_blamed_on_the_sender(root: MemoryController) -> None:
     with pytest.raises(InvalidWrite):
         BundleChecker(down(root)).classify(event_pb2.Run())
 
 
-def test_a_peer_that_holds_another_head_is_sent_that_stream_whole(
+def test_peer_with_a_different_head_is_sent_the_entire_stream(
     region: MemoryController,
 ) -> None:
     [said] = [
@@ -233,7 +237,7 @@ def test_a_peer_that_holds_another_head_is_sent_that_stream_whole(
     assert len(clamp_peer_positions([said], region.state)) == 1
 
 
-def test_what_a_peer_holds_beyond_ours_counts_as_far_as_we_hold_it(
+def test_peer_position_is_clamped_to_the_local_position(
     region: MemoryController,
 ) -> None:
     said = stream_positions(region.state, up(region).is_sent)[0]
@@ -248,7 +252,7 @@ def followed(controller: MemoryController, runs: list[event_pb2.Run]) -> BundleC
     return follower
 
 
-def test_what_is_read_again_is_taken_without_being_computed_again(
+def test_second_pass_reuses_verification_results(
     root: MemoryController, region: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(5):
@@ -278,7 +282,7 @@ def held_of(controller: MemoryController, run: event_pb2.Run) -> int:
     return controller.state.received(stream_from_message(run.stream))
 
 
-def test_what_was_held_already_is_not_vouched_for(
+def test_second_pass_does_not_preverify_runs_that_overlap_stored_events(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")
@@ -291,7 +295,7 @@ def test_what_was_held_already_is_not_vouched_for(
     assert [again.verify_run(run) for run in overlapping] == [None] * len(overlapping)
 
 
-def test_a_seal_whose_key_became_known_in_between_is_judged_by_receipt(
+def test_seal_whose_key_arrives_between_passes_is_verified_on_receipt(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "first")

@@ -14,14 +14,14 @@ dots = st.builds(
 contexts = st.lists(dots, max_size=4).map(lambda ds: join([(EMPTY_CONTEXT, d) for d in ds]))
 
 
-def test_context_covers_its_numbers_and_all_below() -> None:
+def test_context_covers_all_sequences_up_to_its_own() -> None:
     context = (Dot(A, 3),)
     assert covers(context, Dot(A, 3))
     assert covers(context, Dot(A, 1))
     assert not covers(context, Dot(A, 4))
 
 
-def test_context_says_nothing_of_other_origins_or_incarnations() -> None:
+def test_context_does_not_cover_other_origins_or_incarnations() -> None:
     context = (Dot(A, 3),)
     assert not covers(context, Dot(B, 1))
     assert not covers(context, Dot(Origin("a", 2), 1))
@@ -29,7 +29,9 @@ def test_context_says_nothing_of_other_origins_or_incarnations() -> None:
 
 
 @given(st.lists(st.tuples(contexts, dots), max_size=5))
-def test_join_covers_exactly_what_any_part_covers(seen: list[tuple[tuple[Dot, ...], Dot]]) -> None:
+def test_join_covers_exactly_the_union_of_its_parts(
+    seen: list[tuple[tuple[Dot, ...], Dot]],
+) -> None:
     joined = join(seen)
     for origin in {dot.origin for context, own in seen for dot in (*context, own)}:
         for sequence in range(1, 12):
@@ -41,7 +43,7 @@ def test_join_covers_exactly_what_any_part_covers(seen: list[tuple[tuple[Dot, ..
 
 
 @given(st.lists(st.tuples(contexts, dots), max_size=5))
-def test_join_is_sorted_and_names_an_origin_once(seen: list[tuple[tuple[Dot, ...], Dot]]) -> None:
+def test_join_is_sorted_and_lists_each_origin_once(seen: list[tuple[tuple[Dot, ...], Dot]]) -> None:
     joined = join(seen)
     assert list(joined) == sorted(joined)
     assert len({dot.origin for dot in joined}) == len(joined)

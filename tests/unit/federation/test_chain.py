@@ -24,7 +24,7 @@ def test_every_stream_has_a_chain_of_its_own(other: StreamId) -> None:
     assert chain_start(other) != chain_start(STREAM)
 
 
-def test_chain_hashes_what_came_before_and_the_event() -> None:
+def test_chain_hash_covers_the_previous_hash_and_the_event() -> None:
     start = chain_start(STREAM)
     first = hashlib.sha256(start + b"one").digest()
     assert extend_chain(start, [b"one", b"two"]) == hashlib.sha256(first + b"two").digest()
@@ -37,7 +37,7 @@ def test_chain_may_be_extended_in_parts() -> None:
     )
 
 
-def test_seal_is_good_for_its_stream_number_and_hash_only() -> None:
+def test_seal_is_valid_only_for_its_stream_sequence_and_hash() -> None:
     signer, verifier = Ed25519Signer.generate(), Ed25519Verifier()
     chain_hash = extend_chain(chain_start(STREAM), [b"one"])
     made = seal(signer, STREAM, 1, chain_hash)

@@ -1,4 +1,4 @@
-"""Checkpoint and tail are together what a replay of the whole log gives (I13)."""
+"""Tests that a checkpoint plus the log tail equals a full replay (invariant I13)."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def commits_of(controller: Controller) -> list[event_pb2.Commit]:
 
 
 @seeds(4, thorough=15)
-def test_checkpoint_and_tail_are_the_whole_log_on_histories_of_faults(seed: int) -> None:
+def test_checkpoint_and_tail_match_a_full_replay_under_injected_faults(seed: int) -> None:
     chance = random.Random(seed)
     for controller in play(seed).controllers:
         fresh = partial(FederationState, controller.name, VERIFIER, ROOT_KEY.public_key)
@@ -82,7 +82,7 @@ def _happens(chance: random.Random) -> bool:
     return chance.random() < 0.5
 
 
-def test_runs_that_wait_and_refused_ones_are_remembered() -> None:
+def test_pending_and_rejected_runs_are_preserved() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
     zone = controller_below(region, "edge-a1-control", "edge-a1")
@@ -126,7 +126,7 @@ def test_runs_that_wait_and_refused_ones_are_remembered() -> None:
     check(store.restored(fresh_of(stranger)), stranger.state)
 
 
-def test_a_checkpoint_puts_only_what_changed() -> None:
+def test_checkpoint_writes_only_changed_parts() -> None:
     root = root_controller()
     store = MemoryStore()
     state = fresh_of(root)
@@ -157,7 +157,7 @@ def test_a_checkpoint_puts_only_what_changed() -> None:
 
 
 @pytest.mark.parametrize("damage", [b"\xff", b""])
-def test_damaged_part_is_told_apart(damage: bytes) -> None:
+def test_corrupt_part_is_detected(damage: bytes) -> None:
     root = root_controller()
     store = MemoryStore()
     store.follow(root.state)

@@ -1,4 +1,4 @@
-"""What a child may send in a day: the budget, and a session that holds to it."""
+"""Tests a child's daily sync limits and their enforcement in a session."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_child_without_limits_never_waits() -> None:
     assert budget.usage(0) == []
 
 
-def test_a_used_limit_continues_after_an_hour_and_says_so() -> None:
+def test_exhausted_limit_is_reported_and_recovers_after_an_hour() -> None:
     budget = ChildBudget(lambda: ChildLimit(events_per_day=2400), {}, 0)
     budget.charge(DataCategory.REPORTS, 2399, 10**9)
     assert budget.throttles(0) == []
@@ -54,7 +54,7 @@ def test_a_used_limit_continues_after_an_hour_and_says_so() -> None:
     assert waiting(budget, HOUR_MS + 1) == set()
 
 
-def test_reports_do_not_hold_back_commands_and_audit() -> None:
+def test_reports_do_not_block_commands_or_audit_events() -> None:
     budget = ChildBudget(lambda: ChildLimit(events_per_day=100), {}, 0)
     budget.charge(DataCategory.REPORTS, 1000, 0)
     assert waiting(budget, 0) == {DataCategory.REPORTS}
@@ -62,7 +62,7 @@ def test_reports_do_not_hold_back_commands_and_audit() -> None:
     assert waiting(budget, 0) == {DataCategory.REPORTS, DataCategory.RECORDS}
 
 
-def test_bytes_and_blobs_have_limits_of_their_own() -> None:
+def test_bytes_and_blobs_have_separate_limits() -> None:
     budget = ChildBudget(lambda: ChildLimit(event_bytes_per_day=1000, blob_bytes_per_day=10), {}, 0)
     budget.charge(DataCategory.REPORTS, 1, 1000)
     assert waiting(budget, 0) == {DataCategory.REPORTS}
@@ -70,14 +70,14 @@ def test_bytes_and_blobs_have_limits_of_their_own() -> None:
     assert waiting(budget, 0) == {DataCategory.REPORTS, DataCategory.BLOBS}
 
 
-def test_what_an_earlier_process_counted_still_counts() -> None:
+def test_usage_survives_a_restart() -> None:
     reports = LimitMeasure(DataCategory.REPORTS, in_bytes=False)
     budget = ChildBudget(lambda: ChildLimit(events_per_day=24), {reports: 24}, -6 * HOUR_MS)
     used = {use.measure: use.used for use in budget.usage(0)}
     assert used[reports] == 18
 
 
-def test_a_child_has_its_own_limit_or_that_of_every_child(root: MemoryController) -> None:
+def test_child_uses_its_own_limit_or_the_default(root: MemoryController) -> None:
     assert read_child_limit(root.state, ROOT, "region-a") == ChildLimit()
     declare(root, ChildLimit(events_per_day=1), ChildLimit(domain="region-b", events_per_day=2))
     assert read_child_limit(root.state, ROOT, "region-a").events_per_day == 1
@@ -122,7 +122,7 @@ def received(controller: MemoryController, lane: Lane) -> int:
     )
 
 
-def test_a_child_keeps_reports_beyond_its_limit_and_sends_commands(
+def test_child_over_its_limit_defers_reports_but_sends_commands(
     root: MemoryController, region: MemoryController, budget: ChildBudget
 ) -> None:
     declare(root, ChildLimit(events_per_day=5))
@@ -142,7 +142,7 @@ def test_a_child_keeps_reports_beyond_its_limit_and_sends_commands(
     assert below.session.debt(region.now_ms).events == 3
 
 
-def test_a_child_sends_what_it_kept_when_its_limit_allows_it(
+def test_child_sends_deferred_events_when_its_limit_allows(
     root: MemoryController, region: MemoryController, budget: ChildBudget
 ) -> None:
     declare(root, ChildLimit(events_per_day=5))
@@ -162,7 +162,7 @@ def test_a_child_sends_what_it_kept_when_its_limit_allows_it(
     assert below.closed is None
 
 
-def test_a_raised_limit_counts_at_once(
+def test_raised_limit_applies_immediately(
     root: MemoryController, region: MemoryController, budget: ChildBudget
 ) -> None:
     declare(root, ChildLimit(events_per_day=2))
@@ -178,7 +178,7 @@ def test_a_raised_limit_counts_at_once(
     assert received(root, Lane.STATE) == 6
 
 
-def test_a_child_that_does_not_know_limits_is_held_to_them(
+def test_limits_are_enforced_on_a_child_that_ignores_them(
     root: MemoryController, region: MemoryController, budget: ChildBudget
 ) -> None:
     declare(root, ChildLimit(events_per_day=2))

@@ -8,7 +8,7 @@ from federation.events.clock import MAX_AHEAD_MS, HybridClock, hlc_to_ms, ms_to_
 NOW = 1_700_000_000_000
 
 
-def test_stamp_keeps_its_millisecond() -> None:
+def test_timestamp_preserves_milliseconds() -> None:
     assert hlc_to_ms(ms_to_hlc(NOW)) == NOW
     assert hlc_to_ms(ms_to_hlc(NOW) + 65_535) == NOW
 
@@ -20,14 +20,14 @@ def test_tick_follows_the_wall_clock() -> None:
 
 
 @given(st.lists(st.integers(NOW, NOW + MAX_AHEAD_MS), min_size=2, max_size=30))
-def test_ticks_grow_where_the_wall_clock_goes_back_a_little(walls: list[int]) -> None:
+def test_ticks_increase_despite_a_small_backward_clock_jump(walls: list[int]) -> None:
     clock = HybridClock()
     stamps = [clock.tick(wall) for wall in walls]
     assert stamps == sorted(set(stamps))
 
 
 @given(st.lists(st.integers(0, 2**40), min_size=1, max_size=30), st.integers(0, 2**40))
-def test_a_clock_that_was_ahead_counts_no_more_when_it_is_right(walls: list[int], now: int) -> None:
+def test_forward_jump_is_forgotten_once_the_clock_is_corrected(walls: list[int], now: int) -> None:
     clock = HybridClock()
     for wall in walls:
         clock.tick(wall)
@@ -42,25 +42,25 @@ def test_counter_carries_into_the_milliseconds() -> None:
     assert hlc_to_ms(clock.tick(NOW)) == NOW + 1
 
 
-def test_event_after_a_seen_one_is_stamped_above_it() -> None:
+def test_timestamp_is_later_than_any_observed_timestamp() -> None:
     clock = HybridClock()
     clock.observe(ms_to_hlc(NOW + 300), NOW)
     assert clock.tick(NOW) > ms_to_hlc(NOW + 300)
 
 
 @given(st.integers(0, 2**63), st.integers(0, 2**40))
-def test_remote_stamp_pushes_the_clock_no_further_than_the_bound(remote: int, wall: int) -> None:
+def test_remote_timestamp_advances_the_clock_only_up_to_the_limit(remote: int, wall: int) -> None:
     clock = HybridClock()
     clock.observe(remote, wall)
     assert clock.last <= ms_to_hlc(wall + MAX_AHEAD_MS)
 
 
-def test_stamp_beyond_honest_skew_is_from_the_future() -> None:
+def test_timestamp_beyond_the_allowed_skew_is_from_the_future() -> None:
     clock = HybridClock()
     assert not clock.is_from_future(ms_to_hlc(NOW + MAX_AHEAD_MS), NOW)
     assert clock.is_from_future(ms_to_hlc(NOW + MAX_AHEAD_MS) + 1, NOW)
 
 
-def test_stamp_from_the_future_is_so_also_for_a_clock_that_was_there() -> None:
+def test_future_timestamp_is_detected_even_if_the_hlc_is_ahead() -> None:
     clock = HybridClock(ms_to_hlc(NOW + 60_000))
     assert clock.is_from_future(ms_to_hlc(NOW + 59_000), NOW)

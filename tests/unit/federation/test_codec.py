@@ -39,21 +39,21 @@ def policy_event(**fields: object) -> event_pb2.Event:
     )
 
 
-def test_every_body_of_an_event_is_an_aspect_with_its_rule() -> None:
+def test_every_event_body_is_an_aspect_with_a_rule() -> None:
     bodies = {f.name for f in event_pb2.Event.DESCRIPTOR.oneofs_by_name["body"].fields}
     assert set(ASPECTS) == bodies | set(UNKNOWN_ASPECTS.values())
 
 
-def test_rules_name_known_backlog_kinds() -> None:
+def test_rules_use_known_backlog_kinds() -> None:
     assert {rule.backlog_kind for rule in ASPECTS.values()} <= set(BACKLOG_KINDS)
 
 
-def test_lanes_are_those_of_the_wire() -> None:
+def test_lanes_match_the_wire_format() -> None:
     numbers = {f"LANE_{lane.name}": int(lane) for lane in Lane}
     assert numbers == {v.name: v.number for v in stream_pb2.Lane.DESCRIPTOR.values if v.number}
 
 
-def test_decoded_write_carries_the_events_fields_and_its_very_bytes() -> None:
+def test_decoded_write_has_the_event_fields_and_original_bytes() -> None:
     dot = Dot(Origin("region-a-control", 1), 4)
     raw = policy_event(
         context=[dot_to_message(dot)],
@@ -89,7 +89,7 @@ def test_decoded_write_carries_the_events_fields_and_its_very_bytes() -> None:
         (Dot(STREAM.origin._replace(incarnation=1), 8), Dot(STREAM.origin, 3)),
     ],
 )
-def test_encoded_event_is_decoded_to_what_was_written(context: CausalContext) -> None:
+def test_event_round_trips(context: CausalContext) -> None:
     body = policy_pb2.PolicySpec(display_name="x" * 300, version="v1")
     moved_from = event_pb2.MovedFrom(domain="edge-b1", dot=dot_to_message(Dot(STREAM.origin, 5)))
     raw = encode_event(
@@ -127,7 +127,7 @@ def test_encoded_event_is_decoded_to_what_was_written(context: CausalContext) ->
     assert (write.event().report_source, write.event().report_sequence) == ("source", 12)
 
 
-def test_event_names_its_own_origin_by_number_alone() -> None:
+def test_event_references_its_own_origin_by_sequence_only() -> None:
     raw = encode_event(
         STREAM.origin,
         "policies/p1",
@@ -166,12 +166,12 @@ def test_a_removed_event_has_no_aspect() -> None:
     assert EventDecoder().decode(STREAM, 1, REMOVED) is None
 
 
-def test_bytes_that_are_no_event_are_refused() -> None:
+def test_malformed_event_is_rejected() -> None:
     with pytest.raises(InvalidWrite, match="not a valid Event message"):
         EventDecoder().decode(STREAM, 1, b"\xff\xff\xff")
 
 
-def test_aspect_in_a_foreign_lane_is_refused() -> None:
+def test_aspect_in_the_wrong_lane_is_rejected() -> None:
     with pytest.raises(InvalidWrite, match="belongs in lane CONTROL"):
         EventDecoder().decode(
             STREAM._replace(lane=Lane.STATE), 1, policy_event().SerializeToString()
@@ -188,7 +188,7 @@ def each(run: event_pb2.Run) -> list[Write | None]:
 
 
 @pytest.mark.parametrize("count", [1, 3, 4, 50])
-def test_a_run_is_decoded_as_its_events_are(count: int) -> None:
+def test_run_decoding_matches_per_event_decoding(count: int) -> None:
     unknown = event_pb2.Event(stamp=7, subject="x").SerializeToString() + UNKNOWN_BODY
     events = [policy_event(term=[1, n]).SerializeToString() for n in range(count)]
     events[count // 2] = unknown
@@ -219,7 +219,7 @@ ODD_FIELDS = [
 
 
 @given(st.lists(st.lists(st.sampled_from(ODD_FIELDS), max_size=2), min_size=4, max_size=8))
-def test_a_run_is_decoded_as_its_events_are_however_their_fields_are_encoded(
+def test_run_decoding_matches_per_event_decoding_for_any_field_encoding(
     fields: list[list[bytes]],
 ) -> None:
     bare = event_pb2.Event(policy=policy_pb2.PolicySpec(version="v1")).SerializeToString()
@@ -229,14 +229,14 @@ def test_a_run_is_decoded_as_its_events_are_however_their_fields_are_encoded(
 
 
 @pytest.mark.parametrize("broken", [b"\xff\xff\xff", b"\x12\x05ab", b"\x08"])
-def test_a_run_with_bytes_that_are_no_event_is_refused(broken: bytes) -> None:
+def test_run_with_a_malformed_event_is_rejected(broken: bytes) -> None:
     events = [policy_event().SerializeToString()] * 6
     events[3] = broken
     with pytest.raises(InvalidWrite, match=r"event 12 of .* is not a valid Event message"):
         EventDecoder().decode_run(STREAM, run_of(events), events)
 
 
-def test_stream_names_survive_the_wire() -> None:
+def test_stream_names_round_trip() -> None:
     assert stream_from_message(stream_to_message(STREAM)) == STREAM
 
 
@@ -250,7 +250,7 @@ def test_stream_names_survive_the_wire() -> None:
         {"lane": 99},
     ],
 )
-def test_incomplete_stream_name_is_refused(broken: dict[str, object]) -> None:
+def test_incomplete_stream_name_is_rejected(broken: dict[str, object]) -> None:
     message = stream_to_message(STREAM)
     for field, value in broken.items():
         setattr(message, field, value)

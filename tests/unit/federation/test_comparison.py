@@ -30,7 +30,7 @@ def positions(comparison: LogComparison) -> dict[StreamId, int]:
     }
 
 
-def test_domains_held_alike_are_known_without_positions() -> None:
+def test_identical_domains_need_no_positions() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
     comparison = compared(root, region)
@@ -38,7 +38,7 @@ def test_domains_held_alike_are_known_without_positions() -> None:
     assert comparison.equal_positions() == {s: h.received for s, h in root.state.streams.items()}
 
 
-def test_domains_that_differ_are_told_stream_by_stream() -> None:
+def test_differing_domains_send_positions_per_stream() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
     region.write_policy("region-a", "v1")
@@ -49,7 +49,7 @@ def test_domains_that_differ_are_told_stream_by_stream() -> None:
     assert {s.domain for s in comparison.equal_positions()} == {ROOT}
 
 
-def test_same_numbers_of_another_history_are_no_equality() -> None:
+def test_same_sequences_with_different_history_are_not_equal() -> None:
     root = root_controller()
     one = controller_below(root, "region-a-control", "region-a")
     other = MemoryController("region-a-control", "region-a", root.root_signer)
@@ -60,14 +60,14 @@ def test_same_numbers_of_another_history_are_no_equality() -> None:
     assert "region-a" not in {s.domain for s in compared(one, other).equal_positions()}
 
 
-def test_audit_stands_in_positions_always_and_in_digests_never() -> None:
+def test_audit_streams_are_always_in_positions_and_never_in_digests() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
     root.submit(lambda p: p.write(ROOT, "audit/x", AUDIT, audit_pb2.AuditRecord(), principal="a"))
     assert {s.lane for s in positions(compared(root, region))} == {Lane.AUDIT}
 
 
-def test_domains_not_shared_are_not_told() -> None:
+def test_unshared_domains_are_omitted() -> None:
     root = root_controller()
     controller_below(root, "region-a-control", "region-a")
     comparison = LogComparison(root.state, lambda domain: domain == ROOT)
@@ -76,7 +76,7 @@ def test_domains_not_shared_are_not_told() -> None:
     assert {s.domain for s in positions(comparison)} == {ROOT}
 
 
-def test_equality_holds_for_what_the_digests_said_though_the_log_grew_since() -> None:
+def test_equality_refers_to_the_digest_snapshot_even_if_the_log_grows() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
     mine = LogComparison(root.state, everything)
@@ -87,7 +87,7 @@ def test_equality_holds_for_what_the_digests_said_though_the_log_grew_since() ->
     assert mine.equal_positions()[StreamId(ROOT, root.identity.origin, Lane.CONTROL)] == 1
 
 
-def test_many_domains_come_in_pages_the_last_of_which_says_so() -> None:
+def test_many_domains_are_paginated_with_the_last_page_flagged() -> None:
     root = root_controller()
     count = POSITIONS_PER_FRAME + 5
 
@@ -110,7 +110,7 @@ def test_many_domains_come_in_pages_the_last_of_which_says_so() -> None:
     ]
 
 
-def test_controller_that_holds_nothing_still_says_so() -> None:
+def test_empty_controller_still_sends_its_comparison() -> None:
     stranger = MemoryController("new-control", "new", root_controller().root_signer)
     comparison = LogComparison(stranger.state, everything)
     assert [page.last for page in comparison.digests()] == [True]

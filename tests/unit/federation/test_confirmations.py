@@ -1,4 +1,4 @@
-"""The mark of a write made in the master-of-record's place ends everywhere once the master has taken it in."""
+"""Tests that an autonomous write is confirmed everywhere once the master-of-record has received it."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def is_marked(controller: MemoryController) -> bool:
     return not controller.state.confirmations.is_confirmed(ZONE, write)
 
 
-def test_mark_ends_when_the_master_has_taken_the_write_in(
+def test_write_is_confirmed_once_the_master_receives_it(
     pair: tuple[MemoryController, MemoryController],
 ) -> None:
     root, zone = pair
@@ -61,7 +61,7 @@ def test_mark_ends_when_the_master_has_taken_the_write_in(
     assert is_marked(root)
 
 
-def test_confirmation_counts_that_comes_before_the_write(
+def test_confirmation_can_arrive_before_the_write(
     pair: tuple[MemoryController, MemoryController],
 ) -> None:
     root, zone = pair
@@ -79,7 +79,7 @@ def test_confirmation_counts_that_comes_before_the_write(
     assert not other.state.confirmations.unconfirmed
 
 
-def test_confirmation_of_what_is_no_lane_says_nothing(
+def test_confirmation_for_an_invalid_lane_is_ignored(
     pair: tuple[MemoryController, MemoryController],
 ) -> None:
     _, zone = pair

@@ -41,7 +41,7 @@ def due_ids(ledger: ConflictLedger) -> set[str]:
     return {due.conflict_id for due in ledger.ready_to_record()}
 
 
-def test_rivals_that_stand_side_by_side_are_due_with_their_values() -> None:
+def test_concurrent_values_are_queued_for_recording() -> None:
     ledger = ConflictLedger()
     ledger.record_concurrent(KEY, (B, A))
     [due] = ledger.ready_to_record()
@@ -50,7 +50,7 @@ def test_rivals_that_stand_side_by_side_are_due_with_their_values() -> None:
     assert ledger.open_keys == {KEY: id_of(A, B)}
 
 
-def test_conflict_that_is_over_is_open_no_more_and_still_due() -> None:
+def test_resolved_conflict_is_closed_but_still_queued_for_recording() -> None:
     ledger = ConflictLedger()
     ledger.record_concurrent(KEY, (A, B))
     ledger.record_concurrent(KEY, ())
@@ -58,7 +58,7 @@ def test_conflict_that_is_over_is_open_no_more_and_still_due() -> None:
     assert due_ids(ledger) == {id_of(A, B)}
 
 
-def test_recorded_conflict_is_due_no_more_even_when_its_rivals_are_seen_again() -> None:
+def test_recorded_conflict_is_not_queued_again() -> None:
     ledger = ConflictLedger()
     ledger.record_concurrent(KEY, (A, B))
     ledger.add_record(id_of(A, B), KEY, C, (A.dot, B.dot))
@@ -67,7 +67,7 @@ def test_recorded_conflict_is_due_no_more_even_when_its_rivals_are_seen_again() 
     assert ledger.recorded == {id_of(A, B): (KEY, C)}
 
 
-def test_record_that_came_first_leaves_nothing_due() -> None:
+def test_conflict_is_not_queued_if_its_record_arrived_first() -> None:
     ledger = ConflictLedger()
     ledger.add_record(id_of(A, B), KEY, C, (A.dot, B.dot))
     ledger.record_concurrent(KEY, (A, B))
@@ -75,7 +75,7 @@ def test_record_that_came_first_leaves_nothing_due() -> None:
     assert ledger.unrecorded == {}
 
 
-def test_record_speaks_for_the_pairs_among_its_siblings() -> None:
+def test_record_covers_all_pairs_of_its_siblings() -> None:
     ledger = ConflictLedger()
     ledger.record_concurrent(KEY, (A, B))
     ledger.record_concurrent(KEY, (A, B, C))
@@ -84,14 +84,14 @@ def test_record_speaks_for_the_pairs_among_its_siblings() -> None:
     assert ledger.unrecorded == {}
 
 
-def test_record_does_not_speak_for_a_sibling_it_does_not_list() -> None:
+def test_record_does_not_cover_an_unlisted_sibling() -> None:
     ledger = ConflictLedger()
     ledger.add_record(id_of(A, B), KEY, write("r"), (A.dot, B.dot))
     ledger.record_concurrent(KEY, (A, B, C))
     assert due_ids(ledger) == {id_of(A, B, C)}
 
 
-def test_record_speaks_for_its_key_only() -> None:
+def test_record_covers_only_its_key() -> None:
     ledger = ConflictLedger()
     other = KEY._replace(subject="policies/p2")
     ledger.add_record("x", other, write("r"), (A.dot, B.dot))
@@ -99,7 +99,7 @@ def test_record_speaks_for_its_key_only() -> None:
     assert due_ids(ledger) == {id_of(A, B)}
 
 
-def test_resolution_of_rivals_that_never_stood_here_waits_for_their_values() -> None:
+def test_resolution_of_an_unseen_conflict_waits_for_its_values() -> None:
     ledger = ConflictLedger()
     ledger.record_resolution(KEY, write("r", resolves="ab"), (A,), never_here)
     assert ledger.ready_to_record() == []
@@ -116,7 +116,7 @@ def test_several_conflicts_may_wait_for_one_value() -> None:
     assert due_ids(ledger) == {id_of(A, B), id_of(A, B, C)}
 
 
-def test_value_that_was_superseded_here_before_is_not_waited_for() -> None:
+def test_previously_superseded_value_is_not_awaited() -> None:
     ledger = ConflictLedger()
     ledger.record_resolution(KEY, write("r", resolves="ab"), (B,), lambda _, dot: dot == A.dot)
     [due] = ledger.ready_to_record()
@@ -125,7 +125,7 @@ def test_value_that_was_superseded_here_before_is_not_waited_for() -> None:
     assert [(s.controller, s.winner) for s in record.siblings] == [("b", True), ("a", False)]
 
 
-def test_record_ends_the_waiting_for_values() -> None:
+def test_record_ends_the_wait_for_values() -> None:
     ledger = ConflictLedger()
     ledger.record_resolution(KEY, write("r", resolves="ab"), (), never_here)
     ledger.add_record(id_of(A, B), KEY, C, (A.dot, B.dot))
@@ -134,7 +134,7 @@ def test_record_ends_the_waiting_for_values() -> None:
     assert ledger.unrecorded == {}
 
 
-def test_record_lists_all_siblings_winner_first_with_what_each_counts_for() -> None:
+def test_record_lists_siblings_winner_first_with_effective_timestamps() -> None:
     late, early = write("a", stamp=9, raw=b"late"), write("b", stamp=1, raw=b"early")
     due = UnrecordedConflict(KEY, "id", (late.dot, early.dot), {w.dot: w for w in (early, late)})
     record = build_conflict_record(due, rank, resolved=False)
@@ -146,7 +146,7 @@ def test_record_lists_all_siblings_winner_first_with_what_each_counts_for() -> N
     assert not record.resolved_when_recorded
 
 
-def test_values_that_are_too_large_together_leave_the_winners_out_first() -> None:
+def test_oversized_record_omits_the_winning_value_first() -> None:
     large = bytes(MAX_RECORDED_VALUES_BYTES // 2 + 1)
     winner, loser = write("a", stamp=9, raw=large), write("b", stamp=1, raw=large)
     due = UnrecordedConflict(

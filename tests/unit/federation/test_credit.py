@@ -7,11 +7,11 @@ from federation.sync.credit import MAX_CREDIT_BYTES, FlowControl
 from federation.sync.handshake import CREDIT_BYTES
 
 
-def test_nothing_may_be_sent_before_the_peer_granted_anything() -> None:
+def test_nothing_is_sent_before_the_peer_grants_credit() -> None:
     assert not FlowControl().can_send
 
 
-def test_last_frame_may_overdraw_and_the_next_waits_for_what_comes_back() -> None:
+def test_last_frame_may_overdraw_and_the_next_waits_for_credit() -> None:
     credit = FlowControl()
     credit.set_initial(100)
     credit.record_sent(150)
@@ -20,7 +20,7 @@ def test_last_frame_may_overdraw_and_the_next_waits_for_what_comes_back() -> Non
     assert (credit.can_send, credit.in_flight_bytes) == (True, 0)
 
 
-def test_credit_without_measure_counts_up_to_the_bound() -> None:
+def test_excessive_credit_is_capped() -> None:
     credit = FlowControl()
     credit.set_initial(1 << 62)
     credit.replenish(1 << 62)
@@ -28,14 +28,14 @@ def test_credit_without_measure_counts_up_to_the_bound() -> None:
     assert not credit.can_send
 
 
-def test_credit_for_what_was_never_sent_leaves_nothing_under_way() -> None:
+def test_credit_for_unsent_data_leaves_nothing_in_flight() -> None:
     credit = FlowControl()
     credit.set_initial(10)
     credit.replenish(50)
     assert credit.in_flight_bytes == 0
 
 
-def test_peer_beyond_its_grant_is_told_so_until_credit_is_given_back() -> None:
+def test_peer_stays_over_its_grant_until_credit_is_returned() -> None:
     credit = FlowControl()
     credit.record_received(CREDIT_BYTES + 1)
     with pytest.raises(PeerError, match="credit"):

@@ -1,4 +1,4 @@
-"""Data that a domain keeps: who may have it, and what a session and a bundle leave out."""
+"""Tests access to a domain's restricted data, and its exclusion from sessions and bundles."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def region(root: MemoryController) -> MemoryController:
 
 
 @pytest.mark.parametrize("kind", [BLOBS, OBSERVATIONS, PAYLOADS])
-def test_data_is_kept_from_those_outside_only(
+def test_data_is_restricted_only_outside_the_subtree(
     root: MemoryController, region: MemoryController, kind: data_policy_pb2.DataKind
 ) -> None:
     region.declare("edge-a1", "region-a")
@@ -56,13 +56,13 @@ def test_data_is_kept_from_those_outside_only(
     assert restricting_domain(region.state, kind, ROOT, "region-a") == ""
 
 
-def test_who_keeps_observations_keeps_their_blobs(region: MemoryController) -> None:
+def test_restricting_observations_also_restricts_their_blobs(region: MemoryController) -> None:
     keep(region, OBSERVATIONS)
     assert restricting_domain(region.state, BLOBS, "region-a", ROOT) == "region-a"
     assert restricting_domain(region.state, PAYLOADS, "region-a", ROOT) == ""
 
 
-def test_kept_observations_do_not_pass_the_link_and_everything_else_does(
+def test_link_carries_everything_except_restricted_observations(
     root: MemoryController, region: MemoryController
 ) -> None:
     keep(region, OBSERVATIONS)
@@ -80,7 +80,7 @@ def test_kept_observations_do_not_pass_the_link_and_everything_else_does(
     assert below.session.debt(region.now_ms).events == 0
 
 
-def test_observations_stay_from_the_rule_on_and_follow_when_it_ends(
+def test_observations_are_withheld_while_restricted_and_sent_afterwards(
     root: MemoryController, region: MemoryController
 ) -> None:
     observe(region, "1.0")
@@ -98,7 +98,7 @@ def test_observations_stay_from_the_rule_on_and_follow_when_it_ends(
     assert firmware_at(root) == {"1.1"}
 
 
-def test_a_bundle_leaves_out_what_a_link_does(
+def test_bundle_omits_the_same_data_as_a_link(
     root: MemoryController, region: MemoryController
 ) -> None:
     keep(region, OBSERVATIONS)

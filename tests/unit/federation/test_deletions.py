@@ -81,9 +81,7 @@ def meet(root: MemoryController, zone: MemoryController) -> None:
 
 
 @pytest.mark.parametrize("deleted_by", ["master", "other"])
-def test_the_masters_word_stands_and_the_other_one_can_be_restored(
-    pair: Pair, deleted_by: str
-) -> None:
+def test_masters_write_wins_and_the_other_can_be_restored(pair: Pair, deleted_by: str) -> None:
     root, zone = pair
     deleting, changing = (zone, root) if deleted_by == "master" else (root, zone)
     put(deleting, exists=False)
@@ -124,7 +122,7 @@ def test_after_a_forced_transfer_writes_of_the_former_master_hide_nothing(
     assert EXISTENCE in root.state.conflicts.open_keys
 
 
-def test_a_change_that_was_known_is_deleted_without_a_conflict(pair: Pair) -> None:
+def test_deleting_an_observed_change_causes_no_conflict(pair: Pair) -> None:
     root, zone = pair
     root.write_policy(ZONE, "v2", unconfirmed=True)
     put(root, exists=False)
@@ -216,14 +214,14 @@ def test_a_deletion_and_a_concurrent_change_of_any_resource_are_a_conflict(
 
 
 @each_value
-def test_a_deletion_that_has_seen_everything_is_no_conflict(pair: Pair, key: Key) -> None:
+def test_deletion_that_observed_all_writes_causes_no_conflict(pair: Pair, key: Key) -> None:
     root, zone = pair
     write(root, created(pair, key), facts_pb2.Existence(exists=False))
     meet(root, zone)
     assert not root.state.conflicts.open_keys
 
 
-def test_what_a_controller_makes_of_reports_does_not_bring_a_deleted_node_back(pair: Pair) -> None:
+def test_records_derived_from_reports_do_not_revive_a_deleted_node(pair: Pair) -> None:
     root, zone = pair
     key = Key(ZONE, "nodes/n", LIFECYCLE)
     write(root, created(pair, key), facts_pb2.Existence(exists=False))

@@ -6,7 +6,7 @@ from souverix.v1 import authority_pb2
 from tests.federation_fixture import ROOT, MemoryController, controller_below, root_controller
 
 
-def test_facts_of_a_new_domain_stand_in_its_control_lane_in_the_order_of_their_rest() -> None:
+def test_new_domain_records_are_written_to_its_control_lane_in_dependency_order() -> None:
     root = root_controller()
     child = MemoryController("region-a-control", "region-a", root.root_signer)
 
@@ -22,7 +22,7 @@ def test_facts_of_a_new_domain_stand_in_its_control_lane_in_the_order_of_their_r
     assert aspects == ["authority", "key_grant", "domain_spec", "existence"]
 
 
-def test_first_record_names_term_one_and_since_as_the_path_of_the_parent() -> None:
+def test_first_record_has_term_one_and_derives_since_from_the_parent() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
     region.declare("edge-a1", "region-a")

@@ -68,7 +68,7 @@ def test_a_grant_takes_effect_only_when_admitted(
         (lambda grant: grant.runs[0].events.append(bytes(grants.MAX_GRANT_BYTES)), "exceeds"),
     ],
 )
-def test_a_damaged_grant_is_rejected(
+def test_corrupt_grant_is_rejected(
     root: MemoryController,
     zone: MemoryController,
     damage: Callable[[SignedGrant], None],

@@ -41,12 +41,12 @@ def test_runs_are_returned_with_their_streams() -> None:
     )
 
 
-def test_stream_without_a_proper_name_is_refused() -> None:
+def test_stream_with_an_invalid_name_is_rejected() -> None:
     with pytest.raises(InvalidWrite):
         inbox_of().parse_runs(sync_pb2.Runs(runs=[event_pb2.Run()]))
 
 
-def test_a_child_may_not_bring_a_stream_of_a_domain_above_it() -> None:
+def test_child_cannot_send_a_stream_of_an_ancestor_domain() -> None:
     runs = sync_pb2.Runs(runs=[run(STREAM._replace(domain=ROOT))])
     with pytest.raises(PeerError, match=ROOT):
         inbox_of(PeerRole.CHILD).parse_runs(runs)

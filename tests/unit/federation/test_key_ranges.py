@@ -1,4 +1,4 @@
-"""A controller goes on under another signing key: what each key may seal, and what peers make of it."""
+"""Tests signing key rotation: which events each key may sign, and how peers verify them."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def receipt(at: MemoryController, run: event_pb2.Run) -> Receipt:
     return at.submit(receive)
 
 
-def test_events_under_the_new_key_count_like_those_under_the_old_one(
+def test_events_signed_with_the_new_key_are_accepted(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
@@ -101,7 +101,7 @@ def test_events_under_the_new_key_count_like_those_under_the_old_one(
     assert contents(root.replayed()) == contents(root.state)
 
 
-def test_a_peer_that_was_away_for_many_rotations_verifies_them_all(
+def test_peer_that_missed_many_rotations_verifies_them_all(
     root: MemoryController, region: MemoryController
 ) -> None:
     for number in range(20):
@@ -114,7 +114,7 @@ def test_a_peer_that_was_away_for_many_rotations_verifies_them_all(
     assert version(root) == "last"
 
 
-def test_the_roots_key_changes_as_any_other(
+def test_root_controller_key_rotates_like_any_other(
     root: MemoryController, region: MemoryController
 ) -> None:
     root.rotate_key()
@@ -123,7 +123,7 @@ def test_the_roots_key_changes_as_any_other(
     assert version(region, Key(ROOT, "policies/p1", aspects.POLICY)) == "v1"
 
 
-def test_events_under_a_key_that_is_not_known_yet_wait_for_its_succession(
+def test_events_with_an_unknown_key_wait_for_its_succession(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.rotate_key()
@@ -140,7 +140,7 @@ def test_events_under_a_key_that_is_not_known_yet_wait_for_its_succession(
     assert (held.applied, len(held.waiting)) == (1, 0)
 
 
-def test_the_old_key_seals_nothing_above_its_end(
+def test_old_key_cannot_sign_beyond_its_range(
     root: MemoryController, region: MemoryController
 ) -> None:
     old = region.signer
@@ -158,7 +158,7 @@ def test_the_old_key_seals_nothing_above_its_end(
     assert version(root) == "v2"
 
 
-def test_what_an_old_key_sealed_above_its_end_is_undone_when_the_end_becomes_known(
+def test_events_beyond_a_keys_range_are_undone_once_the_range_is_known(
     root: MemoryController, region: MemoryController
 ) -> None:
     old = region.signer
@@ -213,7 +213,7 @@ def test_a_run_lies_within_one_keys_range(root: MemoryController, region: Memory
         {"public_key": b"short"},
     ],
 )
-def test_a_succession_that_is_not_the_origins_own_has_no_effect(
+def test_succession_written_by_another_origin_has_no_effect(
     root: MemoryController, region: MemoryController, change: dict[str, object]
 ) -> None:
     fresh = Ed25519Signer.generate()
@@ -235,7 +235,7 @@ def test_a_succession_that_is_not_the_origins_own_has_no_effect(
     assert not root.state.keys.has_key(region.name, fresh.key_id)
 
 
-def test_nothing_follows_a_succession_in_its_commit(region: MemoryController) -> None:
+def test_succession_is_the_last_event_in_its_commit(region: MemoryController) -> None:
     fresh = Ed25519Signer.generate()
 
     def succeed_and_write(proposal: Proposal) -> None:
@@ -247,7 +247,7 @@ def test_nothing_follows_a_succession_in_its_commit(region: MemoryController) ->
         region.submit(succeed_and_write)
 
 
-def test_a_controller_with_a_key_that_was_succeeded_writes_nothing(
+def test_controller_with_a_superseded_key_cannot_write(
     region: MemoryController,
 ) -> None:
     old = region.signer
@@ -257,13 +257,13 @@ def test_a_controller_with_a_key_that_was_succeeded_writes_nothing(
         region.write_policy("region-a", "v1")
 
 
-def test_a_controller_with_a_key_nobody_granted_writes_nothing(region: MemoryController) -> None:
+def test_controller_with_an_ungranted_key_cannot_write(region: MemoryController) -> None:
     region.signer = Ed25519Signer.generate()
     with pytest.raises(SigningKeyNotActive, match="grant-key"):
         region.write_policy("region-a", "v1")
 
 
-def test_after_a_rewind_the_newest_key_seals_the_next_incarnation_and_the_old_one_does_not(
+def test_only_the_newest_key_signs_the_next_incarnation_after_a_log_rollback(
     root: MemoryController, region: MemoryController
 ) -> None:
     old = region.signer
@@ -286,7 +286,7 @@ def restated(controller: MemoryController, successor: Ed25519Signer) -> event_pb
 
 
 @pytest.mark.parametrize("is_thief_first", [True, False])
-def test_a_replaced_key_cannot_restate_a_rotation_to_another_key(
+def test_replaced_key_cannot_republish_a_rotation_to_a_different_key(
     root: MemoryController, region: MemoryController, is_thief_first: bool
 ) -> None:
     thief = Ed25519Signer.generate()
@@ -304,7 +304,7 @@ def test_a_replaced_key_cannot_restate_a_rotation_to_another_key(
     assert not root.state.keys.has_key(region.name, thief.key_id)
 
 
-def test_a_restated_rotation_needs_the_seal_of_its_new_key(
+def test_republished_rotation_must_be_signed_by_its_new_key(
     root: MemoryController, region: MemoryController
 ) -> None:
     successor = Ed25519Signer.generate()

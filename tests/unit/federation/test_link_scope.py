@@ -41,46 +41,46 @@ def sent(scope: LinkScope, lane: Lane = Lane.STATE) -> set[str]:
 
 
 @pytest.mark.parametrize("lane", list(Lane))
-def test_up_goes_the_subtree_in_every_lane(lane: Lane) -> None:
+def test_all_lanes_of_the_subtree_are_sent_upstream(lane: Lane) -> None:
     assert sent(scope_of("edge-a1", PeerRole.PARENT, "region-a"), lane) == {"edge-a1", "cell-1"}
 
 
 @pytest.mark.parametrize("lane", [Lane.CONTROL, Lane.STATE, Lane.TELEMETRY])
-def test_down_go_path_own_domain_and_subtree(lane: Lane) -> None:
+def test_ancestors_own_domain_and_subtree_are_sent_downstream(lane: Lane) -> None:
     scope = scope_of("region-a", PeerRole.CHILD, "edge-a1")
     assert sent(scope, lane) == {"global", "region-a", "edge-a1", "cell-1"}
 
 
-def test_audit_never_goes_down() -> None:
+def test_audit_events_are_never_sent_downstream() -> None:
     assert sent(scope_of("region-a", PeerRole.CHILD, "edge-a1"), Lane.AUDIT) == set()
 
 
 @pytest.mark.parametrize("domain", [*PARENTS, "unknown"])
-def test_both_sides_agree_on_what_they_share(domain: str) -> None:
+def test_both_sides_agree_on_the_shared_streams(domain: str) -> None:
     below = scope_of("edge-a1", PeerRole.PARENT, "region-a")
     above = scope_of("region-a", PeerRole.CHILD, "edge-a1")
     assert below.is_shared(domain) == above.is_shared(domain)
 
 
-def test_child_brings_its_subtree_and_what_nobody_knows_yet() -> None:
+def test_child_may_send_its_subtree_and_unknown_domains() -> None:
     scope = scope_of("region-a", PeerRole.CHILD, "edge-a1")
     brings = {d for d in (*PARENTS, "unknown") if scope.is_accepted(stream(d))}
     assert brings == {"edge-a1", "cell-1", "unknown"}
 
 
-def test_parent_may_bring_anything() -> None:
+def test_parent_may_send_any_stream() -> None:
     scope = scope_of("edge-a1", PeerRole.PARENT, "region-a")
     assert all(scope.is_accepted(stream(d)) for d in (*PARENTS, "unknown"))
 
 
-def test_child_that_knows_no_tree_yet_sends_its_own_domain() -> None:
+def test_child_without_a_known_tree_sends_its_own_domain() -> None:
     scope = LinkScope(state_of("edge-a1"), "edge-a1", "edge-a1-control", PeerRole.PARENT)
     assert scope.is_sent(stream("edge-a1"))
     assert scope.is_shared("edge-a1")
     assert not scope.is_sent(stream("cell-1"))
 
 
-def test_only_what_was_written_below_a_child_counts_towards_its_limits() -> None:
+def test_only_writes_from_a_childs_subtree_count_toward_its_limits() -> None:
     scope = scope_of("region-a", PeerRole.CHILD, "edge-a1")
     for controller, domain in [("above", "region-a"), ("child", "edge-a1"), ("below", "cell-1")]:
         record = authority_pb2.AuthorityRecord(

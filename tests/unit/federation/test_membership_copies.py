@@ -1,4 +1,4 @@
-"""Second copies of membership decisions: what is copied, what is reinstated, and what a hostile child can do."""
+"""Tests copying and reinstating membership decisions, including with a hostile child."""
 
 from __future__ import annotations
 
@@ -223,7 +223,7 @@ def test_a_decision_that_is_too_large_to_copy_does_not_block_others(root: Memory
     assert len(copies_at(root)) == before + 1
 
 
-def test_a_voided_decision_is_not_reinstated(root: MemoryController) -> None:
+def test_invalidated_decision_is_not_reinstated(root: MemoryController) -> None:
     region = controller_below(root, "region-control", "region")
     zone = controller_below(region, "zone-control", "zone")
     controller_below(zone, "site-control", "site")

@@ -103,7 +103,7 @@ def histories(draw: st.DrawFn) -> list[Write]:
 
 
 @given(histories(), st.randoms(use_true_random=False))
-def test_siblings_are_the_same_in_whatever_order_and_however_often_writes_come(
+def test_siblings_are_independent_of_write_order_and_duplicates(
     history: list[Write], chance: random.Random
 ) -> None:
     shuffled = history + chance.choices(history, k=5)
@@ -112,19 +112,19 @@ def test_siblings_are_the_same_in_whatever_order_and_however_often_writes_come(
 
 
 @given(histories(), st.integers(0, 14))
-def test_merging_merged_parts_is_merging_all(history: list[Write], at: int) -> None:
+def test_merge_is_associative(history: list[Write], at: int) -> None:
     left, right = folded(history[:at]), folded(history[at:])
     assert set(folded([*left, *right])) == set(folded(history))
 
 
 @given(histories())
-def test_siblings_are_exactly_the_writes_that_no_other_saw(history: list[Write]) -> None:
+def test_siblings_are_exactly_the_writes_that_no_other_write_observed(history: list[Write]) -> None:
     maximal = {w for w in history if not any(covers(o.context, w.dot) for o in history)}
     assert set(folded(history)) == maximal
 
 
 @given(histories())
-def test_merging_again_changes_nothing(history: list[Write]) -> None:
+def test_merge_is_idempotent(history: list[Write]) -> None:
     held = folded(history)
     for again in history:
         assert merge(held, again) is held
@@ -142,19 +142,19 @@ def test_winner_and_etag_do_not_depend_on_order(
     assert compute_etag(one, first) == compute_etag(other, second)
 
 
-def test_write_that_saw_another_supersedes_it_whatever_the_clocks_say() -> None:
+def test_causally_later_write_supersedes_regardless_of_clocks() -> None:
     first = write(A, 1, stamp=900, term=(9,))
     second = write(B, 1, (Dot(A, 1),), stamp=1, term=(1,))
     assert folded([first, second]) == (second,)
     assert folded([second, first]) == (second,)
 
 
-def test_write_waits_for_nothing_its_writer_had_seen() -> None:
+def test_write_merges_without_waiting_for_its_causal_predecessors() -> None:
     late = write(B, 4, (Dot(A, 3), Dot(B, 2)))
     assert merge((), late) == (late,)
 
 
-def test_winner_goes_by_term_then_master_then_time_then_origin_then_number() -> None:
+def test_winner_is_chosen_by_term_master_time_origin_and_sequence() -> None:
     old_term = write(A, 1, stamp=99, term=(1, 1))
     early = write(A, 2, stamp=5, term=(1, 2))
     late = write(B, 1, stamp=6, term=(1, 2))
@@ -167,13 +167,13 @@ def test_winner_goes_by_term_then_master_then_time_then_origin_then_number() -> 
     assert pick_winner(KEY, (old_term, in_its_place), rank) is in_its_place
 
 
-def test_rivals_are_the_siblings_of_a_contested_aspect_winner_first() -> None:
+def test_conflicting_siblings_are_listed_winner_first() -> None:
     loser, winner = write(A, 1, stamp=1), write(B, 1, stamp=2)
     assert conflicting_writes(KEY, (loser, winner), rank) == (winner, loser)
     assert conflicting_writes(KEY, (winner,), rank) == ()
 
 
-def test_equal_values_are_no_conflict_until_another_one_stands_beside_them() -> None:
+def test_equal_values_conflict_only_when_a_different_value_is_added() -> None:
     same = policy_pb2.PolicySpec(version="v1")
     one, other = write(A, 1, value=same), write(B, 1, value=same, stamp=1)
     assert conflicting_writes(KEY, (one, other), rank) == ()
@@ -181,7 +181,7 @@ def test_equal_values_are_no_conflict_until_another_one_stands_beside_them() -> 
     assert conflicting_writes(KEY, (one, other, third), rank) == (third, other, one)
 
 
-def test_what_was_created_twice_exists_and_is_no_conflict_but_created_and_deleted_is() -> None:
+def test_concurrent_creates_do_not_conflict_but_create_and_delete_do() -> None:
     key = Key(*KEY[:2], EXISTENCE)
     times = (Timestamp(seconds=1), Timestamp(seconds=2))
     one, other = (
@@ -197,7 +197,7 @@ def test_aspect_with_one_writer_is_never_in_conflict() -> None:
     assert conflicting_writes(OWN_KEY, (write(A, 1), write(B, 1)), rank) == ()
 
 
-def test_one_request_executed_twice_is_no_conflict() -> None:
+def test_request_executed_twice_is_not_a_conflict() -> None:
     request = ("user:alice", "r1")
     twice = (write(A, 1, request=request, stamp=1), write(B, 1, request=request, stamp=2))
     assert conflicting_writes(KEY, twice, rank) == ()
@@ -232,7 +232,7 @@ def test_etag_changes_with_the_siblings_and_with_the_winner() -> None:
     assert len(etags) == 3
 
 
-def test_conflict_is_named_by_its_key_and_numbers() -> None:
+def test_conflict_id_is_derived_from_its_key_and_dots() -> None:
     dots = (Dot(A, 1), Dot(B, 1))
     named = compute_conflict_id(KEY, dots)
     assert named == compute_conflict_id(KEY, tuple(reversed(dots)))

@@ -1,4 +1,6 @@
-"""Streams overtake each other. Each step of a move waits for all streams that the step before has named."""
+"""Tests that each step of a domain move waits for the streams listed by the previous step, which can arrive in any
+order.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +89,7 @@ def receive_control_lane(to: MemoryController, sender: MemoryController, without
             to.receive(sender.name, run)
 
 
-def test_the_coordinator_waits_for_reports_that_the_last_event_of_the_source_has_overtaken(
+def test_coordinator_waits_for_reports_that_arrive_after_the_sources_last_event(
     site: Site,
 ) -> None:
     receive_control_lane(site.root, site.zone)
@@ -97,7 +99,7 @@ def test_the_coordinator_waits_for_reports_that_the_last_event_of_the_source_has
     assert ACTUAL_STATE.read(site.root.state, "new", NODE) == REPORT
 
 
-def test_the_successor_waits_for_copies_that_the_last_step_has_overtaken(site: Site) -> None:
+def test_successor_waits_for_copies_that_arrive_after_the_last_step(site: Site) -> None:
     successor = site.successor()
     receive_control_lane(successor, site.root)
     assert [MovePhase(move.phase) for move in known_moves(successor.state)] == [MovePhase.COPIED]
@@ -107,7 +109,7 @@ def test_the_successor_waits_for_copies_that_the_last_step_has_overtaken(site: S
     assert ACTUAL_STATE.read(successor.state, "new", NODE) == REPORT
 
 
-def test_the_coordinator_waits_for_writes_that_the_end_of_a_former_parent_has_overtaken(
+def test_coordinator_waits_for_writes_that_arrive_after_a_former_parents_confirmation(
     site: Site,
 ) -> None:
     root, region = site.root, site.region
@@ -124,7 +126,7 @@ def test_the_coordinator_waits_for_writes_that_the_end_of_a_former_parent_has_ov
     assert "policies/p1" in root.state.subjects_of("new", "policies")
 
 
-def test_a_controller_that_a_former_parent_makes_up_writes_nothing_for_the_successor(
+def test_controller_forged_by_a_former_parent_cannot_write_for_the_successor(
     site: Site,
 ) -> None:
     site.finish()

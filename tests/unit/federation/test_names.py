@@ -1,4 +1,4 @@
-"""Ids that were given twice, in the core: on links, in bundles, and in the chains of a node's moves."""
+"""Tests ID collisions on sync links, in bundles and across node moves."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def move(controller: MemoryController, old: str, new: str) -> None:
 # Domains.
 
 
-def test_the_first_to_arrive_owns_an_id_whatever_the_timestamps_say(
+def test_first_claim_to_arrive_owns_the_id_regardless_of_timestamps(
     root: MemoryController, a: MemoryController, b: MemoryController
 ) -> None:
     declare_staging(b)
@@ -93,7 +93,7 @@ def test_the_first_to_arrive_owns_an_id_whatever_the_timestamps_say(
     assert not root.state.blocked
 
 
-def test_a_loser_begins_no_update_while_a_controller_that_cannot_see_it_gives_its_slots(
+def test_losing_domain_detects_that_it_is_hidden_from_the_rollout_owner(
     root: MemoryController, a: MemoryController, b: MemoryController
 ) -> None:
     def declare_and_transfer(proposal: Proposal) -> None:
@@ -118,7 +118,7 @@ def test_a_loser_begins_no_update_while_a_controller_that_cannot_see_it_gives_it
     assert unseen == [False, True]
 
 
-def test_the_loser_stays_the_loser_when_the_ancestor_forgets(
+def test_collision_outcome_survives_data_loss_at_the_ancestor(
     root: MemoryController, a: MemoryController, b: MemoryController
 ) -> None:
     before = len(root.commits)
@@ -132,7 +132,7 @@ def test_the_loser_stays_the_loser_when_the_ancestor_forgets(
     assert versions(root, "staging") == {"of a-control"}
 
 
-def test_two_claims_are_not_judged_in_one_commit(
+def test_two_claims_are_not_decided_in_one_commit(
     root: MemoryController, a: MemoryController
 ) -> None:
     a.declare("staging", "a")
@@ -144,7 +144,7 @@ def test_two_claims_are_not_judged_in_one_commit(
     )
 
 
-def test_a_loser_that_is_already_stored_is_not_passed_on(
+def test_already_stored_losing_claim_is_not_forwarded(
     root: MemoryController, a: MemoryController, b: MemoryController
 ) -> None:
     declare_staging(a)
@@ -158,7 +158,7 @@ def test_a_loser_that_is_already_stored_is_not_passed_on(
     assert not a.state.blocked
 
 
-def test_an_id_that_both_ends_of_a_link_have_given_is_declined_in_both_directions(
+def test_id_assigned_on_both_sides_of_a_link_is_declined_in_both_directions(
     root: MemoryController, b: MemoryController
 ) -> None:
     b.declare("group", "b")
@@ -172,7 +172,7 @@ def test_an_id_that_both_ends_of_a_link_have_given_is_declined_in_both_direction
         assert check_collision(end.state, own, "b", "domains/staging").conditions
 
 
-def test_reports_of_a_new_domain_do_not_overtake_a_declaration_that_a_limit_holds_back(
+def test_reports_of_a_new_domain_do_not_overtake_its_throttled_declaration(
     root: MemoryController, b: MemoryController
 ) -> None:
     budget = ChildBudget(lambda: ChildLimit(events_per_day=10), {}, root.now_ms)
@@ -182,7 +182,7 @@ def test_reports_of_a_new_domain_do_not_overtake_a_declaration_that_a_limit_hold
     assert not any(stream.domain == "staging" for stream in root.state.streams)
 
 
-def test_a_bundle_with_a_loser_is_taken_without_it(
+def test_bundle_is_imported_without_its_losing_claim(
     root: MemoryController, a: MemoryController, b: MemoryController
 ) -> None:
     declare_staging(a)
@@ -201,7 +201,7 @@ def test_a_bundle_with_a_loser_is_taken_without_it(
     )
 
 
-def test_a_key_for_the_id_of_a_controller_above_is_declined(
+def test_key_for_an_upstream_controller_id_is_declined(
     root: MemoryController, b: MemoryController
 ) -> None:
     b.declare("zone", "b")
@@ -214,7 +214,7 @@ def test_a_key_for_the_id_of_a_controller_above_is_declined(
     assert not root.state.keys.has_key(root.name, b.signer.key_id)
 
 
-def test_no_number_of_stored_streams_ends_a_session(
+def test_stored_stream_count_never_closes_a_session(
     root: MemoryController, b: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("federation.sync.session.MAX_STREAMS", 2)
@@ -229,7 +229,7 @@ def test_no_number_of_stored_streams_ends_a_session(
     assert versions(root, "d4") == {"later"}
 
 
-def test_a_position_under_the_own_id_in_an_unknown_domain_ends_no_session(
+def test_position_for_the_local_id_in_an_unknown_domain_does_not_close_the_session(
     root: MemoryController, b: MemoryController
 ) -> None:
     below, above = opened(b, root)
@@ -243,7 +243,7 @@ def test_a_position_under_the_own_id_in_an_unknown_domain_ends_no_session(
     assert (above.closed, above.live) == (None, 1)
 
 
-def test_streams_that_one_child_leaves_waiting_keep_out_no_other(
+def test_pending_streams_of_one_child_do_not_block_other_children(
     root: MemoryController,
     a: MemoryController,
     b: MemoryController,
@@ -260,7 +260,7 @@ def test_streams_that_one_child_leaves_waiting_keep_out_no_other(
 # Nodes.
 
 
-def test_neither_an_earlier_timestamp_nor_a_higher_epoch_takes_a_node(
+def test_earlier_timestamp_or_higher_epoch_cannot_take_over_a_node(
     root: MemoryController, a: MemoryController, b: MemoryController
 ) -> None:
     place(a, epoch=9, moved_from_domain="b")
@@ -274,7 +274,7 @@ def test_neither_an_earlier_timestamp_nor_a_higher_epoch_takes_a_node(
     assert not pending_collisions(root.state, NODE)
 
 
-def test_the_loser_does_not_get_the_id_while_the_owner_is_out_of_sight(
+def test_loser_does_not_get_the_id_while_the_owner_is_not_visible(
     root: MemoryController, a: MemoryController, b: MemoryController
 ) -> None:
     for region in (b, a):
@@ -289,7 +289,7 @@ def test_the_loser_does_not_get_the_id_while_the_owner_is_out_of_sight(
     assert find_node_home(root.state, NODE) is None
 
 
-def test_a_level_above_follows_the_nearest_common_ancestor(
+def test_upstream_controller_follows_the_nearest_common_ancestors_decision(
     root: MemoryController, b: MemoryController
 ) -> None:
     first, second = (controller_below(b, f"z{n}-control", f"z{n}") for n in (1, 2))
@@ -306,7 +306,7 @@ def test_a_level_above_follows_the_nearest_common_ancestor(
     assert find_node_home(root.state, NODE) == Home("z1", 1)
 
 
-def test_moves_that_arrive_in_another_order_are_no_clash(
+def test_reordered_moves_are_not_a_collision(
     root: MemoryController, a: MemoryController, b: MemoryController
 ) -> None:
     place(b)

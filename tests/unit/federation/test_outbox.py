@@ -110,7 +110,7 @@ def drained(controller: MemoryController, outbox: Outbox) -> list[tuple[StreamId
     return found
 
 
-def test_many_commits_of_a_stream_travel_as_one_run_under_the_last_seal(
+def test_commits_of_a_stream_are_joined_into_one_run_with_the_last_seal(
     region: MemoryController,
 ) -> None:
     for number in range(20):
@@ -127,7 +127,7 @@ def test_many_commits_of_a_stream_travel_as_one_run_under_the_last_seal(
     assert outbox.is_drained
 
 
-def test_event_bytes_are_those_of_the_log(region: MemoryController) -> None:
+def test_event_bytes_are_sent_unchanged(region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     outbox = outbox_of(region)
     reading = outbox.next_read()
@@ -137,14 +137,14 @@ def test_event_bytes_are_those_of_the_log(region: MemoryController) -> None:
     assert list(runs.runs[0].events) == list(region.commits[-1].runs[0].events)
 
 
-def test_joined_runs_hold_no_more_events_than_the_strategy_says(region: MemoryController) -> None:
+def test_joined_runs_respect_the_strategys_event_limit(region: MemoryController) -> None:
     for number in range(5):
         region.write_policy("region-a", f"v{number}")
     lengths = [last - first + 1 for _, first, last in drained(region, outbox_of(region, 2))]
     assert lengths == [2, 2, 1]
 
 
-def test_joined_runs_and_frames_are_cut_by_size(region: MemoryController) -> None:
+def test_joined_runs_and_frames_are_split_by_size(region: MemoryController) -> None:
     for _ in range(5):
         write_node(region, size=MAX_JOINED_BYTES // 3)
     outbox = outbox_of(region)
@@ -156,7 +156,7 @@ def test_joined_runs_and_frames_are_cut_by_size(region: MemoryController) -> Non
     assert max(sizes) <= MAX_JOINED_BYTES
 
 
-def test_frame_names_no_more_runs_than_its_bound(region: MemoryController) -> None:
+def test_runs_per_frame_are_limited(region: MemoryController) -> None:
     def decide(proposal: Proposal) -> None:
         for number in range(MAX_RUNS_PER_FRAME + 1):
             proposal.write(
@@ -181,7 +181,7 @@ def overtaken(region: MemoryController) -> None:
 
 
 @pytest.mark.parametrize("max_deferred_bytes", [1, 300, PLENTY])
-def test_control_overtakes_what_lies_before_it(
+def test_control_events_overtake_earlier_events(
     region: MemoryController, max_deferred_bytes: int
 ) -> None:
     overtaken(region)
@@ -200,7 +200,7 @@ def test_control_overtakes_what_lies_before_it(
     assert numbers == list(range(1, 16))
 
 
-def test_log_is_read_once_where_what_is_overtaken_may_be_put_by(region: MemoryController) -> None:
+def test_log_is_read_once_if_deferred_runs_fit_in_memory(region: MemoryController) -> None:
     overtaken(region)
     outbox = outbox_of(region)
     offsets = []
@@ -213,7 +213,7 @@ def test_log_is_read_once_where_what_is_overtaken_may_be_put_by(region: MemoryCo
     assert outbox.is_drained
 
 
-def test_line_is_not_idle_while_control_is_looked_for(region: MemoryController) -> None:
+def test_link_stays_busy_while_scanning_for_control_events(region: MemoryController) -> None:
     overtaken(region)
     outbox = outbox_of(region)
     reading = outbox.next_read()
@@ -225,7 +225,9 @@ def test_line_is_not_idle_while_control_is_looked_for(region: MemoryController) 
     assert spans(lead[0].runs) == [(state_of(region), 1, 3)]
 
 
-def test_fact_stated_during_a_backlog_is_fetched_by_itself(region: MemoryController) -> None:
+def test_control_event_written_during_a_backlog_is_fetched_separately(
+    region: MemoryController,
+) -> None:
     for _ in range(CONTROL_SEEK_COMMITS + 10):
         write_node(region)
     outbox = outbox_of(region, max_deferred_bytes=1)
@@ -243,7 +245,7 @@ def test_fact_stated_during_a_backlog_is_fetched_by_itself(region: MemoryControl
     assert spans(frame[0].runs) == [(control_of(region), 1, 1)]
 
 
-def test_backlog_leaves_room_while_control_is_live(region: MemoryController) -> None:
+def test_backlog_leaves_capacity_for_live_control_events(region: MemoryController) -> None:
     overtaken(region)
     outbox = outbox_of(region)
     while (reading := outbox.next_read()) is not None:
@@ -253,7 +255,9 @@ def test_backlog_leaves_room_while_control_is_live(region: MemoryController) -> 
     assert outbox.next_frame(0, control_is_live=True) is not None
 
 
-def test_joined_run_is_cut_at_its_seals_while_control_is_live(region: MemoryController) -> None:
+def test_joined_run_is_split_at_its_seals_during_live_control_traffic(
+    region: MemoryController,
+) -> None:
     for _ in range(9):
         write_node(region, size=PART_BYTES // 2)
     region.write_policy("region-a", "urgent")
@@ -273,7 +277,7 @@ def test_joined_run_is_cut_at_its_seals_while_control_is_live(region: MemoryCont
     assert parts == [(state, 1, 2), (state, 3, 4), (state, 5, 6), (state, 7, 8), (state, 9, 9)]
 
 
-def test_control_of_before_the_session_does_not_count_as_live(region: MemoryController) -> None:
+def test_control_events_from_before_the_session_are_not_live(region: MemoryController) -> None:
     overtaken(region)
     outbox = outbox_of(region)
     live = []
@@ -283,13 +287,13 @@ def test_control_of_before_the_session_does_not_count_as_live(region: MemoryCont
     assert not any(live)
 
 
-def test_only_wanted_streams_go_out(region: MemoryController) -> None:
+def test_only_requested_streams_are_sent(region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     streams = {stream for stream, _, _ in drained(region, outbox_of(region))}
     assert streams == {control_of(region)}
 
 
-def test_peer_is_sent_only_what_it_lacks_even_within_a_run(region: MemoryController) -> None:
+def test_only_missing_events_are_sent_even_within_a_run(region: MemoryController) -> None:
     key = Key("region-a", "nodes/n1", NODE_SPEC)
     region.submit(
         lambda p: [p.write(*key, node_pb2.NodeSpec(), principal="user:a") for _ in range(5)]
@@ -301,7 +305,7 @@ def test_peer_is_sent_only_what_it_lacks_even_within_a_run(region: MemoryControl
     assert drained(region, outbox) == [(state_of(region), 4, 6)]
 
 
-def test_peer_that_holds_more_than_we_is_sent_nothing_of_it(region: MemoryController) -> None:
+def test_nothing_is_sent_to_a_peer_that_is_ahead(region: MemoryController) -> None:
     write_node(region)
     outbox = new_outbox(region)
     outbox.record_peer_position(state_of(region), 9)
@@ -311,7 +315,7 @@ def test_peer_that_holds_more_than_we_is_sent_nothing_of_it(region: MemoryContro
     assert outbox.is_drained
 
 
-def test_reading_begins_at_the_first_event_the_peer_lacks(region: MemoryController) -> None:
+def test_reading_starts_at_the_peers_first_missing_event(region: MemoryController) -> None:
     for _ in range(6):
         write_node(region)
     outbox = new_outbox(region)
@@ -323,7 +327,7 @@ def test_reading_begins_at_the_first_event_the_peer_lacks(region: MemoryControll
     assert reading.first_offset == fifth
 
 
-def test_stream_wanted_in_mid_session_goes_out_from_its_first_event(
+def test_stream_requested_mid_session_is_sent_from_its_first_event(
     region: MemoryController,
 ) -> None:
     wanted = {control_of(region)}
@@ -343,7 +347,7 @@ def test_stream_wanted_in_mid_session_goes_out_from_its_first_event(
     assert drained(region, outbox) == [(state_of(region), 1, 5)]
 
 
-def test_reading_under_way_does_not_undo_a_repositioning(region: MemoryController) -> None:
+def test_in_flight_read_does_not_undo_repositioning(region: MemoryController) -> None:
     wanted = {control_of(region)}
     write_node(region)
     region.write_policy("region-a", "v1")
@@ -362,7 +366,7 @@ def test_reading_under_way_does_not_undo_a_repositioning(region: MemoryControlle
     ]
 
 
-def test_control_wanted_in_mid_session_overtakes_too(region: MemoryController) -> None:
+def test_control_stream_requested_mid_session_also_has_priority(region: MemoryController) -> None:
     wanted = {state_of(region)}
     region.write_policy("region-a", "v1")
     for _ in range(3):

@@ -1,4 +1,4 @@
-"""Reports share frames, and nothing else waits for them."""
+"""Tests that reports are batched into frames without delaying other events."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def has_all(below: Side, above: Side) -> bool:
     return all(above.controller.state.received(s) == held.received for s, held in streams.items())
 
 
-def test_only_commits_of_nothing_but_reports_may_wait() -> None:
+def test_only_report_only_commits_may_be_delayed() -> None:
     spec = Key(DOMAIN, "nodes/n1", NODE_SPEC)
     commits: list[list[Key]] = [[REPORT], [REPORT, spec], []]
     assert [has_only_reports(AppliedCommit(0, keys)) for keys in commits] == [True, False, False]
 
 
-def test_the_first_reports_go_at_once_and_a_steady_flow_once_a_tick(
+def test_first_reports_are_sent_immediately_and_later_ones_once_per_tick(
     root: MemoryController, region: MemoryController
 ) -> None:
     below, above = connected(region, root)
@@ -57,7 +57,7 @@ def test_the_first_reports_go_at_once_and_a_steady_flow_once_a_tick(
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(st.lists(st.tuples(st.integers(0, 2 * BURST), st.booleans()), max_size=5))
-def test_after_a_tick_or_another_write_the_peer_has_what_it_would_have_without_pacing(
+def test_tick_or_other_write_flushes_all_paced_reports(
     root: MemoryController, region: MemoryController, steps: list[tuple[int, bool]]
 ) -> None:
     below, above = connected(region, root)

@@ -1,4 +1,4 @@
-"""Acknowledgements that wait for blobs: up to which event, for which chunks, and no more than a bound."""
+"""Tests acknowledgements that are deferred until blobs arrive."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ STREAM = StreamId("edge-a1", Origin("edge-a1-control", 1), Lane.TELEMETRY)
 OTHER = StreamId("edge-a2", Origin("edge-a2-control", 1), Lane.TELEMETRY)
 
 
-def test_events_before_the_first_that_waits_are_acknowledged() -> None:
+def test_events_before_the_first_pending_event_are_acknowledged() -> None:
     waiting = PendingAcknowledgements(known=True)
     waiting.hold(STREAM, 5, ["a", "b"])
     waiting.hold(STREAM, 7, ["b"])
@@ -23,7 +23,7 @@ def test_events_before_the_first_that_waits_are_acknowledged() -> None:
     assert waiting.durable_sequence(STREAM, 9) == 9
 
 
-def test_a_later_event_goes_on_waiting_when_an_earlier_one_is_released() -> None:
+def test_later_event_stays_pending_when_an_earlier_one_is_released() -> None:
     waiting = PendingAcknowledgements(known=True)
     waiting.hold(STREAM, 7, ["b"])
     waiting.hold(STREAM, 5, ["a"])
@@ -39,7 +39,7 @@ def test_one_chunk_releases_every_stream_that_waits_for_it() -> None:
     assert waiting.resolve("a") == set()
 
 
-def test_an_event_held_twice_is_released_once() -> None:
+def test_event_deferred_twice_is_released_once() -> None:
     waiting = PendingAcknowledgements(known=True)
     waiting.hold(STREAM, 1, ["a", "a"])
     waiting.hold(STREAM, 1, ["a"])
@@ -55,13 +55,13 @@ def test_only_telemetry_waits() -> None:
     assert waiting.durable_sequence(STREAM, 9) == 9
 
 
-def test_an_event_received_later_does_not_count_before_it_is_received() -> None:
+def test_event_is_not_acknowledged_before_it_is_received() -> None:
     waiting = PendingAcknowledgements(known=True)
     waiting.hold(STREAM, 12, ["a"])
     assert waiting.durable_sequence(STREAM, 9) == 9
 
 
-def test_beyond_the_bound_nothing_more_is_acknowledged(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acknowledgements_stop_at_the_pending_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acknowledgement, "MAX_CHUNKS", 2)
     waiting = PendingAcknowledgements(known=True)
     waiting.hold(STREAM, 3, ["a", "b"])

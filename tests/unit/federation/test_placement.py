@@ -75,7 +75,7 @@ def versions(controller: MemoryController, domain: str) -> set[str]:
     return {write.iter_body().components["app"].target_version for write in siblings}
 
 
-def test_common_ancestor_is_the_nearest_domain_that_holds_both() -> None:
+def test_common_ancestor_is_the_nearest_domain_containing_both() -> None:
     root = root_controller()
     region = controller_below(root, "region-a-control", "region-a")
     region.declare("edge-a1", "region-a")
@@ -101,9 +101,7 @@ def test_move_writes_the_next_epoch_into_both_domains() -> None:
         assert winner.iter_body() == placement
 
 
-def test_moved_event_keeps_stamp_request_and_writer_and_names_no_old_number_in_its_context() -> (
-    None
-):
+def test_moved_event_keeps_timestamp_request_and_writer_but_not_its_old_context() -> None:
     fleet = Fleet()
     before = fleet.root.state.winner(Key(OLD, NODE, DESIRED_STATE))
     fleet.move()
@@ -128,7 +126,7 @@ def test_moved_event_keeps_stamp_request_and_writer_and_names_no_old_number_in_i
 
 
 @pytest.mark.parametrize("was_ahead", [True, False], ids=["clock was ahead", "clock is behind"])
-def test_a_copy_made_after_the_clock_was_set_back_is_capped_like_its_original(
+def test_copy_made_after_a_backward_clock_jump_is_capped_like_its_original(
     was_ahead: bool,
 ) -> None:
     fleet, hour_ms = Fleet(), 3_600_000
@@ -152,7 +150,7 @@ def test_a_copy_made_after_the_clock_was_set_back_is_capped_like_its_original(
         assert 0 <= hlc_to_ms(root.state.effective_stamp(key, write)) - true_ms <= MAX_AHEAD_MS
 
 
-def test_every_sibling_is_carried_over_beside_the_others() -> None:
+def test_all_siblings_are_copied_and_stay_concurrent() -> None:
     fleet = Fleet()
     set_version(fleet.old, "v2")
     set_version(fleet.root, "v3")
@@ -167,7 +165,7 @@ def test_every_sibling_is_carried_over_beside_the_others() -> None:
     assert len(rivals) == 2
 
 
-def test_node_that_returns_supersedes_what_it_left_behind() -> None:
+def test_node_moved_back_supersedes_its_old_values() -> None:
     fleet = Fleet()
     fleet.move()
     set_version(fleet.root, "v9", NEW)
@@ -193,7 +191,7 @@ def test_move_takes_effect_in_both_zones() -> None:
     assert not any(s.quarantine_reason for s in fleet.new.state.streams.values())
 
 
-def test_what_stood_at_the_move_is_not_late() -> None:
+def test_values_present_at_the_move_are_not_late_writes() -> None:
     fleet = Fleet()
     fleet.move()
 
@@ -201,7 +199,7 @@ def test_what_stood_at_the_move_is_not_late() -> None:
     assert [d for d, _ in former_placements(fleet.root.state, fleet.root.name, NODE)] == [OLD]
 
 
-def test_late_write_that_saw_what_was_moved_supersedes_it_in_the_new_domain() -> None:
+def test_late_write_supersedes_the_moved_value_that_it_observed() -> None:
     fleet = Fleet()
     fleet.move()
     set_version(fleet.old, "v2-late")
@@ -213,7 +211,7 @@ def test_late_write_that_saw_what_was_moved_supersedes_it_in_the_new_domain() ->
     assert versions(fleet.root, NEW) == {"v2-late"}
 
 
-def test_late_write_stands_beside_what_its_writer_had_not_seen() -> None:
+def test_late_write_is_concurrent_with_values_that_it_did_not_observe() -> None:
     fleet = Fleet()
     fleet.move()
     set_version(fleet.root, "v5", NEW)
@@ -225,7 +223,7 @@ def test_late_write_stands_beside_what_its_writer_had_not_seen() -> None:
     assert versions(fleet.root, NEW) == {"v5", "v2-late"}
 
 
-def test_late_write_is_carried_once_even_after_it_was_superseded() -> None:
+def test_late_write_is_copied_once_even_after_it_is_superseded() -> None:
     fleet = Fleet()
     fleet.move()
     set_version(fleet.old, "v2-late")
@@ -256,7 +254,7 @@ def test_late_deletion_reaches_the_node_in_its_new_domain() -> None:
     assert not winner.iter_body().exists
 
 
-def test_only_the_mover_carries_late_writes() -> None:
+def test_only_the_controller_that_moved_the_node_copies_late_writes() -> None:
     fleet = Fleet()
     fleet.move()
     fleet.old.receive_from(fleet.root)
@@ -265,7 +263,7 @@ def test_only_the_mover_carries_late_writes() -> None:
     assert find_late_writes(fleet.old.state, fleet.old.name, NODE) == []
 
 
-def test_late_write_follows_a_node_that_moved_on() -> None:
+def test_late_write_follows_a_node_that_moved_again() -> None:
     fleet = Fleet()
     fleet.move()
     fleet.root.declare("edge-a3", ROOT)
@@ -279,7 +277,7 @@ def test_late_write_follows_a_node_that_moved_on() -> None:
     assert versions(fleet.root, "edge-a3") == {"v2-late"}
 
 
-def test_a_move_that_only_the_new_domain_has_kept_is_finished_with_the_writes_since() -> None:
+def test_move_known_only_to_the_new_domain_is_completed_with_later_writes() -> None:
     whole, fleet = Fleet(), Fleet()
     placement = whole.move()
     assert not find_partial_moves(whole.root.state, whole.root.name, NODE)

@@ -1,4 +1,4 @@
-"""Runs that are decoded and merged at once give the same state as their events, one by one."""
+"""Tests that the fast path for merging runs gives the same state as merging events individually."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Who wins among siblings under the strategy master-wins, which domains from before strategies have: the newest
-master-of-record's own value, whatever was written in its place and when.
+"""Tests the master-wins strategy, in which the newest master-of-record's value beats autonomous writes regardless of
+time.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def fleet() -> Fleet:
 
 
 @pytest.mark.parametrize("later", ["zone", "root"])
-def test_masters_value_stands_after_a_cut_whichever_was_written_later(
+def test_masters_value_wins_after_a_partition_regardless_of_write_order(
     fleet: Fleet, later: str
 ) -> None:
     fleet.zone.now_ms += 60_000 if later == "zone" else 0
@@ -83,7 +83,7 @@ def test_masters_value_stands_after_a_cut_whichever_was_written_later(
     assert list(fleet.root.state.conflicts.open_keys) == [POLICY]
 
 
-def test_what_was_written_in_the_masters_place_stands_when_the_master_wrote_nothing(
+def test_autonomous_write_wins_if_the_master_wrote_nothing(
     fleet: Fleet,
 ) -> None:
     fleet.zone.write_policy(ZONE, "before")
@@ -94,7 +94,7 @@ def test_what_was_written_in_the_masters_place_stands_when_the_master_wrote_noth
     assert not fleet.root.state.conflicts.open_keys
 
 
-def test_old_master_wins_against_what_was_in_its_place_and_the_new_one_against_both(
+def test_old_master_beats_autonomous_writes_and_new_master_beats_both(
     fleet: Fleet,
 ) -> None:
     fleet.zone.write_policy(ZONE, "the old master's")
@@ -113,7 +113,7 @@ def test_old_master_wins_against_what_was_in_its_place_and_the_new_one_against_b
     assert fleet.winners() == {"the new master's"}
 
 
-def test_slow_clock_of_the_master_and_a_cap_on_the_others_change_nothing(fleet: Fleet) -> None:
+def test_slow_master_clock_and_timestamp_caps_do_not_change_the_winner(fleet: Fleet) -> None:
     fleet.root.now_ms += 24 * 3_600_000
     fleet.root.write_policy(ZONE, "in its place", unconfirmed=True)
     fleet.root.now_ms -= 24 * 3_600_000
@@ -123,7 +123,7 @@ def test_slow_clock_of_the_master_and_a_cap_on_the_others_change_nothing(fleet: 
     assert fleet.winners() == {"the master's"}
 
 
-def test_restored_checkpoint_knows_the_same_winner(fleet: Fleet) -> None:
+def test_restored_checkpoint_has_the_same_winner(fleet: Fleet) -> None:
     fleet.zone.write_policy(ZONE, "the master's")
     fleet.root.now_ms += 60_000
     fleet.root.write_policy(ZONE, "in its place", unconfirmed=True)
@@ -185,7 +185,7 @@ def version_at(place: MemoryController, domain: str) -> str:
 
 
 @pytest.mark.parametrize("transferred", [False, True])
-def test_who_wins_is_the_same_after_a_move(with_node: Fleet, transferred: bool) -> None:
+def test_winner_is_unchanged_by_a_move(with_node: Fleet, transferred: bool) -> None:
     fleet = with_node
     if transferred:
         fleet.transfer(fleet.root)
@@ -205,7 +205,7 @@ def test_who_wins_is_the_same_after_a_move(with_node: Fleet, transferred: bool) 
         assert len(place.state.siblings(Key(OTHER, NODE, DESIRED_STATE))) == 2
 
 
-def test_write_that_came_late_to_a_moved_node_does_not_win_against_its_new_master(
+def test_late_write_to_a_moved_node_loses_to_its_new_master(
     with_node: Fleet,
 ) -> None:
     fleet = with_node

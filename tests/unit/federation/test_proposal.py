@@ -59,7 +59,7 @@ def last_run(controller: MemoryController) -> event_pb2.Run:
 # Local writes.
 
 
-def test_write_has_seen_all_that_stands_and_the_drafts_before_it(region: MemoryController) -> None:
+def test_write_context_covers_current_values_and_earlier_drafts(region: MemoryController) -> None:
     committed = region.write_policy("region-a", "v1")
     proposal = proposal_of(region)
     first = proposal.write(*POLICY, policy("v2"), principal="user:a")
@@ -70,7 +70,7 @@ def test_write_has_seen_all_that_stands_and_the_drafts_before_it(region: MemoryC
     assert region.state.winner(POLICY) is committed
 
 
-def test_streams_of_one_commit_are_numbered_each_by_itself(region: MemoryController) -> None:
+def test_streams_in_one_commit_are_numbered_independently(region: MemoryController) -> None:
     proposal = proposal_of(region)
     node = Key("region-a", "nodes/n1", NODE_SPEC)
     dots = [
@@ -98,7 +98,7 @@ def test_event_carries_term_principal_request_and_report(region: MemoryControlle
     assert (event.report_source, event.report_sequence, event.unconfirmed) == ("agent-1", 7, True)
 
 
-def test_write_over_siblings_lists_what_it_resolves(
+def test_write_lists_the_siblings_that_it_resolves(
     root: MemoryController, region: MemoryController
 ) -> None:
     one = root.write_policy("region-a", "v1")
@@ -109,7 +109,7 @@ def test_write_over_siblings_lists_what_it_resolves(
     assert region.state.siblings(POLICY) == (write,)
 
 
-def test_moved_event_keeps_its_stamp_and_stands_beside_what_its_context_does_not_name(
+def test_moved_event_keeps_its_timestamp_and_is_concurrent_with_unobserved_values(
     region: MemoryController,
 ) -> None:
     first = region.write_policy("region-a", "v1", stamp=5, context=EMPTY_CONTEXT)
@@ -119,14 +119,14 @@ def test_moved_event_keeps_its_stamp_and_stands_beside_what_its_context_does_not
     assert second.resolves == ()
 
 
-def test_overlay_shows_siblings_that_moved_events_make(region: MemoryController) -> None:
+def test_overlay_shows_siblings_created_by_moved_events(region: MemoryController) -> None:
     proposal = proposal_of(region)
     for version in ("v1", "v2"):
         proposal.write(*POLICY, policy(version), principal="user:a", context=EMPTY_CONTEXT)
     assert len(proposal.siblings(POLICY)) == 2
 
 
-def test_event_that_is_too_large_is_refused_and_leaves_nothing(region: MemoryController) -> None:
+def test_oversized_event_is_rejected_without_side_effects(region: MemoryController) -> None:
     proposal = proposal_of(region)
     with pytest.raises(InvalidWrite, match="too large"):
         put(proposal, POLICY, policy("x" * MAX_EVENT_BYTES))
@@ -134,7 +134,7 @@ def test_event_that_is_too_large_is_refused_and_leaves_nothing(region: MemoryCon
     assert put(proposal, POLICY, policy()).sequence == 1
 
 
-def test_request_is_found_again_in_the_same_commit_and_after_it(region: MemoryController) -> None:
+def test_request_is_recognized_within_and_after_its_commit(region: MemoryController) -> None:
     proposal = proposal_of(region)
     put(proposal, POLICY, policy(), "r1")
     assert proposal.earlier_request("user:a", "r1") == P1_DIGEST
@@ -181,7 +181,7 @@ def test_reverting_a_later_draft_of_a_request_does_not_forget_the_request(
     assert proposal.earlier_request("user:a", "r1") == P1_DIGEST
 
 
-def test_what_is_left_after_reverting_makes_a_sound_commit(
+def test_drafts_left_after_reverting_form_a_valid_commit(
     root: MemoryController, region: MemoryController
 ) -> None:
     def decide(proposal: Proposal) -> None:
@@ -198,7 +198,7 @@ def test_what_is_left_after_reverting_makes_a_sound_commit(
     assert (winner.iter_body().version, winner.sequence) == ("v2", 2)
 
 
-def test_reverting_drops_received_and_refused_runs_too(
+def test_reverting_also_drops_received_and_rejected_runs(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
@@ -218,7 +218,7 @@ def test_reverting_drops_received_and_refused_runs_too(
     assert proposal.receive("x", good) is Receipt.ACCEPTED
 
 
-def test_reverting_a_grant_lets_the_proposal_take_more(root: MemoryController) -> None:
+def test_reverting_a_grant_lets_the_proposal_accept_more_writes(root: MemoryController) -> None:
     proposal = proposal_of(root)
     mark = proposal.mark()
     record = authority_pb2.AuthorityRecord(domain="region-b", parent=ROOT)
@@ -239,7 +239,7 @@ def test_proposal_is_full_before_a_commit_would_be_too_large(region: MemoryContr
     assert len(proposal.build(bytes(16), "r1", 1).data) <= proposal.size
 
 
-def test_size_is_estimated_from_above_for_small_events_of_many_streams(
+def test_size_estimate_is_an_upper_bound_for_small_events_in_many_streams(
     region: MemoryController,
 ) -> None:
     proposal = proposal_of(region)
@@ -249,7 +249,7 @@ def test_size_is_estimated_from_above_for_small_events_of_many_streams(
     assert len(built.data) <= proposal.size + 100
 
 
-def test_own_runs_are_cut_so_that_peers_take_them(
+def test_local_runs_are_split_to_fit_peer_limits(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.submit(lambda p: [put(p, POLICY, policy("x" * 90_000)) for _ in range(7)])
@@ -264,7 +264,9 @@ def test_own_runs_are_cut_so_that_peers_take_them(
 # Clocks.
 
 
-def test_honest_stamps_are_followed(root: MemoryController, region: MemoryController) -> None:
+def test_clock_follows_plausible_timestamps(
+    root: MemoryController, region: MemoryController
+) -> None:
     region.now_ms += MAX_AHEAD_MS
     seen = region.write_policy("region-a", "v1")
     root.receive_from(region)
@@ -272,7 +274,7 @@ def test_honest_stamps_are_followed(root: MemoryController, region: MemoryContro
     assert not [key for key, _ in root.state.table.items() if key.aspect == "admission"]
 
 
-def test_stamps_from_the_future_are_admitted_by_a_controller_above(
+def test_upstream_controller_caps_future_timestamps(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "in time")
@@ -291,7 +293,7 @@ def test_stamps_from_the_future_are_admitted_by_a_controller_above(
     assert root.clock.last <= ms_to_hlc(root.now_ms + MAX_AHEAD_MS)
 
 
-def test_timestamps_follow_the_linked_parents_clock_so_that_none_needs_a_cap(
+def test_timestamps_follow_the_connected_parents_clock_and_need_no_cap(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.now_ms += 60_000
@@ -321,7 +323,7 @@ def came_about(controller: MemoryController, latest_ms: int | None) -> int:
     return controller.submit(write)
 
 
-def test_a_write_made_a_day_ahead_wins_nothing_once_the_clock_is_right(
+def test_write_dated_a_day_ahead_does_not_win_once_the_clock_is_corrected(
     root: MemoryController, region: MemoryController
 ) -> None:
     """Also for the root, above which nobody is."""
@@ -343,7 +345,7 @@ def test_a_write_made_a_day_ahead_wins_nothing_once_the_clock_is_right(
             assert state.winner(key) == later
 
 
-def test_a_write_made_after_the_clock_was_set_right_is_stamped_right_also_after_a_restart(
+def test_timestamps_are_correct_after_a_clock_correction_and_a_restart(
     region: MemoryController,
 ) -> None:
     region.now_ms += DAY_MS
@@ -354,7 +356,7 @@ def test_a_write_made_after_the_clock_was_set_right_is_stamped_right_also_after_
     assert hlc_to_ms(after.stamp) <= region.now_ms + MAX_AHEAD_MS
 
 
-def test_a_clock_that_is_behind_for_a_while_takes_nothing_from_what_was_written_before(
+def test_temporarily_slow_clock_does_not_demote_earlier_writes(
     region: MemoryController,
 ) -> None:
     honest = region.write_policy("region-a", "honest")
@@ -369,7 +371,7 @@ def test_a_clock_that_is_behind_for_a_while_takes_nothing_from_what_was_written_
     assert region.state.effective_stamp(POLICY, honest) == honest.stamp
 
 
-def test_stamps_from_the_future_are_not_admitted_from_below(
+def test_downstream_controller_does_not_cap_future_timestamps(
     root: MemoryController, region: MemoryController
 ) -> None:
     root.now_ms += 60_000

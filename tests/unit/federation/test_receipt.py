@@ -1,4 +1,4 @@
-"""What becomes of a peer's run at receipt, and what the log keeps of it."""
+"""Tests whether a run received from a peer is accepted, skipped or quarantined."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def sealed(
     )
 
 
-def test_run_is_taken_once(root: MemoryController, region: MemoryController) -> None:
+def test_run_is_accepted_once(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     proposal = proposal_of(root)
     assert proposal.receive("x", last_run(region)) is Receipt.ACCEPTED
@@ -81,7 +81,7 @@ def test_runs_of_one_stream_may_share_a_commit(
     assert winner.iter_body().version == "v2"
 
 
-def test_part_of_a_run_that_is_held_already_is_skipped(
+def test_already_stored_part_of_a_run_is_skipped(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
@@ -101,7 +101,7 @@ def test_part_of_a_run_that_is_held_already_is_skipped(
     assert dict(root.replayed().table.items()) == dict(root.state.table.items())
 
 
-def test_run_beyond_a_gap_is_not_taken(root: MemoryController, region: MemoryController) -> None:
+def test_run_after_a_gap_is_not_accepted(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     region.write_policy("region-a", "v2")
     proposal = proposal_of(root)
@@ -118,7 +118,7 @@ def refusal(controller: MemoryController, run: event_pb2.Run) -> str:
     return refused.reason
 
 
-def test_run_that_contradicts_its_chain_is_not_taken(
+def test_run_that_contradicts_its_chain_is_not_accepted(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
@@ -131,7 +131,7 @@ def test_run_that_contradicts_its_chain_is_not_taken(
     assert refusal(root, changed) == "CHAIN_MISMATCH"
 
 
-def test_run_under_a_bad_seal_is_quarantined(
+def test_run_with_an_invalid_seal_is_quarantined(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
@@ -141,7 +141,7 @@ def test_run_under_a_bad_seal_is_quarantined(
     assert refusal(root, forged) == "SEAL_INVALID"
 
 
-def test_run_of_something_that_is_no_event_is_quarantined(
+def test_run_with_a_malformed_event_is_quarantined(
     root: MemoryController, region: MemoryController
 ) -> None:
     stream = StreamId("region-a", region.identity.origin, Lane.STATE)
@@ -150,7 +150,7 @@ def test_run_of_something_that_is_no_event_is_quarantined(
 
 
 @pytest.mark.parametrize("incarnation", [1, 2])
-def test_own_events_that_are_not_in_the_own_log_show_that_it_was_set_back(
+def test_own_events_missing_from_the_local_log_indicate_a_rollback(
     root: MemoryController, region: MemoryController, incarnation: int
 ) -> None:
     origin = region.identity.origin._replace(incarnation=incarnation)
@@ -164,7 +164,7 @@ def test_own_events_that_are_not_in_the_own_log_show_that_it_was_set_back(
     assert refusal(region, forged) == "OWN_STREAM_AHEAD"
 
 
-def test_own_events_of_an_earlier_incarnation_are_taken_back_under_a_known_key(
+def test_own_events_of_an_earlier_incarnation_are_recovered_if_their_key_is_known(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")

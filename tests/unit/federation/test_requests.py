@@ -18,7 +18,7 @@ def note(requests: IdempotencyCache, request_id: str, sequence: int) -> None:
     requests.add(STREAM, write, sequence + 10)
 
 
-def test_request_is_remembered_with_what_it_wrote_first() -> None:
+def test_request_is_cached_with_its_first_write() -> None:
     requests = IdempotencyCache()
     note(requests, "r1", 1)
     note(requests, "r1", 2)
@@ -29,14 +29,14 @@ def test_request_is_remembered_with_what_it_wrote_first() -> None:
     assert len(requests) == 1
 
 
-def test_requests_of_others_are_other_requests() -> None:
+def test_requests_from_different_principals_are_distinct() -> None:
     requests = IdempotencyCache()
     note(requests, "r1", 1)
     assert requests.get(("user:b", "r1")) is None
     assert (USER, "r2") not in requests
 
 
-def test_beyond_the_bound_the_oldest_are_forgotten() -> None:
+def test_oldest_requests_are_evicted_at_the_limit() -> None:
     requests = IdempotencyCache(capacity=2)
     for number in range(1, 5):
         note(requests, f"r{number}", number)
@@ -53,7 +53,7 @@ def updating(**fields: str) -> node_pb2.UpdateNodeRequest:
     return request
 
 
-def test_repeat_is_the_same_request_in_whatever_order_its_fields_come() -> None:
+def test_request_identity_ignores_field_order() -> None:
     request = updating(etag="e1")
     parts = (
         node_pb2.UpdateNodeRequest(node=node_pb2.Node(etag="e1")),
@@ -71,13 +71,13 @@ def test_repeat_is_the_same_request_in_whatever_order_its_fields_come() -> None:
     assert request_digest(METHOD, again) == request_digest(METHOD, request)
 
 
-def test_how_a_request_is_answered_makes_no_other_request_of_it() -> None:
+def test_request_identity_ignores_response_options() -> None:
     waiting = updating()
     waiting.request_id, waiting.durable_at = "r1", "global"
     assert request_digest(METHOD, waiting) == request_digest(METHOD, updating())
 
 
-def test_method_and_each_other_field_make_another_request() -> None:
+def test_request_identity_covers_the_method_and_all_other_fields() -> None:
     digest = request_digest(METHOD, updating())
     assert digest != request_digest(METHOD, updating(etag="e1"))
     assert digest != request_digest("/souverix.v1.NodeService/DeleteNode", updating())

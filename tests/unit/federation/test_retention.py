@@ -1,4 +1,4 @@
-"""Old events leave the log, and everything that the log still has to say stays."""
+"""Tests that pruning removes old events and preserves all events that are still needed."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def reports_of(controller: MemoryController) -> StreamId:
     return StreamId(identity.domain, identity.origin, Lane.STATE)
 
 
-def test_values_that_were_current_since_the_cutoff_stay(region: MemoryController) -> None:
+def test_values_current_since_the_cutoff_are_retained(region: MemoryController) -> None:
     for number in range(1, 9):
         report(region, f"v{number}")
     # There is one a day. Until two days ago, v5 was current.
@@ -87,14 +87,14 @@ def test_a_replay_gives_the_same_state(region: MemoryController) -> None:
     assert again.chain_hash(reports_of(region)) == region.state.chain_hash(reports_of(region))
 
 
-def test_control_facts_and_the_audit_log_stay_complete(region: MemoryController) -> None:
+def test_control_records_and_audit_log_stay_complete(region: MemoryController) -> None:
     for number in range(5):
         region.now_ms += DAY_MS
         region.write_policy("region-a", f"v{number}")
     assert keep_days(region, 0) == 0
 
 
-def test_what_is_left_can_be_shortened_again(region: MemoryController) -> None:
+def test_pruned_log_can_be_pruned_again(region: MemoryController) -> None:
     for number in range(6):
         report(region, f"v{number}")
     assert keep_days(region, 3) > 0
@@ -107,7 +107,7 @@ def test_what_is_left_can_be_shortened_again(region: MemoryController) -> None:
     assert view(region.replayed()) == view(region.state)
 
 
-def test_a_peer_that_was_away_for_longer_gets_the_present_values(
+def test_peer_offline_beyond_retention_gets_current_values(
     root: MemoryController, region: MemoryController
 ) -> None:
     connected(region, root)
@@ -122,7 +122,7 @@ def test_a_peer_that_was_away_for_longer_gets_the_present_values(
     assert view(root.replayed()) == view(root.state)
 
 
-def test_a_log_that_was_set_back_gets_its_values_from_a_shortened_one(
+def test_rolled_back_log_recovers_its_values_from_a_pruned_log(
     root: MemoryController, region: MemoryController
 ) -> None:
     connected(region, root)
@@ -139,7 +139,7 @@ def test_a_log_that_was_set_back_gets_its_values_from_a_shortened_one(
     assert view(region.state) == before
 
 
-def test_only_who_has_a_say_may_leave_events_out(
+def test_pruned_runs_are_accepted_only_from_authorized_peers(
     root: MemoryController, region: MemoryController
 ) -> None:
     zone = controller_below(region, "zone-control", "zone")
@@ -161,7 +161,7 @@ def test_only_who_has_a_say_may_leave_events_out(
 
 
 @pytest.mark.parametrize("written_after_the_restore", [False, True])
-def test_versions_are_told_apart_where_hashes_are_unknown(
+def test_forks_are_detected_where_hashes_are_unknown(
     region: MemoryController, written_after_the_restore: bool
 ) -> None:
     third = [report(region, f"v{number}") for number in range(9)][2]
@@ -175,7 +175,7 @@ def test_versions_are_told_apart_where_hashes_are_unknown(
     )
 
 
-def test_numbers_stay(region: MemoryController) -> None:
+def test_sequence_numbers_are_preserved(region: MemoryController) -> None:
     writes = [report(region, f"v{number}") for number in range(5)]
     keep_days(region, 0)
     numbers = {

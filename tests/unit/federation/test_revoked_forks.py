@@ -31,7 +31,7 @@ def forked(lost_writes: int) -> Tree:
 
 
 @pytest.mark.parametrize("lost_writes", [1, 2, 3])
-def test_the_root_adopts_the_version_that_the_revocation_names(lost_writes: int) -> None:
+def test_root_adopts_the_version_specified_by_the_revocation(lost_writes: int) -> None:
     tree = forked(lost_writes)
     tree.region.expel(tree.zone.name)
     _, above = connected(tree.region, tree.root)

@@ -1,4 +1,4 @@
-"""Which root follows which: what gets into a chain, what never does, and which genesis stands on it."""
+"""Tests validation of root key succession chains, and of the genesis that they endorse."""
 
 from __future__ import annotations
 
@@ -75,14 +75,14 @@ def refusal(chain: Sequence[signing_key_pb2.RootSuccession]) -> RejectionReason:
 # A chain by itself.
 
 
-def test_a_chain_of_roots_that_signed_one_after_the_other_is_good() -> None:
+def test_chain_of_successively_signed_roots_is_valid() -> None:
     chain = chain_of(R0, R1, R2, R3)
     check_chain(VERIFIER, chain)
     assert root_keys_in_chain(chain) == [r.public_key for r in (R0, R1, R2, R3)]
     check_chain(VERIFIER, [])
 
 
-def test_each_root_must_have_signed_itself_under_the_tag_of_its_part() -> None:
+def test_old_and_new_root_must_each_sign_with_their_own_tag() -> None:
     [good] = chain_of(R0, R1)
     thief = Ed25519Signer.generate()
     assert refusal([changed(good, endorsement=b"")]) is RejectionReason.SIGNATURE_INVALID
@@ -104,7 +104,7 @@ def test_each_root_must_have_signed_itself_under_the_tag_of_its_part() -> None:
     assert refusal([by_another]) is RejectionReason.SIGNATURE_INVALID
 
 
-def test_who_has_not_the_new_root_cannot_name_it() -> None:
+def test_succession_requires_possession_of_the_new_root_key() -> None:
     [good] = chain_of(R0, R1)
     [by_thief] = chain_of(R0, R2)
     assert (
@@ -116,7 +116,7 @@ def test_who_has_not_the_new_root_cannot_name_it() -> None:
     )
 
 
-def test_what_is_no_key_no_hash_or_no_number_is_malformed() -> None:
+def test_invalid_key_hash_or_number_is_malformed() -> None:
     [good] = chain_of(R0, R1)
     for fields in (
         {"number": 0},
@@ -127,7 +127,7 @@ def test_what_is_no_key_no_hash_or_no_number_is_malformed() -> None:
         assert refusal([changed(good, **fields)]) is RejectionReason.MALFORMED
 
 
-def test_gaps_repeats_and_another_order_are_refused() -> None:
+def test_gaps_duplicates_and_reordering_are_rejected() -> None:
     one, two, three = chain_of(R0, R1, R2, R3)
     assert refusal([two]) is RejectionReason.OUT_OF_ORDER
     assert refusal([one, three]) is RejectionReason.OUT_OF_ORDER
@@ -135,25 +135,25 @@ def test_gaps_repeats_and_another_order_are_refused() -> None:
     assert refusal([one, two, one]) is RejectionReason.OUT_OF_ORDER
 
 
-def test_a_second_successor_of_a_root_is_refused() -> None:
+def test_second_successor_of_a_root_is_rejected() -> None:
     one, two = chain_of(R0, R1, R2)
     rival = sign_succession([one, two], NAMED, R0, R3)
     assert refusal([one, two, rival]) is RejectionReason.FORKED
 
 
-def test_a_root_does_not_return() -> None:
+def test_former_root_cannot_be_reused() -> None:
     there = chain_of(R0, R1)
     assert refusal([*there, sign_succession(there, NAMED, R1, R0)]) is RejectionReason.ROOT_RETURNS
     assert refusal([sign_succession([], NAMED, R0, R0)]) is RejectionReason.ROOT_RETURNS
 
 
-def test_all_successions_stand_for_one_genesis() -> None:
+def test_all_successions_must_reference_the_same_genesis() -> None:
     there = chain_of(R0, R1)
     last = sign_succession(there, genesis_hash(OTHER_GENESIS), R1, R2)
     assert refusal([*there, last]) is RejectionReason.OTHER_GENESIS
 
 
-def test_a_chain_has_a_longest_length() -> None:
+def test_chain_length_is_limited() -> None:
     chain: list[signing_key_pb2.RootSuccession] = []
     old = R0
     for _ in range(MAX_SUCCESSIONS):
@@ -167,7 +167,7 @@ def test_a_chain_has_a_longest_length() -> None:
     assert roots.rejection_reason(one_more) is RejectionReason.TOO_MANY
 
 
-def test_no_change_of_any_bit_says_something_else() -> None:
+def test_bit_flip_never_yields_a_different_valid_succession() -> None:
     """Whatever is turned in a chain's bytes, it says the same as before, or is refused."""
     chance = random.Random(7)
     data = signing_key_pb2.RootChain(successions=chain_of(R0, R1, R2)).SerializeToString()
@@ -197,7 +197,7 @@ def statement(succession: signing_key_pb2.RootSuccession) -> tuple[int, bytes, b
 # Which genesis stands.
 
 
-def test_every_root_of_a_chain_stands_for_the_genesis_and_no_other() -> None:
+def test_every_root_in_a_chain_endorses_only_its_genesis() -> None:
     chain = chain_of(R0, R1, R2)
     for root in (R0, R1, R2):
         roots = RootChain(VERIFIER, root.public_key, chain)
@@ -210,13 +210,13 @@ def test_every_root_of_a_chain_stands_for_the_genesis_and_no_other() -> None:
     assert not RootChain(VERIFIER, R1.public_key).is_genesis_valid(GENESIS)
 
 
-def test_a_chain_in_which_the_given_root_is_not_is_refused() -> None:
+def test_chain_without_the_configured_root_is_rejected() -> None:
     with pytest.raises(InvalidRootChain) as refused:
         RootChain(VERIFIER, R3.public_key, chain_of(R0, R1))
     assert refused.value.rejection is RejectionReason.FOREIGN
 
 
-def test_a_genesis_of_the_same_words_counts_under_the_first_root_only() -> None:
+def test_genesis_is_valid_only_if_signed_by_the_first_root() -> None:
     """The hash leaves out who signed: the chain says who must have."""
     again = facts_pb2.Genesis()
     again.CopyFrom(GENESIS)
@@ -225,7 +225,7 @@ def test_a_genesis_of_the_same_words_counts_under_the_first_root_only() -> None:
     assert not RootChain(VERIFIER, R1.public_key, chain_of(R0, R1)).is_genesis_valid(again)
 
 
-def test_what_is_known_is_no_objection_and_a_fork_of_it_is() -> None:
+def test_known_succession_is_accepted_again_but_a_fork_is_rejected() -> None:
     roots = RootChain(VERIFIER, R0.public_key)
     roots.adopt(GENESIS)
     one, two = chain_of(R0, R1, R2)
@@ -241,7 +241,7 @@ def test_what_is_known_is_no_objection_and_a_fork_of_it_is() -> None:
     assert roots.current == R2.public_key
 
 
-def test_the_first_succession_follows_the_given_root_and_its_genesis() -> None:
+def test_first_succession_must_match_the_configured_root_and_its_genesis() -> None:
     roots = RootChain(VERIFIER, R0.public_key)
     roots.adopt(GENESIS)
     [foreign] = chain_of(R1, R2)
@@ -250,7 +250,7 @@ def test_the_first_succession_follows_the_given_root_and_its_genesis() -> None:
     assert roots.rejection_reason(other) is RejectionReason.OTHER_GENESIS
 
 
-def test_how_anothers_chain_stands_to_this_one() -> None:
+def test_peer_chain_is_compared_with_the_local_chain() -> None:
     whole = chain_of(R0, R1, R2)
     fork = chain_of(R0, R3)
     alone = RootChain(VERIFIER, R0.public_key)
@@ -285,7 +285,7 @@ def successor(
     return sign_succession(roots.successions, roots.genesis_hash, old, new)
 
 
-def test_a_succession_reaches_everyone_as_a_fact() -> None:
+def test_succession_replicates_to_all_controllers() -> None:
     root = root_controller()
     zone = controller_below(root, "zone-control", "zone")
     new = Ed25519Signer.generate()
@@ -297,7 +297,7 @@ def test_a_succession_reaches_everyone_as_a_fact() -> None:
         assert state.authority.path_of("zone") == (ROOT, "zone")
 
 
-def test_with_the_new_root_alone_the_genesis_waits_and_with_its_chain_all_takes_effect() -> None:
+def test_genesis_waits_until_the_new_root_is_given_its_chain() -> None:
     root = root_controller()
     new, newest = Ed25519Signer.generate(), Ed25519Signer.generate()
     root.state_succession(successor(root, root.root_signer, new))
@@ -315,7 +315,7 @@ def test_with_the_new_root_alone_the_genesis_waits_and_with_its_chain_all_takes_
         assert told.state.keys.roots.successions == chain
 
 
-def test_the_roots_own_controller_goes_on_under_the_new_root() -> None:
+def test_root_controller_continues_under_the_new_root() -> None:
     root = root_controller()
     new = Ed25519Signer.generate()
     root.state_succession(successor(root, root.root_signer, new))
@@ -330,7 +330,7 @@ def test_the_roots_own_controller_goes_on_under_the_new_root() -> None:
 
 
 @pytest.mark.parametrize("wrong", sorted(set(RejectionReason) - {RejectionReason.FOREIGN}))
-def test_what_a_hostile_root_controller_states_is_held_without_effect(
+def test_succession_from_a_hostile_root_controller_is_stored_without_effect(
     wrong: RejectionReason,
 ) -> None:
     root = root_controller()
@@ -363,7 +363,7 @@ def test_what_a_hostile_root_controller_states_is_held_without_effect(
         assert state.keys.roots.current == expected.public_key
 
 
-def test_a_succession_is_stated_in_the_root_domain_only() -> None:
+def test_succession_can_be_published_only_in_the_root_domain() -> None:
     root = root_controller()
     region = controller_below(root, "region-control", "region")
     good = successor(root, root.root_signer, Ed25519Signer.generate())
@@ -374,7 +374,7 @@ def test_a_succession_is_stated_in_the_root_domain_only() -> None:
     assert not root.state.keys.roots.successions
 
 
-def test_a_chain_outlives_a_restart_from_the_store() -> None:
+def test_chain_survives_a_restart_from_the_store() -> None:
     root = root_controller()
     new, newest = Ed25519Signer.generate(), Ed25519Signer.generate()
     store, state = MemoryStore(), fresh(root)
@@ -391,7 +391,7 @@ def test_a_chain_outlives_a_restart_from_the_store() -> None:
     assert back.keys.roots.current == newest.public_key
 
 
-def test_what_was_made_of_a_log_without_the_chain_is_told_from_what_was_made_with_it() -> None:
+def test_fingerprint_depends_on_the_configured_chain_but_not_on_learned_successions() -> None:
     chain = chain_of(R0, R1)
     plain = RootChain(VERIFIER, R1.public_key)
     assert plain.fingerprint != RootChain(VERIFIER, R1.public_key, chain).fingerprint

@@ -1,4 +1,4 @@
-"""Decisions on runs that are held: they take effect, or none, wherever and whenever they are heard of."""
+"""Tests that decisions on unapplied runs have the same effect on every controller, whenever they arrive."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.unit.federation.sealed_tree import (
 DESIRED = Key(ZONE, "nodes/n1", DESIRED_STATE)
 
 
-def test_an_accepted_run_takes_effect_everywhere_though_its_key_had_ended(tree: Tree) -> None:
+def test_accepted_run_applies_everywhere_even_if_its_key_was_retired(tree: Tree) -> None:
     run = held_by_old_key(tree)
     observer = tree.observer()
     observer.receive_from(tree.root)
@@ -42,7 +42,7 @@ def test_an_accepted_run_takes_effect_everywhere_though_its_key_had_ended(tree: 
     assert contents(observer.replayed()) == contents(observer.state)
 
 
-def test_a_discarded_run_has_no_effect_and_does_not_hold_up_what_follows(tree: Tree) -> None:
+def test_discarded_run_has_no_effect_and_does_not_block_later_runs(tree: Tree) -> None:
     run = held_by_old_key(tree)
     decide(tree.region, run, controller_pb2.BATCH_DECISION_DISCARD)
     held = tree.region.state.streams[stream_from_message(run.stream)]
@@ -50,7 +50,7 @@ def test_a_discarded_run_has_no_effect_and_does_not_hold_up_what_follows(tree: T
     assert tree.region.state.winner(DESIRED) is None
 
 
-def test_a_discard_undoes_what_took_effect_where_it_comes_late(tree: Tree) -> None:
+def test_late_discard_undoes_applied_events(tree: Tree) -> None:
     run = held_by_old_key(tree)
     observer = tree.observer()
     for run_before in runs_of(tree.root, tree.region):
@@ -68,7 +68,7 @@ def test_a_discard_undoes_what_took_effect_where_it_comes_late(tree: Tree) -> No
 @pytest.mark.parametrize(
     "changes", [{"chain_hash": b"another"}, {"first_sequence": 2, "last_sequence": 2}]
 )
-def test_a_decision_on_other_events_decides_nothing_here(
+def test_decision_about_different_events_has_no_effect(
     tree: Tree, changes: dict[str, object]
 ) -> None:
     run = held_by_old_key(tree)
@@ -77,7 +77,7 @@ def test_a_decision_on_other_events_decides_nothing_here(
     assert (held.applied, held.quarantine_reason) == (0, "KEY_SUPERSEDED")
 
 
-def test_a_decision_from_below_is_refused(tree: Tree) -> None:
+def test_decision_from_downstream_is_rejected(tree: Tree) -> None:
     run = held_by_old_key(tree)
     decide(tree.zone, run, controller_pb2.BATCH_DECISION_ACCEPT)
     tree.region.receive_from(tree.zone)
@@ -85,7 +85,7 @@ def test_a_decision_from_below_is_refused(tree: Tree) -> None:
     assert tree.region.state.winner(DESIRED) is None
 
 
-def test_refused_runs_are_listed_until_somebody_discards_them(tree: Tree) -> None:
+def test_rejected_runs_are_listed_until_discarded(tree: Tree) -> None:
     tree.zone.write_policy(ZONE, "v1")
     [run] = runs_of(tree.zone)
     forged = event_pb2.Run()
@@ -100,7 +100,7 @@ def test_refused_runs_are_listed_until_somebody_discards_them(tree: Tree) -> Non
 
 
 @pytest.mark.parametrize("later", [0, 2])
-def test_a_discard_of_a_refused_run_leaves_the_genuine_event_with_its_number(
+def test_discarding_a_rejected_run_spares_the_genuine_event_with_the_same_sequence(
     tree: Tree, later: int
 ) -> None:
     tree.zone.write_policy(ZONE, "v1")

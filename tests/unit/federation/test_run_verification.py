@@ -47,7 +47,7 @@ def changed(run: event_pb2.Run) -> event_pb2.Run:
     return other
 
 
-def test_a_good_run_is_found_good_and_decoded(
+def test_valid_run_is_verified_and_decoded(
     root: MemoryController, region: MemoryController
 ) -> None:
     findings = found(root, new_run(region))
@@ -57,7 +57,7 @@ def test_a_good_run_is_found_good_and_decoded(
     assert [write.subject for write in findings.writes if write] == ["policies/p1"]
 
 
-def test_a_run_that_does_not_follow_is_not_decoded(
+def test_run_that_does_not_extend_the_chain_is_not_decoded(
     root: MemoryController, region: MemoryController
 ) -> None:
     findings = found(root, new_run(region), follows=bytes(32))
@@ -65,7 +65,7 @@ def test_a_run_that_does_not_follow_is_not_decoded(
     assert findings.writes is None
 
 
-def test_a_bad_seal_is_found(root: MemoryController, region: MemoryController) -> None:
+def test_invalid_seal_is_detected(root: MemoryController, region: MemoryController) -> None:
     bad = changed(new_run(region))
     findings = found(root, bad)
     assert findings.is_chain_valid
@@ -73,9 +73,7 @@ def test_a_bad_seal_is_found(root: MemoryController, region: MemoryController) -
     assert receipt(root, bad, findings) is Receipt.QUARANTINED
 
 
-def test_bytes_that_are_no_event_are_found(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_malformed_event_is_detected(root: MemoryController, region: MemoryController) -> None:
     run = new_run(region)
     stream = stream_from_message(run.stream)
     events = [b"\xff\xff"]
@@ -91,7 +89,7 @@ def test_bytes_that_are_no_event_are_found(
     assert receipt(root, run, findings) is Receipt.QUARANTINED
 
 
-def test_findings_on_the_chain_at_hand_are_taken_over(
+def test_result_for_the_current_chain_is_reused(
     root: MemoryController, region: MemoryController
 ) -> None:
     run = new_run(region)
@@ -103,7 +101,7 @@ def test_findings_on_the_chain_at_hand_are_taken_over(
     assert received.writes is findings.writes
 
 
-def test_a_run_may_be_examined_before_the_one_it_follows_is_committed(
+def test_run_can_be_verified_before_its_predecessor_is_committed(
     root: MemoryController, region: MemoryController
 ) -> None:
     first, second = new_run(region, "v1"), new_run(region, "v2")
@@ -112,21 +110,21 @@ def test_a_run_may_be_examined_before_the_one_it_follows_is_committed(
     assert receipt(root, second, early) is Receipt.ACCEPTED
 
 
-def test_findings_made_on_another_chain_do_not_count(
+def test_result_for_a_different_chain_is_ignored(
     root: MemoryController, region: MemoryController
 ) -> None:
     run = new_run(region)
     assert receipt(root, run, found(root, run, follows=bytes(32))) is Receipt.ACCEPTED
 
 
-def test_findings_on_another_run_do_not_count(
+def test_result_for_a_different_run_is_ignored(
     root: MemoryController, region: MemoryController
 ) -> None:
     run = new_run(region)
     assert receipt(root, changed(run), found(root, run)) is Receipt.QUARANTINED
 
 
-def test_a_key_that_came_after_the_examination_counts(
+def test_key_that_arrives_after_verification_is_used(
     root: MemoryController, region: MemoryController
 ) -> None:
     run = new_run(region)

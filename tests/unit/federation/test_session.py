@@ -1,4 +1,4 @@
-"""A session from its handshake to level, and which domains' events flow over it."""
+"""Tests a sync session from the handshake until both sides are in sync, and which events it carries."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def audit(controller: MemoryController, domain: str) -> None:
 # The tables.
 
 
-def test_every_phase_but_the_last_has_a_way_on_and_a_way_out() -> None:
+def test_every_nonfinal_phase_can_advance_and_close() -> None:
     for phase in SyncPhase:
         leads_to = {transition.to for (at, _), transition in TRANSITIONS.items() if at is phase}
         if phase is SyncPhase.CLOSED:
@@ -48,7 +48,7 @@ def test_tables_give_a_reason_for_each_entry() -> None:
     assert all(reason for kinds in ALLOWED_FRAMES.values() for reason in kinds.values())
 
 
-def test_tables_name_frames_of_the_contract() -> None:
+def test_tables_use_frames_from_the_api_schema() -> None:
     kinds = {f.name for f in sync_pb2.Frame.DESCRIPTOR.oneofs_by_name["kind"].fields}
     allowed = {kind for phase in ALLOWED_FRAMES.values() for kind in phase}
     assert allowed == kinds - {"goodbye", "packet"}
@@ -58,7 +58,7 @@ def test_tables_name_frames_of_the_contract() -> None:
 # From the handshake to level.
 
 
-def test_new_child_learns_its_place_and_both_become_level(
+def test_new_child_learns_its_tree_position_and_both_sides_sync(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
@@ -72,15 +72,13 @@ def test_new_child_learns_its_place_and_both_become_level(
     assert (below.session.peer_in_sync, above.session.peer_in_sync) == (True, True)
 
 
-def test_frames_of_the_beginning_come_in_their_order(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_opening_frames_are_sent_in_order(root: MemoryController, region: MemoryController) -> None:
     below, above = connected(region, root)
     for side in (below, above):
         assert side.kinds_sent()[:3] == ["hello", "have_digests", "have_positions"]
 
 
-def test_commits_of_either_side_reach_the_other_as_they_come(
+def test_new_commits_are_streamed_in_both_directions(
     root: MemoryController, region: MemoryController
 ) -> None:
     below, above = connected(region, root)
@@ -110,9 +108,7 @@ def test_both_sides_of_a_partition_converge_with_siblings_kept(
     assert above.session.is_in_sync
 
 
-def test_nothing_is_sent_again_over_a_new_session(
-    root: MemoryController, region: MemoryController
-) -> None:
+def test_new_session_resends_nothing(root: MemoryController, region: MemoryController) -> None:
     region.write_policy("region-a", "v1")
     connected(region, root)
     below, above = connected(region, root)
@@ -120,7 +116,7 @@ def test_nothing_is_sent_again_over_a_new_session(
     assert below.session.is_in_sync
 
 
-def test_level_domains_are_told_by_digest_alone(
+def test_domains_in_sync_exchange_only_digests(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
@@ -131,7 +127,7 @@ def test_level_domains_are_told_by_digest_alone(
     assert {p.stream.domain for p in positions.positions} == {ROOT}
 
 
-def test_session_goes_on_where_a_cut_one_left_off(
+def test_session_resumes_after_an_interruption(
     root: MemoryController, region: MemoryController
 ) -> None:
     connected(region, root)
@@ -161,7 +157,7 @@ def test_session_goes_on_where_a_cut_one_left_off(
     assert set(above.receipts) == {Receipt.ACCEPTED}
 
 
-def test_relay_passes_a_grandchilds_events_on_untouched(root: MemoryController) -> None:
+def test_events_of_a_grandchild_are_forwarded_unchanged(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     connected(region, root)
@@ -176,7 +172,9 @@ def test_relay_passes_a_grandchilds_events_on_untouched(root: MemoryController) 
 # What flows where.
 
 
-def test_up_goes_the_subtree_and_down_the_path_without_audit(root: MemoryController) -> None:
+def test_subtree_flows_upstream_and_ancestors_flow_downstream_without_audit(
+    root: MemoryController,
+) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     other = controller_below(root, "region-b-control", "region-b")
     other.write_policy("region-b", "not for region-a")
@@ -229,7 +227,9 @@ def test_domain_declared_in_mid_session_flows_from_its_first_event(root: MemoryC
     assert above.closed is None
 
 
-def test_child_that_brings_events_of_a_domain_above_is_sent_away(root: MemoryController) -> None:
+def test_child_that_sends_events_of_an_ancestor_domain_is_disconnected(
+    root: MemoryController,
+) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     _, above = connected(region, root)
     region.write_policy("global", "intruding")

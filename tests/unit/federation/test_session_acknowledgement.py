@@ -1,4 +1,4 @@
-"""Credit for what is under way, and what a side is told of where its events are durable."""
+"""Tests flow control and durability acknowledgements in a sync session."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def write_large_policy(region: MemoryController) -> None:
     region.write_policy("region-a", "x" * 100_000)
 
 
-def test_no_more_is_sent_than_the_peer_gave_credit_for(root: MemoryController) -> None:
+def test_sending_is_limited_by_peer_credit(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = connected(region, root)
     above.holds_ingests = True
@@ -38,7 +38,7 @@ def test_no_more_is_sent_than_the_peer_gave_credit_for(root: MemoryController) -
     assert below.session.is_in_sync
 
 
-def test_peer_that_sends_more_than_it_was_given_credit_for_is_sent_away(
+def test_peer_that_exceeds_its_credit_is_disconnected(
     root: MemoryController,
 ) -> None:
     region = controller_below(root, "region-a-control", "region-a")
@@ -54,7 +54,7 @@ def test_peer_that_sends_more_than_it_was_given_credit_for_is_sent_away(
     assert "credit" in above.closed.message
 
 
-def test_credit_without_measure_is_cut(root: MemoryController) -> None:
+def test_excessive_credit_is_capped(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, _ = connected(region, root)
     below.take(sync_pb2.Frame(credit=sync_pb2.Credit(bytes=1 << 62)))
@@ -85,7 +85,9 @@ def test_events_are_acknowledged_only_once_they_are_durable(root: MemoryControll
     assert below.session.debt(region.now_ms).events == 0
 
 
-def test_what_the_peer_held_before_is_acknowledged_at_the_start(root: MemoryController) -> None:
+def test_events_that_the_peer_already_has_are_acknowledged_at_the_start(
+    root: MemoryController,
+) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     region.write_policy("region-a", "v1")
     connected(region, root)
@@ -95,7 +97,7 @@ def test_what_the_peer_held_before_is_acknowledged_at_the_start(root: MemoryCont
     assert below.acknowledged[0].positions[stream] == 1
 
 
-def test_position_beyond_what_was_written_acknowledges_nothing(
+def test_position_beyond_the_last_write_acknowledges_nothing(
     root: MemoryController,
 ) -> None:
     region = controller_below(root, "region-a-control", "region-a")
@@ -123,7 +125,7 @@ def write_inventory(controller: MemoryController, domain: str, digest: str) -> S
     return StreamId(domain, controller.identity.origin, Lane.TELEMETRY)
 
 
-def test_telemetry_is_acknowledged_once_its_blobs_are_here_and_holds_no_credit(
+def test_telemetry_is_acknowledged_once_its_blobs_arrive_and_holds_no_credit(
     root: MemoryController,
 ) -> None:
     region = controller_below(root, "region-a-control", "region-a")
@@ -166,7 +168,7 @@ def test_a_position_acknowledges_telemetry_only_after_its_blobs_were_compared(
     assert below.session.is_in_sync
 
 
-def test_higher_levels_acknowledgements_go_down_to_whom_they_concern(
+def test_upstream_acknowledgements_are_forwarded_to_the_affected_children(
     root: MemoryController,
 ) -> None:
     region = controller_below(root, "region-a-control", "region-a")
@@ -184,7 +186,7 @@ def test_higher_levels_acknowledgements_go_down_to_whom_they_concern(
     assert below.session.acked[own] == 1
 
 
-def test_acknowledgements_of_higher_levels_are_paged(root: MemoryController) -> None:
+def test_upstream_acknowledgements_are_paginated(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     _, above = connected(region, root)
     above.sent.clear()

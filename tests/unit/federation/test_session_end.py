@@ -1,4 +1,4 @@
-"""Who is refused, which frames are out of place, and how a session ends."""
+"""Tests rejected peers, unexpected frames and session shutdown."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.federation_fixture import ROOT, MemoryController, controller_below
 from tests.unit.federation.session_wire import Side, connected, exchange, opened
 
 
-def test_peer_that_is_not_configured_is_refused(root: MemoryController) -> None:
+def test_unconfigured_peer_is_rejected(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = opened(region, root, parent_settings={"peers": {"someone-else": ""}})
     exchange(below, above)
@@ -20,7 +20,7 @@ def test_peer_that_is_not_configured_is_refused(root: MemoryController) -> None:
     assert below.live == above.live == 0
 
 
-def test_peer_of_another_domain_than_configured_is_refused(root: MemoryController) -> None:
+def test_peer_from_the_wrong_domain_is_rejected(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = opened(region, root, parent_settings={"peers": {region.name: "region-b"}})
     exchange(below, above)
@@ -28,7 +28,7 @@ def test_peer_of_another_domain_than_configured_is_refused(root: MemoryControlle
     assert above.closed.reason == sync_pb2.GOODBYE_REASON_UNKNOWN_PEER
 
 
-def test_peer_without_a_common_version_is_refused(root: MemoryController) -> None:
+def test_peer_without_a_common_version_is_rejected(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     _, above = opened(region, root)
     hello = sync_pb2.Hello(versions=[99], controller=region.name, domain="region-a")
@@ -46,7 +46,7 @@ class Crowded:
     def release(self, controller: str) -> None: ...
 
 
-def test_too_many_replays_are_sent_away_with_a_time_to_come_back(root: MemoryController) -> None:
+def test_excess_replays_are_rejected_with_a_retry_delay(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = opened(region, root, parent_settings={"replay_limit": Crowded()})
     exchange(below, above)
@@ -70,16 +70,16 @@ FRAMES = {
 
 
 @pytest.mark.parametrize("kind", sorted(set(FRAMES) - {"hello"}))
-def test_anything_but_a_handshake_at_the_start_ends_the_session(
-    root: MemoryController, kind: str
-) -> None:
+def test_first_frame_must_be_a_handshake(root: MemoryController, kind: str) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     _, above = opened(region, root)
     assert_out_of_place(above, kind)
 
 
 @pytest.mark.parametrize("kind", ["hello", "have_digests", "have_positions", "none"])
-def test_frames_of_the_beginning_are_out_of_place_later(root: MemoryController, kind: str) -> None:
+def test_opening_frames_are_rejected_later_in_the_session(
+    root: MemoryController, kind: str
+) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     _, above = connected(region, root)
     assert_out_of_place(above, kind)
@@ -102,7 +102,7 @@ def test_runs_without_a_stream_end_the_session(root: MemoryController) -> None:
     assert above.closed.reason == sync_pb2.GOODBYE_REASON_PROTOCOL_ERROR
 
 
-def test_forwards_and_chunks_are_the_drivers_to_handle(root: MemoryController) -> None:
+def test_forwards_and_chunks_are_passed_to_the_driver(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     _, above = connected(region, root)
     frames = [FRAMES["forward"], FRAMES["want_chunks"]]

@@ -1,4 +1,4 @@
-"""When both sides are level, how silence is filled, and when it is taken for an end."""
+"""Tests the in-sync state, heartbeats and dead peer detection."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.federation_fixture import MemoryController, controller_below
 from tests.unit.federation.session_wire import connected, exchange, opened, versions
 
 
-def test_level_is_lost_with_a_commit_and_found_again_with_its_acknowledgement(
+def test_session_is_out_of_sync_from_a_commit_until_its_acknowledgement(
     root: MemoryController,
 ) -> None:
     region = controller_below(root, "region-a-control", "region-a")
@@ -27,7 +27,9 @@ def test_level_is_lost_with_a_commit_and_found_again_with_its_acknowledgement(
     assert above.session.peer_in_sync
 
 
-def test_peer_that_sends_runs_is_not_level_until_it_says_so_again(root: MemoryController) -> None:
+def test_peer_that_sends_runs_is_out_of_sync_until_it_reports_otherwise(
+    root: MemoryController,
+) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = connected(region, root)
     assert above.session.peer_in_sync
@@ -38,7 +40,7 @@ def test_peer_that_sends_runs_is_not_level_until_it_says_so_again(root: MemoryCo
     assert not above.session.peer_in_sync
 
 
-def test_session_that_is_not_kept_open_ends_once_both_sides_are_level(
+def test_one_shot_session_closes_once_both_sides_are_in_sync(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
@@ -51,7 +53,7 @@ def test_session_that_is_not_kept_open_ends_once_both_sides_are_level(
     assert below.session.last_in_sync_ms == region.now_ms
 
 
-def test_heartbeat_follows_a_silence_and_tells_the_skew_of_clocks(root: MemoryController) -> None:
+def test_heartbeat_is_sent_when_idle_and_measures_clock_skew(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, above = connected(region, root)
     below.sent.clear()
@@ -69,7 +71,7 @@ def test_heartbeat_follows_a_silence_and_tells_the_skew_of_clocks(root: MemoryCo
     )
 
 
-def test_a_peers_clock_that_was_set_back_shows_at_once(root: MemoryController) -> None:
+def test_backward_jump_of_the_peer_clock_is_detected_immediately(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     true_ms, region.now_ms = region.now_ms, region.now_ms + 86_400_000
     _, above = connected(region, root)
@@ -79,7 +81,7 @@ def test_a_peers_clock_that_was_set_back_shows_at_once(root: MemoryController) -
     assert above.session.heartbeats.peer_clock_ms(root.now_ms, true_ms) == true_ms
 
 
-def test_heartbeats_are_as_frequent_as_the_strategy_says(root: MemoryController) -> None:
+def test_heartbeat_interval_follows_the_strategy(root: MemoryController) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, _ = connected(region, root, heartbeat_ms=100)
     below.sent.clear()
@@ -91,7 +93,7 @@ def test_heartbeats_are_as_frequent_as_the_strategy_says(root: MemoryController)
 
 
 @pytest.mark.parametrize("stage", ["handshake", "syncing"])
-def test_silent_peer_is_given_up(root: MemoryController, stage: str) -> None:
+def test_silent_peer_is_disconnected(root: MemoryController, stage: str) -> None:
     region = controller_below(root, "region-a-control", "region-a")
     below, _ = opened(region, root) if stage == "handshake" else connected(region, root)
     region.now_ms += 3 * HEARTBEAT_MS

@@ -1,6 +1,4 @@
-"""Logs that were set back to an earlier copy: what is found out at the first contact, and how two versions of a stream
-become one again.
-"""
+"""Tests detection of rolled-back logs and repair of forked event streams."""
 
 from __future__ import annotations
 
@@ -55,7 +53,7 @@ def repaired(side: Side, other: Side) -> tuple[Side, Side]:
 
 
 @pytest.mark.parametrize("restored", ["region", "root"])
-def test_what_was_forgotten_comes_back(
+def test_lost_events_are_recovered(
     root: MemoryController, region: MemoryController, restored: str
 ) -> None:
     controller = region if restored == "region" else root
@@ -87,7 +85,7 @@ def test_what_was_forgotten_comes_back(
 
 
 @pytest.mark.parametrize("restored", ["region", "root"])
-def test_what_was_written_since_stands_beside_it(
+def test_writes_after_the_rollback_are_concurrent_with_recovered_events(
     root: MemoryController, region: MemoryController, restored: str
 ) -> None:
     controller = region if restored == "region" else root
@@ -111,7 +109,7 @@ def test_what_was_written_since_stands_beside_it(
     assert dict(controller.replayed().table.items()) == dict(controller.state.table.items())
 
 
-def test_events_that_only_a_later_release_can_read_are_written_again(
+def test_events_from_a_newer_release_are_reappended(
     root: MemoryController, region: MemoryController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(BODY_TAGS, "unknown_control", b"\xfa\x3f")  # field 1023
@@ -177,7 +175,7 @@ def give_up_a_version(
 
 
 @pytest.mark.parametrize("is_pinned", [True, False], ids=["with its beginning", "still to come"])
-def test_a_version_that_was_given_up_for_the_parents_does_not_come_back_from_a_child(
+def test_version_dropped_in_favor_of_the_parents_is_not_restored_by_a_child(
     root: MemoryController, region: MemoryController, zone: MemoryController, is_pinned: bool
 ) -> None:
     stream, fork = give_up_a_version(root, region, zone, is_pinned=is_pinned)
@@ -196,7 +194,7 @@ def test_a_version_that_was_given_up_for_the_parents_does_not_come_back_from_a_c
     assert versions(zone, "region-a") == versions(root, "region-a") == {"v2", "w3"}
 
 
-def test_a_child_keeps_no_version_that_was_given_up_if_the_parents_arrives_during_the_search(
+def test_child_discards_a_dropped_version_if_the_parents_arrives_during_the_search(
     root: MemoryController, region: MemoryController, zone: MemoryController
 ) -> None:
     stream, fork = give_up_a_version(root, region, zone, is_pinned=False)
@@ -213,7 +211,7 @@ def test_a_child_keeps_no_version_that_was_given_up_if_the_parents_arrives_durin
     assert outcome.peer_truncations == {stream: fork}
 
 
-def test_a_child_has_no_other_version_if_its_events_and_more_arrive_during_the_search(
+def test_no_fork_is_found_if_the_childs_events_and_more_arrive_during_the_search(
     root: MemoryController, region: MemoryController, zone: MemoryController
 ) -> None:
     connected(region, root)
@@ -238,7 +236,7 @@ def test_a_child_has_no_other_version_if_its_events_and_more_arrive_during_the_s
     assert outcome == ForkResult()
 
 
-def test_own_events_that_come_back_before_their_key_come_again(root: MemoryController) -> None:
+def test_own_events_that_arrive_before_their_key_are_resent(root: MemoryController) -> None:
     lost = MemoryController("region-b-control", "region-b", root.root_signer)
     root.declare("region-b", ROOT, lost)
     lost.signer = Ed25519Signer.generate()
@@ -257,7 +255,7 @@ def test_own_events_that_come_back_before_their_key_come_again(root: MemoryContr
     assert versions(fresh, "region-b") == {"v1"}
 
 
-def test_a_child_must_prove_what_its_parent_is_to_have_forgotten(
+def test_child_must_prove_events_that_it_claims_the_parent_lost(
     root: MemoryController, region: MemoryController
 ) -> None:
     connected(region, root)
@@ -275,7 +273,7 @@ def test_a_child_must_prove_what_its_parent_is_to_have_forgotten(
         read_on(search, root.read, sync_pb2.ForkFound(seals=[forged]))
 
 
-def test_a_parent_may_not_have_streams_truncated_that_were_written_below(
+def test_parent_cannot_truncate_streams_written_downstream(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1")
@@ -301,7 +299,7 @@ def write_two_versions(region: MemoryController, root: MemoryController) -> None
     region.go_on_after(1)
 
 
-def test_a_write_is_not_taken_for_seen_by_who_saw_another_version(
+def test_write_is_not_superseded_by_a_writer_that_observed_another_fork(
     root: MemoryController, region: MemoryController
 ) -> None:
     """Numbers of events are what writers say they have seen, and a number stood for two events for a while."""
@@ -350,7 +348,7 @@ def set_back_and_repaired(region: MemoryController, root: MemoryController) -> N
     region.go_on_after(1)
 
 
-def test_after_a_repair_a_write_that_saw_all_there_is_ends_a_conflict(
+def test_write_that_observed_all_values_resolves_a_conflict_after_repair(
     root: MemoryController, region: MemoryController
 ) -> None:
     connected(region, root)
@@ -367,7 +365,7 @@ def test_after_a_repair_a_write_that_saw_all_there_is_ends_a_conflict(
 
 
 @pytest.mark.parametrize("writer", ["region", "root"])
-def test_a_write_that_saw_what_came_back_makes_no_conflict(
+def test_write_that_observed_recovered_events_causes_no_conflict(
     root: MemoryController, region: MemoryController, writer: str
 ) -> None:
     connected(region, root)
@@ -383,7 +381,7 @@ def test_a_write_that_saw_what_came_back_makes_no_conflict(
 
 
 @pytest.mark.parametrize("is_delivered", [True, False])
-def test_a_write_that_saw_a_version_given_up_by_a_child_hides_nothing(
+def test_write_that_observed_a_version_dropped_by_a_child_hides_nothing(
     root: MemoryController, region: MemoryController, is_delivered: bool
 ) -> None:
     """The region and the root are both set back. Only the zone still has what the root wrote first."""

@@ -1,4 +1,4 @@
-"""Sessions make progress on any line that carries bytes, and still notice one that is dead."""
+"""Tests that sessions make progress on any working link, and still detect a dead link."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def linked(child: MemoryController, parent: MemoryController, path: tuple[int, i
     [(THIN, 15, 150, 1), (THIN, 15, 1, 150), (FAR, 40, 1000, 1), (FAR, 22, 1, 180)],
     ids=["thin", "thin, one commit", "far", "far, one commit"],
 )
-def test_a_backlog_arrives_between_cuts_and_little_is_sent_twice(
+def test_backlog_arrives_despite_disconnects_with_little_retransmission(
     root: MemoryController,
     region: MemoryController,
     path: tuple[int, int],
@@ -71,7 +71,7 @@ def test_a_backlog_arrives_between_cuts_and_little_is_sent_twice(
 
 
 @SLOW
-def test_a_backlog_in_both_directions_fills_the_line_in_one_session(
+def test_bidirectional_backlog_saturates_the_link_in_one_session(
     root: MemoryController, region: MemoryController, path: tuple[int, int]
 ) -> None:
     line = linked(region, root, path)
@@ -99,7 +99,7 @@ def test_a_control_event_overtakes_a_backlog_in_the_middle_of_a_commit(
 
 
 @SLOW
-def test_a_session_survives_when_a_fast_line_becomes_slow(
+def test_session_survives_a_bandwidth_drop(
     root: MemoryController, region: MemoryController, path: tuple[int, int]
 ) -> None:
     line = linked(region, root, FAST)
@@ -111,7 +111,7 @@ def test_a_session_survives_when_a_fast_line_becomes_slow(
     assert line.sessions == 1
 
 
-def test_a_round_trip_beyond_the_first_limit_gets_a_longer_one(
+def test_timeout_grows_if_the_round_trip_exceeds_it(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy(DOMAIN, "v1")
@@ -120,7 +120,7 @@ def test_a_round_trip_beyond_the_first_limit_gets_a_longer_one(
 
 
 @pytest.mark.parametrize(("path", "limit_s"), [(FAST, 16), (THIN, 16), (FAR, 45)])
-def test_a_dead_line_is_noticed(
+def test_dead_link_is_detected(
     root: MemoryController, region: MemoryController, path: tuple[int, int], limit_s: int
 ) -> None:
     line = linked(region, root, path)
@@ -131,7 +131,7 @@ def test_a_dead_line_is_noticed(
 
 @SLOW
 @pytest.mark.parametrize("off_ms", [0, 20_000, -20_000])
-def test_time_on_the_way_is_no_skew_and_a_wrong_clock_is_found(
+def test_clock_skew_is_distinguished_from_latency(
     root: MemoryController, region: MemoryController, path: tuple[int, int], off_ms: int
 ) -> None:
     write_noise(region, 4, 150, 2000)
@@ -150,7 +150,7 @@ def test_time_on_the_way_is_no_skew_and_a_wrong_clock_is_found(
             assert abs(skew_ms) >= abs(true_ms) - path[1] - 5000
 
 
-def test_a_child_on_a_thin_line_gives_up_its_place_among_the_replays(
+def test_child_on_a_slow_link_releases_its_replay_slot(
     root: MemoryController, region: MemoryController
 ) -> None:
     class Places:
@@ -171,7 +171,7 @@ def test_a_child_on_a_thin_line_gives_up_its_place_among_the_replays(
     assert root.state.winner(last) is None
 
 
-def test_a_large_frame_of_the_driver_arrives_and_small_ones_overtake_it(
+def test_large_driver_frame_arrives_and_small_frames_overtake_it(
     root: MemoryController, region: MemoryController
 ) -> None:
     line = linked(region, root, THIN)
@@ -188,7 +188,7 @@ def test_a_large_frame_of_the_driver_arrives_and_small_ones_overtake_it(
     assert (line.above.passed, line.sessions) == (frames[::-1], 1)
 
 
-def test_the_peer_knows_while_a_backlog_is_on_its_way(
+def test_peer_knows_that_a_backlog_is_in_transit(
     root: MemoryController, region: MemoryController
 ) -> None:
     last = write_noise(region, 100, 1, 2000)

@@ -70,7 +70,7 @@ def facts(state: FederationState) -> object:
 # The log.
 
 
-def test_replay_of_the_log_makes_the_same_state(
+def test_replaying_the_log_reproduces_the_state(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy("region-a", "v1", request_id="r1")
@@ -102,7 +102,7 @@ def test_commit_with_a_gap_in_a_stream_is_a_corrupt_log(root: MemoryController) 
         root.state.apply(commit.offset, commit)
 
 
-def test_peers_stamp_does_not_move_the_clock_that_the_next_writer_goes_on_from(
+def test_peer_timestamp_does_not_advance_the_next_writers_starting_clock(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.now_ms += 365 * 24 * 3_600_000
@@ -118,7 +118,7 @@ def test_peers_stamp_does_not_move_the_clock_that_the_next_writer_goes_on_from(
 # Taking effect.
 
 
-def test_stream_waits_for_the_facts_it_rests_on_and_then_takes_effect_by_itself(
+def test_stream_waits_for_its_dependencies_and_then_applies_automatically(
     root: MemoryController, region: MemoryController
 ) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
@@ -143,7 +143,7 @@ def test_stream_waits_for_the_facts_it_rests_on_and_then_takes_effect_by_itself(
     assert winner.iter_body().version == "v1"
 
 
-def test_facts_in_any_order_make_the_same_table(
+def test_table_is_independent_of_record_order(
     root: MemoryController, region: MemoryController
 ) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
@@ -161,7 +161,7 @@ def test_facts_in_any_order_make_the_same_table(
     assert tables[0] == tables[1] == tables[2]
 
 
-def test_run_of_several_grants_that_had_to_wait_takes_effect_once(
+def test_pending_run_with_several_grants_is_applied_once(
     root: MemoryController, region: MemoryController
 ) -> None:
     zone = controller_below(region, "edge-a1-control", "edge-a1")
@@ -180,7 +180,7 @@ def test_run_of_several_grants_that_had_to_wait_takes_effect_once(
     assert stranger.state.keys.has_key(zone.name, zone.signer.key_id)
 
 
-def test_run_stops_at_the_event_that_must_wait_and_goes_on_from_there(
+def test_run_stops_at_a_blocked_event_and_resumes_from_there(
     root: MemoryController, region: MemoryController
 ) -> None:
     """One run: an event under the old term, then one under a term its receiver does not know yet."""
@@ -221,7 +221,7 @@ def test_run_stops_at_the_event_that_must_wait_and_goes_on_from_there(
     assert facts(observer.replayed()) == facts(observer.state)
 
 
-def test_quarantine_of_a_stream_leaves_the_others_alone(
+def test_quarantining_a_stream_does_not_affect_others(
     root: MemoryController, region: MemoryController
 ) -> None:
     region.write_policy(ROOT, "forbidden")
@@ -248,7 +248,7 @@ def test_later_runs_of_a_quarantined_stream_are_kept_without_effect(
     assert (bad.received, bad.applied, len(bad.waiting)) == (2, 0, 2)
 
 
-def test_evidence_of_refused_runs_is_bounded(
+def test_evidence_of_rejected_runs_is_limited(
     root: MemoryController, region: MemoryController
 ) -> None:
     for number in range(MAX_EVIDENCE_PER_STREAM + 3):
@@ -268,7 +268,7 @@ def test_evidence_of_refused_runs_is_bounded(
 # What it knows.
 
 
-def test_request_is_remembered_with_what_it_wrote_first(region: MemoryController) -> None:
+def test_request_is_cached_with_its_first_write(region: MemoryController) -> None:
     def decide(proposal: Proposal) -> None:
         for aspect, body in (
             ("node_spec", node_pb2.NodeSpec(display_name="x")),
@@ -305,7 +305,9 @@ def test_commits_with_control_runs_are_found_by_offset(region: MemoryController)
     assert list(region.state.control_offsets) == [*before, region.commits[-1].offset]
 
 
-def test_admission_decides_anew_who_wins(root: MemoryController, region: MemoryController) -> None:
+def test_timestamp_cap_recomputes_the_winner(
+    root: MemoryController, region: MemoryController
+) -> None:
     """Two unconfirmed writers; the clock of one is a day ahead, and its parent says so."""
     zone = controller_below(region, "edge-a1-control", "edge-a1")
     key = Key("edge-a1", "policies/p1", aspects.POLICY)
@@ -327,7 +329,7 @@ def test_admission_decides_anew_who_wins(root: MemoryController, region: MemoryC
         assert region.state.rank(key, write) == zone.state.rank(key, write)
 
 
-def test_late_write_of_a_superseded_master_is_told_and_an_early_one_is_not(
+def test_only_late_writes_of_a_superseded_master_are_reported(
     root: MemoryController, region: MemoryController
 ) -> None:
     def told(controller: MemoryController) -> list[str]:
@@ -361,14 +363,14 @@ def test_late_write_of_a_superseded_master_is_told_and_an_early_one_is_not(
     assert winner.iter_body().version == "of the new master"
 
 
-def test_own_incarnation_is_the_highest_it_wrote_under(region: MemoryController) -> None:
+def test_local_incarnation_is_the_highest_one_written(region: MemoryController) -> None:
     assert region.state.own_incarnation() == 1
     region.identity = Identity(region.name, "region-a", 3)
     region.write_policy("region-a", "v1")
     assert region.state.own_incarnation() == 3
 
 
-def test_dots_of_siblings_are_those_of_their_streams(region: MemoryController) -> None:
+def test_sibling_dots_match_their_streams(region: MemoryController) -> None:
     write = region.write_policy("region-a", "v1")
     assert write.dot == Dot(Origin("region-a-control", 1), 1)
     assert region.state.siblings(POLICY) == (write,)

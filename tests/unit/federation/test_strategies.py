@@ -97,7 +97,7 @@ def test_the_last_write_wins_in_a_new_domain(fleet: Fleet, order: tuple[int, ...
         (MASTER_WINS, LAST_WRITE_WINS, ("zone", "MASTER_WINS")),
     ],
 )
-def test_a_change_of_the_strategy_turns_no_earlier_winner(
+def test_changing_the_strategy_does_not_affect_existing_winners(
     fleet: Fleet,
     first: domain_pb2.ConflictStrategy,
     then: domain_pb2.ConflictStrategy,
@@ -114,7 +114,7 @@ def test_a_change_of_the_strategy_turns_no_earlier_winner(
 @pytest.mark.parametrize(
     ("knows_master_wins", "why"), [("zone", "MASTER_WINS"), ("region", "OTHER_RANKS_LAST")]
 )
-def test_the_master_wins_unless_both_writers_knew_last_write_wins(
+def test_master_wins_unless_both_writers_used_last_write_wins(
     fleet: Fleet, knows_master_wins: str, why: str
 ) -> None:
     getattr(fleet, knows_master_wins).set_strategy(ZONE, MASTER_WINS)
@@ -128,7 +128,9 @@ def test_a_later_term_wins_against_a_later_write(fleet: Fleet) -> None:
     assert fleet.outcome() == ("region", "LATER_TERM")
 
 
-def test_a_transfer_above_does_not_lift_the_masters_value_over_a_later_one(fleet: Fleet) -> None:
+def test_upstream_transfer_does_not_rank_the_masters_value_above_a_later_write(
+    fleet: Fleet,
+) -> None:
     fleet.write(fleet.zone, fleet.region)
     assert fleet.outcome() == ("region", "LATER_WRITE")
     fleet.transfer(REGION)
@@ -152,7 +154,7 @@ def test_a_master_that_a_deposed_parent_appointed_does_not_win_by_writing_later(
 @pytest.mark.parametrize(
     ("strategy", "winner"), [(LAST_WRITE_WINS, "region"), (MASTER_WINS, "zone")]
 )
-def test_the_winner_stays_after_a_move_and_a_transfer_above(
+def test_winner_is_unchanged_by_a_move_and_an_upstream_transfer(
     fleet: Fleet, strategy: domain_pb2.ConflictStrategy, winner: str
 ) -> None:
     fleet.zone.set_strategy(ZONE, strategy)
@@ -184,7 +186,7 @@ def test_authority_records_and_reports_are_not_marked(fleet: Fleet) -> None:
         assert not write.event().last_write_wins
 
 
-def test_a_record_without_a_strategy_says_why_its_winner_won() -> None:
+def test_record_without_a_strategy_still_reports_its_win_reason() -> None:
     master = facts_pb2.RecordedValue(term=[1], effective_stamp=1)
     in_place = facts_pb2.RecordedValue(term=[1], effective_stamp=2, unconfirmed=True)
     assert recorded_win_reason([master, in_place]) == conflict_pb2.WIN_REASON_MASTER_WINS

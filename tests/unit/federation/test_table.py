@@ -67,9 +67,7 @@ def test_key_that_was_never_written_has_no_siblings(table: SubjectTable) -> None
     assert table.peek(ZONE, "nodes/n2") == {}
 
 
-def test_cooled_subject_is_read_from_the_store_once_and_hot_again(
-    table: SubjectTable, shelf: Shelf
-) -> None:
+def test_evicted_subject_is_loaded_once_and_becomes_hot(table: SubjectTable, shelf: Shelf) -> None:
     put(table, write(1), write(2, LIFECYCLE))
     store(table, shelf)
     assert table.mark(ZONE, NODE) is None
@@ -82,7 +80,9 @@ def test_cooled_subject_is_read_from_the_store_once_and_hot_again(
     assert shelf.loads == 1
 
 
-def test_write_to_a_cold_subject_meets_what_was_there(table: SubjectTable, shelf: Shelf) -> None:
+def test_write_to_a_cold_subject_merges_with_stored_values(
+    table: SubjectTable, shelf: Shelf
+) -> None:
     put(table, write(1))
     store(table, shelf)
     table.evict(ZONE, NODE)
@@ -90,7 +90,7 @@ def test_write_to_a_cold_subject_meets_what_was_there(table: SubjectTable, shelf
     assert list(table.subjects[ZONE, "nodes"]) == [NODE]
 
 
-def test_glances_and_scans_leave_a_cold_subject_cold(table: SubjectTable, shelf: Shelf) -> None:
+def test_peeks_and_scans_do_not_load_a_cold_subject(table: SubjectTable, shelf: Shelf) -> None:
     put(table, write(1))
     store(table, shelf)
     table.evict(ZONE, NODE)
@@ -99,7 +99,7 @@ def test_glances_and_scans_leave_a_cold_subject_cold(table: SubjectTable, shelf:
     assert shelf.loads == 0
 
 
-def test_contested_subject_stays_hot(table: SubjectTable, shelf: Shelf) -> None:
+def test_subject_with_a_conflict_stays_hot(table: SubjectTable, shelf: Shelf) -> None:
     table.mutable_aspects(ZONE, NODE)[NODE_SPEC] = (write(1), write(2))
     store(table, shelf)
     assert not table.evict(ZONE, NODE)
@@ -107,20 +107,20 @@ def test_contested_subject_stays_hot(table: SubjectTable, shelf: Shelf) -> None:
     assert shelf.loads == 0
 
 
-def test_subject_that_was_never_met_cannot_be_cooled(table: SubjectTable) -> None:
+def test_unknown_subject_cannot_be_evicted(table: SubjectTable) -> None:
     assert not table.evict(ZONE, NODE)
     put(table, write(1))
     assert not table.evict("region-a", NODE)
 
 
-def test_without_a_store_a_cooled_subject_is_reported_as_lost() -> None:
+def test_evicted_subject_is_reported_as_lost_without_a_store() -> None:
     table = SubjectTable()
     table.put_cold(ZONE, NODE)
     with pytest.raises(CorruptStore, match="nodes/n1 in domain edge-a1 was evicted"):
         table.siblings(SPEC)
 
 
-def test_subjects_taken_in_by_name_are_indexed_like_written_ones(
+def test_subjects_added_as_cold_are_indexed_like_written_ones(
     table: SubjectTable, shelf: Shelf
 ) -> None:
     table.put_cold(ZONE, NODE)
@@ -144,7 +144,7 @@ def test_subjects_of_equal_domains_share_their_tuple(table: SubjectTable) -> Non
     assert len({id(domains) for domains in table.domains_of_subject.values()}) == 1
 
 
-def test_scan_reads_cold_subjects_once_each_and_hot_ones_as_they_are() -> None:
+def test_scan_reads_cold_subjects_once_and_hot_subjects_from_memory() -> None:
     root: MemoryController = root_controller()
     root.write_policy("global", "v1")
     root.write_policy("global", "v2", subject="policies/p2")

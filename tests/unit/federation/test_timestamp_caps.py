@@ -26,11 +26,11 @@ def cap(first: int, last: int, stamp: int) -> facts_pb2.Admission:
     )
 
 
-def test_stamp_stands_where_nothing_was_admitted() -> None:
+def test_timestamp_is_unchanged_without_a_cap() -> None:
     assert TimestampCaps().effective_stamp("edge-a1", Lane.STATE, write(1, 900)) == 900
 
 
-def test_admission_caps_the_stamps_of_its_range_only() -> None:
+def test_cap_applies_only_to_its_sequence_range() -> None:
     timestamp_caps = TimestampCaps()
     timestamp_caps.put("edge-a1", cap(2, 3, 500))
     effective = [
@@ -39,13 +39,13 @@ def test_admission_caps_the_stamps_of_its_range_only() -> None:
     assert effective == [900, 500, 500, 900]
 
 
-def test_admission_never_raises_a_stamp() -> None:
+def test_cap_never_raises_a_timestamp() -> None:
     timestamp_caps = TimestampCaps()
     timestamp_caps.put("edge-a1", cap(1, 1, 500))
     assert timestamp_caps.effective_stamp("edge-a1", Lane.STATE, write(1, 100)) == 100
 
 
-def test_admission_speaks_of_its_domain_lane_and_incarnation_only() -> None:
+def test_cap_applies_only_to_its_domain_lane_and_incarnation() -> None:
     timestamp_caps = TimestampCaps()
     timestamp_caps.put("edge-a1", cap(1, 1, 500))
     assert timestamp_caps.effective_stamp("edge-a2", Lane.STATE, write(1, 900)) == 900
@@ -54,7 +54,7 @@ def test_admission_speaks_of_its_domain_lane_and_incarnation_only() -> None:
     assert timestamp_caps.effective_stamp("edge-a1", Lane.STATE, other) == 900
 
 
-def test_effective_time_is_the_minimum_in_whatever_order_admissions_come() -> None:
+def test_effective_timestamp_is_the_minimum_regardless_of_cap_order() -> None:
     records = [cap(1, 5, 700), cap(2, 2, 400), cap(1, 9, 600)]
     for order in itertools.permutations(records):
         timestamp_caps = TimestampCaps()

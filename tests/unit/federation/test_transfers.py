@@ -46,7 +46,7 @@ def _write(proposal: Proposal, key: Key, body: Message) -> None:
     proposal.write(*key, body, principal="controller:duty")
 
 
-def test_each_side_owes_its_part_of_a_planned_transfer_once() -> None:
+def test_each_side_writes_its_step_of_a_planned_transfer_once() -> None:
     top, region = tree()
     begin(top, top.name)
     assert settle(top) == 0
@@ -62,14 +62,14 @@ def test_each_side_owes_its_part_of_a_planned_transfer_once() -> None:
     assert (record.next_master, record.forced, record.reason) == ("", False, "drill")
 
 
-def test_a_forced_transfer_waits_for_nobody() -> None:
+def test_forced_transfer_does_not_wait() -> None:
     top, _ = tree()
     record = begin(top, top.name, force=True)
     assert (record.master_of_record, record.term, record.forced) == (top.name, 2, True)
     assert settle(top) == 0
 
 
-def test_calling_off_takes_a_term_and_keeps_the_tenure_unbroken() -> None:
+def test_cancelling_increments_the_term_and_preserves_the_tenure() -> None:
     top, region = tree()
     begin(top, top.name)
     region.receive_from(top)
@@ -81,14 +81,14 @@ def test_calling_off_takes_a_term_and_keeps_the_tenure_unbroken() -> None:
     assert pending_completions(top.state, top.name) == []
 
 
-def test_a_transfer_in_the_parents_own_hands_is_complete_at_once() -> None:
+def test_transfer_from_the_parents_own_controller_completes_immediately() -> None:
     top, region = tree()
     begin(top, top.name, force=True)
     record = begin(top, region.name)
     assert (record.master_of_record, record.term, record.forced) == (region.name, 3, False)
 
 
-def test_transfers_that_make_no_sense_are_refused() -> None:
+def test_invalid_transfers_are_rejected() -> None:
     top, region = tree()
     zone = MemoryController("zone-control", "zone", top.root_signer)
     top.declare("zone", "region-a", zone)

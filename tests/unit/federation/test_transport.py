@@ -1,4 +1,4 @@
-"""Packets deliver the same frames as the plain stream, and a peer cannot make them hold memory without bound."""
+"""Tests that packets deliver the same frames as a plain stream, with bounded memory use."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_frames_of_one_kind_arrive_unchanged_and_in_order(
         assert [f for f in arrived if f.HasField(kind)] == [f for f in sent if f.HasField(kind)]
 
 
-def test_a_frame_is_continued_although_the_earlier_session_still_completes_it() -> None:
+def test_frame_resumes_even_if_the_earlier_session_completes_it() -> None:
     path, frame = PeerPath(), frame_of("chunk", 20_000)
     earlier = pair(path)
     earlier[0].put(frame)
@@ -97,7 +97,7 @@ def test_a_frame_is_continued_although_the_earlier_session_still_completes_it() 
     ],
     ids=["too large", "expands too much", "no size", "no frame", "more than declared", "not zstd"],
 )
-def test_a_bad_compressed_frame_is_refused(compressed: bytes) -> None:
+def test_invalid_compressed_frame_is_rejected(compressed: bytes) -> None:
     fragment = sync_pb2.FrameFragment(
         **Fragmenter(compressed).next_fragment(len(compressed))._asdict()
     )
@@ -105,7 +105,7 @@ def test_a_bad_compressed_frame_is_refused(compressed: bytes) -> None:
         pair()[1].unpack(sync_pb2.Packet(fragment=fragment), 0)
 
 
-def test_a_frame_that_shrinks_too_much_is_padded_and_arrives() -> None:
+def test_highly_compressible_frame_is_padded_and_delivered() -> None:
     (sender, receiver), frame = pair(), sync_pb2.Frame(chunk={"data": bytes(100_000)})
     sender.put(frame)
     (sent,) = iter(lambda: sender.next_frame(0), None)
@@ -131,9 +131,7 @@ def test_the_goodbye_does_not_wait_for_the_window_or_for_a_backlog() -> None:
     [(HEARTBEAT, MAX_WAITING_FRAMES), (frame_of("chunk", MAX_WAITING_BYTES // 64 - 100), 64)],
     ids=["frames", "bytes"],
 )
-def test_more_than_the_bound_is_refused_until_some_were_sent(
-    frame: sync_pb2.Frame, count: int
-) -> None:
+def test_full_queue_rejects_frames_until_some_are_sent(frame: sync_pb2.Frame, count: int) -> None:
     transport, receiver = pair()
     for _ in range(count):
         transport.put(frame)

@@ -105,7 +105,7 @@ async def test_no_removal_is_sent_for_an_item_that_was_never_sent() -> None:
     assert (removed.item, removed.resource) == ("nodes/b", None)
 
 
-async def test_resumed_watch_says_once_that_something_is_not_to_be_seen() -> None:
+async def test_resumed_watch_reports_a_hidden_item_as_removed_once() -> None:
     root, changes = root_controller(), Changes()
     put(root, changes, "a", "north")
     token = (await collect(watch(root, changes)))[-1].token

@@ -53,7 +53,9 @@ async def test_batch_mode_delays_a_policy_until_the_next_interval(tree: Tree) ->
 
 
 @pytest.mark.parametrize("cause", ["command", "sync-now", "forwarded write"])
-async def test_what_somebody_waits_for_takes_the_batch_along(tree: Tree, cause: str) -> None:
+async def test_command_forwarded_write_or_sync_now_flushes_the_batch(
+    tree: Tree, cause: str
+) -> None:
     top, zone = await started(tree, DownstreamSection("batch", 300.0))
     await top.create_policy("global", "p")
     await child_of(top)

@@ -82,7 +82,7 @@ async def test_rejection_from_the_master_arrives_unchanged(three: Tree) -> None:
     assert far.value.code() is grpc.StatusCode.ALREADY_EXISTS
 
 
-async def test_a_child_may_not_speak_for_others_than_those_below_it(childless: Tree) -> None:
+async def test_child_can_forward_only_for_its_own_subtree(childless: Tree) -> None:
     for via in ([], ["x"], ["global-control", "zone-control"], ["zone-control", "x"]):
         child = PlayedChild(childless["global"], "zone-control", "zone")
         await child.begin()

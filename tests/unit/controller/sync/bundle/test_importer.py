@@ -139,7 +139,7 @@ async def test_future_dated_bundle_does_not_expire_later_bundles(gap: Gap) -> No
     assert await gap.imported(ahead) == controller_pb2.IMPORT_OUTCOME_ALREADY_APPLIED
 
 
-async def test_a_chain_that_is_longer_than_what_is_known_is_good_and_teaches_nothing(
+async def test_longer_chain_in_a_manifest_is_accepted_but_not_adopted(
     gap: Gap,
 ) -> None:
     await gap.start_zone(gap.roots[0])

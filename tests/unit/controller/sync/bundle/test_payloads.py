@@ -62,7 +62,7 @@ async def test_versions_of_policies_and_of_nodes_in_the_subtree_are_needed(tmp_p
         }
 
 
-async def test_payloads_are_named_left_out_and_missed(tmp_path: Path) -> None:
+async def test_selection_handles_requested_excluded_and_missing_payloads(tmp_path: Path) -> None:
     payloads = Payloads(PayloadStore(tmp_path, 2**40), None)
     (tmp_path / "kept").mkdir()
     for number in range(3):
