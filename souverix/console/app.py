@@ -6,17 +6,17 @@ import asyncio
 import hashlib
 import hmac
 import secrets
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from datetime import UTC
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
 import jinja2
 from google.protobuf.timestamp_pb2 import Timestamp
 from starlette.datastructures import ImmutableMultiDict
 from starlette.requests import Request
-from starlette.responses import HTMLResponse, RedirectResponse, Response
+from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 from starlette.routing import Match, Route
 
 from souverix.client import ApiError, AsyncClient, BadInput, ClientError, StatusCode
@@ -28,6 +28,7 @@ from souverix.console.form_handler import FormHandler, parse_form
 from souverix.console.forms.action import simplify_denial
 from souverix.console.lists import export_csv
 from souverix.console.live import LivePages
+from souverix.console.navigation import Navigation, load_menu_counts, load_navigation
 from souverix.console.pages import (
     attention,
     audit,
@@ -141,6 +142,15 @@ class _DeniedContent(str):
     __slots__ = ()
 
 
+class _Page(NamedTuple):
+    """A loaded page that has not been rendered yet."""
+
+    view: PageView
+    status: int = 200
+    #: The URL to poll for updates, or empty for a static page.
+    live_url: str = ""
+
+
 class Renderer:
     """Renders page templates. All consoles in a process share one renderer."""
 
@@ -184,6 +194,7 @@ class Renderer:
             "date": display.format_date,
             "humanize_name": display.humanize_name,
             "humanize_message": display.humanize_message,
+            "suggest_filter_field": display.suggest_filter_field,
             "short_name": display.short_name,
             "tone": display.state_tone,
             "live_view_url": live_view_url,
@@ -204,6 +215,7 @@ class Renderer:
         content: str = "",
         live: str = "",
         console: Console | None = None,
+        navigation: Navigation | None = None,
     ) -> Response:
         """Renders a view as a complete HTML page, including the header and menu.
 
@@ -214,6 +226,7 @@ class Renderer:
             content: The view's HTML, if the caller has already rendered it.
             live: The URL of the page to poll for updates, or empty for a static page.
             console: The user's console, or None before sign-in.
+            navigation: The data for the domain picker, breadcrumb and menu, or None before sign-in.
         """
         at = request.query_params.get("at", "")
         values = {
@@ -223,6 +236,12 @@ class Renderer:
             "page_url": relative_url(request),
             "entry": frame.menu_entry(request.url.path),
             "at": at,
+            "navigation": navigation or Navigation(),
+            "has_history": any(
+                route.path in POINT_IN_TIME_PAGES and route.path_regex.match(request.url.path)
+                for route, _ in _ROUTES
+            ),
+            "parameters": request.query_params,
             "theme": request.cookies.get("theme", ""),
             "console": console,
             "notice": console.form_handler.pop_notice() if console else "",
@@ -240,8 +259,8 @@ class Console:
     def __init__(self, client: AsyncClient, renderer: Renderer, user_name: str = "") -> None:
         self.client = client
         self.user_name = user_name
-        #: The most recently viewed domain. Pages without a domain of their own use it for their menu links.
-        self.domain = ""
+        #: The most recently selected domain, which the menu uses while the controller is unreachable.
+        self._last_selected = ""
         #: The CSRF token, included in every form that writes.
         self.form_token = secrets.token_hex()
         self.form_handler = FormHandler(client)
@@ -255,15 +274,18 @@ class Console:
 
     async def show(self, request: Request) -> Response:
         """Serves the requested page, or a CSV export of one of its lists."""
+        return await self._respond(request, self._load_page(request))
+
+    async def _load_page(self, request: Request) -> _Page | Response:
         url = relative_url(request)
         try:
             view = await self._load(url)
             if key := request.query_params.get("export"):
                 return export_csv(view, key, request.url.path.removeprefix("/domains"))
         except ClientError as error:
-            return self._build_response(request, *_error_page(error))
+            return _Page(*_error_page(error))
         is_live = view.is_live and not request.query_params.get("at")
-        return self._build_response(request, view, live=url if is_live else "")
+        return _Page(view, live_url=url if is_live else "")
 
     async def _load(self, url: str) -> PageView:
         """Runs the page loader that matches a URL. Raises `ClientError` if the URL is invalid or an RPC fails."""
@@ -313,15 +335,33 @@ class Console:
             del self._last_content[next(iter(self._last_content))]
         return content
 
-    def _build_response(
-        self, request: Request, view: PageView, status: int = 200, live: str = ""
-    ) -> Response:
-        content = self._renderer.render(view)
-        self.domain = view.path[-1] if view.path else self.domain
-        if live:
-            self._cache_content(live, content)
-            self._live.evict(live)
-        return self._renderer.render_page(request, view, status, content, live, self)
+    async def _respond(self, request: Request, loading: Awaitable[_Page | Response]) -> Response:
+        """Loads a page and its navigation concurrently, and renders them. Other responses are passed through."""
+        page, navigation = await asyncio.gather(loading, self._load_navigation(request))
+        if isinstance(page, Response):
+            return page
+        content = self._renderer.render(page.view)
+        if page.live_url:
+            self._cache_content(page.live_url, content)
+            self._live.evict(page.live_url)
+        return self._renderer.render_page(
+            request, page.view, page.status, content, page.live_url, self, navigation
+        )
+
+    async def _load_navigation(self, request: Request) -> Navigation:
+        try:
+            async with self._load_limit:
+                navigation = await load_navigation(self.client, request)
+        except ClientError:
+            return Navigation(self._last_selected)
+        self._last_selected = navigation.selected
+        return navigation
+
+    async def update_menu(self, request: Request) -> Response:
+        """Responds to a poll for the menu counts of the domain in the `domain` parameter."""
+        domain = request.query_params.get("domain", "")
+        async with self._load_limit:
+            return JSONResponse(await load_menu_counts(self.client, domain))
 
     async def update(self, request: Request) -> Response:
         """Responds to a live update poll with the page's content, or with 204 if it is unchanged or not ready."""
@@ -342,6 +382,9 @@ class Console:
 
     async def handle_action(self, request: Request) -> Response:
         """Previews an action, or executes it if the user has confirmed the preview."""
+        return await self._respond(request, self._run_action(request))
+
+    async def _run_action(self, request: Request) -> _Page | Response:
         parameters: ImmutableMultiDict[str, Any] = request.query_params
         if request.method == "POST":
             parameters = await request.form(
@@ -355,11 +398,11 @@ class Console:
                 request.path_params["action"], form, is_submitted=is_submitted
             )
         except ClientError as error:
-            return self._build_response(request, *_error_page(error))
+            return _Page(*_error_page(error))
         if response is None:
-            return self._build_response(request, PageView("empty", "Not found", {}), 404)
+            return _Page(PageView("empty", "Not found", {}), 404)
         if response.view:
-            return self._build_response(request, response.view)
+            return _Page(response.view)
         return RedirectResponse(response.url, 303)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import importlib
 import pkgutil
 import re
@@ -107,6 +108,16 @@ def humanize_message(text: str) -> str:
             phrase = f"does not have the autonomy ({flag}) to {verb}"
             text = text.replace(phrase, f"may not {operation}")
     return _RAW_API_VALUE.sub(format_match, text)
+
+
+def suggest_filter_field(message: str) -> str:
+    """Replaces the long list of valid fields in a filter error with a suggestion. Other messages are unchanged."""
+    match = re.search(r"unknown field '([^']+)'; (valid fields are (.*))", message)
+    if not match:
+        return message
+    similar_fields = difflib.get_close_matches(match[1], match[3].split(", "), n=1, cutoff=0.8)
+    suggestion = " or ".join([*similar_fields, f"labels.{match[1].removeprefix('label.')}"])
+    return f"{message[: match.start(2)]}try {suggestion}"
 
 
 @cache

@@ -32,5 +32,5 @@ def menu_entry(path: str) -> str:
     """Returns the menu entry for a URL path, such as "/nodes" for both "/domains/a/nodes" and "/nodes/n1"."""
     parts = path.split("/")[1:]
     name = "".join(parts[2:3]) if parts[0] == "domains" else parts[0]
-    name = "role-bindings" if name == "bindings" else name
+    name = {"bindings": "role-bindings", "jobs": "rollouts"}.get(name, name)
     return name and f"/{name}"

@@ -21,6 +21,7 @@ from souverix.client import audit_reason
 from souverix.console.app import PAGES, Console, sanitize_local_url
 from souverix.console.authentication import Authenticator
 from souverix.console.frame import STATIC, STYLES
+from souverix.console.navigation import select_domain
 
 _STYLE_SOURCES = " ".join(
     f"'sha256-{base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()}'"
@@ -57,6 +58,8 @@ def create_app(authenticator: Authenticator) -> Starlette:
 
     routes = [
         Route("/live", require_auth(Console.update)),
+        Route("/menu-counts", require_auth(Console.update_menu)),
+        Route("/select-domain", select_domain),
         Route("/theme", _set_theme),
         Route("/do/{action}", require_auth(Console.handle_action), methods=["GET", "POST"]),
         *authenticator.routes,

@@ -20,8 +20,8 @@ class PageView(NamedTuple):
     template: str
     title: str
     values: Mapping[str, Any]
-    #: The domain IDs for the breadcrumb, starting at the root.
-    path: tuple[str, ...] = ()
+    #: The ID of the domain that the page belongs to, if any. The breadcrumb shows this domain and its ancestors.
+    domain: str = ""
     #: Whether the page polls for updates while it is open.
     is_live: bool = True
 

@@ -20,20 +20,28 @@ _RENDERER = Renderer()
 _UNCHECKED = re.compile(r'<input type="checkbox"[^>]*(?<! checked)>')
 
 
-def console_page(fleet: Fleet, path: str, *submissions: dict[str, str]) -> httpx.Response:
-    """Returns a page of the root controller's console, as the administrator sees it.
+def console_page(
+    fleet: Fleet,
+    path: str,
+    *submissions: dict[str, str],
+    user: str = ADMIN,
+    selected_domain: str = "",
+) -> httpx.Response:
+    """Returns a page of the root controller's console, as `user` sees it after picking `selected_domain`.
 
     Each of `submissions` fills in fields of the form on the current page, and submits it.
     """
 
     async def get() -> httpx.Response:
-        context = Context(server=fleet.root.address, tls=str(fleet.credentials_of(ADMIN)))
+        context = Context(server=fleet.root.address, tls=str(fleet.credentials_of(user)))
         async with AsyncClient(context) as client:
             app = create_app(KeyAuthenticator(Console(client, _RENDERER), _RENDERER, "key"))
             async with httpx.AsyncClient(
                 transport=httpx.ASGITransport(app), base_url="http://127.0.0.1"
             ) as browser:
                 await browser.get("/?key=key")
+                if selected_domain:
+                    await browser.get("/select-domain", params={"select": selected_domain})
                 page = await browser.get(path, follow_redirects=True)
                 for typed in submissions:
                     text = _UNCHECKED.sub("", page.text)

@@ -16,7 +16,7 @@ _API_SUBJECT = re.compile(r"^((\w+\.)?spec\.\S+|souverix\.v1\.\S+|\w+_id) (?=[a-
 #: Matches an API field name that is followed by its quoted value, and is therefore redundant.
 _FIELD_BEFORE_VALUE = re.compile(r"^((\w+\.)?spec\.\S+|\w+_id) (?=')")
 #: Matches hints that are generic or apply only to the command line.
-_IRRELEVANT_HINT = re.compile("souverixctl|`|^correct |the message ")
+_IRRELEVANT_HINT = re.compile("souverixctl|`|^correct ")
 
 
 def format_message(line: CommandLine, text: str) -> str:
@@ -47,7 +47,8 @@ def format_error(line: CommandLine, error: ClientError) -> str:
     no_response_codes = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED)
     if isinstance(error, ApiError) and error.code in no_response_codes and not error.reason:
         return "The controller did not respond. It is safe to retry."
-    return format_message(line, "; ".join(filter(None, [error.message, error.next_step])))
+    message = display.suggest_filter_field(error.message)
+    return format_message(line, "; ".join(filter(None, [message, error.next_step])))
 
 
 def find_error_field(line: CommandLine, form: Form, error: ClientError) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -26,6 +26,7 @@ from souverix.console.forms.action import (
 )
 from souverix.console.forms.command_line import CommandLine, abbreviate_name
 from souverix.console.forms.runner import run_command
+from souverix.console.forms.versions import list_known_versions
 from souverix.console.view import PageView
 from souverix.v1 import command_pb2, node_pb2
 
@@ -39,6 +40,7 @@ class FormInput(NamedTuple):
     choices: Mapping[str, str]
     is_required: bool
     is_collapsed: bool
+    suggestions: Sequence[str]
 
 
 class FormSubmission:
@@ -218,8 +220,8 @@ class FormSubmission:
         }
         values = {"action": self._action, "outcome": page["outcome"], "back": form["back"]}
         values |= {"form": form, **page.get("loaded", {}), "sheet": page}
-        path = (form["domain"],) if "domain" in page["hidden"] else ()
-        return PageView("form", self._action.title, values, path, is_live=False)
+        domain = form["domain"] if "domain" in page["hidden"] else ""
+        return PageView("form", self._action.title, values, domain, is_live=False)
 
     async def _build_input(self, field: Field) -> FormInput:
         option, value = self._line.options.get(field.name), self._form[field.name]
@@ -243,7 +245,13 @@ class FormSubmission:
         is_default = value == field.value or (kind, value) == ("checkbox", "no")
         is_collapsed = field.is_advanced and is_default and field.name not in self._errors
         is_required = self._line.is_required(field.name)
-        return FormInput(field, "select" if choices else kind, choices, is_required, is_collapsed)
+        suggestions: Sequence[str] = ()
+        if field.name == "version" and kind == "lines":
+            with suppress(ClientError):
+                suggestions = await list_known_versions(self._client)
+        return FormInput(
+            field, "select" if choices else kind, choices, is_required, is_collapsed, suggestions
+        )
 
 
 def _digest(*parts: object) -> str:

@@ -229,4 +229,4 @@ async def list_items(
         "format_cause": format_cause,
         "past": past,
     }
-    return PageView("attention", "Needs attention", values, (domain,))
+    return PageView("attention", "Needs attention", values, domain)

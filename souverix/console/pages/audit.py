@@ -123,4 +123,4 @@ async def list_entries(
             errors["resource"] = "Resource not found. Enter the full ID."
     values = {"domain": domain, "entries": entries, "query": query, "errors": errors}
     # Live updates are off, because the controller has to read older entries from its event log.
-    return PageView("audit", "Audit log", values, (domain,), is_live=False)
+    return PageView("audit", "Audit log", values, domain, is_live=False)

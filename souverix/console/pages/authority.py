@@ -53,7 +53,7 @@ async def show_authority(
         "blocker": await _get_transfer_blocker(client, domain, ancestors),
         "children": paginate(children, query, _COLUMNS),
     }
-    return PageView("authority", "Authority", values, (domain.id,))
+    return PageView("authority", "Authority", values, domain.id)
 
 
 async def _get_transfer_blocker(

@@ -128,7 +128,7 @@ async def list_conflicts(
         "comparisons": comparisons,
         "past": past,
     }
-    return PageView("conflicts", "Conflicts", values, (domain,))
+    return PageView("conflicts", "Conflicts", values, domain)
 
 
 async def _load_preview(client: AsyncClient, outcome: FormOutcome) -> Mapping[str, Any]:

@@ -79,11 +79,7 @@ async def show_domain(
         "lag": lag,
         "windows": WINDOWS,
     }
-    first_visible = next(
-        (index for index, domain_id in enumerate(domain.path) if domain_id in site.visible_domains),
-        -1,
-    )
-    return PageView("domain", name, values, tuple(domain.path[first_visible:]))
+    return PageView("domain", name, values, name)
 
 
 def _health_counts(summary: domain_pb2.DomainSummary) -> list[tuple[str, int, str]]:
@@ -147,4 +143,4 @@ async def show_children(client: AsyncClient, name: str, at: str, reason: str) ->
     domain, *subdomains = reply.domains
     children = [subdomain for subdomain in subdomains if subdomain.parent == domain.id]
     values = {"domain": domain, "subdomains": children, "reason": reason, "past": past}
-    return PageView("past-too-large", domain.id, values, (domain.id,))
+    return PageView("past-too-large", domain.id, values, domain.id)

@@ -65,7 +65,7 @@ async def list_enrollments(
             if enrollment.domain in allowed_domains and not shows_all
         ],
     }
-    return PageView("enrollments", "Enrollments", values, (domain,))
+    return PageView("enrollments", "Enrollments", values, domain)
 
 
 async def _load_domain_choices(client: AsyncClient, form: Form) -> dict[str, str]:
@@ -106,6 +106,16 @@ ACTIONS = {
             ),
         ),
         result=Panel("join-token"),
+    ),
+    "create-user-token": FormAction(
+        "Create user token",
+        "Creates a join token that a user exchanges for a certificate. Requires the fleet admin role.",
+        "create token",
+        (
+            Field("user", "User name", is_required=True),
+            Field("valid-for", "Valid for", hint="For example, 2h. Defaults to one day."),
+        ),
+        result=Panel("user-token"),
     ),
     "approve-enrollment": FormAction(
         "Approve",

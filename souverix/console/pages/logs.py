@@ -145,7 +145,7 @@ async def show_log(
     is_denied = await get_denial_reason(client, "TunnelService/ReadLogs", node.domain)
     log = None if is_denied else _get_or_open_log(client, node.id, name, query.get("after", ""))
     values = {"node": node, "name": name, "log": log, "text": await log.text() if log else ""}
-    return PageView("logs", f"Logs for {node.id}", values, (node.domain,))
+    return PageView("logs", f"Logs for {node.id}", values, node.domain)
 
 
 def _get_or_open_log(client: AsyncClient, node: str, name: str, after: str) -> FollowedLog:

@@ -118,7 +118,7 @@ async def show_node(
         "counted": counted,
         "past": past,
     }
-    return PageView("node", node.id, values, (node.domain,))
+    return PageView("node", node.id, values, node.domain)
 
 
 async def _load_node(
@@ -201,7 +201,7 @@ async def list_history(
         "Principal": lambda event: event.principal,
     }
     values = {"node": node, "events": await fetch_page(client, request, query, columns)}
-    return PageView("node-history", f"History of {node.id}", values, (node.domain,))
+    return PageView("node-history", f"History of {node.id}", values, node.domain)
 
 
 async def explain_value(

@@ -87,7 +87,7 @@ async def list_nodes(
         if error.code is not StatusCode.INVALID_ARGUMENT:
             raise
         values["error"] = error.message
-    return PageView("nodes", "Nodes", values, (name,))
+    return PageView("nodes", "Nodes", values, name)
 
 
 async def fetch_node_page(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from souverix.client import AsyncClient
 from souverix.console.forms.action import get_denial_reason
@@ -11,6 +11,9 @@ from souverix.console.lists import Columns, fetch_page, paginate
 from souverix.console.pages import audit
 from souverix.console.view import PageView
 from souverix.v1 import domain_pb2, outage_pb2
+
+#: Number of outages shown for each downstream site. The site's own page lists all of them.
+OUTAGES_PER_SITE = 5
 
 COLUMNS: Columns = {
     "Start": lambda outage: outage.start_time,
@@ -57,12 +60,27 @@ async def show_outages(
         ),
         key=lambda site: not site.unreachable_since_time.seconds,
     )
+    site_page = paginate(sites, query, SITE_COLUMNS, key="sites")
     values = {
         "domain": domain,
         "by": started_by,
         "outages": outages,
         "decisions": decisions,
-        "sites": paginate(sites, query, SITE_COLUMNS, key="sites"),
+        "sites": site_page,
+        "site_outages": await _list_recent_outages(client, site_page.rows),
     }
     # Live updates are off, because the controller has to read older entries from its event log.
-    return PageView("outages", "Outages", values, (domain,), is_live=False)
+    return PageView("outages", "Outages", values, domain, is_live=False)
+
+
+async def _list_recent_outages(
+    client: AsyncClient, sites: Sequence[domain_pb2.Domain]
+) -> list[tuple[str, outage_pb2.Outage]]:
+    """Returns the sites' latest unplanned outages with their domain IDs: ongoing outages first, then newest first."""
+    rows: list[tuple[str, outage_pb2.Outage]] = []
+    for site in sites:
+        request = outage_pb2.ListOutagesRequest(
+            name=site.name, unplanned=True, page_size=OUTAGES_PER_SITE
+        )
+        rows += [(site.id, outage) for outage in (await client.call(request)).outages]
+    return sorted(rows, key=lambda row: (row[1].HasField("end_time"), -row[1].start_time.seconds))

@@ -52,7 +52,7 @@ async def find_packages(
         "listing": paginate(matches, query, COLUMNS),
         "has_packages": bool(packages),
     }
-    return PageView("packages", "Packages", values, (node.domain,), is_live=False)
+    return PageView("packages", "Packages", values, node.domain, is_live=False)
 
 
 async def _load_packages(client: AsyncClient, digest: str) -> list[SbomPackage]:

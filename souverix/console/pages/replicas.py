@@ -21,4 +21,4 @@ async def show_replicas(
     )
     tolerance = reply.fault_tolerance if reply.HasField("fault_tolerance") else None
     values = {"reply": reply, "tolerance": format_fault_tolerance(tolerance)}
-    return PageView("replicas", "Replicas", values, (site.home_domain,))
+    return PageView("replicas", "Replicas", values, site.home_domain)

@@ -70,7 +70,7 @@ async def list_rollouts(
     )
     denials = {"policy": policy_denial, "job": job_denial}
     values = {"domain": domain, "rollouts": rollouts, "denials": denials}
-    return PageView("rollouts", "Rollouts", values, (domain,))
+    return PageView("rollouts", "Rollouts", values, domain)
 
 
 def rollouts_request(domain: str, count: int = 0) -> rollout_pb2.ListRolloutsRequest:
@@ -119,7 +119,7 @@ async def show_rollout(
         "denial": denial,
         "controls": [control for control in CONTROLS if not no_effect_reason(control, rollout)],
     }
-    return PageView("rollout", f"Rollout {rollout.id}", values, (path["domain"],))
+    return PageView("rollout", f"Rollout {rollout.id}", values, path["domain"])
 
 
 async def _get_policy_or_job(client: AsyncClient, rollout: rollout_pb2.Rollout) -> Any:
@@ -180,7 +180,7 @@ def format_rollout_state(rollout: rollout_pb2.Rollout) -> str:
 
 def format_rollout_reason(reason: str) -> str:
     """Formats a rollout reason as a sentence, dropping CLI hints for which the page has buttons."""
-    cause = re.split(r"; (?:resume it$|see `|use --|[^;]*`)", humanize_message(reason))[0]
+    cause = re.split(r"; (?:use --|[^;]*`)", humanize_message(reason))[0]
     # Capitalize only known words, because a reason can also start with a case-sensitive ID.
     if re.match(r"(all|another|at|its?|no|node|the|wave) ", cause):
         cause = cause[0].upper() + cause[1:]

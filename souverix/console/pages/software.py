@@ -70,7 +70,7 @@ async def find_package(
         if error.code is not StatusCode.INVALID_ARGUMENT:
             raise
         values["error"] = error.message
-    return PageView("software", "Software", values, (request.domain,))
+    return PageView("software", "Software", values, request.domain)
 
 
 async def show_vulnerability(
@@ -96,7 +96,7 @@ async def show_vulnerability(
         "exposure_label": exposure_label,
         "format_reason": explain_finding,
     }
-    return PageView("vulnerability", request.vulnerability, values, (request.domain,))
+    return PageView("vulnerability", request.vulnerability, values, request.domain)
 
 
 async def _fetch_node_page(client: AsyncClient, request: Any, query: Mapping[str, str]) -> Listing:

@@ -62,4 +62,4 @@ async def list_vulnerabilities(
     listing = await fetch_page(client, request, query, COLUMNS, total=total)
     values = {"domain": domain, "node": node, "listing": listing, "COUNTS": COUNTS}
     # Live updates are off, because every refresh would scan the whole fleet.
-    return PageView("vulnerabilities", "Vulnerabilities", values, (domain,), is_live=False)
+    return PageView("vulnerabilities", "Vulnerabilities", values, domain, is_live=False)

@@ -38,6 +38,7 @@ _OMITTED_OPTIONS = {
 
 #: Labels and hints for options whose name or help text is unsuitable for a form.
 _LABELS_AND_HINTS = {
+    "action": ("Action", "The command to run on each node, such as restart or run-script calibrate."),
     "config": ("Configuration", "One value per line, such as sip:log.level=info. Do not enter secrets here."),
     "config-mode": ("Configuration mode", "Merge keeps values from lower-precedence policies. Replace discards them."),
     "digest": ("Digest", "The content digest, as sha256:…. Use the command line to upload the content."),
@@ -60,6 +61,7 @@ _LABELS_AND_HINTS = {
     "tag": ("Tags", "One per line."),
     "updater": ("Added components", "One component and its updater per line, such as redis=systemd."),
     "version": ("Versions", "One per line, such as sip=2.1.0."),
+    "vulnerability": ("Vulnerability", "An advisory ID, such as CVE-2024-3094."),
     "wave": ("Waves", "One per line: a percentage such as 10%, or a filter. The remaining nodes come last."),
 }  # fmt: skip
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
@@ -94,7 +95,7 @@ def _show_index(domain: str) -> PageView:
         for kind_name in all_resources()
         if _path_segment(kind_name) not in _MENU_TITLES
     }
-    return PageView("more", "More", {"domain": domain, "kinds": kinds}, (domain,), is_live=False)
+    return PageView("more", "More", {"domain": domain, "kinds": kinds}, domain, is_live=False)
 
 
 async def _show_list(
@@ -114,6 +115,10 @@ async def _show_list(
     if not values["denial"]:
         listing, reply = await _fetch_listing(client, kind, domain, filters, query)
         listed_domains = {_resource_domain(resource) or domain for resource in listing.rows}
+        ancestor_denials = {
+            ancestor: await get_denial_reason(client, _find_method(kind, "List"), ancestor)
+            for ancestor in getattr(reply, "inherited_from", ())
+        }
         values |= {
             "listing": listing,
             "columns": {
@@ -127,12 +132,17 @@ async def _show_list(
             ),
             "resource_domain": _resource_domain,
             "unreachable_domains": await _list_unreachable_domains(client, domain, subtree=True),
-            "ancestors": {
-                ancestor: await get_denial_reason(client, _find_method(kind, "List"), ancestor)
-                for ancestor in getattr(reply, "inherited_from", ())
-            },
+            "ancestors": ancestor_denials,
+            "inherited": [
+                resource
+                for ancestor, denial in ancestor_denials.items()
+                if not denial
+                for resource in kind.extract_resource(
+                    await client.fetch_all(kind.request("List", domain=ancestor))
+                )
+            ],
         }
-    return PageView("resources", _kind_title(kind_name), values, (domain,))
+    return PageView("resources", _kind_title(kind_name), values, domain)
 
 
 async def _fetch_listing(
@@ -185,7 +195,14 @@ async def _show_details(client: AsyncClient, kind_name: str, domain: str, name: 
         "unreachable_domains": await _list_unreachable_domains(client, domain, subtree=False),
     }
     title = display.short_name(name) if kind.names.endswith("*") else _kind_title(kind_name)
-    return PageView("resource", title, values, (domain,))
+    if (
+        kind_name == "role-binding"
+    ):  # Role binding IDs are usually generated, so they make poor titles.
+        role = display.enum_label(resource.spec, "role").capitalize()
+        title = textwrap.shorten(
+            f"{role} role for {', '.join(resource.spec.members)}", 80, placeholder=" …"
+        )
+    return PageView("resource", title, values, domain)
 
 
 async def _load_buttons(

@@ -3,6 +3,7 @@
 
 const POLL_INTERVAL_MS = 1000;
 const POLL_TIMEOUT_MS = 5000;
+const MENU_POLL_INTERVAL_MS = 10000;
 
 function addLocalTimeTooltips(root) {
   for (const time of root.querySelectorAll("time[datetime]:not([title])")) {
@@ -51,6 +52,15 @@ async function pollForUpdates(page) {
   }
 }
 
+// Refreshes the menu counts, or clears them if they are unavailable.
+async function updateMenuCounts(menu) {
+  if (document.hidden) return;
+  const counts = await fetch(menu.dataset.counts, {signal: AbortSignal.timeout(POLL_TIMEOUT_MS)})
+    .then((response) => response.json())
+    .catch(() => ({}));
+  for (const label of menu.querySelectorAll(".count")) label.textContent = counts[label.id.replace("count-", "")] ?? "";
+}
+
 // Prefill an empty time picker with the current UTC time, so that the user only has to adjust it.
 document.addEventListener("focusin", ({target}) => {
   if (target.type === "datetime-local" && !target.value) target.value = new Date().toISOString().slice(0, 16);
@@ -60,4 +70,6 @@ document.addEventListener("DOMContentLoaded", () => {
   addLocalTimeTooltips(document);
   const page = document.getElementById("page");
   if (page.dataset.live) pollForUpdates(page);
+  const menu = document.getElementById("menu");
+  if (menu.dataset.counts) setInterval(updateMenuCounts, MENU_POLL_INTERVAL_MS, menu);
 });

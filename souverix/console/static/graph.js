@@ -3,7 +3,7 @@
 "use strict";
 {
   const MIN_ZOOM = 0.1, MAX_ZOOM = 3, STEP = 1.25;
-  // Initially, fit the graph to the available width, within limits that keep the text readable.
+  // Initially, fit the graph to the available space, within limits that keep the text readable.
   const MIN_INITIAL_ZOOM = 0.75, MAX_INITIAL_ZOOM = 1.2;
   const PADDING_PX = 14, DRAG_PX = 5;
   const canvas = () => document.getElementById("canvas");
@@ -29,10 +29,13 @@
     canvas().scrollBy(after.x + (x - before.x) * scale - x, after.y + (y - before.y) * scale - y);
   }
 
-  function handleZoomKey(key) {
+  function fitZoom() {
     const height = parseFloat(getComputedStyle(canvas()).maxHeight);
-    const fitZoom = Math.min(zoomToFit("width", canvas().offsetWidth), zoomToFit("height", height), MAX_INITIAL_ZOOM);
-    const factor = {"+": STEP, "=": STEP, "-": 1 / STEP, "0": fitZoom / zoom}[key];
+    return Math.min(zoomToFit("width", canvas().offsetWidth), zoomToFit("height", height), MAX_INITIAL_ZOOM);
+  }
+
+  function handleZoomKey(key) {
+    const factor = {"+": STEP, "=": STEP, "-": 1 / STEP, "0": fitZoom() / zoom}[key];
     if (factor) zoomBy(factor);
   }
 
@@ -71,7 +74,7 @@
     sessionStorage.setItem(location.pathname, JSON.stringify({...view, left: canvas()?.scrollLeft, top: canvas()?.scrollTop}));
   });
 
-  setZoom(view.zoom ?? clamp(zoomToFit("width", canvas().clientWidth), MIN_INITIAL_ZOOM, MAX_INITIAL_ZOOM));
+  setZoom(view.zoom ?? Math.max(fitZoom(), MIN_INITIAL_ZOOM));
   canvas().scrollTo(view);
   // Restore keyboard focus. Scroll only after expanding or collapsing, which can move the element out of view.
   document.getElementById(view.focus)?.focus({preventScroll: !view.focus.startsWith("fold/")});

@@ -115,6 +115,27 @@ def _reach(page: Page, name: str) -> None:
     raise AssertionError(f"the keyboard does not reach {name!r}")
 
 
+def test_the_picked_domain_survives_opening_a_node(browser: Browser, stage: Stage) -> None:
+    with opened(browser, stage.console(), scripts=False) as page:
+        page.get_by_label("Selected domain").select_option(REGION)
+        page.get_by_role("button", name="Go", exact=True).click()
+        page.wait_for_url(f"/domains/{REGION}")
+        page.goto(f"/nodes/{CRANE}")
+        expect(page.get_by_label("Selected domain")).to_have_value(REGION)
+        expect(page.get_by_label("Breadcrumb").get_by_role("link")).to_have_text(
+            [TOP, REGION, HARBOUR]
+        )
+
+
+def test_a_suggested_version_replaces_only_its_component(browser: Browser, stage: Stage) -> None:
+    with opened(browser, stage.console()) as page:
+        page.goto(f"/do/create-policy?domain={TOP}&version=app=1&version=db=2")
+        page.get_by_role("button", name="app=souverix-rempart-1.4.7").click()
+        expect(page.get_by_label("Versions", exact=True)).to_have_value(
+            "db=2\napp=souverix-rempart-1.4.7"
+        )
+
+
 def test_a_change_appears_by_itself(page: Page, stage: Stage) -> None:
     page.goto(f"/nodes/{CRANE}")
     stage.run(f"label node {CRANE} paint=orange", HARBOUR)

@@ -208,6 +208,7 @@ def test_looking_back_begins_at_the_present(browser: Browser, stage: Stage) -> N
         2 * DEADLINE_S,
     )
     with opened(browser, stage.console(HARBOUR_ADMIN)) as page:
+        page.get_by_role("button", name="View past state").click()
         field = page.get_by_label("View state as of")
         field.focus()
         expect(field).not_to_have_value("")

@@ -348,7 +348,8 @@ def test_somebody_with_two_zones_is_led_to_both_and_to_nothing_above(stage: Stag
     for zone in ("east", "west"):
         stage.run(f"delete role-binding {zone}/tom")
         stage.run(f"delete domain {zone}")
-        assert f'href="/domains/{zone}"' in page
+        assert f">{zone}</option>" in page
+    assert f">{TOP}</option>" not in page
     assert f'href="/domains/{TOP}' not in page
 
 

@@ -9,7 +9,13 @@ from typing import Any
 import pytest
 
 from souverix.console.pages.graph.fleet import FleetGraph
-from souverix.console.pages.graph.layout import TITLE, GraphLayout, Shape, default_expanded_domains
+from souverix.console.pages.graph.layout import (
+    SCREEN_HEIGHT,
+    SCREEN_WIDTH,
+    GraphLayout,
+    Shape,
+    default_expanded_domains,
+)
 from souverix.v1 import domain_pb2, graph_pb2
 
 
@@ -49,9 +55,9 @@ def replies(regions: int, zones: int) -> tuple[list[domain_pb2.Domain], Any]:
 
 
 def covers(shape: Shape, left: int, top: int, right: int, bottom: int) -> bool:
-    """Of an open domain, only the title counts."""
-    end = shape.y + (TITLE if shape.form == "open" else shape.height)
-    return left < shape.right and shape.x < right and top < end and shape.y < bottom
+    return (
+        left < shape.right and shape.x < right and top < shape.y + shape.height and shape.y < bottom
+    )
 
 
 @pytest.mark.parametrize(("regions", "zones"), [(1, 2), (2, 50), (10, 9), (1, 100)])
@@ -60,11 +66,23 @@ def test_each_domain_is_shown_and_nothing_is_drawn_over_a_text(regions: int, zon
     layout = GraphLayout(fleet, default_expanded_domains(fleet) | {"zone-1"})
     assert {shape.name for shape in layout.shapes} >= {each.name for each in fleet.domains.values()}
     for one, other in combinations(layout.shapes, 2):
-        assert not covers(one, other.x, other.y, other.right, other.y + TITLE), (one, other)
+        assert not covers(one, other.x, other.y, other.right, other.y + other.height), (one, other)
     assert layout.flows
     for flow in layout.flows:
         x, y = map(int, re.findall(r"\d+", flow.path)[:2])
         assert not any(covers(shape, x, y, flow.x, y) for shape in layout.shapes), flow
+
+
+def test_seven_domains_fit_on_one_screen_with_children_right_of_their_parents() -> None:
+    fleet = FleetGraph(*replies(2, 2))
+    assert default_expanded_domains(fleet) == fleet.domains.keys()
+    layout = GraphLayout(fleet, fleet.domains)
+    assert layout.width <= SCREEN_WIDTH
+    assert layout.height <= SCREEN_HEIGHT
+    assert len(layout.lines) == len(layout.shapes) - 1
+    shapes = {shape.name: shape for shape in layout.shapes}
+    for child, edge in fleet.uplinks.items():
+        assert shapes[layout.visible_vertex(edge.to)].right < shapes[layout.visible_vertex(child)].x
 
 
 def test_a_thousand_domains_begin_with_their_regions_folded() -> None:

@@ -2,8 +2,11 @@
 
 Two invariants hold: no line crosses a label, and positions do not depend on health, so nothing moves when a link fails.
 
-Domains are nested boxes. Inside a box, control edges run from left to right: controller, relays, node groups. Sync
-links run down the left margin, and traffic flows run down the right margin in vertical lanes. Flows are routed shortest
+The control topology is a tree that grows from left to right: domains, their subdomains, relays and node groups. Each
+subtree has a horizontal band to itself, with its root centred in the band. Many collapsed siblings are packed into a
+grid of tiles, so that a hundred zones do not need a hundred rows.
+
+Traffic flows run in vertical lanes to the right of the tree. Flows are routed shortest
 first, and each uses the innermost lane that is free over its vertical span. For example, flows between rows 1-2 and
 rows 3-4 share the first lane, and a flow between rows 1-4 goes around both in the second lane.
 """
@@ -11,8 +14,9 @@ rows 3-4 share the first lane, and a flow between rows 1-4 goes around both in t
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from functools import cached_property
 from typing import NamedTuple
 
 from souverix.console.pages.graph.fleet import HEALTHS, FleetGraph, edge_health, edge_source
@@ -20,27 +24,35 @@ from souverix.formatting import aggregate_health
 from souverix.v1 import graph_pb2
 from souverix.v1.domain_pb2 import Domain
 
-#: The heights of a domain title, a vertex card and a tile, and the gap between shapes.
-TITLE, CARD, TILE, GAP = 38, 44, 52, 10
+#: The heights of a domain, a card (a relay, node group or external vertex) and a tile.
+DOMAIN_HEIGHT, CARD_HEIGHT, TILE_HEIGHT = 84, 44, 52
 
-#: The widths of the vertex cards, and the minimum length of a line between two cards.
-CONTROLLER, RELAY, GROUP, LINE = 184, 124, 184, 44
+DOMAIN_WIDTH, RELAY_WIDTH, GROUP_WIDTH = 172, 124, 144
 
-#: Offsets from a domain's left edge to its controller, to the trunk line that leads to its children, and to the
-#: children.
-INSET, TRUNK, INDENT = 26, 38, 54
+#: The gap between siblings, and the horizontal distance between a parent and its children.
+GAP, LINK_LENGTH = 10, 48
+
+#: The space above and below a domain, which is reserved for its captions.
+CAPTION_HEIGHT = 10
+
+#: The length of the link above each tile, and the resulting height of a row of tiles.
+TILE_LINK_LENGTH = 20
+TILE_ROW_HEIGHT = TILE_LINK_LENGTH + TILE_HEIGHT + GAP
+
+#: The length of the section of a shape's right edge over which its lines are spread.
+PORT_SPAN = 34
 
 #: The distance between traffic lanes, and the average width of a character.
 LANE, CHAR_WIDTH = 22, 7.2
 
-#: If at least this many siblings are collapsed, they are drawn as tiles. About this many tiles fit in a row.
-TILES = 6
+#: If at least this many siblings are collapsed, they are drawn as tiles.
+MIN_TILES = 7
 
-#: By default, levels are expanded as long as the graph fits in this many rows, which is about two screens.
-MAX_ROWS = 36
+#: The largest graph that fits a 1440 x 900 window at the smallest initial zoom level (see graph.js).
+SCREEN_WIDTH, SCREEN_HEIGHT = 1160, 880
 
-#: Minimum width of a graph with more than `MAX_ROWS` domains, so that nearly a hundred fit on one screen.
-LARGE_GRAPH_WIDTH = 1020
+#: The maximum height of the default view, if showing more domains requires scrolling.
+MAX_DEFAULT_HEIGHT = 3 * SCREEN_HEIGHT
 
 
 @dataclass
@@ -62,7 +74,7 @@ class Shape:
     @property
     def middle(self) -> int:
         """The y coordinate at which lines attach."""
-        return self.y + (CARD if self.form == "card" else TITLE) // 2
+        return self.y + self.height // 2
 
 
 class EdgeLine(NamedTuple):
@@ -85,24 +97,46 @@ class TrafficFlow(NamedTuple):
     y: int
 
 
+@dataclass
+class _Subtree:
+    """A shape and its descendants, before their y coordinates are assigned."""
+
+    shape: Shape
+    #: Whether traffic flows attach to the shape. They leave to the right, so its children must start below it.
+    has_traffic: bool = False
+    children: list[_Subtree] = field(default_factory=list)
+    tile_rows: list[list[Shape]] = field(default_factory=list)
+
+    @property
+    def own_height(self) -> int:
+        return self.shape.height + (GAP if self.shape.form == "card" else 2 * CAPTION_HEIGHT)
+
+    @cached_property
+    def children_height(self) -> int:
+        return sum(child.height for child in self.children) + len(self.tile_rows) * TILE_ROW_HEIGHT
+
+    @property
+    def height(self) -> int:
+        heights = (self.own_height, self.children_height)
+        return sum(heights) if self.has_traffic else max(heights)
+
+
 def default_expanded_domains(fleet: FleetGraph) -> set[str]:
-    """Returns the domains to expand by default: as many complete levels as fit in `MAX_ROWS`."""
-    endpoints = {end for edge in fleet.declared for end in (edge_source(edge), edge.to)}
-    with_traffic = {name for end in endpoints for name in fleet.ancestry(end)}
-    expanded, level, rows = {fleet.root.id}, [fleet.root], 0.0
-    while level:
-        children = [child for domain in level for child in fleet.children[domain.id]]
-        rows += len(level) + sum(
-            1 if domain.name in with_traffic else 1 / TILES for domain in children
-        )
-        rows += sum(
-            len(groups) or 1 for domain in level for groups in fleet.groups[domain.id].values()
-        )
-        if rows > MAX_ROWS:
-            break
-        expanded.update(domain.id for domain in level)
-        level = children
-    return expanded
+    """Returns the domains to expand by default.
+
+    Domains with subdomains are expanded level by level, up to `MAX_DEFAULT_HEIGHT`. Leaf domains are expanded only if
+    the whole graph then fits on one screen.
+    """
+    expanded, level = {fleet.root.id}, {fleet.root.id}
+    while level := {
+        child.id for parent in level for child in fleet.children[parent] if fleet.children[child.id]
+    }:
+        if GraphLayout(fleet, expanded | level).height > MAX_DEFAULT_HEIGHT:
+            return expanded
+        expanded |= level
+    full_layout = GraphLayout(fleet, fleet.domains)
+    fits = full_layout.width <= SCREEN_WIDTH and full_layout.height <= SCREEN_HEIGHT
+    return set(fleet.domains) if fits else expanded
 
 
 class GraphLayout:
@@ -110,7 +144,7 @@ class GraphLayout:
 
     def __init__(self, fleet: FleetGraph, expanded: Collection[str]) -> None:
         self._fleet, self._expanded = fleet, expanded
-        #: Ordered from outer to inner. A relay gets a shape in every domain that it serves.
+        #: In depth-first order, which is also the tab order. A relay gets a shape in every domain that it serves.
         self.shapes: list[Shape] = []
         self.lines: list[EdgeLine] = []
         self.flows: list[TrafficFlow] = []
@@ -120,130 +154,99 @@ class GraphLayout:
             if start != end or start == edge.to:  # Skip edges inside a collapsed domain.
                 traffic[start, end, edge.type] += edge.counts
         self._ports = Counter(name for start, end, _ in traffic for name in (start, end))
-        depth = self._depth(fleet.root)
-        self._relay_x = GAP + depth * INDENT + INSET + CONTROLLER + LINE
-        right = self._relay_x + RELAY + LINE + GROUP + depth * GAP
-        if len(fleet.domains) > MAX_ROWS:
-            right = max(right, LARGE_GRAPH_WIDTH)
-        self._group_x = right - depth * GAP - GROUP
-        y = self._place_root(right)
+        tree = self._build_root()
+        self._place(tree, 0)
+        y, right = tree.height, max(shape.right for shape in self.shapes)
         for name in sorted(self._ports.keys() - {shape.name for shape in self.shapes}):
-            y = self._add_card(name, self._group_x, y, GROUP).y + CARD + GAP
-        self.width, self.height = self._route_flows(traffic, right) + GAP, y
+            external = self._build_card(name, right - GROUP_WIDTH, GROUP_WIDTH)
+            self._place(external, y)
+            y += external.height
+        self.width, self.height = self._route_flows(traffic, right) + GAP, y + GAP
 
     def visible_vertex(self, name: str) -> str:
-        """Returns the outermost collapsed domain that hides a vertex, or the vertex itself if it is visible."""
-        domains = reversed(self._fleet.ancestry(name)[1:])
-        return next(
-            (domain for domain in domains if self._fleet.domain_id(domain) not in self._expanded),
-            name,
-        )
+        """Returns the name of the shape that represents a vertex.
 
-    def _depth(self, domain: Domain) -> int:
-        """Returns the number of expanded levels in a domain's subtree."""
-        if domain.id not in self._expanded:
-            return 0
-        return 1 + max(map(self._depth, self._fleet.children[domain.id]), default=0)
-
-    def _place_root(self, right: int) -> int:
-        top, upstream = self._fleet.root, self._fleet.upstream()
-        if not upstream:
-            self._relay_x -= INDENT // 2
-            return self._place(top, GAP, GAP, right)
-        self._add_card(upstream, GAP + INSET, GAP, CONTROLLER)
-        return self._place_children([top], GAP, GAP + CARD, CARD + 3 * GAP, right)
-
-    def _place(self, domain: Domain, x: int, y: int, right: int) -> int:
-        """Places a domain and its contents, and returns the y coordinate for the next shape."""
-        is_open = domain.id in self._expanded
-        box = Shape(domain.name, "open" if is_open else "folded", x, y, right - x, TITLE)
-        self.shapes.append(box)
-        if is_open:
-            y += TITLE
-            port = (x + TRUNK, y + CARD // 2)
-            if controller := self._fleet.controller(domain):
-                port = (self._add_card(controller, x + INSET, y, CONTROLLER).right, port[1])
-            end = max(
-                self._place_nodes(domain, port, y), y + (CARD if controller else CARD // 2) + GAP
-            )
-            children = self._fleet.children[domain.id]
-            box.height = self._place_children(children, x, port[1], end, right - GAP) - box.y
-        return box.y + box.height + GAP
-
-    def _place_nodes(self, domain: Domain, port: tuple[int, int], y: int) -> int:
-        for relay, groups in sorted(self._fleet.groups[domain.id].items()):
-            source, bend_x = port, self._relay_x
-            if relay:
-                card = self._add_card(relay, self._relay_x, y, RELAY)
-                self._add_control_line(port, bend_x, card)
-                source, bend_x = (card.right, card.middle), self._group_x
-                # A relay's own traffic leaves to the right, so start its groups on the next row.
-                y += (CARD + GAP) * (relay in self._ports or not groups)
-            for group in groups:
-                self._add_control_line(
-                    source, bend_x, self._add_card(group, self._group_x, y, GROUP)
-                )
-                y += CARD + GAP
-        return y
-
-    def _add_control_line(self, source: tuple[int, int], bend_x: int, card: Shape) -> None:
-        """Draws the control edge to a card. Edges from one source fan out in curves, so that they do not overlap."""
-        (x, y), to_y = source, card.middle
-        path = f"M{x} {y}Q{(x + bend_x) // 2} {to_y} {bend_x} {to_y}H{card.x}"
-        self.lines.append(EdgeLine(path, edge_health(self._fleet.uplinks.get(card.name))))
-
-    def _place_children(
-        self, domains: Sequence[Domain], x: int, top: int, y: int, right: int
-    ) -> int:
-        """Places child domains from `y` downwards, along a trunk line from `top`. Returns the next free y
-        coordinate.
+        This is the outermost collapsed domain that contains the vertex, if there is one. A controller is always
+        represented by a domain, unless it is outside the graph.
         """
-        rows = [
-            domain
-            for domain in domains
-            if domain.id in self._expanded or domain.name in self._ports
-        ]
-        if len(domains) - len(rows) < TILES:
-            rows = list(domains)
-        trunk = f"M{x + TRUNK} {top}V"
-        for domain in rows:
-            if domain.id in self._expanded:
-                middle, left = y + TITLE + CARD // 2, x + INDENT
-                end = left + (INSET if self._fleet.controller(domain) else TRUNK)
-            else:
-                middle, left = y + TITLE // 2, x + INDENT + INSET
-                end = left
-            self.lines.append(EdgeLine(f"{trunk}{middle}"))
-            self._add_sync_line(domain, f"M{x + TRUNK} {middle}H{end}")
-            y = self._place(domain, left, y, right)
-        placed = {domain.id for domain in rows}
-        tiles = [domain for domain in domains if domain.id not in placed]
-        return self._place_tiles(tiles, trunk, x + INDENT, y, right) if tiles else y
+        domains = self._fleet.ancestry(name)[1:]
+        for domain in reversed(domains):
+            if self._fleet.domain_id(domain) not in self._expanded:
+                return domain
+        return domains[0] if domains and name.startswith("controllers/") else name
 
-    def _place_tiles(
-        self, domains: Sequence[Domain], trunk: str, x: int, y: int, right: int
-    ) -> int:
-        has_sync = any(domain.id in self._fleet.syncs for domain in domains)
-        label_length = max(13 if has_sync else 9, *(len(domain.id) for domain in domains))
-        columns = max(3, int((right - x + GAP) / (label_length * CHAR_WIDTH + 4 * GAP)))
-        step, stub = (right - x + GAP) // columns, 22 if has_sync else 6
-        for first in range(0, len(domains), columns):
-            for column, domain in enumerate(domains[first : first + columns]):
-                tile = Shape(domain.name, "tile", x + column * step, y + stub, step - GAP, TILE)
+    def _build_root(self) -> _Subtree:
+        upstream = self._fleet.upstream()
+        if not upstream:
+            return self._build_domain(self._fleet.root, GAP)
+        tree = self._build_card(upstream, GAP, GROUP_WIDTH)
+        tree.children.append(self._build_domain(self._fleet.root, tree.shape.right + LINK_LENGTH))
+        return tree
+
+    def _build_card(self, name: str, x: int, width: int) -> _Subtree:
+        return _Subtree(Shape(name, "card", x, 0, width, CARD_HEIGHT), name in self._ports)
+
+    def _build_domain(self, domain: Domain, x: int) -> _Subtree:
+        form = "open" if domain.id in self._expanded else "folded"
+        tree = _Subtree(
+            Shape(domain.name, form, x, 0, DOMAIN_WIDTH, DOMAIN_HEIGHT), domain.name in self._ports
+        )
+        if form == "folded":
+            return tree
+        x = tree.shape.right + LINK_LENGTH
+        for relay, groups in sorted(self._fleet.groups[domain.id].items()):
+            parent = tree
+            if relay:
+                parent = self._build_card(relay, x, RELAY_WIDTH)
+                tree.children.append(parent)
+            group_x = parent.shape.right + LINK_LENGTH
+            parent.children += [self._build_card(group, group_x, GROUP_WIDTH) for group in groups]
+        subdomains = self._fleet.children[domain.id]
+        tiled = {
+            child.id: child
+            for child in subdomains
+            if child.id not in self._expanded and child.name not in self._ports
+        }
+        if len(tiled) >= MIN_TILES:
+            tree.tile_rows = _build_tile_rows(tiled.values(), x)
+            subdomains = [child for child in subdomains if child.id not in tiled]
+        tree.children += [self._build_domain(child, x) for child in subdomains]
+        return tree
+
+    def _place(self, tree: _Subtree, top: int) -> None:
+        """Positions a subtree in the band that starts at `top`, and adds its shapes and lines to the layout."""
+        shape = tree.shape
+        if tree.has_traffic:
+            shape.y, y = top + (tree.own_height - shape.height) // 2, top + tree.own_height
+        else:
+            shape.y = top + (tree.height - shape.height) // 2
+            y = top + (tree.height - tree.children_height) // 2
+        self.shapes.append(shape)
+        for index, child in enumerate(tree.children):
+            self._place(child, y)
+            port_offset = round(((index + 0.5) / len(tree.children) - 0.5) * PORT_SPAN)
+            self._add_link(
+                child.shape, _curve(shape.right, shape.middle + port_offset, child.shape.middle)
+            )
+            y += child.height
+        for row in tree.tile_rows:
+            line_y = y + GAP // 2
+            for tile in row:
+                tile.y = line_y + TILE_LINK_LENGTH
                 self.shapes.append(tile)
-                centre = tile.x + tile.width // 2
-                self._add_sync_line(domain, f"M{centre} {y}v{stub}")
-            self.lines.append(EdgeLine(f"{trunk}{y}H{centre}"))
-            y += stub + TILE + GAP
-        return y
+                self._add_link(tile, f"M{tile.x + tile.width // 2} {line_y}V{tile.y}")
+            end_x = row[-1].x + row[-1].width // 2
+            self.lines.append(EdgeLine(f"{_curve(shape.right, shape.middle, line_y)}H{end_x}"))
+            y += TILE_ROW_HEIGHT
 
-    def _add_sync_line(self, domain: Domain, path: str) -> None:
-        sync = self._fleet.syncs.get(domain.id)
-        self.lines.append(EdgeLine(path, sync.health, is_sync=True) if sync else EdgeLine(path))
-
-    def _add_card(self, name: str, x: int, y: int, width: int) -> Shape:
-        self.shapes.append(Shape(name, "card", x, y, width, CARD))
-        return self.shapes[-1]
+    def _add_link(self, child: Shape, path: str) -> None:
+        """Adds the line from a parent to `child`, with the health of the child's control edge or sync link."""
+        if child.form == "card":
+            self.lines.append(EdgeLine(path, edge_health(self._fleet.uplinks.get(child.name))))
+        elif sync := self._fleet.syncs.get(self._fleet.domain_id(child.name)):
+            self.lines.append(EdgeLine(path, sync.health, is_sync=True))
+        else:
+            self.lines.append(EdgeLine(path))
 
     def _route_flows(
         self, traffic: dict[tuple[str, str, int], list[graph_pb2.EdgeCount]], x: int
@@ -256,7 +259,7 @@ class GraphLayout:
         def allocate_port(name: str, *, leads_down: bool) -> int:
             # Assign ports from the edges inwards, so that longer flows go around shorter ones.
             count = self._ports[name]
-            offset = ((count - 1) / 2 - used_ports[name, leads_down]) * (TITLE - 4) / count
+            offset = ((count - 1) / 2 - used_ports[name, leads_down]) * PORT_SPAN / count
             used_ports[name, leads_down] += 1
             return shapes[name].middle + round(offset if leads_down else -offset)
 
@@ -271,6 +274,24 @@ class GraphLayout:
             health = HEALTHS[graph_pb2.EdgeHealthState.Value(aggregate_health(traffic[key]))]
             self.flows.append(TrafficFlow(*key, health, path, lane_x, (from_y + to_y) // 2))
         return x + LANE * len(lanes) + 4
+
+
+def _build_tile_rows(domains: Collection[Domain], x: int) -> list[list[Shape]]:
+    """Arranges domains in rows that start at `x` and fill the width of the screen."""
+    label_width = round(max(len(domain.id) for domain in domains) * CHAR_WIDTH) + 3 * GAP
+    width = min(max(label_width, RELAY_WIDTH), DOMAIN_WIDTH)
+    columns = max(3, (SCREEN_WIDTH - x - GAP) // (width + GAP))
+    tiles = [
+        Shape(domain.name, "tile", x + index % columns * (width + GAP), 0, width, TILE_HEIGHT)
+        for index, domain in enumerate(domains)
+    ]
+    return [tiles[start : start + columns] for start in range(0, len(tiles), columns)]
+
+
+def _curve(x: int, from_y: int, to_y: int) -> str:
+    """Returns the SVG path of an S-shaped link that starts at `x`. Its ends are straight, to fit arrowheads."""
+    middle_x, end_x = x + LINK_LENGTH // 2, x + LINK_LENGTH
+    return f"M{x} {from_y}h6C{middle_x + 6} {from_y} {middle_x - 6} {to_y} {end_x - 6} {to_y}h6"
 
 
 def _allocate_lane(lanes: list[list[range]], span: range) -> int:

@@ -112,7 +112,7 @@ async def show_graph(
         "HEALTHS": HEALTHS,
         "TYPES": TYPES,
     }
-    return PageView("graph", "Graph", values, (fleet.root.id,))
+    return PageView("graph", "Graph", values, fleet.root.id)
 
 
 def _parse_ids(query: Mapping[str, str], key: str) -> set[str]:

@@ -1,0 +1,130 @@
+"""The domain picker, the breadcrumb and the menu counts.
+
+The menu always refers to the selected domain. The selection is stored in a cookie and changes only through the picker,
+so opening a node in another domain does not affect the menu.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from urllib.parse import quote, urlencode
+
+from starlette.requests import Request
+from starlette.responses import RedirectResponse, Response
+
+from souverix.client import AsyncClient, ClientError
+from souverix.console.display import format_number
+from souverix.console.forms.action import get_denial_reason
+from souverix.console.frame import MENU
+from souverix.v1 import attention_pb2, controller_pb2, domain_pb2, enrollment_pb2
+
+#: The API has no total for enrollments, so the menu counts only this many, and shows "99+" if there are more.
+MAX_COUNTED_ENROLLMENTS = 99
+
+
+@dataclass(frozen=True)
+class Navigation:
+    """The domains that a user may see, and the state of the menu."""
+
+    #: The ID of the selected domain, or empty if the user may not see any domain.
+    selected: str = ""
+    #: The visible domains by ID.
+    domains: Mapping[str, domain_pb2.Domain] = field(default_factory=dict)
+    #: The result of `load_menu_counts` for the selected domain.
+    counts: Mapping[str, str] = field(default_factory=dict)
+
+    def breadcrumb(self, domain: str) -> list[str]:
+        """Returns the IDs of a domain's visible ancestors, starting at the root, followed by its own ID."""
+        path = self.domains[domain].path if domain in self.domains else ()
+        return [domain_id for domain_id in path if domain_id in self.domains]
+
+    def choices(self) -> dict[str, list[str]]:
+        """Returns the domain IDs grouped by parent. Domains without a visible parent are under the empty key."""
+        groups: dict[str, list[str]] = {}
+        for *ancestors, domain in sorted(map(self.breadcrumb, self.domains)):
+            groups.setdefault(ancestors[-1] if ancestors else "", []).append(domain)
+        return groups
+
+
+async def load_navigation(client: AsyncClient, request: Request) -> Navigation:
+    """Loads the navigation for a page. Selects the user's home domain unless the cookie names a visible domain.
+
+    Raises:
+        ClientError: If the domains cannot be listed.
+    """
+    site = await client.call(controller_pb2.GetSiteRequest())
+    if not site.home_domain:
+        return Navigation()
+    reply = await client.fetch_all(domain_pb2.ListDomainsRequest(include_subtree=True))
+    domains = {domain.id: domain for domain in reply.domains if domain.path}
+    selected = request.cookies.get(_cookie_name(request), "")
+    if selected not in domains:
+        selected = site.home_domain
+    is_historical = bool(request.query_params.get("at"))
+    counts = {} if is_historical else await load_menu_counts(client, selected)
+    return Navigation(selected, domains, counts)
+
+
+async def load_menu_counts(client: AsyncClient, domain: str) -> dict[str, str]:
+    """Returns the formatted non-zero counts for a domain's subtree by menu entry, or no counts if an RPC fails."""
+    with suppress(ClientError):
+        # Open pages poll the counts. Check access first, so that they do not fill the audit log with denials.
+        if not await get_denial_reason(client, "DomainService/GetDomain", domain):
+            return await _fetch_counts(client, domain)
+    return {}
+
+
+async def _fetch_counts(client: AsyncClient, domain: str) -> dict[str, str]:
+    reply, attention, pending = await asyncio.gather(
+        client.call(
+            domain_pb2.GetDomainRequest(
+                name=f"domains/{domain}", view=domain_pb2.DOMAIN_VIEW_SUMMARY
+            )
+        ),
+        client.call(
+            attention_pb2.ListAttentionItemsRequest(
+                domain=domain,
+                include_subtree=True,
+                states=[attention_pb2.ATTENTION_STATE_OPEN],
+                page_size=1,
+            )
+        ),
+        client.call(
+            enrollment_pb2.ListEnrollmentsRequest(
+                domain=domain,
+                include_subtree=True,
+                stages=[enrollment_pb2.ENROLLMENT_STAGE_PENDING],
+                page_size=MAX_COUNTED_ENROLLMENTS,
+            )
+        ),
+    )
+    counts = {
+        "nodes": reply.domain.summary.subtree_node_count,
+        "attention": attention.total_size,
+        "enrollments": len(pending.enrollments),
+        "conflicts": reply.domain.summary.open_conflict_count,
+    }
+    labels = {entry: format_number(count) for entry, count in counts.items() if count}
+    if pending.next_page_token:
+        labels["enrollments"] = f"{len(pending.enrollments)}+"
+    return labels
+
+
+async def select_domain(request: Request) -> Response:
+    """Stores the picker's selection, and redirects to the current menu entry in the selected domain."""
+    query = request.query_params
+    domain, entry = quote(query.get("select", ""), safe=""), query.get("entry", "")
+    url = f"/domains/{domain}{entry if any(entry in group for group in MENU) else ''}"
+    if at := query.get("at"):
+        url += "?" + urlencode({"at": at})
+    response = RedirectResponse(url, 303)
+    response.set_cookie(_cookie_name(request), domain, httponly=True, samesite="lax")
+    return response
+
+
+def _cookie_name(request: Request) -> str:
+    # Browsers share cookies between ports, but consoles on the same host need separate selections.
+    return f"domain-{request.url.port or 'default'}"

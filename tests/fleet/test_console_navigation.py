@@ -1,0 +1,133 @@
+"""The console's domain picker, breadcrumb and menu, and the hints that guide a new user."""
+
+from __future__ import annotations
+
+import re
+
+import httpx
+import pytest
+
+from tests.fleet.console import console_page
+from tests.fleet.fleet import Fleet
+
+
+@pytest.fixture
+def tree(fleet: Fleet) -> Fleet:
+    """A fleet with one region that contains the zones east and west, with one node in each zone."""
+    fleet.root.ctl("create domain region --parent global")
+    for zone in ("east", "west"):
+        fleet.root.ctl(f"create domain {zone} --parent region")
+        fleet.root.ctl(f"create node {zone}-1 --domain {zone}")
+    fleet.advance(seconds=5)
+    return fleet
+
+
+def linked_domains(page: httpx.Response, landmark: str) -> list[str]:
+    """Returns the domains that a navigation landmark links to, without duplicates."""
+    html = page.text.partition(f'aria-label="{landmark}"')[2].partition("</nav>")[0]
+    return list(dict.fromkeys(re.findall(r'href="/domains/([\w-]+)', html)))
+
+
+@pytest.mark.parametrize(
+    ("selected", "menu"), [("", "global"), ("west", "west"), ("deleted", "global")]
+)
+def test_opening_a_node_keeps_the_selected_domain(tree: Fleet, selected: str, menu: str) -> None:
+    page = console_page(tree, "/nodes/east-1", selected_domain=selected)
+
+    assert linked_domains(page, "Menu") == [menu]
+    assert f"<option selected>{menu}<" in page.text
+    assert linked_domains(page, "Breadcrumb") == ["global", "region", "east"]
+
+
+@pytest.mark.parametrize(
+    ("entry", "path"), [("/nodes", "/domains/west/nodes"), ("/find", "/domains/west")]
+)
+def test_the_picker_keeps_the_menu_entry(tree: Fleet, entry: str, path: str) -> None:
+    assert console_page(tree, f"/select-domain?select=west&entry={entry}").url.path == path
+
+
+def test_a_zone_user_sees_no_other_domain(tree: Fleet) -> None:
+    user = tree.add_user("eva", "viewer", "east")
+
+    page = console_page(tree, "/nodes/east-1", user=user, selected_domain="west")
+
+    assert linked_domains(page, "Menu") == linked_domains(page, "Breadcrumb") == ["east"]
+    assert "<option" not in page.text
+    assert console_page(tree, "/menu-counts?domain=east", user=user).json()["nodes"] == "1"
+    assert console_page(tree, "/menu-counts?domain=west", user=user).json() == {}
+
+
+def test_the_menu_counts_the_selected_subtree(tree: Fleet) -> None:
+    page = console_page(tree, "/nodes/east-1", selected_domain="region")
+
+    assert re.findall(r'id="count-nodes"><[^>]+>(\d+)', page.text) == ["2"]
+
+
+def test_inherited_policies_are_listed_only_with_permission(tree: Fleet) -> None:
+    tree.root.ctl("create policy global/baseline --config app:port=1 --yes")
+    tree.root.ctl("create policy west/sibling --config app:port=2 --yes")
+    user = tree.add_user("eva", "viewer", "east")
+
+    admin_page = console_page(tree, "/domains/east/policies").text
+    user_page = console_page(tree, "/domains/east/policies", user=user).text
+
+    assert re.findall(r'href="/domains/(\w+)/policies/(\w+)"', admin_page) == [
+        ("global", "baseline")
+    ]
+    assert "policies/baseline" not in user_page
+    assert "permission to list the policies inherited from global" in user_page
+
+
+def test_granting_access_leads_to_a_working_user_token(fleet: Fleet) -> None:
+    form = "/do/create-role-binding?domain=global&member=user:bob&role=operator"
+    binding = console_page(fleet, form, {"role": "operator"}).text
+    assert "Operator role for user:bob</h1>" in binding
+    assert "Create token for bob" in binding
+
+    result = console_page(fleet, "/do/create-user-token?user=bob", {}).text
+    fleet.ctl("--context", "bob", "auth", "join", re.findall(r"<pre>(\S+)</pre>", result)[0])
+
+    assert "in global" in console_page(fleet, "/", user="bob").text
+
+
+@pytest.mark.parametrize(
+    ("url", "suggestion"),
+    [
+        ("/domains/global/nodes?filter=site=depot", "labels.site"),
+        ("/domains/global/nodes?filter=verson=1", "version or labels.verson"),
+        ("/do/create-job?domain=global&id=j&action=restart&filter=site=depot", "labels.site"),
+        ("/do/create-policy?domain=global&id=p&version=a=1&wave=site=depot", "labels.site"),
+    ],
+)
+def test_an_unknown_filter_field_gets_a_suggestion(fleet: Fleet, url: str, suggestion: str) -> None:
+    (error,) = re.findall(r'class="error[^>]*>([^<]*)', console_page(fleet, url).text)
+
+    assert error.rstrip(".").endswith(f"; try {suggestion}")
+
+
+def test_the_policy_form_offers_known_versions(fleet: Fleet) -> None:
+    fleet.root.ctl("create policy global/sip --version sip=2.0 --yes")
+
+    assert ">sip=2.0</button>" in console_page(fleet, "/do/create-policy?domain=global").text
+
+
+def test_the_root_shows_a_disconnected_zone_as_an_outage_with_unknown_drift(fleet: Fleet) -> None:
+    def drift_cells() -> set[str]:
+        return set(re.findall(r'"heat note">([^<]*)', console_page(fleet, "/domains/zone").text))
+
+    zone = fleet.add_controller("zone")
+    fleet.add_node("n1", zone)
+    fleet.advance(seconds=30)
+    assert drift_cells() == {"none"}
+
+    fleet.partition(zone)
+    fleet.advance(seconds=400)
+
+    assert drift_cells() == {"unknown"}
+    assert re.search(
+        r"/domains/zone/outages\?by=.*ongoing", console_page(fleet, "/domains/global/outages").text
+    )
+
+
+def test_the_audit_log_shows_seconds(tree: Fleet) -> None:
+    assert re.search(r"\d\d:\d\d:\d\d UTC</time>", console_page(tree, "/domains/east/audit").text)
