@@ -1,4 +1,4 @@
-"""Tests that a checkpoint plus the log tail equals a full replay (invariant I13)."""
+"""Tests that a checkpoint plus the log tail equals a full replay."""
 
 from __future__ import annotations
 

@@ -188,7 +188,7 @@ def test_previous_version_is_recognized_without_artifact_measurements(
     assert (verdict.evidence is AttestationEvidence.HOLDS) == holds
 
 
-def test_version_without_declared_measurements_is_not_recognized() -> None:
+def test_version_that_was_never_attested_is_not_recognized() -> None:
     baseline = add_planned_update(add_planned_update(first_baseline(), V2), V3)
     baseline = accept_installed_updates(baseline, reports(3), NOW_MS)
     baseline = add_planned_update(baseline, Update(component="gateway", version="2.0"))
