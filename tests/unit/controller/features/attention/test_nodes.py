@@ -397,7 +397,7 @@ def test_quarantine_reports_reason_and_exit_condition_and_suppresses_drift_and_h
 
 
 @pytest.mark.parametrize("stage", [stage for stage in LifecycleStage if stage not in IN_SERVICE])
-def test_node_being_serviced_needs_no_attention(node: Node, stage: LifecycleStage) -> None:
+def test_out_of_service_node_needs_no_attention(node: Node, stage: LifecycleStage) -> None:
     node.desire("2.0.0")
     node.report(components=running_app("1.0.0"), runtime={"health": "RUNTIME_HEALTH_FAILED"})
     for _ in range(LIMITS.flaps):
