@@ -157,7 +157,7 @@ def test_only_issuing_stops_while_the_hsm_is_gone_or_hangs(
 def test_the_commands_of_the_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     with softhsm_in(tmp_path, monkeypatch) as hsm:
-        script = "".join(commands_on("security/hardware.md"))
+        script = "".join(commands_on("security/hardware.md#store-keys-in-an-hsm"))
         subprocess.run(["bash", "-exc", script], cwd=tmp_path, check=True)
         signer = load_pem_public_key((tmp_path / "release.pub").read_bytes())
         assert is_supported(signer)

@@ -195,7 +195,7 @@ def test_autonomy_sync_and_strategy_change(fleet: Fleet) -> None:
 
 
 def test_the_signing_key_of_three_replicas_is_replaced(fleet: Fleet) -> None:
-    fleet.play("security/certificates.md")
+    fleet.play("security/certificates.md#rotate-a-signing-key")
     fleet.write_in("global", "zone-1", "zone-2")
     fleet.wait_for_nodes("edge-7")
 
@@ -204,8 +204,8 @@ def test_authorities_and_the_root_are_replaced_while_a_node_is_away(fleet: Fleet
     roots = "ssh root@edge-8.fleet.example cat /var/lib/souverix-node/tls/roots.pem"
     earlier_root = fleet.run(roots)
     fleet.hosts["edge-7"].power_off()
-    fleet.play("security/certificates.md")
-    fleet.play("security/certificates.md")
+    fleet.play("security/certificates.md#rotate-a-ca")
+    fleet.play("security/certificates.md#rotate-the-root-ca")
     fleet.run(f'until [[ "$({roots})" != *"{earlier_root.strip()}"* ]]; do sleep 1; done')
     fleet.hosts["edge-7"].power_on()
     fleet.write_in("global", "zone-1", "zone-2")
