@@ -18,8 +18,8 @@ from federation.writes.proposal import CLOSING_ASPECTS
 ROOT = Path(__file__).resolve().parent.parent
 BASELINE = "proto/BASELINE"
 
-#: Facts that the core reads, but that make no event invalid (decision 123). A controller that does not know them
-#: merges the same values, and acts on them after its upgrade.
+#: Record types that the core reads but that never invalidate an event. Adding them is compatible, because an older
+#: controller merges the same values and acts on the records after it is upgraded.
 VOIDING_NOTHING = frozenset({"retirement", "domain_move"})
 
 #: Facts that decide whether other events count, and for how much. If one controller does not know them, its state

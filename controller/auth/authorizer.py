@@ -201,7 +201,10 @@ class Authorizer:
             and (domain in stated or self._has_role(principal, Role.VIEWER, domain))
         )
         domain = next(revealable_domains, "")
-        message = f"{action.lstrip('/')} {self._explain_missing_role(role, principal, domain, is_anywhere=not denied_domains)}"
+        explanation = self._explain_missing_role(
+            role, principal, domain, is_anywhere=not denied_domains
+        )
+        message = f"{action.lstrip('/')} {explanation}"
         denial = _access_denied(action, principal.principal, message, role, domain)
         if denied_domains and not domain:
             denial.hidden_domain = denied_domains[0]

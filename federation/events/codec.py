@@ -120,7 +120,7 @@ class Write(NamedTuple, Generic[B]):
         return body  # type: ignore[no-any-return]
 
     def unchecked_body(self) -> B:
-        """Like `iter_body`, but ten times faster because it skips validation. The caller must check any value it uses."""
+        """Like `body`, but ten times faster because it skips validation. The caller must check any value it uses."""
         return getattr(_parse(self.raw), self.aspect)  # type: ignore[no-any-return]
 
     def body_as(self, aspect: Aspect[_Body]) -> _Body:

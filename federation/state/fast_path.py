@@ -1,8 +1,9 @@
 """The fast path for merging a run of events, which handles nearly all events in a backlog.
 
 A write is *plain* if it simply sets the only value of its key in the current authority term, is not involved in a
-conflict, and does not affect replication itself. All other writes take the slow path, where `federation.state.run_applier`
-checks them and `FederationState` merges them individually. Both paths produce the same state.
+conflict, and does not affect replication itself. All other writes take the slow path, where
+`federation.state.run_applier` checks them and `FederationState` merges them individually. Both paths produce the same
+state.
 """
 
 from __future__ import annotations

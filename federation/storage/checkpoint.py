@@ -1,8 +1,8 @@
 """Serializes the state, except for the subject table, into incremental checkpoints made of named parts.
 
-`federation.storage.checkpoint_restore` rebuilds a state from these parts. Data that grows with the log (stream indexes, cached
-requests and audit entries) is split into fixed-size parts, so a checkpoint rewrites only the last part and adds new
-ones.
+`federation.storage.checkpoint_restore` rebuilds a state from these parts. Data that grows with the log (stream indexes,
+cached requests and audit entries) is split into fixed-size parts, so a checkpoint rewrites only the last part and adds
+new ones.
 
 Invariant: restoring the parts and subjects and then applying the later commits produces the same state as replaying the
 whole log.

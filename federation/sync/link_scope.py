@@ -9,7 +9,8 @@ There are three exceptions:
 
 - If a domain restricts its observations (`federation.state.data_policy`), its telemetry streams are not sent upstream.
   They cannot be filtered without breaking the hash chain.
-- The streams of a domain that is declined on the link (`federation.state.name_collisions`) are not sent in either direction.
+- The streams of a domain that is declined on the link (`federation.state.name_collisions`) are not sent in either
+  direction.
 - Nothing is exchanged with a retired child, not even its retirement record (`federation.state.retirement`).
 """
 

@@ -1,8 +1,8 @@
 """Detects domain and controller ID collisions in a peer's runs, and declines the later claim.
 
 The claim that reaches the nearest common ancestor first wins. Timestamps are not used, because the writer controls
-them. The check happens before a run is stored, so each ID has only one meaning in a log. See `federation.state.name_collisions`
-for the resulting records.
+them. The check happens before a run is stored, so each ID has only one meaning in a log. See
+`federation.state.name_collisions` for the resulting records.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ into a *chain*, in which the highest epoch is current. Two unconnected chains wi
 their epochs cannot be compared.
 
 The nearest common ancestor awards the ID to the node that it saw first, and writes a collision record for the other
-(`federation.state.name_collisions`). From that ancestor upwards, the ID refers to the winner. The losing node keeps working
-within its own subtree.
+(`federation.state.name_collisions`). From that ancestor upwards, the ID refers to the winner. The losing node keeps
+working within its own subtree.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Histories that fail under a rejected design (decision 143) or a fixed bug, which each docstring names."""
+"""Rollout regression scenarios. Each test's docstring describes the bug or design flaw that it detects."""
 
 from __future__ import annotations
 

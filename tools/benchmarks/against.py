@@ -120,9 +120,8 @@ def spread(ratios: Sequence[float]) -> dict[str, float]:
 
 def run(name: str, build: Path) -> Run:
     """Runs a benchmark of a build once. Raises `CalledProcessError` if it fails."""
-    package = (
-        "tools.benchmarks" if (build / "tools").is_dir() else "benchmarks"
-    )  # before decision 96
+    # Older revisions have a top-level `benchmarks` package.
+    package = "tools.benchmarks" if (build / "tools").is_dir() else "benchmarks"
     command = [str(build / ".venv" / "bin" / "python"), "-P", "-m", package, name]
     cpu_s: dict[int, float] = {}
     with (

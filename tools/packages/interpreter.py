@@ -1,4 +1,7 @@
-"""The Python that the packages bring, as `deploy/debian/interpreter.toml` pins it (decision 132)."""
+"""Provides the Python interpreter pinned in `deploy/debian/interpreter.toml`.
+
+The packages bundle this interpreter so that they do not depend on the host's Python version.
+"""
 
 from __future__ import annotations
 

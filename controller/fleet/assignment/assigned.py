@@ -267,7 +267,7 @@ class AssignedNode:
         return [component for component in expected if component is not None]
 
     def is_running(self, expected: StepComponent) -> bool:
-        """Returns whether a component's reported state matches `expected_components`, including the release's content digest."""
+        """Returns whether a component's reported state matches `expected`, including the release's content digest."""
         if not self.report.matches_all([expected]):
             return False
         installed = to_installed_component(self.report.component_state(expected.name))

@@ -300,7 +300,7 @@ class ConnectivityTable:
         self._set_backlog(row, backlog, now_s)
 
     def find_rows(self, nodes: Iterable[str]) -> npt.NDArray[np.int64]:
-        """Returns the row of each node, or -1 if the node is not known. The rows are valid until `layout_version` changes."""
+        """Returns each node's row, or -1 for an unknown node. The rows are valid until `layout_version` changes."""
         return np.array([self._rows.get(node, -1) for node in nodes], np.int64)
 
     def record_heartbeats(

@@ -136,8 +136,8 @@ class _PolicyAction:
             )
         if self.latest.is_aborted:
             raise self._wrong_state_error(
-                f"revision {self.latest.id} was aborted; run {self._format_command('undo')} or {self._format_command('retry')}, "
-                "and override the new revision"
+                f"revision {self.latest.id} was aborted; run {self._format_command('undo')} or "
+                f"{self._format_command('retry')}, and override the new revision"
             )
         self._invalidate_reviews()
         emergency = EmergencyOverride(

@@ -48,7 +48,7 @@ enrollment = "open"
 """
 AGENT = f'node = "edge-7"\ncontrollers = ["{ADDRESS}"]\n'
 
-#: Until decision 132, an environment had only libraries, and ran on the host's Python.
+#: Converts a package to contain only libraries and use the host's Python instead of the bundled interpreter.
 USE_PYTHON_OF_HOST = """
 set -e
 echo "py3clean -p souverix-node" >> "$0/DEBIAN/prerm"

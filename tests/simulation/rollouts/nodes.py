@@ -1,4 +1,4 @@
-"""A model of the agent: what a node really runs, and how it updates, soaks, falls back and reports (decision 146)."""
+"""Models a node's actual state, and how its agent updates, soaks, rolls back and reports."""
 
 from __future__ import annotations
 

@@ -131,7 +131,8 @@ def check_limits(signal: LimitSignal, domain: str, now_ms: int) -> Iterator[Cond
     """Yields a condition if a child of `domain` is near a limit or is being throttled."""
     if signal.throttle_reasons:
         severity = Severity.HIGH
-        message = f"the child is being throttled and is queueing its remaining data: {'; '.join(signal.throttle_reasons)}"
+        reasons = "; ".join(signal.throttle_reasons)
+        message = f"the child is being throttled and is queueing its remaining data: {reasons}"
     elif signal.used_fraction >= NEAR_LIMIT:
         severity = Severity.MEDIUM
         message = f"the child has used more than {NEAR_LIMIT:.0%} of its daily sync limit"
