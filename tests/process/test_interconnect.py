@@ -50,7 +50,7 @@ def test_the_readme_can_be_followed(federation: LocalFederation, tmp_path: Path)
     follow(set_limits)
     certificate, down = "interconnect.stir_certificate_end", "interconnect.peering_rules_down"
     assert outside() == {certificate, down}
-    told = f"policy {ZONE}/interconnect requires at least 30d ahead"
+    told = f"policy {ZONE}/interconnect requires at least 30d in the future"
     wait_until(lambda: told in ctl("get", "attention").out, "the attention item")
     follow(waive)
     assert outside() == {down}

@@ -1,4 +1,4 @@
-"""The page "Deliver an image over an air gap", with a real registry, cosign, podman and agent."""
+"""Runs "Deliver a container image" from the air-gap guide with a real registry, cosign, podman and agent."""
 
 from __future__ import annotations
 
