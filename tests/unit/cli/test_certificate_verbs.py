@@ -159,7 +159,7 @@ async def test_revocations_are_listed_by_what_they_are_of(
         revocation_pb2.ListRevocationsResponse(revocations=listed),
     )
     ran = await ctl(
-        "get", "revocations", "--domain", "zone", "--subtree", "--principal", "node:edge-7", "--expired",
+        "get", "revocations", "--domain", "zone", "--subtree", "--subject", "node:edge-7", "--expired",
         "--server", await serve(controller),
     )  # fmt: skip
     assert ran.exit_code == ExitCode.OK

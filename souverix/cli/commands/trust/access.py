@@ -194,7 +194,7 @@ def renew_certificate(session: Session) -> None:
 @group.command("can-i")
 @click.argument("method")
 @option("--domain DOMAIN", "Domain in which to check access. Default: the controller's own domain.")
-@option("--principal KIND:NAME", "Check for another principal, such as user:bob.", "principal")
+@option("--subject KIND:NAME", "Check for another principal, such as user:bob.", "principal")
 def check_access(session: Session, **option_values: Any) -> None:
     """Check whether you may call an API method in a domain, without calling it.
 

@@ -152,7 +152,7 @@ REVOCATIONS = Resource(
         "REASON": "spec.reason",
     },
     filters=(
-        option("--principal KIND:NAME", "Show only revocations for this identity.", "principal"),
+        option("--subject KIND:NAME", "Show only revocations for this identity.", "principal"),
         option("--expired", "Include revocations of expired certificates.", "show_expired"),
     ),
 )
