@@ -1,10 +1,10 @@
-# The site. `make docs` copies this file into build/docs, beside the written and the generated pages, and builds it there.
+# Site configuration. `make docs` copies this file into build/docs, beside the written and the generated pages, and builds it there.
 site_name: Souverix
 site_description: A control plane for fleets whose nodes and controllers are never all online at once
 docs_dir: pages
 site_dir: site
 
-# The site works from a disk, and loads nothing from other hosts.
+# The site works offline, and loads nothing from other hosts.
 use_directory_urls: false
 plugins: [search, offline]
 extra:
@@ -32,153 +32,44 @@ markdown_extensions:
           format: !!python/name:pymdownx.superfences.fence_code_format
 
 nav:
-  - Start:
+  - Get started:
       - README.md
       - start/overview.md
       - start/install.md
       - start/quick-start.md
-      - start/quick-start.md
-      - start/quick-start.md
-      - deploy/controllers.md
-  - How to:
-      - Install:
-          - start/install.md
-          - deploy/automation.md
-          - deploy/nodes.md
-          - deploy/automation.md
-          - deploy/automation.md
-          - deploy/controllers.md
-          - deploy/controllers.md
-          - deploy/high-availability.md
-          - deploy/high-availability.md
-          - deploy/nodes.md
-          - deploy/nodes.md
-          - deploy/nodes.md
-          - start/quick-start.md
-      - Tools:
-          - use/cli.md
-          - use/cli.md
-          - use/console.md
-          - use/console.md
-          - use/console.md
-          - use/console.md
-          - use/api.md
-          - use/policies.md
-      - Nodes:
-          - deploy/nodes.md
-          - security/hardware.md
-          - security/hardware.md
-          - security/hardware.md
-          - security/hardware.md
-          - security/hardware.md
-          - use/policies.md
-          - concepts/twins.md
-          - use/commands.md
-          - use/commands.md
-          - use/commands.md
-          - use/cli.md
-          - use/cli.md
-          - use/cli.md
-          - deploy/nodes.md
-          - deploy/nodes.md
-          - deploy/nodes.md
-      - Software:
-          - use/applications.md
-          - use/applications.md
-          - use/rollouts.md
-          - use/applications.md
-          - use/applications.md
-          - reference/updaters.md
-          - use/applications.md
-          - use/applications.md
-          - use/applications.md
-          - deploy/nodes.md
-          - use/rollouts.md
-          - use/rollouts.md
-          - use/rollouts.md
-          - use/rollouts.md
-          - use/policies.md
-          - use/policies.md
-          - use/policies.md
-          - use/policies.md
-          - use/policies.md
-          - security/supply-chain.md
-          - security/supply-chain.md
-          - security/supply-chain.md
-          - security/supply-chain.md
-          - security/supply-chain.md
-          - security/supply-chain.md
-          - security/supply-chain.md
-          - security/supply-chain.md
-          - security/hardware.md
-          - security/hardware.md
-          - security/hardware.md
-      - Federation:
-          - concepts/sync.md
-          - use/air-gap.md
-          - use/air-gap.md
-          - operate/domains.md
-          - operate/domains.md
-          - operate/domains.md
-          - concepts/sync.md
-          - concepts/sync.md
-          - operate/domains.md
-          - operate/domains.md
-          - operate/domains.md
-      - Security:
-          - security/certificates.md
-          - security/rbac.md
-          - security/rbac.md
-          - security/certificates.md
-          - security/certificates.md
-          - security/certificates.md
-          - security/certificates.md
-          - security/certificates.md
-          - security/certificates.md
-          - security/certificates.md
-          - security/certificates.md
-          - security/hardware.md
-          - security/audit.md
-          - security/audit.md
-      - Operate:
-          - operate/monitoring.md
-          - operate/monitoring.md
-          - operate/monitoring.md
-          - security/audit.md
-          - operate/monitoring.md
-          - operate/troubleshooting.md
-          - operate/troubleshooting.md
-          - operate/disaster-recovery.md
-          - operate/disaster-recovery.md
-          - operate/upgrades.md
-          - operate/upgrades.md
-          - operate/troubleshooting.md
-          - operate/troubleshooting.md
   - Concepts:
       - concepts/architecture.md
       - concepts/sync.md
-      - concepts/architecture.md
       - concepts/twins.md
-      - concepts/twins.md
-      - concepts/twins.md
-      - security/supply-chain.md
-      - use/policies.md
-      - concepts/twins.md
-      - concepts/twins.md
-      - operate/monitoring.md
-      - concepts/twins.md
-      - concepts/twins.md
-      - security/certificates.md
-      - security/hardware.md
-      - security/rbac.md
-      - security/threat-model.md
-      - security/threat-model.md
-      - concepts/architecture.md
       - known-limitations.md
+  - Deploy:
       - deploy/sizing.md
-      - deploy/sizing.md
+      - deploy/controllers.md
+      - deploy/high-availability.md
+      - deploy/nodes.md
+      - deploy/automation.md
+  - Use:
+      - use/cli.md
+      - use/console.md
+      - use/api.md
+      - use/commands.md
+      - use/policies.md
+      - use/applications.md
       - use/rollouts.md
-      - start/overview.md
+      - use/air-gap.md
+  - Security:
+      - security/threat-model.md
+      - security/rbac.md
+      - security/certificates.md
+      - security/audit.md
+      - security/supply-chain.md
+      - security/hardware.md
+  - Operate:
+      - operate/monitoring.md
+      - operate/disaster-recovery.md
+      - operate/upgrades.md
+      - operate/domains.md
+      - operate/troubleshooting.md
   - Reference:
       - Commands:
           - reference/commands/README.md
@@ -191,59 +82,20 @@ nav:
       - reference/settings.md
       - reference/queries.md
       - reference/node-fields.md
+      - reference/updaters.md
       - reference/errors.md
       - reference/log-lines.md
       - reference/metrics.md
       - reference/state-machines.md
       - reference/attention-kinds.md
-      - security/audit.md
-      - reference/updaters.md
-      - reference/updaters.md
-      - reference/updaters.md
-      - reference/queries.md
-      - security/supply-chain.md
       - reference/generated.md
+  - Design:
+      - design/federation.md
+      - design/fleet.md
+      - design/security.md
+      - design/sync-protocol.md
+      - design/node-protocol.md
+      - design/requirements.md
   - Develop:
       - develop/code.md
-      - develop/code.md
       - develop/testing.md
-      - develop/testing.md
-      - develop/testing.md
-      - Recipes:
-          - develop/code.md
-          - develop/code.md
-          - develop/code.md
-          - develop/code.md
-          - develop/code.md
-          - develop/code.md
-          - develop/code.md
-      - Protocol:
-          - design/sync-protocol.md
-          - design/sync-protocol.md
-          - design/sync-protocol.md
-          - design/sync-protocol.md
-          - design/sync-protocol.md
-          - design/node-protocol.md
-          - design/node-protocol.md
-          - design/node-protocol.md
-          - design/node-protocol.md
-          - design/node-protocol.md
-          - design/node-protocol.md
-          - design/sync-protocol.md
-          - design/sync-protocol.md
-          - design/sync-protocol.md
-      - Faults found:
-          - develop/faults/README.md
-          - develop/faults/replication.md
-          - develop/faults/storage.md
-          - develop/faults/supply-chain.md
-          - develop/faults/interfaces.md
-      - Requirements:
-          - design/requirements.md
-          - design/requirements.md
-          - design/requirements.md
-          - design/requirements.md
-          - design/requirements.md
-          - design/requirements.md
-          - design/requirements.md
-      - Decisions: design/federation.md
