@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.command_lines import misused
+from tests.operator_shell import commands_on
 from tools.docs import errors, log_lines
 from tools.docs.commands import PROGRAMS
 from tools.docs.sources import DOCS, ROOT, explanations
@@ -101,15 +102,16 @@ def test_commands_shown_exist() -> None:
 
 
 def test_the_production_guide_leads_to_the_first_node_in_six_commands() -> None:
-    """Every simple command counts, also in a pipe. Only installing the packages comes before."""
-    page = DOCS / "start" / "production.md"
-    _, packages, federation, *_ = re.split(r"^## .*", page.read_text(), flags=re.MULTILINE)
+    """Counts every command after package installation, including each command in a pipeline."""
+    page = "deploy/controllers.md"
+    [packages] = commands_on(f"{page}#install-the-packages")
     assert "souverix-controller " not in packages
-    steps, _, check = federation.partition("It worked if")
-    script = "".join(re.findall(r"^```sh\n(.*?)^```", steps, re.DOTALL | re.MULTILINE))
+    *steps, check = commands_on(f"{page}#start-the-controllers-and-the-first-node")
+    assert commands_on(page)[:2] == [packages, steps[0]]
+    script = "".join(steps)
     commands = re.split(r"\s*(?:[\n|;&`]|\$\()+\s*", script.replace("\\\n", "").strip())
     assert len(commands) <= 6, commands
-    assert all(re.match(r"(ssh \S+ )?souverix", each) and "<<" not in each for each in commands)
+    assert all(re.match(r"(ssh \S+ )?souverix", line) and "<<" not in line for line in commands)
     assert "souverix-controller init" in commands[0]
     assert "souverix-node join" in commands[-1]
     assert "LIVE" in check

@@ -1,3 +1,3 @@
 """Benchmarks with real processes. Each benchmark is a module with a function `run`. It also measures a baseline to
-compare with. It never checks a target: docs/deploy/sizing.md does that.
+compare with. The results are published in docs/deploy/sizing.md.
 """

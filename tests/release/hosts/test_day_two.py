@@ -154,7 +154,7 @@ def fleet(shared_fleet: Fleet) -> Iterator[Fleet]:
 
 
 def test_empty_hosts_become_a_fleet(fleet: Fleet) -> None:
-    printed = fleet.play("deploy/controllers.md")
+    printed = fleet.play("deploy/controllers.md#set-up-a-federation")
     assert re.search(r"^edge-7 .* LIVE ", printed, re.MULTILINE)
     assert "user:bob has operator in zone-1" in printed, "Bob was refused"
     assert printed.count("can be restored") == 2
@@ -169,7 +169,7 @@ def test_empty_hosts_become_a_fleet(fleet: Fleet) -> None:
 def test_controllers_join_a_running_parent(fleet: Fleet) -> None:
     process = ("systemctl", "show", "--property=MainPID", "souverix-controller@global")
     before = fleet.hosts["hq"].run(*process)
-    fleet.play("deploy/controllers.md")
+    fleet.play("deploy/controllers.md#add-regions-and-zones")
     assert fleet.hosts["hq"].run(*process) == before
     fleet.write_in("global", "zone-1", "zone-2")
     fleet.wait_for_nodes("edge-7", "edge-8")
@@ -189,7 +189,7 @@ def test_a_zone_grows_to_three_replicas_and_fails_over(fleet: Fleet) -> None:
 
 
 def test_autonomy_sync_and_strategy_change(fleet: Fleet) -> None:
-    fleet.play("operate/domains.md")
+    fleet.play("operate/domains.md#configure-autonomy-and-sync")
     fleet.write_in("global", "zone-1", "zone-2")
     fleet.wait_for_nodes("edge-7")
 
@@ -217,7 +217,7 @@ def test_a_site_moves_below_another_region(fleet: Fleet) -> None:
     # The new root has made all links begin anew. The state of a link further down is unknown for some seconds then.
     dry_run = "federation move zone-2 --new-parent region-b --as zone-2b --dry-run"
     wait_until(lambda: fleet.read(dry_run), "the zone is in sync", timeout_s=WAIT_S)
-    fleet.play("operate/domains.md")
+    fleet.play("operate/domains.md#move-a-site")
     fleet.write_in("global", "zone-1", "zone-2b")
     fleet.wait_for_nodes("edge-8")
     moved = set(fleet.read("get nodes --domain zone-2b --limit 0 -o name").split())
@@ -254,7 +254,7 @@ def test_a_closed_site_is_retired(fleet: Fleet) -> None:
     fleet.wait_for_nodes()
     for name in ("zone-2", "edge-8"):
         fleet.hosts[name].power_off()
-    fleet.play("operate/domains.md")
+    fleet.play("operate/domains.md#retire-a-domain")
     fleet.write_in("global", "zone-1")
     written = fleet.acknowledged()
     kept = {node for node, at in written.items() if at in ("global", "zone-1")}
