@@ -1,4 +1,4 @@
-"""A log with an archive reads as if nothing had ever been moved, on every store, whenever its process ends."""
+"""Archiving is transparent to log readers on every backend, even if the process crashes at any step."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ class ArchiveContract:
         monkeypatch.setattr(archived_log, "SEGMENT_COMMITS", SEGMENT_COMMITS)
         monkeypatch.setattr(archived_log, "REFRESH_INTERVAL_S", 0.0)
 
-    async def test_a_log_reads_the_same_wherever_it_was_trimmed(
+    async def test_reads_are_identical_for_every_trim_point(
         self, open_log: OpenLog, tmp_path: Path
     ) -> None:
         log = await opened(open_log, tmp_path)
@@ -105,7 +105,7 @@ class ArchiveContract:
         await log.append(lease.leadership, await log.head(), b"on")
         await assert_whole(log, [*NUMBERED, (25, b"on")])
 
-    async def test_whatever_step_was_the_last_the_next_life_reads_everything(
+    async def test_all_commits_are_readable_after_a_crash_at_any_step(
         self, open_log: OpenLog, tmp_path: Path
     ) -> None:
         """Each step is followed by a process that knows nothing but what is in the store and on disk."""
@@ -122,7 +122,7 @@ class ArchiveContract:
             await assert_whole(after)
         assert log.start == log.archived_to == 24
 
-    async def test_a_half_written_segment_is_as_good_as_none(
+    async def test_partially_written_segment_is_ignored(
         self, open_log: OpenLog, tmp_path: Path
     ) -> None:
         log = await opened(open_log, tmp_path)
@@ -144,7 +144,9 @@ class ArchiveContract:
         await again.trim(lease.leadership, first)
         await assert_whole(again)
 
-    async def test_a_fenced_leader_moves_nothing(self, open_log: OpenLog, tmp_path: Path) -> None:
+    async def test_fenced_leader_cannot_compact_the_log(
+        self, open_log: OpenLog, tmp_path: Path
+    ) -> None:
         log = await opened(open_log, tmp_path)
         lease, _ = await filled(log)
         await archive_all(log)
@@ -156,7 +158,7 @@ class ArchiveContract:
         assert (await opened(open_log, tmp_path)).start == 0
         await assert_whole(log)
 
-    async def test_replicas_with_archives_of_their_own_read_the_same(
+    async def test_replicas_with_separate_archives_read_the_same_commits(
         self, open_log: OpenLog, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         leader, standby = [await opened(open_log, tmp_path / name) for name in ("r1", "r2")]
@@ -177,7 +179,7 @@ class ArchiveContract:
         with pytest.raises(LogCorrupt, match="commit 24 is missing from the archive"):
             await read_all(leader, MAX_COMMIT_BYTES)
 
-    async def test_a_replica_without_the_archive_says_what_to_do_and_goes_on_when_it_was_done(
+    async def test_missing_archive_is_reported_and_reads_resume_once_it_is_copied(
         self, open_log: OpenLog, tmp_path: Path
     ) -> None:
         leader = await opened(open_log, tmp_path / "r1")
@@ -191,7 +193,7 @@ class ArchiveContract:
         shutil.copytree(tmp_path / "r1", tmp_path / "r2")
         await assert_whole(late)
 
-    async def test_segments_of_another_past_are_not_read(
+    async def test_segments_from_a_diverged_history_are_not_read(
         self, open_log: OpenLog, tmp_path: Path
     ) -> None:
         """The log was set back to before what they hold, and went on otherwise."""
@@ -215,7 +217,7 @@ class ArchiveContract:
             assert again.start == 28
             await assert_whole(again, others)
 
-    async def test_continuity_is_proven_below_the_start(
+    async def test_continuity_is_verified_for_archived_offsets(
         self, open_log: OpenLog, tmp_path: Path
     ) -> None:
         log = await opened(open_log, tmp_path)
@@ -227,7 +229,7 @@ class ArchiveContract:
         other = Head(6, hash_after(seen.hash, b"other"), NONCE)
         assert await check_continuity(Witness(log.identity, other), log) is Continuity.REWOUND
 
-    async def test_commits_of_the_largest_size_are_archived(
+    async def test_maximum_size_commits_are_archived(
         self, open_log: OpenLog, tmp_path: Path
     ) -> None:
         log = await opened(open_log, tmp_path)

@@ -1,4 +1,4 @@
-"""What every log adapter must do, run on each of them."""
+"""Conformance tests that run against every log backend."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ from tests.contract.log_steps import (
 
 
 class LogContract:
-    async def test_a_new_log_is_empty_and_bears_the_given_nonce(self, open_log: OpenLog) -> None:
+    async def test_new_log_is_empty_and_has_the_given_nonce(self, open_log: OpenLog) -> None:
         log = await open_log()
         assert await log.head() == Head(0, EMPTY_HASH, NONCE)
         assert await log.read(0, MAX_COMMIT_BYTES) == []
         assert log.identity
 
-    async def test_asking_whether_a_log_exists_creates_none(self, new_log: NewLog) -> None:
+    async def test_existence_check_does_not_create_a_log(self, new_log: NewLog) -> None:
         log = new_log()
         assert [await log.exists(), await log.exists()] == [False, False]
         await log.open(NONCE)
         assert await new_log().exists()
 
-    async def test_opening_again_finds_the_log_as_it_was_left(self, open_log: OpenLog) -> None:
+    async def test_log_is_unchanged_after_reopening(self, open_log: OpenLog) -> None:
         first = await open_log()
         lease = await first.campaign("a", TTL_S)
         head = await append_all(first, lease.leadership, await first.head(), [b"one", b"two"])
@@ -54,7 +54,7 @@ class LogContract:
         assert second.identity == identity
         assert await read_all(second, MAX_COMMIT_BYTES) == [(0, b"one"), (1, b"two")]
 
-    async def test_offsets_are_dense_and_the_chain_is_sha256_of_all_before(
+    async def test_offsets_are_contiguous_and_commits_form_a_sha256_chain(
         self,
         open_log: OpenLog,
     ) -> None:
@@ -77,7 +77,7 @@ class LogContract:
         with pytest.raises(IndexError):
             await log.hash_before(1)
 
-    async def test_an_old_leader_is_fenced_whatever_it_believes(self, open_log: OpenLog) -> None:
+    async def test_former_leader_is_fenced(self, open_log: OpenLog) -> None:
         paused, successor = await open_log(), await open_log()
         old = await paused.campaign("old", TTL_S)
         head = await paused.append(old.leadership, await paused.head(), b"by the old leader")
@@ -95,7 +95,7 @@ class LogContract:
             b"by the new leader",
         ]
 
-    async def test_no_append_without_any_leader(self, open_log: OpenLog) -> None:
+    async def test_append_fails_without_a_leader(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         token = lease.leadership.token
@@ -103,7 +103,7 @@ class LogContract:
             await log.append(Leadership(token + 1), await log.head(), b"from nowhere")
         assert (await log.head()).next_offset == 0
 
-    async def test_an_append_at_another_head_is_refused(self, open_log: OpenLog) -> None:
+    async def test_append_with_a_mismatched_head_is_rejected(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         empty = await log.head()
@@ -116,7 +116,7 @@ class LogContract:
             await log.append(lease.leadership, forked, b"two")
         assert await log.head() == head
 
-    async def test_appending_the_identical_commit_again_is_told_of_the_one_that_stands(
+    async def test_repeated_append_detects_the_existing_commit(
         self,
         open_log: OpenLog,
     ) -> None:
@@ -129,9 +129,7 @@ class LogContract:
         assert await log.append(lease.leadership, empty, b"one") == head
         assert await read_all(log, MAX_COMMIT_BYTES) == [(0, b"one"), (1, b"two")]
 
-    async def test_the_largest_commit_fits_and_a_larger_one_is_refused(
-        self, open_log: OpenLog
-    ) -> None:
+    async def test_commit_size_limit_is_enforced(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         largest = bytes(MAX_COMMIT_BYTES)
@@ -156,7 +154,7 @@ class LogContract:
         assert await log.read(40, 10_000) == []
         assert await read_all(log, 5_000) == list(enumerate(commits))
 
-    async def test_small_and_large_commits_are_read_in_one_go(self, open_log: OpenLog) -> None:
+    async def test_small_and_large_commits_are_read_in_one_batch(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         large = [bytes([number]) * MAX_COMMIT_BYTES for number in range(20)]
@@ -165,7 +163,7 @@ class LogContract:
         async with asyncio.timeout(PATIENCE_S):
             assert await follow_until(log, 0, len(commits)) == list(enumerate(commits))
 
-    async def test_followers_see_each_commit_once_while_appends_go_on(
+    async def test_followers_see_each_commit_once_during_concurrent_appends(
         self, open_log: OpenLog
     ) -> None:
         log, standby = await open_log(), await open_log()
@@ -185,7 +183,9 @@ class LogContract:
         assert from_middle.result() == numbered[59:]
         assert same_log.result() == numbered[30:]
 
-    async def test_the_leadership_passes_on_when_it_is_released(self, open_log: OpenLog) -> None:
+    async def test_released_leadership_passes_to_the_next_candidate(
+        self, open_log: OpenLog
+    ) -> None:
         first, second = await open_log(), await open_log()
         assert await first.current_leader() is None
         lease = await first.campaign("replica-1@127.0.0.1:1", TTL_S)
@@ -213,7 +213,7 @@ class LogContract:
         await lease.release()
         assert await first.current_leader() is None
 
-    async def test_a_lease_is_kept_alive_beyond_its_time_to_live(self, open_log: OpenLog) -> None:
+    async def test_lease_is_renewed_beyond_its_ttl(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         losing = asyncio.create_task(lease.lost())
@@ -223,7 +223,7 @@ class LogContract:
         await log.append(lease.leadership, await log.head(), b"still leader")
         losing.cancel()
 
-    async def test_continuity_holds_for_the_log_that_was_seen(self, open_log: OpenLog) -> None:
+    async def test_continuity_check_passes_for_the_same_log(self, open_log: OpenLog) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         seen = await append_all(log, lease.leadership, await log.head(), [b"one", b"two"])
@@ -232,7 +232,7 @@ class LogContract:
         await log.append(lease.leadership, seen, b"three")
         assert await check_continuity(witness, log) is Continuity.SAME
 
-    async def test_continuity_is_refused_to_a_log_set_back_or_exchanged(
+    async def test_continuity_check_fails_for_a_rolled_back_or_replaced_log(
         self, open_log: OpenLog
     ) -> None:
         log = await open_log()

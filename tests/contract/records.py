@@ -1,4 +1,4 @@
-"""Small records that a leader leaves to the next ones, run on each log adapter."""
+"""Conformance tests for the small records that a leader persists for its successors."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.contract.log_steps import TTL_S, OpenLog
 
 
 class RecordsContract:
-    async def test_a_record_is_read_by_other_replicas_and_replaced_by_the_next(
+    async def test_record_can_be_read_by_other_replicas_and_overwritten(
         self,
         open_log: OpenLog,
     ) -> None:
@@ -24,7 +24,7 @@ class RecordsContract:
             b"\x00\xff",
         )
 
-    async def test_a_former_leader_replaces_no_record(self, open_log: OpenLog) -> None:
+    async def test_former_leader_cannot_overwrite_a_record(self, open_log: OpenLog) -> None:
         log, successor = await open_log(), await open_log()
         former = await log.campaign("a", TTL_S)
         await former.release()

@@ -1,4 +1,4 @@
-"""What replicas do when their store is restored from a snapshot while they run."""
+"""Behaviour of running replicas when their log backend is restored from a snapshot."""
 
 from __future__ import annotations
 

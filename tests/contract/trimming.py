@@ -1,4 +1,4 @@
-"""What every log adapter must do when its beginning is dropped, run on each of them."""
+"""Conformance tests for trimming old commits, run against every log backend."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class TrimmingContract:
         await written(log)
         assert await log.start() == Head(0, EMPTY_HASH, NONCE)
 
-    async def test_a_trimmed_log_reads_on_from_its_start_and_refuses_what_is_before(
+    async def test_trimmed_log_rejects_only_reads_before_its_start(
         self,
         open_log: OpenLog,
     ) -> None:
@@ -84,7 +84,7 @@ class TrimmingContract:
                 async with aclosing(log.follow(offset)) as tail:
                     await anext(tail)
 
-    async def test_a_log_goes_on_after_all_of_it_was_trimmed(self, open_log: OpenLog) -> None:
+    async def test_fully_trimmed_log_accepts_appends(self, open_log: OpenLog) -> None:
         log, standby = await open_log(), await open_log()
         leadership = await written(log)
         head = await log.head()
@@ -100,7 +100,7 @@ class TrimmingContract:
         assert await reopened.start() == head
         assert (await reopened.head()).next_offset == 11
 
-    async def test_a_follower_that_is_level_does_not_notice(self, open_log: OpenLog) -> None:
+    async def test_trimming_does_not_affect_a_caught_up_follower(self, open_log: OpenLog) -> None:
         log, standby = await open_log(), await open_log()
         leadership = await written(log)
         async with asyncio.timeout(PATIENCE_S), aclosing(standby.follow(8)) as tail:
@@ -111,7 +111,7 @@ class TrimmingContract:
             await log.append(leadership, await log.head(), b"on")
             assert await following == [(10, b"on")]
 
-    async def test_trimming_again_is_told_of_the_start_that_stands(self, open_log: OpenLog) -> None:
+    async def test_repeated_trim_returns_the_current_start(self, open_log: OpenLog) -> None:
         log = await open_log()
         leadership = await written(log)
         first, start = await log.start(), await place(log, 4)
@@ -133,7 +133,9 @@ class TrimmingContract:
             await paused.trim(lease.leadership, await paused.start(), await place(paused, 4))
         assert await successor.read(0, MAX_COMMIT_BYTES) == NUMBERED
 
-    async def test_space_is_given_back_and_nothing_else_is_lost(self, open_log: OpenLog) -> None:
+    async def test_space_is_reclaimed_without_losing_retained_commits(
+        self, open_log: OpenLog
+    ) -> None:
         log = await open_log()
         lease = await log.campaign("a", TTL_S)
         empty = await in_use(log)
@@ -147,9 +149,7 @@ class TrimmingContract:
         async with asyncio.timeout(PATIENCE_S):
             assert await follow_until(log, 8, 9) == [(8, b"small")]
 
-    async def test_replicas_tell_one_another_what_they_have_archived(
-        self, open_log: OpenLog
-    ) -> None:
+    async def test_replicas_share_their_archive_progress(self, open_log: OpenLog) -> None:
         log, standby = await open_log(), await open_log()
         assert await log.archived_offsets() == {}
         await log.publish_archived_offset("r1", 4)
@@ -157,7 +157,7 @@ class TrimmingContract:
         await log.publish_archived_offset("r1", 7)
         assert await standby.archived_offsets() == {"r1": 7, "r2": 2}
 
-    async def test_a_log_can_begin_where_an_archive_ends(self, new_log: NewLog) -> None:
+    async def test_log_can_start_at_the_end_of_an_archive(self, new_log: NewLog) -> None:
         head = Head(10, bytes(range(32)), NONCE)
         log = new_log()
         assert await log.create(head) == await log.head() == await log.start() == head

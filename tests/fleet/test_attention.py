@@ -1,4 +1,4 @@
-"""Attention items appear at every level under one ID, can be marked upstream, and end with their causes."""
+"""Attention items have the same ID at every level, can be acknowledged upstream, and clear when resolved."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from souverix.v1 import (
 from tests.fleet.fleet import RECONNECT_TIME_S, Fleet
 
 
-def test_drift_is_acknowledged_upstream_and_ends_with_its_cause(fleet: Fleet) -> None:
+def test_drift_item_is_acknowledged_upstream_and_clears_when_fixed(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     fleet.add_node("edge-1", zone, settings={"software_version": "1.0.0"})
 
@@ -41,7 +41,7 @@ def test_drift_is_acknowledged_upstream_and_ends_with_its_cause(fleet: Fleet) ->
         assert not controller.attention("NODE_DRIFT", states=[acknowledged])
 
 
-def test_many_offline_nodes_are_one_item(fleet: Fleet) -> None:
+def test_offline_nodes_are_grouped_into_one_attention_item(fleet: Fleet) -> None:
     root, settings = fleet.root, {"attention.group_threshold": 2}
     root.configure(settings)
     root.restart()

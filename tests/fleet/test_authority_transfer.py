@@ -90,7 +90,9 @@ def test_only_the_parent_transfers_authority(fleet: Fleet) -> None:
     assert authority(fleet.root) == authority(zone)
 
 
-def test_late_writes_of_a_superseded_master_are_kept_but_lose_conflicts(fleet: Fleet) -> None:
+def test_late_writes_by_a_former_master_of_record_are_retained_but_lose_conflicts(
+    fleet: Fleet,
+) -> None:
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
     create_policy(zone, "zone/contended", durable_at="global")
@@ -126,7 +128,7 @@ def test_late_writes_of_a_superseded_master_are_kept_but_lose_conflicts(fleet: F
     assert sum(entry.record.suppressed_count for entry in late) == 3
 
 
-def test_a_partitioned_zone_without_autonomy_rejects_writes_and_names_the_master(
+def test_partitioned_zone_without_autonomy_refers_writers_to_the_master_of_record(
     fleet: Fleet,
 ) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")

@@ -139,7 +139,7 @@ def test_a_revoked_key_and_its_successors_are_rejected(fleet: Fleet, island: Con
     assert_syncs(island, fleet.root)
 
 
-def test_a_revoked_parent_proves_the_key_that_it_was_granted(fleet: Fleet) -> None:
+def test_revoked_parent_proves_that_it_was_granted_a_new_key(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     island = fleet.add_air_gapped_controller("island", region)
     old_bundle = region.export_bundle(island)

@@ -40,7 +40,7 @@ def with_flipped_bit(file: Path, offset: int) -> Path:
     return copy
 
 
-def test_nodes_commands_and_results_travel_by_bundle(fleet: Fleet, island: Controller) -> None:
+def test_nodes_commands_and_results_sync_by_bundle(fleet: Fleet, island: Controller) -> None:
     root = fleet.root
     fleet.add_node("pump-1", island)
     island.send_bundle(root)
@@ -76,7 +76,7 @@ def test_importing_a_bundle_twice_changes_nothing(fleet: Fleet, island: Controll
         assert island.ctl("bundle import", bundle, "-o", "json").json["outcome"] == outcome
 
 
-def test_one_stick_serves_many_trips_without_being_emptied(
+def test_removable_drive_can_be_reused_without_deleting_old_bundles(
     fleet: Fleet, island: Controller, tmp_path: Path
 ) -> None:
     root, stick = fleet.root, tmp_path / "stick"
@@ -208,7 +208,7 @@ def test_an_audit_export_is_verified_offline(
     assert "BUNDLE_WRONG_AUDIENCE" in island.ctl("bundle import", export, code=4).err
 
 
-def test_a_payload_travels_in_volumes_until_it_is_acknowledged(
+def test_payload_is_exported_in_volumes_until_acknowledged(
     fleet: Fleet, island: Controller, tmp_path: Path
 ) -> None:
     root, payload = fleet.root, tmp_path / "gateway.bin"

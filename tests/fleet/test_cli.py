@@ -1,4 +1,4 @@
-"""Each `souverixctl` verb prints what docs/use/cli.md says, with the documented exit code."""
+"""Each `souverixctl` verb has the output and exit code documented in docs/use/cli.md."""
 
 from __future__ import annotations
 
@@ -279,7 +279,7 @@ def test_yaml_output_keeps_integers_and_can_be_read_back(fleet: Fleet, tmp_path:
     fleet.root.ctl("diff -f", file)
 
 
-def test_a_stale_answer_names_only_domains_that_the_user_may_read(fleet: Fleet) -> None:
+def test_stale_response_lists_only_domains_that_the_user_can_read(fleet: Fleet) -> None:
     for name in ("east", "west"):
         fleet.add_air_gapped_controller(name)
     viewer = fleet.add_user("vera", "viewer", "east")
@@ -301,7 +301,7 @@ def test_a_current_read_reveals_nothing_about_other_zones(fleet: Fleet) -> None:
     assert "west" not in fleet.root.ctl("get policies --current", user=viewer).err
 
 
-def test_an_audit_time_has_milliseconds_on_a_whole_second(fleet: Fleet) -> None:
+def test_audit_timestamp_always_includes_milliseconds(fleet: Fleet) -> None:
     fleet.clock.block(seconds=(-time.time_ns() % 10**9) / 1e9)
     fleet.root.ctl("create policy global/radio --config app:channel=36 --yes")
 

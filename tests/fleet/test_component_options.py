@@ -30,7 +30,7 @@ def test_a_named_configuration_is_compared_by_key_and_delivered(fleet: Fleet) ->
     assert "desired:" not in ctl("describe node edge-1 --summary").out
 
 
-def test_options_change_only_what_they_name(fleet: Fleet) -> None:
+def test_options_change_only_the_specified_fields(fleet: Fleet) -> None:
     ctl = fleet.root.ctl
     ctl(
         "create policy global/base --version sip=1 --version db=7 --version old=1"
@@ -53,7 +53,7 @@ def test_options_change_only_what_they_name(fleet: Fleet) -> None:
     assert "no configuration for component spi" in mistyped.err
 
 
-def test_the_name_is_optional_where_only_one_component_is_possible(fleet: Fleet) -> None:
+def test_component_name_is_optional_when_unambiguous(fleet: Fleet) -> None:
     ctl = fleet.root.ctl
     assert (
         "--version NAME=" in ctl("create policy global/base --version 2", code=ExitCode.USAGE).err

@@ -102,7 +102,7 @@ def test_keep_both_merges_all_writes_of_each_side_after_a_restart(
     assert len(audit_entries(zone, "MergeConflict")) == 1
 
 
-def test_the_audit_log_names_the_winner_and_the_loser(fleet: Fleet, zone: Controller) -> None:
+def test_audit_log_records_the_winner_and_the_loser(fleet: Fleet, zone: Controller) -> None:
     with partitioned(fleet, zone):
         zone.ctl("label node n1 shelf=3")
         fleet.advance(seconds=1)
@@ -181,7 +181,7 @@ def test_a_conflict_that_arrived_by_bundle_is_merged(fleet: Fleet) -> None:
     assert config_of(root, "island/sip") == {"port": 1, "a": 1, "b": 1}
 
 
-def test_merging_needs_the_role_of_an_update_and_hides_secrets(
+def test_merge_requires_update_permission_and_hides_secrets(
     fleet: Fleet, zone: Controller, tmp_path: Path
 ) -> None:
     operator = fleet.add_user("olga", "operator", "zone")
@@ -212,7 +212,7 @@ def test_large_desired_states_created_on_both_sides_are_merged(
     assert zone.node("n1").desired_state == zone.node("n2").desired_state
 
 
-def test_a_rejected_merge_names_its_obstacle(fleet: Fleet, zone: Controller) -> None:
+def test_rejected_merge_reports_its_blocker(fleet: Fleet, zone: Controller) -> None:
     overlap = diverge(
         fleet, zone, "set policy zone/sip --config", "app:port=1 --config app:a=1", "port=2"
     )
@@ -259,7 +259,7 @@ def test_removing_a_configuration_overlaps_with_adding_a_key(
     assert "overlap in policy.components.app.configuration" in merge_error(zone, conflict)
 
 
-def test_role_bindings_merge_only_in_their_labels(fleet: Fleet, zone: Controller) -> None:
+def test_only_the_labels_of_role_bindings_can_be_merged(fleet: Fleet, zone: Controller) -> None:
     zone.ctl("create role-binding zone/ops --role viewer --member user:bob")
     command = "set role-binding zone/ops"
     labelled = diverge(
@@ -289,7 +289,7 @@ def test_a_compacted_common_version_is_reported(
     assert "not retained" in merge_error(zone, conflict)
 
 
-def test_a_write_that_closes_a_conflict_says_so(
+def test_write_reports_the_conflict_that_it_closes(
     fleet: Fleet, zone: Controller, tmp_path: Path
 ) -> None:
     root, file = fleet.root, tmp_path / "node.yaml"

@@ -1,4 +1,4 @@
-"""A node's connectivity mode tells outages and clean shutdowns apart."""
+"""A node's connectivity mode distinguishes outages from clean shutdowns."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_only_an_announced_shutdown_makes_a_node_disconnected(fleet: Fleet) -> N
     assert root.node("edge-1").connectivity.link.reason == "agent_stopped"
 
 
-def test_an_agent_redials_at_once_if_leadership_ends_during_its_handshake(
+def test_agent_reconnects_immediately_if_leadership_is_lost_during_the_handshake(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prove = Identification.verify_proof

@@ -42,7 +42,9 @@ def test_opening_a_node_keeps_the_selected_domain(tree: Fleet, selected: str, me
 @pytest.mark.parametrize(
     ("entry", "path"), [("/nodes", "/domains/west/nodes"), ("/find", "/domains/west")]
 )
-def test_the_picker_keeps_the_menu_entry(tree: Fleet, entry: str, path: str) -> None:
+def test_domain_picker_preserves_the_current_menu_section(
+    tree: Fleet, entry: str, path: str
+) -> None:
     assert console_page(tree, f"/select-domain?select=west&entry={entry}").url.path == path
 
 

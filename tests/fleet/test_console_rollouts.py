@@ -182,7 +182,7 @@ def test_the_fix_button_writes_the_same_policy_as_the_offered_command(
     assert written["spec"] == expected["spec"]
 
 
-def test_the_button_of_a_declared_fix_leads_to_its_rollout_or_node(fleet: Fleet) -> None:
+def test_button_for_an_already_declared_fix_links_to_its_rollout_or_node(fleet: Fleet) -> None:
     fleet.root.ctl("create domain zone --parent global --kind edge-zone")
     fleet.root.ctl("create node n1 --domain zone")
     fleet.root.ctl("create policy global/sip --version sip=2 --wave 10%")

@@ -19,7 +19,7 @@ def rows(at: Controller, user: str = "") -> dict[str, list[str]]:
     return {name: cells for name, *cells in (re.split(r"  +", line.strip()) for line in lines)}
 
 
-def test_leaders_and_lags_follow_a_partition(fleet: Fleet) -> None:
+def test_leader_and_lag_columns_reflect_a_partition(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("edge", region)
     zone.ctl("create node edge-7")
@@ -70,7 +70,7 @@ def test_the_lag_of_an_air_gapped_zone_includes_the_time_in_transit(fleet: Fleet
     assert rows(root)[zone.id] == ["AUTONOMOUS", *UNKNOWN, "2m", "zone"]
 
 
-def test_the_list_follows_a_transfer_and_a_retirement(fleet: Fleet) -> None:
+def test_list_reflects_authority_transfer_and_retirement(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     root.ctl("create domain tenant --parent global")
     root.ctl("federation transfer-authority zone --reason drill --wait --to", root.id)

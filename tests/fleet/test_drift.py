@@ -1,4 +1,4 @@
-"""Drift is visible at every level, can be waived, and ends when the node applies its desired state."""
+"""Drift is visible at every level, can be waived, and clears when the node applies its desired state."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ def test_domains_and_writes_replicate_up_and_down(fleet: Fleet) -> None:
         assert_log_verifies(controller)
 
 
-def test_a_write_is_forwarded_to_the_master_of_record_and_readable_at_once(fleet: Fleet) -> None:
+def test_write_is_forwarded_to_the_master_of_record_and_immediately_readable(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     zone = fleet.add_controller("zone", region)
 

@@ -65,7 +65,7 @@ def test_nodes_connect_report_and_run_commands(
     assert "24 reports" in progress
 
 
-def test_outages_follow_the_seed(fleet: Fleet) -> None:
+def test_outages_are_determined_by_the_seed(fleet: Fleet) -> None:
     seed = 6  # The first three outages begin before second 10 and end between seconds 20 and 27.
     faults = {node: generate_faults(SCENARIOS["outages"], seed, node) for node in NODES}
     affected = {node for node in NODES if faults[node].outage_period_s}

@@ -44,7 +44,7 @@ def manifest(fleet: Fleet, *documents: str) -> Path:
     return file
 
 
-def test_kubectl_habits_work(fleet: Fleet) -> None:
+def test_kubectl_style_commands_work(fleet: Fleet) -> None:
     ctl = fleet.root.ctl
     fleet.add_node("edge-7", fleet.add_controller("zone"))
 
@@ -77,7 +77,7 @@ def test_a_node_summary_has_twelve_lines(fleet: Fleet) -> None:
     assert summary["version"].endswith("(desired: 9.9)")
 
 
-def test_a_command_does_not_reach_the_subdomains_that_a_read_includes(fleet: Fleet) -> None:
+def test_reads_include_subdomains_but_commands_do_not(fleet: Fleet) -> None:
     ctl = fleet.root.ctl
     ctl("create domain cell --parent global")
     ctl("create node n1 --domain cell")
@@ -87,7 +87,7 @@ def test_a_command_does_not_reach_the_subdomains_that_a_read_includes(fleet: Fle
     assert "add --subtree" in ctl("command ping --domain global", code=ExitCode.NOT_FOUND).err
 
 
-def test_other_guesses_get_a_suggestion(fleet: Fleet) -> None:
+def test_unsupported_syntax_suggests_the_equivalent_command(fleet: Fleet) -> None:
     for guess, suggestion in {
         "rollout list": "get rollouts",
         "cordon edge-7": "set lifecycle edge-7 enter-maintenance --duration 4h --reason TEXT",
@@ -293,7 +293,7 @@ def test_a_domain_includes_its_children_unless_excluded(fleet: Fleet) -> None:
         assert text in root.ctl(f"get {kind} --domain global -o json").out, kind
 
 
-def test_lifting_an_approval_that_a_parent_requires_warns(fleet: Fleet) -> None:
+def test_removing_an_approval_required_by_the_parent_prints_a_warning(fleet: Fleet) -> None:
     ctl = fleet.root.ctl
     ctl("create domain strict --parent global --requires-approval")
     ctl("create domain lax --parent strict")

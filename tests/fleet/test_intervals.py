@@ -47,7 +47,7 @@ def test_a_node_renews_before_a_long_pause_and_announces_its_return(fleet: Fleet
     assert zone.node("buoy").connectivity.return_eta == connectivity.return_eta
 
 
-def test_visits_pick_up_pending_work_and_do_not_count_as_flapping(fleet: Fleet) -> None:
+def test_scheduled_connections_fetch_pending_work_and_are_not_flapping(fleet: Fleet) -> None:
     root, relay = fleet.root, fleet.add_relay("mast")
     buoy = fleet.add_node("buoy", relay=relay, settings={"connect_interval_s": 20})
     relay.stop()

@@ -158,9 +158,7 @@ def test_the_root_creates_join_tokens_for_lower_levels(fleet: Fleet, tmp_path: P
     assert create_policy(fleet.root, "zone/sip").receipt.controller == zone.id
 
 
-def test_an_answer_file_works_only_on_the_host_that_made_the_request(
-    fleet: Fleet, tmp_path: Path
-) -> None:
+def test_join_response_file_works_only_on_the_requesting_host(fleet: Fleet, tmp_path: Path) -> None:
     island, stranger = (Controller(fleet, name, fleet.root) for name in ("island", "stranger"))
     token = fleet.root.create_token("--child", "island", "--level", "autonomous")
     island.install("join", token, "--request-out", tmp_path / "request")

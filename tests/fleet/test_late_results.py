@@ -75,7 +75,7 @@ def test_a_watch_waits_for_a_late_result_only_until_the_command_expires(
     assert_outcome("succeeded", fleet.root)
 
 
-def test_a_result_that_only_the_parent_kept_resolves_the_command_after_a_restore(
+def test_result_recovered_from_the_parent_resolves_the_command_after_a_restore(
     fleet: Fleet, slow: SlowCommands
 ) -> None:
     zone = fleet.add_controller("zone")

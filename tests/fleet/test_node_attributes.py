@@ -46,9 +46,7 @@ def enroll(
     return run_command(souverix_node, command, code)
 
 
-def test_nothing_that_a_machine_reports_becomes_part_of_its_spec(
-    fleet: Fleet, zone: Controller
-) -> None:
+def test_self_reported_attributes_never_enter_the_node_spec(fleet: Fleet, zone: Controller) -> None:
     relay = fleet.add_relay("relay", zone)
     for name, via in (("direct", None), ("relayed", relay)):
         fleet.add_node(name, zone, relay=via, settings={"component_type": "payments"})
@@ -114,18 +112,20 @@ def test_revoking_a_token_needs_no_access_to_its_policies(fleet: Fleet, zone: Co
     assert "JOIN_TOKEN_REVOKED" in enroll(fleet, zone, "till", token, code=2).err
 
 
-def test_a_machine_cannot_take_the_name_of_a_declared_node(fleet: Fleet, zone: Controller) -> None:
+def test_machine_cannot_claim_a_declared_node_name(fleet: Fleet, zone: Controller) -> None:
     zone.ctl("create node till --tag payments")
     assert "is already in use" in enroll(fleet, zone, "till", zone.create_token(), code=2).err
 
 
-def test_a_machine_cannot_hold_a_name_until_it_is_declared(fleet: Fleet, zone: Controller) -> None:
+def test_machine_cannot_squat_on_a_name_that_is_declared_later(
+    fleet: Fleet, zone: Controller
+) -> None:
     enroll(fleet, zone, "till", zone.create_token())
     with rejected(grpc.StatusCode.ALREADY_EXISTS, "ALREADY_EXISTS"):
         zone.api.CreateNode(node_pb2.CreateNodeRequest(node_id="till", spec={"tags": ["payments"]}))
 
 
-def test_an_approved_machine_cannot_wait_until_its_name_is_declared(
+def test_approved_machine_cannot_claim_a_name_that_is_declared_later(
     fleet: Fleet, zone: Controller
 ) -> None:
     token = zone.create_token("--needs-approval")
@@ -135,7 +135,9 @@ def test_an_approved_machine_cannot_wait_until_its_name_is_declared(
     assert "is already in use" in enroll(fleet, zone, "till", token, code=2).err
 
 
-def test_without_open_enrollment_only_a_named_token_needs_no_approval(fleet: Fleet) -> None:
+def test_closed_enrollment_requires_approval_unless_the_token_specifies_a_node(
+    fleet: Fleet,
+) -> None:
     zone = fleet.add_controller("zone", settings={"agents.enrollment": "known"})
     enroll(fleet, zone, "named", zone.create_token("--node=named"))
     token = zone.create_token("--tag=kiosk")

@@ -1,4 +1,4 @@
-"""A controller answers queries about what it knew at an earlier time."""
+"""Point-in-time queries return a controller's historical state."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_a_partition_and_its_conflict_can_be_inspected_afterwards(fleet: Fleet) 
         assert re.findall(r'"line is-([a-z]+) sync"', graph) == [link]
 
 
-def test_the_console_offers_subdomains_when_a_past_fleet_is_too_large(
+def test_console_suggests_subdomains_when_a_historical_query_is_too_large(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.rpc.history.MAX_PAST_NODES", 20)

@@ -267,7 +267,7 @@ def test_a_prune_waits_for_a_pending_edit_that_drops_the_component(fleet: Fleet)
     ("name", "spec"),
     [("trial", {}), ("hotfix", {"priority": 1}), ("hotfix", {"priority": -1, "enforced": True})],
 )
-def test_pruning_two_policies_does_not_uncover_the_weaker_one(
+def test_pruning_two_policies_does_not_activate_the_lower_priority_policy(
     repository: Repository, nodes: list[Host], name: str, spec: dict[str, Any]
 ) -> None:
     repository.commit({"expires": 300}, name, **spec)
@@ -309,7 +309,7 @@ def test_a_patch_of_a_disconnected_zone_is_obsolete_if_upstream_was_ahead(fleet:
     assert "ZONE_PATCH_OBSOLETE" in zone.ctl("get attention -o json").out
 
 
-def test_a_zone_applies_on_failure_without_its_master_of_record(fleet: Fleet) -> None:
+def test_zone_applies_the_failure_action_without_its_master_of_record(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     canary, _ = fleet.add_node("n1", zone), fleet.add_node("n2", zone)
     root.ctl("federation transfer-authority zone --reason drill --wait --to", root.id)
@@ -398,7 +398,7 @@ def test_an_unstaged_policy_is_renamed_in_one_apply_unless_the_creation_fails(
     assert repository.diff(ExitCode.OK) == ""
 
 
-def test_a_deleted_policy_leaves_its_component_as_it_is(
+def test_deleting_a_policy_leaves_its_component_unchanged(
     repository: Repository, nodes: list[Host]
 ) -> None:
     repository.commit({"expires": 300, "realm": "voice"})
@@ -447,7 +447,7 @@ def test_the_plan_of_a_rename_shows_what_the_prune_changes(
     assert expiries(nodes) == [600, 600]
 
 
-def test_a_plan_names_the_changes_that_it_ignores(fleet: Fleet) -> None:
+def test_plan_lists_ignored_changes(fleet: Fleet) -> None:
     repository = Repository(fleet)
     repository.commit({"expires": 600})
     repository.replace("owner: voice", "owner: voice\n---\nnode: {name: n1, domain: global}")

@@ -113,7 +113,7 @@ def test_a_stolen_zone_never_gets_a_password_that_was_set_after_its_lockout(
     assert "secret_key.published" in root.ctl("get audit --domain stolen -o json").out
 
 
-def test_a_key_that_returns_after_a_mistaken_confirmation_is_not_wrapped_for_the_stolen_zone(
+def test_key_recovered_after_a_mistaken_confirmation_is_not_wrapped_for_a_stolen_zone(
     fleet: Fleet, keys_of: Callable[[Controller], set[str]]
 ) -> None:
     root, honest, stolen = (
@@ -139,7 +139,7 @@ def test_a_key_that_returns_after_a_mistaken_confirmation_is_not_wrapped_for_the
     assert keys_of(stolen) == {stolen_key} != {domain_key(root)}
 
 
-def test_a_replaced_key_is_not_used_again_when_the_reason_is_forgotten(fleet: Fleet) -> None:
+def test_compromised_key_is_not_reused_after_a_restore_loses_the_exclusion(fleet: Fleet) -> None:
     root, sibling = fleet.root, fleet.add_controller("sibling")
     region = fleet.add_controller("region", level="regional")
     fleet.add_controller("stolen", region).stop()
@@ -159,7 +159,7 @@ def test_a_replaced_key_is_not_used_again_when_the_reason_is_forgotten(fleet: Fl
     assert domain_key(root) != stolen_key
 
 
-def test_late_evidence_of_a_lost_exclusion_resumes_the_mode(
+def test_late_evidence_of_a_lost_exclusion_resumes_recovery_mode(
     fleet: Fleet, keys_of: Callable[[Controller], set[str]]
 ) -> None:
     root, sibling = fleet.root, fleet.add_controller("sibling")
@@ -188,7 +188,7 @@ def test_late_evidence_of_a_lost_exclusion_resumes_the_mode(
     assert keys_of(stolen) == stolen_keys
 
 
-def test_the_mode_is_visible_and_lasts_until_an_administrator_confirms(fleet: Fleet) -> None:
+def test_recovery_mode_is_visible_until_an_administrator_confirms(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     operator = fleet.add_user("olga", "operator")
     zone_admin = fleet.add_user("zoe", "domain-admin", "zone")
@@ -239,7 +239,7 @@ def test_the_mode_is_visible_and_lasts_until_an_administrator_confirms(fleet: Fl
     assert entry.record.principal == "user:alice"
 
 
-def test_the_preview_lists_what_was_not_recovered(fleet: Fleet) -> None:
+def test_preview_lists_unrecovered_data(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     backup = root.back_up()
     create_policy(root, "global/after-backup")
@@ -275,7 +275,7 @@ def test_the_preview_warns_of_children_that_have_not_returned_their_decisions(fl
     assert "have not completed a sync" not in root.confirm_membership().err
 
 
-def test_the_start_and_end_of_the_mode_are_logged(
+def test_entering_and_leaving_recovery_mode_are_logged(
     fleet: Fleet, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "controller.features.peers.recovery")
@@ -376,7 +376,7 @@ def test_old_tokens_stay_invalid_and_new_controllers_wait_for_the_confirmation(
     newcomer.install("join", token)
 
 
-def test_a_new_ca_of_a_child_is_signed_only_after_the_confirmation(fleet: Fleet) -> None:
+def test_new_child_ca_is_signed_only_after_confirmation(fleet: Fleet) -> None:
     root, _ = fleet.root, fleet.add_controller("zone")
     root.restore(root.back_up())
     root.ctl("pki rotation start zone")
@@ -388,7 +388,7 @@ def test_a_new_ca_of_a_child_is_signed_only_after_the_confirmation(fleet: Fleet)
     root.ctl("pki rotation switch zone")
 
 
-def test_a_site_moves_below_a_restored_controller_only_after_the_confirmation(fleet: Fleet) -> None:
+def test_site_can_move_to_a_restored_parent_only_after_confirmation(fleet: Fleet) -> None:
     root = fleet.root
     fleet.add_controller("zone", fleet.add_controller("region", level="regional"))
     root.restore(root.back_up())
@@ -416,7 +416,7 @@ def test_node_certificates_are_still_renewed(fleet: Fleet) -> None:
     assert audit_entries(root, "certificate.renewed")
 
 
-def test_a_refilled_confirmation_does_not_end_a_later_recovery(fleet: Fleet) -> None:
+def test_recovered_confirmation_does_not_end_a_later_recovery(fleet: Fleet) -> None:
     root, _ = fleet.root, fleet.add_controller("zone")
     backup = root.back_up()
     root.restore(backup)
@@ -435,7 +435,7 @@ def test_a_refilled_confirmation_does_not_end_a_later_recovery(fleet: Fleet) -> 
 
 
 @pytest.mark.parametrize("detector", ["witness", "peer"])
-def test_a_detected_disk_rollback_starts_the_mode(
+def test_detected_disk_rollback_triggers_recovery_mode(
     fleet: Fleet, tmp_path: Path, detector: str
 ) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
@@ -499,7 +499,7 @@ def test_a_disconnected_region_without_autonomy_may_exclude_only_in_recovery_mod
     assert members(region) == {"zone": "RETIRED"}
 
 
-def test_only_a_bundle_that_answers_the_restore_ends_the_mode(fleet: Fleet) -> None:
+def test_only_a_bundle_that_acknowledges_the_restore_ends_recovery_mode(fleet: Fleet) -> None:
     root, region = fleet.root, fleet.add_controller("region", level="regional")
     fleet.add_controller("stolen", region).stop()
     backup, stale = region.back_up(), root.export_bundle(region, "--full")
@@ -528,7 +528,7 @@ def test_only_a_bundle_that_answers_the_restore_ends_the_mode(fleet: Fleet) -> N
     assert members(region) == {"stolen": "RETIRED"}
 
 
-def test_a_root_that_knows_no_children_replaces_the_key_that_a_forgotten_one_holds(
+def test_root_with_no_known_children_rotates_the_key_shared_with_a_forgotten_child(
     fleet: Fleet, keys_of: Callable[[Controller], set[str]]
 ) -> None:
     root = fleet.root

@@ -79,7 +79,9 @@ def test_a_rebuilt_zone_keeps_its_history_and_the_old_host_is_locked_out(fleet: 
     assert "BUNDLE_KEY_REVOKED" in old.send_bundle(root, code=2).err
 
 
-def test_only_an_explicit_token_replaces_and_never_a_retired_zone(fleet: Fleet) -> None:
+def test_replacement_requires_an_explicit_token_and_a_zone_that_is_not_retired(
+    fleet: Fleet,
+) -> None:
     root = fleet.root
     ordinary = root.create_token("--child", "zone")
     replace = "create token global --child zone --replace --reason flood"
@@ -147,7 +149,7 @@ def test_a_zone_in_a_region_is_rebuilt_twice_after_rotations(fleet: Fleet) -> No
     assert policies(fleet.root, "zone") == policies(zone, "zone")
 
 
-def test_a_stolen_zone_is_rebuilt_without_the_voided_writes(fleet: Fleet) -> None:
+def test_stolen_zone_is_rebuilt_without_the_invalidated_writes(fleet: Fleet) -> None:
     zone = fleet.add_controller("zone")
     create_policy(zone, "zone/genuine", durable_at="global")
     fleet.advance(seconds=2)
@@ -233,7 +235,7 @@ def test_join_tokens_reveal_nothing_about_a_zone_to_its_sibling(fleet: Fleet) ->
     assert (record.details["child"], record.details["replace"]) == ("hidden-zone", "true")
 
 
-def test_only_the_parent_lists_the_child_that_a_token_is_for(fleet: Fleet) -> None:
+def test_only_the_parent_can_list_a_tokens_target_child(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     fleet.root.ctl("create token region --child zone")
 

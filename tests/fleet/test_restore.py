@@ -177,7 +177,7 @@ def test_a_lost_controller_is_restored_on_an_empty_host(fleet: Fleet, tmp_path: 
         controller.ctl("audit verify --all-lanes")
 
 
-def test_a_damaged_backup_or_a_wrong_key_changes_nothing(fleet: Fleet, tmp_path: Path) -> None:
+def test_corrupt_backup_or_wrong_key_changes_nothing(fleet: Fleet, tmp_path: Path) -> None:
     backup, settings = tmp_path / "backup.tar.age", tmp_path / "empty-host" / "global.toml"
     key, wrong_key = tmp_path / "key.txt", tmp_path / "wrong-key.txt"
     public_key = fleet.ctl("backup", "new-key", key).out.strip()
@@ -212,7 +212,7 @@ def test_a_backup_of_another_controller_is_rejected(fleet: Fleet, tmp_path: Path
     assert "use a matching backup" in root.run("restore", backup, *options, code=1).err
 
 
-def test_an_outage_that_returns_from_a_peer_does_not_mark_a_working_link_as_down(
+def test_outage_recovered_from_a_peer_does_not_mark_a_healthy_link_as_down(
     fleet: Fleet,
 ) -> None:
     region = fleet.add_controller("region", level="regional")

@@ -61,7 +61,7 @@ def missing_digests(at: Controller) -> set[str]:
     return {each["digest"] for each in artifact(at).get("missingContent", ())}
 
 
-def test_writes_that_return_without_audit_entries_are_listed(
+def test_writes_recovered_without_audit_entries_are_listed(
     fleet: Fleet, zone: Controller, tmp_path: Path
 ) -> None:
     root, export = fleet.root, tmp_path / "audit.svxb"
@@ -101,7 +101,7 @@ def test_reused_sequence_numbers_do_not_hide_an_audit_gap(fleet: Fleet, zone: Co
     assert previewed_losses(root, "AUDIT_ENTRIES") == ["domains/global"]
 
 
-def test_the_root_reports_the_audit_gap_of_a_region_to_those_who_may_see_it(fleet: Fleet) -> None:
+def test_root_reports_a_regional_audit_gap_only_to_authorized_users(fleet: Fleet) -> None:
     region = fleet.add_controller("region", level="regional")
     create_policy(fleet.add_controller("zone", region), "zone/audited")
     zone_operator = fleet.add_user("bob", "operator", "zone")
@@ -152,7 +152,7 @@ def test_lost_artifact_content_is_reported_until_it_is_uploaded_again(
 
 
 @pytest.mark.usefixtures("zone")
-def test_a_late_upload_can_be_lost_but_a_deleted_one_cannot(
+def test_upload_after_the_backup_is_reported_as_lost_unless_deleted(
     fleet: Fleet, payload: Path, tmp_path: Path
 ) -> None:
     root, deleted = fleet.root, tmp_path / "deleted.bin"
@@ -173,7 +173,7 @@ def test_a_late_upload_can_be_lost_but_a_deleted_one_cannot(
     assert not root.attention("ARTIFACT_CONTENT_MISSING")
 
 
-def test_naming_a_digest_does_not_reveal_the_upload_of_another_domain(
+def test_referencing_a_digest_does_not_reveal_another_domains_upload(
     fleet: Fleet, zone: Controller, payload: Path
 ) -> None:
     backup = fleet.root.back_up()
@@ -185,7 +185,7 @@ def test_naming_a_digest_does_not_reveal_the_upload_of_another_domain(
 
 
 @pytest.mark.parametrize("domain", ["global", "zone"])
-def test_the_blobs_of_a_node_return_with_its_inventory(
+def test_node_blobs_are_recovered_with_the_next_inventory(
     fleet: Fleet, zone: Controller, tmp_path: Path, domain: str
 ) -> None:
     controller = zone if domain == "zone" else fleet.root
@@ -199,7 +199,7 @@ def test_the_blobs_of_a_node_return_with_its_inventory(
 
 
 @pytest.mark.parametrize("domain", ["global", "zone"])
-def test_a_backup_from_before_the_first_secret_has_its_key(
+def test_backup_taken_before_the_first_secret_includes_the_domain_key(
     fleet: Fleet, zone: Controller, domain: str
 ) -> None:
     controller = zone if domain == "zone" else fleet.root

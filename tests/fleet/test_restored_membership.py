@@ -66,7 +66,7 @@ def test_a_stolen_zone_does_not_get_the_password_that_was_changed_to_lock_it_out
 
 @pytest.mark.parametrize("source", ["sibling", "parent"])
 @pytest.mark.parametrize("author", ["region", "global"])
-def test_a_refilled_region_drops_the_link_of_a_retired_zone(
+def test_recovered_region_disconnects_a_retired_zone(
     fleet: Fleet, source: str, author: str
 ) -> None:
     region = fleet.add_controller("region", level="regional")
@@ -89,7 +89,7 @@ def test_a_refilled_region_drops_the_link_of_a_retired_zone(
     assert REASON in region.ctl("get domains --retired").out
 
 
-def test_a_bundle_returns_a_retirement(fleet: Fleet) -> None:
+def test_retirement_is_recovered_from_a_bundle(fleet: Fleet) -> None:
     root = fleet.root
     honest, stolen = map(fleet.add_air_gapped_controller, ("honest", "stolen"))
     root.send_bundle(stolen)
@@ -138,7 +138,7 @@ def test_the_former_domain_of_a_moved_zone_stays_retired(fleet: Fleet) -> None:
     assert {each["id"] for each in domains} == {"global", "region", "successor"}
 
 
-def test_a_controller_revocation_is_recovered_and_voids_the_writes_of_the_thief(
+def test_recovered_controller_revocation_invalidates_the_attackers_writes(
     fleet: Fleet,
 ) -> None:
     root = fleet.root

@@ -1,4 +1,4 @@
-"""Children refill a parent that has lost a key rotation, was rolled back, or was restored twice."""
+"""A parent recovers events from its children after a lost key rotation, a log rollback or a second restore."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ def test_a_parent_with_its_keys_recovers_from_a_backup_before_two_rotations(
 
 
 @pytest.mark.parametrize("is_delivered", [True, False])
-def test_bundles_refill_a_root_that_has_lost_a_rotation(fleet: Fleet, is_delivered: bool) -> None:
+def test_root_recovers_a_lost_key_rotation_from_bundles(fleet: Fleet, is_delivered: bool) -> None:
     root, island = fleet.root, fleet.add_air_gapped_controller("island")
     backup = root.back_up()
     rotate(root)
@@ -147,7 +147,7 @@ def test_a_root_without_its_key_asks_for_a_later_backup_and_recovers_from_it(
     assert_converged(root, [informed, uninformed], "new", *["lost"] * has_used_key)
 
 
-def test_bundles_ask_for_a_later_backup_and_recover_from_it(fleet: Fleet) -> None:
+def test_bundle_sync_requests_a_newer_backup_and_succeeds_after_its_restore(fleet: Fleet) -> None:
     root = fleet.root
     informed, uninformed = (
         fleet.add_air_gapped_controller("informed"),

@@ -103,7 +103,7 @@ def test_a_token_does_not_survive_a_second_restore_of_the_same_backup(fleet: Fle
     assert_expired(root, NODES, token)
 
 
-def test_an_open_watch_lists_again_and_removes_what_the_restore_lost(fleet: Fleet) -> None:
+def test_open_watch_relists_and_removes_resources_lost_in_the_restore(fleet: Fleet) -> None:
     root = fleet.root
     create_nodes(root, "kept", 1)
     backup = root.back_up()

@@ -148,7 +148,7 @@ def test_an_agent_that_lost_its_key_is_rejected_until_the_key_is_reset(fleet: Fl
     assert root.node_ids("mode = LIVE") == ["edge-1"]
 
 
-def test_wrong_timestamps_raise_an_item_but_do_not_disturb_the_node(
+def test_clock_skew_raises_an_attention_item_without_disrupting_the_node(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     offset_s = -time.time()

@@ -26,7 +26,7 @@ from tests.fleet.replication import (
 )
 
 
-def test_key_rotation_under_load_rejects_and_loses_no_write(fleet: Fleet) -> None:
+def test_key_rotation_under_load_neither_rejects_nor_loses_writes(fleet: Fleet) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
     key_ids = [load_signer(load_config(zone.settings_file)).key_id]
 

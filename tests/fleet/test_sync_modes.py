@@ -150,7 +150,7 @@ def test_a_zone_tries_the_next_parent_address_when_the_first_is_dead(fleet: Flee
     assert only_peer(zone).address == fleet.root.address
 
 
-def test_a_sync_setting_that_contradicts_the_log_needs_attention(fleet: Fleet) -> None:
+def test_sync_setting_mismatch_raises_an_attention_item(fleet: Fleet) -> None:
     zone = fleet.add_controller("zone", settings={"sync.mode": "continuous"})
     assert "CONFIG_MISMATCH" not in zone.ctl("get attention -o json").out
 

@@ -1,4 +1,4 @@
-"""A daemon exits when a task that it cannot work without fails, so that its service manager restarts it."""
+"""A daemon exits when a critical task fails, so that its service manager restarts it."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ def failure_reason(method: Any, request: Any) -> str:
     return get_error_reason(failure.value)
 
 
-def test_a_batch_whose_second_domain_cannot_be_committed(fleet: Fleet) -> None:
+def test_outcome_is_unknown_if_a_batch_fails_in_its_second_domain(fleet: Fleet) -> None:
     fleet.add_controller("zone")
     items = [CreateNodeRequest(node_id=f"in-{each}", domain=each) for each in (ROOT, "zone")]
     execute = Writer.execute
@@ -46,14 +46,14 @@ def test_a_batch_whose_second_domain_cannot_be_committed(fleet: Fleet) -> None:
     assert (reason, fleet.root.node_ids()) == ("OUTCOME_UNKNOWN", ["in-global"])
 
 
-def test_a_key_rotation_that_fails_after_its_commit(fleet: Fleet) -> None:
+def test_outcome_is_unknown_if_key_rotation_fails_after_committing(fleet: Fleet) -> None:
     with patch.object(KeySharing, "settle", side_effect=LogUnavailable("no quorum")):
         reason = failure_reason(fleet.root.api.RotateSigningKey, RotateSigningKeyRequest())
 
     assert reason == "OUTCOME_UNKNOWN"
 
 
-def test_a_bundle_import_that_fails_while_it_applies_events(fleet: Fleet) -> None:
+def test_outcome_is_unknown_if_bundle_import_fails_while_applying_events(fleet: Fleet) -> None:
     island = fleet.add_air_gapped_controller("island")
 
     with patch.object(BundleImporter, "_propose", side_effect=LogUnavailable("the disk is full")):

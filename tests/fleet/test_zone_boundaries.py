@@ -1,4 +1,4 @@
-"""A zone sends only as much as its parent allows, and withholds the data that must not leave it."""
+"""A zone respects its parent's sync limits and does not send restricted data upstream."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_a_flooding_zone_is_throttled_but_its_policies_still_arrive(fleet: Fleet
     assert not only_peer(zone).limit_waits
 
 
-def test_withheld_data_is_missing_upstream_with_an_explanation(
+def test_restricted_data_is_omitted_upstream_with_an_explanation(
     fleet: Fleet, tmp_path: Path
 ) -> None:
     root, zone = fleet.root, fleet.add_controller("zone")
@@ -105,7 +105,9 @@ def test_withheld_data_is_missing_upstream_with_an_explanation(
     zone.ctl(*get_blob)
 
 
-def test_exporting_a_withheld_payload_is_rejected_and_audited(fleet: Fleet, tmp_path: Path) -> None:
+def test_exporting_a_restricted_payload_is_rejected_and_audited(
+    fleet: Fleet, tmp_path: Path
+) -> None:
     zone, payload = fleet.add_controller("zone"), tmp_path / "firmware.bin"
     fleet.use_local_admin(zone)
     payload.write_bytes(b"firmware")

@@ -37,7 +37,7 @@ def federation(
         yield federation
 
 
-def test_a_node_stays_under_control_when_its_leader_is_killed(federation: LocalFederation) -> None:
+def test_node_remains_manageable_after_the_leader_is_killed(federation: LocalFederation) -> None:
     root, zone = Ctl.at(federation, ROOT), Ctl.at(federation, ZONE)
 
     def create_policy(name: str) -> None:

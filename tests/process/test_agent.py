@@ -1,5 +1,5 @@
-"""The real agent of this host: its inventory at the top, its backlog across cuts, its ledger across kills, and what
-becomes of commands that meet an absent node, an expiry, a cancel or a change of leader.
+"""A real agent: inventory, backlog across partitions, command ledger across crashes, and command delivery with offline
+nodes, expiry, cancellation and failover.
 """
 
 from __future__ import annotations
@@ -183,7 +183,7 @@ def _has_inventory(fleet: Fleet, node: str) -> bool:
     return twin is not None and twin.HasField("inventory")
 
 
-def test_the_inventory_at_the_top_is_of_this_host(fleet: Fleet) -> None:
+def test_root_shows_the_hosts_inventory(fleet: Fleet) -> None:
     twin = fleet.node()
     assert twin is not None
     inventory = twin.inventory
@@ -199,7 +199,7 @@ def test_the_inventory_at_the_top_is_of_this_host(fleet: Fleet) -> None:
     assert any(filesystem.mount_point == "/" for filesystem in inventory.filesystems)
 
 
-def test_an_applied_configuration_is_kept_by_the_node_and_reported(fleet: Fleet) -> None:
+def test_applied_configuration_is_persisted_and_reported(fleet: Fleet) -> None:
     document = struct_pb2.Struct()
     document.update({"log": {"level": "debug"}})
     action = command_pb2.Action(
@@ -219,7 +219,7 @@ def test_an_applied_configuration_is_kept_by_the_node_and_reported(fleet: Fleet)
     wait_until(is_reported, "the configuration's hash at the top")
 
 
-def test_reports_made_while_cut_off_arrive_in_order_and_once(fleet: Fleet) -> None:
+def test_offline_reports_arrive_once_and_in_order(fleet: Fleet) -> None:
     fleet.link.cut()
     cut_at = _count(fleet)
     wait_until(lambda: fleet.status()["backlog"]["waiting"] >= 10, "a backlog at the node")
@@ -245,7 +245,7 @@ def test_reports_made_while_cut_off_arrive_in_order_and_once(fleet: Fleet) -> No
     )
 
 
-def test_events_told_while_cut_off_arrive_in_order_and_a_flood_is_bounded(fleet: Fleet) -> None:
+def test_offline_events_arrive_in_order_and_floods_are_limited(fleet: Fleet) -> None:
     fleet.link.cut()
     assert fleet.observe("first", "backup").returncode == 0
     for number in range(60):
@@ -281,7 +281,7 @@ def _count(fleet: Fleet) -> int:
     return sum(map(len, fleet.reports().values()))
 
 
-def test_an_agent_started_while_no_controller_answers_begins_from_what_it_kept(
+def test_agent_starts_from_persisted_state_without_a_controller(
     fleet: Fleet,
 ) -> None:
     fleet.link.cut()
@@ -318,7 +318,7 @@ def test_an_at_most_once_command_lost_with_its_agent_is_not_sent_again(fleet: Fl
     assert not any(command.split("/")[1] in line for line in fleet.status()["newest_commands"])
 
 
-def test_an_at_least_once_command_reaches_the_agent_that_comes_back(fleet: Fleet) -> None:
+def test_at_least_once_command_is_delivered_after_the_agent_reconnects(fleet: Fleet) -> None:
     fleet.signal_agent(signal.SIGSTOP)
     command = fleet.issue()
     fleet.wait_for(command, State.DELIVERY_STATE_DISPATCHED)
@@ -363,7 +363,7 @@ def test_an_agent_restarts_by_command_and_collects_logs(fleet: Fleet, tmp_path: 
         assert content.read() == log.read_bytes()
 
 
-def test_a_second_agent_of_the_same_node_is_refused(fleet: Fleet) -> None:
+def test_duplicate_agent_is_rejected(fleet: Fleet) -> None:
     fleet.wait_for(fleet.issue(), State.DELIVERY_STATE_SUCCEEDED)
     second = fleet.federation.start_agent(ZONE, NODE, name="second")
 
@@ -394,7 +394,7 @@ def _greet(federation: LocalFederation, domain: str, node: str) -> nodelink_pb2.
     return goodbye
 
 
-def test_commands_to_an_absent_node_expire_or_are_cancelled_unsent(fleet: Fleet) -> None:
+def test_commands_to_an_offline_node_expire_or_are_cancelled_before_delivery(fleet: Fleet) -> None:
     create = node_pb2.CreateNodeRequest(domain=ZONE, node_id="absent-1")
     fleet.top.stub.CreateNode(create, timeout=DEADLINE_S, metadata=PRINCIPAL)
     wait_until(lambda: fleet.node("absent-1"), "the node at the top")
@@ -408,7 +408,7 @@ def test_commands_to_an_absent_node_expire_or_are_cancelled_unsent(fleet: Fleet)
     assert (delivery.reason, delivery.attempts) == ("CANCELLED_BEFORE_DISPATCH", 0)
 
 
-def test_where_enrollment_is_not_open_only_known_nodes_are_welcome(fleet: Fleet) -> None:
+def test_closed_enrollment_accepts_only_known_nodes(fleet: Fleet) -> None:
     goodbye = _greet(fleet.federation, STRICT_ZONE, "host-2")
     assert goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
     assert "enrollment is not open" in goodbye.message
@@ -419,7 +419,7 @@ def test_where_enrollment_is_not_open_only_known_nodes_are_welcome(fleet: Fleet)
     fleet.federation.processes["agent/host-2"].stop()
 
 
-def test_an_unconfirmed_at_most_once_command_is_indeterminate_after_a_change_of_leader(
+def test_unconfirmed_at_most_once_command_is_indeterminate_after_failover(
     fleet: Fleet,
 ) -> None:
     fleet.federation.start_controller(ZONE, 2)

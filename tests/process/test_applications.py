@@ -41,7 +41,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
             yield site
 
 
-def test_a_component_is_added_and_removed_in_each_way(site: Site) -> None:
+def test_component_is_added_and_removed_by_policy_command_and_rollout(site: Site) -> None:
     directory = site.nodes[0].directory
     program, data = directory / "web/current", directory / "web/data/rows"
 

@@ -17,7 +17,7 @@ echo {version}
 """
 
 
-def test_an_update_changes_what_it_states_and_nothing_beside_it(tmp_path: Path) -> None:
+def test_update_may_change_only_the_files_that_it_declares(tmp_path: Path) -> None:
     program, beside, new = (tmp_path / name for name in ("gateway", "beside.conf", "gateway-2.0"))
     program.write_text(PROGRAM.format(version="1.0"))
     program.chmod(0o755)

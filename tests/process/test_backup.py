@@ -148,7 +148,9 @@ TEST_RESTORE_DEADLINE_S = 10 * DEADLINE_S
 
 
 @pytest.mark.timeout(2 * TEST_RESTORE_DEADLINE_S)
-def test_scheduled_backups_are_test_restored_and_failures_need_attention(tmp_path: Path) -> None:
+def test_scheduled_backups_are_test_restored_and_failures_raise_an_attention_item(
+    tmp_path: Path,
+) -> None:
     directory = tmp_path / "backups"
     overdue = attention_pb2.ListAttentionItemsRequest(
         kinds=[attention_pb2.ATTENTION_KIND_BACKUP_OVERDUE]

@@ -1,4 +1,4 @@
-"""Programs on a host that is still booting. What may pass never ends one with the code that stops its supervisor."""
+"""Transient errors during host boot never produce the exit code that prevents a service restart."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def controller_ended(federation: LocalFederation, old: str = "", new: str = "") 
 
 
 @pytest.mark.parametrize("host", NOT_YET_THERE)
-def test_a_controller_without_its_address_is_started_again(
+def test_controller_restarts_if_its_address_is_unavailable(
     federation: LocalFederation, host: str
 ) -> None:
     code, said = controller_ended(federation, federation.address(ROOT), f"{host}:7443")
@@ -74,14 +74,14 @@ def test_a_controller_without_its_address_is_started_again(
 
 
 @pytest.mark.parametrize("federation", [Setup.JOIN, Setup.OFFLINE_CA], indirect=True)
-def test_a_controller_with_a_clock_of_1970_is_started_again(federation: LocalFederation) -> None:
+def test_controller_restarts_if_the_clock_is_at_1970(federation: LocalFederation) -> None:
     code, said = ended_in_1970("controller.main", "run", "--config", federation.config_path(ROOT))
     assert code == EXIT_TEMPFAIL
     assert "check for clock skew" in said
     federation.start_all()
 
 
-def test_a_controller_whose_port_for_metrics_is_still_in_use_is_started_again(
+def test_controller_restarts_if_the_metrics_port_is_in_use(
     federation: LocalFederation,
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
@@ -92,7 +92,7 @@ def test_a_controller_whose_port_for_metrics_is_still_in_use_is_started_again(
 
 
 @pytest.mark.parametrize("place", ["file:///not/mounted", "/proc/not/mounted"])
-def test_a_controller_without_the_directory_for_copies_is_started_again(
+def test_controller_restarts_if_the_copy_directory_is_missing(
     federation: LocalFederation, place: str
 ) -> None:
     code, said = controller_ended(federation, "[log]", f'[history]\ncopies = "{place}"\n[log]')
@@ -100,14 +100,14 @@ def test_a_controller_without_the_directory_for_copies_is_started_again(
     assert "history.copies" in said
 
 
-def test_a_controller_whose_etcd_is_away_is_started_again(federation: LocalFederation) -> None:
+def test_controller_restarts_if_etcd_is_unavailable(federation: LocalFederation) -> None:
     away = f'kind = "etcd"\nendpoints = ["127.0.0.1:{free_port()}"]'
     code, said = controller_ended(federation, 'kind = "sqlite"', away)
     assert code == EXIT_TEMPFAIL
     assert "event log error" in said
 
 
-def test_programs_whose_files_are_not_mounted_are_started_again(tmp_path: Path) -> None:
+def test_services_restart_if_their_files_are_not_mounted(tmp_path: Path) -> None:
     unmounted = tmp_path / "unmounted"
     assert ended("controller.main", "run", "--config", unmounted / "a.toml")[0] == EXIT_TEMPFAIL
     console = CliRunner().invoke(console_main, ["run", "--config", str(write_settings(tmp_path))])
@@ -118,7 +118,7 @@ def test_programs_whose_files_are_not_mounted_are_started_again(tmp_path: Path) 
     assert "identity.pem: No such file" in said
 
 
-def test_a_relay_without_its_address_is_started_again(
+def test_relay_restarts_if_its_address_is_unavailable(
     federation: LocalFederation, tmp_path: Path
 ) -> None:
     tls = federation.certificates.leaf(ROOT, Kind.RELAY, "relay-7")
@@ -130,7 +130,7 @@ def test_a_relay_without_its_address_is_started_again(
     assert "listen 203.0.113.7:7600 cannot be bound" in said
 
 
-def test_a_machine_with_a_wrong_clock_tries_to_enroll_again(
+def test_machine_with_a_wrong_clock_retries_enrollment(
     federation: LocalFederation, tmp_path: Path
 ) -> None:
     federation.start_all()
@@ -144,7 +144,7 @@ def test_a_machine_with_a_wrong_clock_tries_to_enroll_again(
     assert "check for clock skew" in said
 
 
-def test_no_unit_gives_up_after_some_restarts() -> None:
+def test_units_have_no_restart_limit() -> None:
     units = list((PROJECT / "deploy" / "systemd").glob("*.service"))
     assert units
     for unit in units:

@@ -1,4 +1,4 @@
-"""`check` refuses what a start refuses, with the rights of the service, and changes nothing."""
+"""`check` applies the same validation as startup, runs with the service's permissions, and changes nothing."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def files_in(directory: Path) -> dict[Path, bytes | None]:
     return {each: each.read_bytes() if each.is_file() else None for each in found}
 
 
-def test_the_controllers_check_refuses_what_its_start_refuses(federation: LocalFederation) -> None:
+def test_controller_check_rejects_the_same_errors_as_startup(federation: LocalFederation) -> None:
     certificates, missing = federation.certificates, federation.directory / "missing"
     own, other = (certificates.leaf(d, Kind.CONTROLLER, f"{d}-control") for d in (ROOT, ZONE))
     hook = f'[[webhooks]]\nname = "a"\nurl = "https://a.example"\nsecret_file = "{missing}"\n[log]'
@@ -91,7 +91,9 @@ def test_the_controllers_check_refuses_what_its_start_refuses(federation: LocalF
         shutil.rmtree(federation.data_dir(ROOT), ignore_errors=True)
 
 
-def test_it_changes_nothing_and_compares_with_the_log(federation: LocalFederation) -> None:
+def test_check_is_read_only_and_compares_configuration_with_the_log(
+    federation: LocalFederation,
+) -> None:
     before = files_in(federation.directory)
     assert controller(federation).returncode == 0
     assert files_in(federation.directory) == before
@@ -112,7 +114,7 @@ def test_it_changes_nothing_and_compares_with_the_log(federation: LocalFederatio
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can take another user's rights")
-def test_root_checks_with_the_rights_of_the_service(federation: LocalFederation) -> None:
+def test_check_run_as_root_uses_the_service_permissions(federation: LocalFederation) -> None:
     federation.data_dir(ROOT).mkdir()
     for each in (federation.directory, *federation.directory.rglob("*")):
         os.chown(each, NOBODY, NOBODY)
@@ -122,7 +124,7 @@ def test_root_checks_with_the_rights_of_the_service(federation: LocalFederation)
     assert (refused.returncode, "Permission denied" in refused.stderr) == (EXIT_CONFIG, True)
 
 
-def test_the_nodes_check_refuses_what_its_start_refuses(federation: LocalFederation) -> None:
+def test_node_check_rejects_the_same_errors_as_startup(federation: LocalFederation) -> None:
     leaf, file = federation.certificates.leaf, federation.directory / "node.toml"
     node, relay = leaf(ZONE, Kind.NODE, "edge-1"), leaf(ZONE, Kind.RELAY, "edge-1")
 

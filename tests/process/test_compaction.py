@@ -1,6 +1,4 @@
-"""A controller whose log was compacted and that was killed gives everything back: to clients, to an auditor, and to a
-child that comes late.
-"""
+"""After compaction and a crash, a controller still serves its full history to clients, auditors and new children."""
 
 from __future__ import annotations
 
@@ -62,7 +60,7 @@ def assert_whole(client: Clients) -> None:
     assert last.summary.events > 2 * POLICIES
 
 
-def test_compacted_and_killed_controller_gives_everything_back(
+def test_full_history_is_available_after_compaction_and_a_crash(
     federation: LocalFederation,
 ) -> None:
     with federation.clients(TOP) as client:

@@ -1,4 +1,4 @@
-"""A zone has a rollout's content before its wave, and nodes have theirs before their window."""
+"""Zones prefetch rollout content before their wave, and nodes before their maintenance window."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def offer(top: Ctl, directory: Path, version: str) -> str:
     return payload_file_name(sha256_digest(archive.read_bytes()))
 
 
-def test_content_comes_before_the_wave_and_before_the_window(tmp_path: Path) -> None:
+def test_content_is_prefetched_before_the_wave_and_the_window(tmp_path: Path) -> None:
     def holders(payload: str) -> set[str]:
         files = tmp_path.glob(f"**/components/gateway/payloads/{payload}")
         return {node for file in files for node in NODES if node in str(file.relative_to(tmp_path))}

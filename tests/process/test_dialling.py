@@ -1,4 +1,4 @@
-"""Real programs at a site whose only way out is an HTTP proxy, and with a controller whose leader changes."""
+"""Real processes connect through an HTTP proxy, and follow leader changes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def is_linked(ctl: Ctl) -> bool:
     return "LIVE" in ctl.run("get", "node", "n1").out and "LIVE" in ctl.run("get", "peers").out
 
 
-def test_every_program_goes_through_a_proxy(
+def test_every_binary_connects_through_a_proxy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     federation = federation_in(tmp_path, "sqlite", 1)
@@ -68,7 +68,7 @@ def test_every_program_goes_through_a_proxy(
     assert not [log for log in tmp_path.glob("*.log") if "site:secret" in log.read_text()]
 
 
-def test_programs_follow_a_standbys_hint_and_pass_a_frozen_leader(tmp_path: Path) -> None:
+def test_clients_follow_the_leader_hint_and_skip_a_frozen_leader(tmp_path: Path) -> None:
     with federation_in(tmp_path, "etcd", 2) as federation:
         federation.configure(ROOT, f"log.lease_ttl_s = {STEADY_LEASE_TTL_S}")
         federation.start_etcd(ROOT)

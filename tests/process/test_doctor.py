@@ -1,4 +1,4 @@
-"""Things are broken on purpose around real controllers, a relay and agents. `doctor` names each cause."""
+"""`doctor` diagnoses failures injected around real controllers, a relay and agents."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def behind_firewall() -> Iterator[str]:
 
 
 @with_old_ca
-def test_each_thing_that_is_broken_is_named_with_a_cure(site: Site, tmp_path: Path) -> None:
+def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> None:
     federation, certificates = site.federation, site.federation.certificates
     port, closed = site.address.rpartition(":")[2], f"127.0.0.1:{free_port()}"
 
@@ -231,7 +231,7 @@ def test_a_healthy_site_passes_every_step_and_is_not_disturbed(site: Site) -> No
     assert "replaced" not in processes[f"{ZONE}/r1"].log_path.read_text().lower()
 
 
-def test_a_node_behind_a_relay_learns_that_the_relay_is_cut_off(site: Site) -> None:
+def test_node_detects_that_its_relay_is_disconnected(site: Site) -> None:
     federation, closed = site.federation, f"127.0.0.1:{free_port()}"
     relay = federation.start_relay(ZONE, "relay-1", server=closed)
     site.wait_for_log("agent/relay-1", "upstream_dial_failed")
@@ -257,13 +257,13 @@ def test_a_node_behind_a_relay_learns_that_the_relay_is_cut_off(site: Site) -> N
     assert {outcome for _, outcome in outcomes(own)} == {"ok"}, own
 
 
-def test_a_far_link_is_not_taken_for_a_fault(site: Site) -> None:
+def test_high_latency_is_not_reported_as_a_failure(site: Site) -> None:
     with LinkProxy(site.address) as link:
         link.delay(0.4)
         assert {outcome for _, outcome in outcomes(site.node(link.endpoint))} == {"ok"}
 
 
-def test_a_node_between_two_visits_is_in_order(site: Site) -> None:
+def test_node_is_healthy_between_scheduled_connections(site: Site) -> None:
     site.federation.start_agent(ZONE, "buoy", "--connect-interval", "3600")
     site.wait_for_log("agent/buoy", "scheduled_connection_closed")
     report = site.node(node="buoy")
@@ -272,7 +272,7 @@ def test_a_node_between_two_visits_is_in_order(site: Site) -> None:
 
 
 @with_old_ca
-def test_programs_name_their_expired_certificate(site: Site) -> None:
+def test_expired_certificates_are_reported(site: Site) -> None:
     federation, expired = site.federation, "the client certificate expired at"
     for kind, name in ((Kind.NODE, "late"), (Kind.RELAY, "late-relay"), (Kind.USER, "dave")):
         federation.certificates.issue(ZONE, kind, name, at=LONG_AGO)
@@ -283,7 +283,7 @@ def test_programs_name_their_expired_certificate(site: Site) -> None:
         process.stop()
 
 
-def test_enrollment_says_at_once_that_the_port_is_wrong(site: Site, tmp_path: Path) -> None:
+def test_enrollment_reports_a_wrong_port_immediately(site: Site, tmp_path: Path) -> None:
     federation = site.federation
     fingerprint = federation.certificates.root_fingerprint
     for name, address, cause in (

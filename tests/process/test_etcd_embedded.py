@@ -1,4 +1,4 @@
-"""The controller's own etcd: started, watched over, and never left behind."""
+"""Startup, supervision and cleanup of the embedded etcd."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def is_running(pid: int) -> bool:
     return state not in {"Z", "X"}
 
 
-async def test_it_comes_back_after_its_death_with_all_it_held(
+async def test_etcd_restarts_after_a_crash_with_its_data_intact(
     etcd_binary: Path, tmp_path: Path
 ) -> None:
     async with EmbeddedEtcd(str(etcd_binary), tmp_path / "etcd") as etcd:
@@ -62,7 +62,9 @@ async def test_it_comes_back_after_its_death_with_all_it_held(
             await log.close()
 
 
-async def test_it_ends_with_its_owner_and_keeps_its_data(etcd_binary: Path, tmp_path: Path) -> None:
+async def test_etcd_stops_with_its_parent_and_retains_its_data(
+    etcd_binary: Path, tmp_path: Path
+) -> None:
     identities = set()
     for commit in (b"one", b"two"):
         async with EmbeddedEtcd(str(etcd_binary), tmp_path / "etcd") as etcd:
@@ -82,7 +84,7 @@ async def test_it_ends_with_its_owner_and_keeps_its_data(etcd_binary: Path, tmp_
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the kernel's parent-death signal is Linux's")
-async def test_it_dies_when_its_owner_is_killed(
+async def test_etcd_exits_when_its_parent_is_killed(
     start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path
 ) -> None:
     owner = start_process(
@@ -97,27 +99,25 @@ async def test_it_dies_when_its_owner_is_killed(
     await until(lambda: not is_running(pid), "the end of etcd")
 
 
-def test_its_certificates_do_not_expire_while_a_controller_runs(tmp_path: Path) -> None:
+def test_etcd_certificates_do_not_expire_while_the_controller_runs(tmp_path: Path) -> None:
     create_certificates(tmp_path)
     for name in ("ca.pem", "cert.pem"):
         certificate = x509.load_pem_x509_certificate((tmp_path / name).read_bytes())
         assert certificate.not_valid_after_utc.year == 9999
 
 
-async def test_a_missing_program_is_named_with_the_next_step(tmp_path: Path) -> None:
+async def test_missing_binary_is_reported_with_a_fix(tmp_path: Path) -> None:
     with pytest.raises(LogRequestRejected, match=r"no-such-etcd.*Install etcd"):
         await EmbeddedEtcd("no-such-etcd", tmp_path / "etcd").start()
 
 
-async def test_what_etcd_says_is_told_if_it_does_not_start(
-    etcd_binary: Path, tmp_path: Path
-) -> None:
+async def test_startup_failure_includes_etcd_output(etcd_binary: Path, tmp_path: Path) -> None:
     (tmp_path / "data").write_text("a file where the directory should be")
     with pytest.raises(LogUnavailable, match="not a directory"):
         await EmbeddedEtcd(str(etcd_binary), tmp_path).start()
 
 
-async def test_nobody_speaks_with_it_in_clear_or_without_its_certificate(
+async def test_etcd_requires_mtls(
     etcd_binary: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.5)

@@ -1,4 +1,4 @@
-"""The log on an etcd cluster that someone else operates."""
+"""The event log on an externally managed etcd cluster."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ async def test_the_size_is_unknown_if_status_requires_the_root_role(
     assert storage.store is None
 
 
-async def test_a_call_outlasts_repeated_changes_to_the_roles_of_other_users(
+async def test_request_survives_repeated_role_changes_for_other_users(
     start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path
 ) -> None:
     """Every change to etcd's users or roles invalidates all JWTs, including one that was just issued."""
@@ -170,7 +170,7 @@ async def test_trimming_keeps_the_history_of_other_users(etcd: EtcdProcess) -> N
     assert etcd.etcdctl("get", "other", f"--rev={revision}").split() == ["other", "old"]
 
 
-async def test_the_quota_is_true_or_unknown(etcd: EtcdProcess) -> None:
+async def test_quota_is_accurate_or_unknown(etcd: EtcdProcess) -> None:
     async with opened(etcd.endpoint) as log:
         space = await log.space()
     assert space.quota_bytes == (None if space.is_quota_unknown else QUOTA_BYTES)
@@ -198,7 +198,7 @@ async def test_a_learner_among_the_endpoints_is_skipped(
 
 
 @pytest.mark.parametrize("loses_events", [False, True])
-async def test_a_quiet_follower_keeps_its_watch_and_misses_nothing(
+async def test_idle_follower_keeps_its_watch_and_misses_no_commits(
     etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch, loses_events: bool
 ) -> None:
     monkeypatch.setattr(watch, "IDLE_INTERVAL_S", 0.05)

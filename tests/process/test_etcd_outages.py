@@ -1,4 +1,4 @@
-"""The etcd log through deaths, freezes, cuts and compactions of etcd."""
+"""The etcd log during etcd crashes, hangs, partitions and compactions."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def until_seen(seen: Sized, count: int) -> None:
     await until(lambda: len(seen) >= count, f"{count} commits")
 
 
-async def test_what_was_acknowledged_survives_kills_of_etcd_under_writes(
+async def test_acknowledged_writes_survive_etcd_crashes_under_load(
     etcd: EtcdProcess,
 ) -> None:
     acknowledged: list[bytes] = []
@@ -74,7 +74,7 @@ async def test_what_was_acknowledged_survives_kills_of_etcd_under_writes(
     assert seen == stored
 
 
-async def test_a_follower_sees_each_commit_once_through_cuts_and_compaction(
+async def test_follower_sees_each_commit_once_across_partitions_and_compaction(
     etcd: EtcdProcess, link: TcpProxy
 ) -> None:
     access = EtcdAccess(endpoints=[etcd.endpoint])
@@ -97,7 +97,7 @@ async def test_a_follower_sees_each_commit_once_through_cuts_and_compaction(
         assert seen == await read_all(log)
 
 
-async def test_a_watch_behind_the_compaction_is_told_so(
+async def test_watch_from_a_compacted_revision_returns_an_error(
     etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch_module, "IDLE_INTERVAL_S", PATIENCE_S)
@@ -112,7 +112,7 @@ async def test_a_watch_behind_the_compaction_is_told_so(
         assert caught.value.revision == last.header.revision
 
 
-async def test_a_standby_takes_over_if_its_watch_misses_the_end_of_the_leader(
+async def test_standby_takes_over_even_if_its_watch_misses_the_leader_exit(
     etcd: EtcdProcess,
 ) -> None:
     # etcd 3.4.23: a watch that starts at the compacted revision misses a delete there, without an error.
@@ -140,7 +140,9 @@ async def test_a_standby_takes_over_if_its_watch_misses_the_end_of_the_leader(
                 await (await standby).release()
 
 
-async def test_a_follower_resumes_without_loss_or_repeat(etcd: EtcdProcess, link: TcpProxy) -> None:
+async def test_follower_resumes_without_gaps_or_duplicates(
+    etcd: EtcdProcess, link: TcpProxy
+) -> None:
     async with opened(etcd.endpoint) as log, opened(link.endpoint) as standby:
         lease, head = await log.campaign("a", PATIENCE_S), await log.head()
         seen: list[CommitAt] = []
@@ -154,7 +156,7 @@ async def test_a_follower_resumes_without_loss_or_repeat(etcd: EtcdProcess, link
     assert seen == [(number, b"%d" % number) for number in range(200)]
 
 
-async def test_a_follower_leaves_a_member_that_hangs(
+async def test_follower_switches_away_from_a_hung_member(
     etcd: EtcdProcess, link: TcpProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch_module, "IDLE_INTERVAL_S", 0.3)
@@ -171,7 +173,7 @@ async def test_a_follower_leaves_a_member_that_hangs(
     assert seen == [(0, b"before"), (1, b"after")]
 
 
-async def test_a_lease_is_no_longer_valid_when_etcd_might_give_it_to_another(
+async def test_lease_expires_locally_before_etcd_can_elect_another_leader(
     etcd: EtcdProcess,
 ) -> None:
     async with opened(etcd.endpoint) as log, opened(etcd.endpoint) as other:
@@ -200,7 +202,7 @@ async def test_the_lease_of_a_closed_log_expires(etcd: EtcdProcess) -> None:
         await successor.campaign("b", TTL_S)
 
 
-async def test_a_dead_first_endpoint_is_passed_over(etcd: EtcdProcess) -> None:
+async def test_dead_first_endpoint_is_skipped(etcd: EtcdProcess) -> None:
     async with opened(f"127.0.0.1:{free_port()}", etcd.endpoint) as log:
         lease = await log.campaign("a", TTL_S)
         await log.append(lease.leadership, await log.head(), b"one")
@@ -224,7 +226,7 @@ async def test_the_leader_keeps_its_lease_when_its_member_hangs(
         assert (await log.append(lease.leadership, head, b"three")).next_offset == 3
 
 
-async def test_endpoints_of_two_clusters_are_refused(
+async def test_endpoints_from_different_clusters_are_rejected(
     etcd: EtcdProcess, start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path
 ) -> None:
     stranger = EtcdProcess(start_process, etcd_binary, tmp_path / "other")
@@ -234,7 +236,7 @@ async def test_endpoints_of_two_clusters_are_refused(
             pytest.fail("two clusters were taken for one")
 
 
-async def test_a_campaign_outlasts_an_outage(etcd: EtcdProcess) -> None:
+async def test_campaign_survives_an_outage(etcd: EtcdProcess) -> None:
     async with opened(etcd.endpoint) as first, opened(etcd.endpoint) as second:
         lease = await first.campaign("a", TTL_S)
         waiting = asyncio.create_task(second.campaign("b", TTL_S))
@@ -247,9 +249,7 @@ async def test_a_campaign_outlasts_an_outage(etcd: EtcdProcess) -> None:
         assert successor.leadership.token > lease.leadership.token
 
 
-async def test_a_log_set_back_to_an_older_copy_is_recognised(
-    etcd: EtcdProcess, tmp_path: Path
-) -> None:
+async def test_log_rollback_is_detected(etcd: EtcdProcess, tmp_path: Path) -> None:
     data, copy = tmp_path / "data", tmp_path / "copy"
     async with opened(etcd.endpoint) as log:
         lease = await log.campaign("a", TTL_S)

@@ -28,7 +28,7 @@ def etcd(start_process: ProcessStarter, etcd_binary: Path, tmp_path: Path) -> Et
     return process
 
 
-async def test_a_used_up_quota_refuses_appends_and_keeps_the_leadership(
+async def test_exhausted_quota_rejects_appends_without_losing_leadership(
     etcd: EtcdProcess, etcdctl_binary: Path
 ) -> None:
     async def etcdctl(*words: str) -> None:
@@ -56,7 +56,7 @@ async def test_a_used_up_quota_refuses_appends_and_keeps_the_leadership(
             await waiting
 
 
-async def test_an_append_that_etcd_made_although_it_had_no_room_is_found_to_stand(
+async def test_append_committed_despite_a_no_space_error_is_detected(
     etcd: EtcdProcess, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(etcd.endpoint) as log:

@@ -161,7 +161,7 @@ class TestEtcdRestore(RestoreContract):
 
         assert await write("after", unaware) == 2
 
-    async def test_a_standby_keeps_following_if_only_the_revision_goes_back(
+    async def test_standby_keeps_following_if_only_the_revision_decreases(
         self, store: EtcdStore, start: Start
     ) -> None:
         await self._extend(start, "before")
@@ -198,7 +198,7 @@ class TestEtcdRestore(RestoreContract):
         assert await write("after-failover", await start("r2")) == 3
 
     @pytest.mark.parametrize("lost_leader", ["keeps running", "returns as a standby"])
-    async def test_fences_do_not_decrease_if_only_an_election_is_lost(
+    async def test_fencing_tokens_do_not_decrease_if_the_restore_loses_only_an_election(
         self, store: EtcdStore, start: Start, lost_leader: str
     ) -> None:
         await self._extend(start, "before")

@@ -1,4 +1,4 @@
-"""The etcd log over mutual TLS with password authentication, on certificates made here."""
+"""The etcd log over mTLS with password authentication, using test certificates."""
 
 from __future__ import annotations
 
@@ -226,7 +226,7 @@ def test_init_configures_an_existing_cluster_and_rejects_a_used_prefix(
     assert not (tmp_path / "second").exists()
 
 
-async def test_a_token_that_is_no_longer_known_is_renewed_on_calls_and_streams(
+async def test_invalid_auth_token_is_refreshed_for_requests_and_streams(
     secured: SecuredEtcd,
 ) -> None:
     log, standby = secured.log(), secured.log()
@@ -253,7 +253,7 @@ async def test_a_token_that_is_no_longer_known_is_renewed_on_calls_and_streams(
         await standby.close()
 
 
-async def test_a_wrong_password_is_refused(secured: SecuredEtcd) -> None:
+async def test_wrong_password_is_rejected(secured: SecuredEtcd) -> None:
     log = secured.log(password=EtcdPassword(PASSWORD.user, "guess"))
     try:
         with pytest.raises(LogRequestRejected, match="authentication failed for user 'controller'"):
@@ -262,7 +262,7 @@ async def test_a_wrong_password_is_refused(secured: SecuredEtcd) -> None:
         await log.close()
 
 
-async def test_no_password_is_refused_with_the_next_step(secured: SecuredEtcd) -> None:
+async def test_missing_password_is_reported_with_a_fix(secured: SecuredEtcd) -> None:
     log = secured.log(password=None)
     try:
         with pytest.raises(LogRequestRejected):
@@ -271,7 +271,7 @@ async def test_no_password_is_refused_with_the_next_step(secured: SecuredEtcd) -
         await log.close()
 
 
-async def test_a_prefix_of_someone_else_is_refused(secured: SecuredEtcd) -> None:
+async def test_access_to_another_users_prefix_is_denied(secured: SecuredEtcd) -> None:
     log = secured.log(prefix="/souverix/global")
     try:
         with pytest.raises(LogRequestRejected, match="permission denied"):
@@ -280,7 +280,7 @@ async def test_a_prefix_of_someone_else_is_refused(secured: SecuredEtcd) -> None
         await log.close()
 
 
-async def test_a_server_of_another_authority_is_not_talked_to(
+async def test_server_with_an_untrusted_ca_is_rejected(
     secured: SecuredEtcd, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.5)
@@ -292,7 +292,7 @@ async def test_a_server_of_another_authority_is_not_talked_to(
         await log.close()
 
 
-async def test_a_client_without_a_certificate_is_not_let_in(
+async def test_client_without_a_certificate_is_rejected(
     secured: SecuredEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.5)

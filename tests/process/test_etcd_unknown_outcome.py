@@ -1,4 +1,4 @@
-"""Appends whose answer is lost: found out, never guessed, never written twice."""
+"""When an append response is lost, the log determines the outcome and never writes the commit twice."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def link(etcd: EtcdProcess) -> AsyncIterator[TcpProxy]:
         yield proxy
 
 
-async def test_an_append_whose_answer_is_lost_is_found_to_stand_once(
+async def test_append_with_a_lost_response_is_committed_once(
     etcd: EtcdProcess, link: TcpProxy
 ) -> None:
     async with opened(link.endpoint) as log, opened(etcd.endpoint) as observer:
@@ -48,9 +48,7 @@ async def test_an_append_whose_answer_is_lost_is_found_to_stand_once(
         assert await read_all(observer) == [(0, b"one"), (1, b"two")]
 
 
-async def test_an_append_that_never_arrived_is_made_again(
-    etcd: EtcdProcess, link: TcpProxy
-) -> None:
+async def test_lost_append_request_is_retried(etcd: EtcdProcess, link: TcpProxy) -> None:
     async with opened(link.endpoint) as log, opened(etcd.endpoint) as observer:
         lease = await log.campaign("a", PATIENCE_S)
         head = await log.append(lease.leadership, await log.head(), b"one")
@@ -64,7 +62,7 @@ async def test_an_append_that_never_arrived_is_made_again(
         assert await read_all(observer) == [(0, b"one"), (1, b"two")]
 
 
-async def test_an_append_overtaken_by_a_new_leader_is_told_it_was_fenced(
+async def test_append_preempted_by_a_new_leader_is_reported_as_fenced(
     etcd: EtcdProcess, link: TcpProxy
 ) -> None:
     async with opened(link.endpoint) as log, opened(etcd.endpoint) as successor:
@@ -82,7 +80,7 @@ async def test_an_append_overtaken_by_a_new_leader_is_told_it_was_fenced(
         assert await read_all(successor) == [(0, b"one"), (1, b"by the new leader")]
 
 
-async def test_an_outcome_that_cannot_be_found_out_is_called_unknown(
+async def test_undeterminable_outcome_is_reported_as_unknown(
     etcd: EtcdProcess, link: TcpProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(etcd_log, "RESOLVE_TIMEOUT_S", 0.5)
@@ -99,7 +97,7 @@ async def test_an_outcome_that_cannot_be_found_out_is_called_unknown(
         assert await log.append(lease.leadership, head, b"one") == await observer.head()
 
 
-async def test_an_append_that_was_never_sent_is_told_so(
+async def test_unsent_append_is_reported_as_not_sent(
     etcd: EtcdProcess, link: TcpProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection, "CALL_TIMEOUT_S", 0.5)

@@ -1,5 +1,6 @@
-"""Two replicas of one controller over one etcd: the leader dies or is paused under load, and nothing acknowledged is
-lost, nothing is written twice, and nothing of the old leader's takes effect afterwards.
+"""Failover between two replicas when the leader is killed or paused under load.
+
+Acknowledged writes are neither lost nor duplicated, and the former leader is fenced.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def federation(tmp_path: Path, etcd_binary: Path) -> Iterator[LocalFederation]:
         yield running
 
 
-def test_the_second_replica_takes_over_from_a_killed_leader_and_nothing_acknowledged_is_lost(
+def test_failover_from_a_killed_leader_loses_no_acknowledged_writes(
     federation: LocalFederation,
 ) -> None:
     leader = federation.wait_for_leader(DOMAIN)
@@ -69,7 +70,7 @@ def _same(
     return all(above.get(name) == position for name, position in below.items())
 
 
-def test_a_leader_paused_beyond_its_lease_writes_nothing_more_when_it_wakes(
+def test_leader_paused_beyond_its_lease_cannot_write_after_resuming(
     federation: LocalFederation,
 ) -> None:
     old = federation.wait_for_leader(DOMAIN)
@@ -127,7 +128,7 @@ def _ping(client: Clients) -> None:
     assert states == [command_pb2.DELIVERY_STATE_SUCCEEDED]
 
 
-def test_a_standby_answers_reads_and_names_the_leader_to_writers(
+def test_standby_serves_reads_and_refers_writers_to_the_leader(
     federation: LocalFederation,
 ) -> None:
     leader = federation.wait_for_leader(DOMAIN)
@@ -147,7 +148,7 @@ def test_a_standby_answers_reads_and_names_the_leader_to_writers(
         assert federation.address(DOMAIN, leader) in status.leader_address
 
 
-def test_writes_go_on_after_etcd_was_killed_and_restarted(federation: LocalFederation) -> None:
+def test_writes_resume_after_etcd_is_killed_and_restarted(federation: LocalFederation) -> None:
     with PolicyLoad(federation, DOMAIN) as load:
         wait_until(lambda: len(load.acknowledged) > 50, "writes before the kill")
         federation.processes[f"{DOMAIN}/etcd"].kill()

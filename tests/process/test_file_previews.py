@@ -1,4 +1,4 @@
-"""A real agent writes the files that souverixctl has shown, and the controller sees when they differ."""
+"""A real agent writes the files previewed by souverixctl, and the controller detects any drift."""
 
 from __future__ import annotations
 
@@ -42,7 +42,9 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
             yield site
 
 
-def test_the_node_writes_what_was_shown_and_follows_its_labels(site: Site, tmp_path: Path) -> None:
+def test_node_writes_the_previewed_files_and_follows_label_changes(
+    site: Site, tmp_path: Path
+) -> None:
     ctl, archive, declared = site.ctl, tmp_path / "web.tar", tmp_path / "web.json"
     written = site.nodes[0].directory / "web/config/web.conf"
 

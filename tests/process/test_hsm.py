@@ -1,4 +1,4 @@
-"""A real controller whose keys are in SoftHSM, and the commands of the guide."""
+"""A real controller with keys in SoftHSM, and the commands in the hardware guide."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ def item(federation: LocalFederation) -> str:
     ).out
 
 
-def test_only_issuing_stops_while_the_hsm_is_gone_or_hangs(
+def test_hsm_outage_blocks_only_certificate_issuance(
     federation: LocalFederation, hsm: SoftHsm
 ) -> None:
     ctl, settings = Ctl.at(federation, "global"), federation.config_path("global")
@@ -154,7 +154,7 @@ def test_only_issuing_stops_while_the_hsm_is_gone_or_hangs(
         assert PIN.encode() not in path.read_bytes(), path
 
 
-def test_the_commands_of_the_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_commands_work(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     with softhsm_in(tmp_path, monkeypatch) as hsm:
         script = "".join(commands_on("security/hardware.md#store-keys-in-an-hsm"))

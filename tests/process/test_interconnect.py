@@ -1,4 +1,4 @@
-"""The example `interconnect` works as its README tells it, with a real agent and a real certificate."""
+"""The `interconnect` example works as described in its README, with a real agent and certificate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A controller whose log is gone while its witness is not. It never serves an empty fleet unless it is told to."""
+"""A controller that has lost its log but still has its witness file never silently serves an empty fleet."""
 
 from __future__ import annotations
 
@@ -118,9 +118,7 @@ def test_a_root_without_its_log_refuses_to_start_until_it_is_restored(
     restore(federation, tmp_path / "backup.tar")
 
 
-def test_a_root_gives_up_only_the_log_that_is_named(
-    federation: LocalFederation, tmp_path: Path
-) -> None:
+def test_root_abandons_only_the_specified_log(federation: LocalFederation, tmp_path: Path) -> None:
     start(federation)
     back_up(federation, tmp_path / "backup.tar")
     stop(federation)
@@ -142,7 +140,9 @@ def test_a_root_gives_up_only_the_log_that_is_named(
     assert incarnation(federation) > 2
 
 
-def test_a_zone_without_its_log_starts_and_is_refilled(federation: LocalFederation) -> None:
+def test_zone_without_its_log_starts_and_recovers_from_its_parent(
+    federation: LocalFederation,
+) -> None:
     federation.start_all()
     with federation.clients(ZONE) as zone, federation.clients(ROOT) as root:
         zone.create_policy(ZONE, "p", "v1")

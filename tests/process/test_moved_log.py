@@ -1,4 +1,4 @@
-"""A log moves from a store of its host to a real etcd. At no moment can both be served."""
+"""Migration of a local log to an etcd cluster. The two copies can never be served at the same time."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def commits_in(config: ControllerConfig) -> list[bytes]:
 
 
 @pytest.mark.parametrize("kind", ["sqlite", "etcd"])
-async def test_the_log_goes_on_as_the_same_one(
+async def test_migrated_log_retains_its_identity(
     old: ControllerConfig, new: ControllerConfig, etcd_binary: Path, kind: str
 ) -> None:
     new = with_log(new, etcd_binary=str(etcd_binary))
@@ -112,7 +112,7 @@ async def test_the_log_goes_on_as_the_same_one(
         await serve(old, [])
 
 
-async def test_a_trimmed_log_moves_from_its_start(
+async def test_trimmed_log_is_migrated_from_its_start_offset(
     old: ControllerConfig, new: ControllerConfig
 ) -> None:
     start, _ = await serve(old, COMMITS[:5])
@@ -134,7 +134,7 @@ async def test_a_trimmed_log_moves_from_its_start(
         (log_migration, "_put_away", "new"),
     ],
 )
-async def test_an_interrupted_move_leaves_one_log_at_most_and_is_repeated(
+async def test_interrupted_migration_leaves_at_most_one_log_and_can_be_retried(
     old: ControllerConfig, new: ControllerConfig, owner: object, step: str, can_be_served: str
 ) -> None:
     await serve(old, COMMITS)
@@ -152,7 +152,7 @@ async def test_an_interrupted_move_leaves_one_log_at_most_and_is_repeated(
     assert await commits_in(new) == [*COMMITS, b"later"]
 
 
-async def test_the_old_log_may_go_on_after_half_a_copy(
+async def test_source_log_remains_usable_after_a_partial_copy(
     old: ControllerConfig, new: ControllerConfig
 ) -> None:
     await serve(old, COMMITS)
@@ -164,7 +164,7 @@ async def test_the_old_log_may_go_on_after_half_a_copy(
 
 
 @pytest.mark.parametrize("is_complete", [True, False])
-async def test_a_prefix_with_another_log_is_refused(
+async def test_prefix_that_contains_another_log_is_rejected(
     old: ControllerConfig, new: ControllerConfig, tmp_path: Path, is_complete: bool
 ) -> None:
     other = config_of("d", "global", tmp_path / "other", bytes(32), log=old.log)
@@ -182,7 +182,7 @@ async def test_a_prefix_with_another_log_is_refused(
     assert await commits_in(other_moved) == [b"other"]
 
 
-async def test_an_old_log_does_not_move_a_second_time(
+async def test_log_cannot_be_migrated_twice(
     old: ControllerConfig, new: ControllerConfig, etcd: EtcdProcess
 ) -> None:
     await serve(old, COMMITS[:3])
@@ -202,7 +202,7 @@ async def test_an_old_log_does_not_move_a_second_time(
         await move(new)
 
 
-async def test_the_log_of_a_running_controller_stays(
+async def test_log_cannot_be_migrated_while_the_controller_runs(
     old: ControllerConfig, new: ControllerConfig
 ) -> None:
     await serve(old, COMMITS[:3])

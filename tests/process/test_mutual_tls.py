@@ -1,6 +1,4 @@
-"""A federation by mutual TLS, with real certificates over real sockets: who gets in, who does not and why, and a
-renewal of every certificate while writes go on.
-"""
+"""A federation with mTLS over real sockets: authentication, rejections, and certificate renewal under load."""
 
 from __future__ import annotations
 
@@ -112,7 +110,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
         yield Secured(federation, top, region, zone)
 
 
-def test_controllers_agents_and_relays_find_one_another(secured: Secured) -> None:
+def test_controllers_agents_and_relays_connect(secured: Secured) -> None:
     federation = secured.federation
     federation.start_agent(ZONE, "n2", *QUICK, server=federation.relay_address(RELAY))
     wait_until(lambda: secured.is_live(NODE), "a node live")
@@ -121,12 +119,12 @@ def test_controllers_agents_and_relays_find_one_another(secured: Secured) -> Non
     secured.top.wait_for_policy(ZONE, "first", "1")
 
 
-def test_made_up_nodes_go_by_a_relays_certificate(secured: Secured) -> None:
+def test_simulated_nodes_use_a_relay_certificate(secured: Secured) -> None:
     secured.federation.start_simulated_agents(ZONE, 3)
     wait_until(lambda: secured.is_live(f"{ZONE}-n3"), "the third made-up node live")
 
 
-def test_the_certificate_says_who_wrote_and_metadata_does_not(secured: Secured) -> None:
+def test_writer_identity_comes_from_the_certificate_and_not_metadata(secured: Secured) -> None:
     secured.zone.create_policy(ZONE, "signed", "1")  # With metadata that names another.
     request = audit_pb2.ListAuditEntriesRequest(domain=ZONE, page_size=50)
 
@@ -138,14 +136,14 @@ def test_the_certificate_says_who_wrote_and_metadata_does_not(secured: Secured) 
     wait_until(lambda: authors() == {"user:operator"}, f"its author in the audit log: {authors()}")
 
 
-def test_a_user_without_a_role_is_denied_and_says_so_in_the_audit_log(secured: Secured) -> None:
+def test_user_without_a_role_is_denied_and_audited(secured: Secured) -> None:
     stranger = secured.federation.client_tls(ZONE, "stranger")
     refusal = secured.refused(stranger)
     assert refusal.code() is grpc.StatusCode.PERMISSION_DENIED
     assert "user:stranger has no role" in str(refusal.details())
 
 
-def test_a_refusal_is_audited_with_whom_the_certificate_names(secured: Secured) -> None:
+def test_rejection_is_audited_with_the_certificate_identity(secured: Secured) -> None:
     with pytest.raises(grpc.RpcError):
         secured.region.update_policy(REGION, "never-made", "1")
     request = audit_pb2.ListAuditEntriesRequest(domain=REGION, page_size=100)
@@ -157,7 +155,7 @@ def test_a_refusal_is_audited_with_whom_the_certificate_names(secured: Secured) 
     wait_until(lambda: refused() == {"user:operator"}, f"who was refused: {refused()}")
 
 
-def test_the_command_line_asks_by_its_certificate(secured: Secured) -> None:
+def test_cli_authenticates_with_its_certificate(secured: Secured) -> None:
     federation = secured.federation
     alice = federation.certificates.leaf(REGION, Kind.USER, "alice")
     command = [sys.executable, "-m", "souverix.cli.main", "--server", federation.address(REGION)]
@@ -170,9 +168,7 @@ def test_the_command_line_asks_by_its_certificate(secured: Secured) -> None:
         assert (f"{REGION}-control" in ran.stdout) is (code == 0)
 
 
-def test_who_has_no_certificate_that_counts_does_not_get_in(
-    secured: Secured, tmp_path: Path
-) -> None:
+def test_client_without_a_valid_certificate_is_rejected(secured: Secured, tmp_path: Path) -> None:
     certificates = secured.federation.certificates
     good = certificates.client_tls(ZONE)
     assert secured.refused(None).code() is grpc.StatusCode.UNAVAILABLE
@@ -201,9 +197,7 @@ def issued(directory: Path, authority: IssuingCa, name: str = "admin") -> Client
     return ClientTls.from_credentials(TrustFiles.in_directory(directory).read(), None)
 
 
-def test_a_zones_authority_cannot_name_members_of_its_sibling(
-    secured: Secured, tmp_path: Path
-) -> None:
+def test_zone_ca_cannot_issue_identities_for_a_sibling(secured: Secured, tmp_path: Path) -> None:
     """With all keys of zone a2's authority: its chain is good to TLS, and it is not the one that is known."""
     certificates = secured.federation.certificates
     now = datetime.now(UTC)
@@ -238,7 +232,7 @@ async def greet_as(node: str, address: str, directory: Path) -> nodelink_pb2.Con
     return answer
 
 
-def test_an_impostor_is_refused_and_leaves_no_incident_on_the_node(secured: Secured) -> None:
+def test_impostor_is_rejected_without_recording_a_node_incident(secured: Secured) -> None:
     """An agent with another node's certificate calls itself n1, at the controller and at the relay."""
     federation = secured.federation
     wait_until(lambda: secured.is_live(NODE) and secured.is_live(RELAY), "the agent and the relay")
@@ -253,7 +247,9 @@ def test_an_impostor_is_refused_and_leaves_no_incident_on_the_node(secured: Secu
     assert secured.is_live(NODE)
 
 
-def test_a_revoked_node_is_gone_at_once_and_back_with_a_new_certificate(secured: Secured) -> None:
+def test_revoked_node_is_disconnected_immediately_and_rejoins_with_a_new_certificate(
+    secured: Secured,
+) -> None:
     """Told at the region, heard of by the zone: of a node that dials itself, and of one behind a relay."""
     federation, certificates = secured.federation, secured.federation.certificates
     federation.start_agent(ZONE, "n5", *QUICK)

@@ -1,6 +1,4 @@
-"""A standby that is cut from its etcd: it answers on, says how old its answers are, and refuses those that must be
-current.
-"""
+"""A standby that is disconnected from etcd serves stale reads with their age, and rejects current reads."""
 
 from __future__ import annotations
 
@@ -118,7 +116,7 @@ async def replica(
         yield asked
 
 
-async def test_a_replica_cut_from_its_log_says_how_old_it_is_and_refuses_current_reads(
+async def test_disconnected_replica_reports_staleness_and_rejects_current_reads(
     tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter
 ) -> None:
     etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")

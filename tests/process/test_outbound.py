@@ -1,6 +1,4 @@
-"""What leaves a real controller: its leader is killed, and the receivers of webhooks and audit entries miss nothing and
-are not flooded. The availability of its nodes becomes a file.
-"""
+"""Exports from a real controller: webhooks and audit entries across a failover, and node availability reports."""
 
 from __future__ import annotations
 
@@ -82,7 +80,7 @@ def running(tmp_path: Path, etcd_binary: Path) -> Iterator[Running]:
         yield Running(federation, hook, siem)
 
 
-def test_the_next_leader_continues_where_the_killed_one_stopped(running: Running) -> None:
+def test_new_leader_resumes_delivery_where_the_killed_leader_stopped(running: Running) -> None:
     running.quarantine("n1")
     wait_until(lambda: running.told() == ["nodes/n1"], "the first item")
     wait_until(lambda: "nodes/n1" in running.audited(), "the first audit entries")
@@ -98,7 +96,7 @@ def test_the_next_leader_continues_where_the_killed_one_stopped(running: Running
 
 
 @pytest.mark.usefixtures("same_day")
-def test_the_availability_of_nodes_is_written_to_a_file(running: Running, tmp_path: Path) -> None:
+def test_node_availability_is_written_to_a_file(running: Running, tmp_path: Path) -> None:
     federation = running.federation
     ctl = Ctl.at(federation, DOMAIN)
     path, month = tmp_path / "month.csv", f"{datetime.now(UTC):%Y-%m}"

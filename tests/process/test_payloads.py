@@ -1,5 +1,5 @@
-"""A payload is uploaded once, at the top, and nodes fetch it down the tree: once over each link, continued after a
-failure, and again if it was damaged.
+"""A payload uploaded at the root crosses each link once. Interrupted downloads resume, and corrupt downloads are
+retried.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Tree]:
                 yield Tree(federation, link, top, zone)
 
 
-def test_nodes_that_ask_at_once_load_the_uplink_once(tree: Tree) -> None:
+def test_concurrent_node_downloads_share_one_upstream_transfer(tree: Tree) -> None:
     digest = tree.upload()
     before_bytes = tree.link.reply_bytes
     tree.fetch(digest, "n1", "n2", "n3")
@@ -158,7 +158,7 @@ def test_the_next_release_crosses_each_link_as_one_delta(tree: Tree) -> None:
             assert each.reply_bytes - before_bytes < len(release(0)) / 4
 
 
-def test_a_zone_that_was_killed_continues_where_it_stopped(tree: Tree) -> None:
+def test_killed_zone_resumes_its_download(tree: Tree) -> None:
     digest = tree.upload()
     tree.link.slow(8 * MIB)
     asking = tree.zone.stub.DownloadPayload(payload_pb2.DownloadPayloadRequest(digest=digest))
@@ -172,7 +172,7 @@ def test_a_zone_that_was_killed_continues_where_it_stopped(tree: Tree) -> None:
     assert tree.link.reply_bytes - before_bytes <= MAX_CARRIED_BYTES - stored_bytes
 
 
-def test_content_that_was_tampered_with_is_refused_and_fetched_again(tree: Tree) -> None:
+def test_tampered_content_is_rejected_and_downloaded_again(tree: Tree) -> None:
     digest = tree.upload()
     tree.fetch(digest, "n1")
     with (tree.federation.data_dir(ZONE) / "payloads/cached" / payload_file_name(digest)).open(
@@ -184,7 +184,7 @@ def test_content_that_was_tampered_with_is_refused_and_fetched_again(tree: Tree)
     tree.fetch(digest, "n2")
 
 
-def test_a_full_disk_refuses_payloads_and_nothing_else(tree: Tree, tmp_path: Path) -> None:
+def test_full_disk_rejects_only_payloads(tree: Tree, tmp_path: Path) -> None:
     if not may_mount(tmp_path):
         pytest.skip("a disk to fill can be mounted by root only")
     digest = tree.upload()
@@ -196,7 +196,7 @@ def test_a_full_disk_refuses_payloads_and_nothing_else(tree: Tree, tmp_path: Pat
 
 
 @pytest.mark.usefixtures("same_day")
-def test_the_volume_of_a_day_holds_over_restarts_and_the_zone_tells_what_waits(tree: Tree) -> None:
+def test_daily_quota_survives_restarts_and_the_zone_reports_pending_downloads(tree: Tree) -> None:
     digest, config = tree.upload(), tree.federation.config_path(ZONE)
     without_limits = config.read_text()
     config.write_text(f"{without_limits}\n[uplink]\nmax_mib_per_day = 8\n")
@@ -213,7 +213,9 @@ def test_the_volume_of_a_day_holds_over_restarts_and_the_zone_tells_what_waits(t
     tree.fetch(digest, "n1")
 
 
-def test_an_update_waits_for_the_window_of_its_link_and_says_so(tree: Tree, tmp_path: Path) -> None:
+def test_update_reports_that_it_is_waiting_for_the_download_window(
+    tree: Tree, tmp_path: Path
+) -> None:
     federation, digest = tree.federation, tree.upload()
     ctl = Ctl.at(federation, ROOT)
     ctl(

@@ -1,6 +1,4 @@
-"""People by token of an OpenID provider, at the listeners for people of a running federation: who gets in and who does
-not, what they may, what is audited, and what ends calls that go on.
-"""
+"""OIDC users in a running federation: authentication, authorization, auditing, and termination of active requests."""
 
 from __future__ import annotations
 
@@ -106,7 +104,7 @@ def peopled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peopled]:
         )
 
 
-def test_a_token_names_a_person_and_its_groups_give_roles(peopled: Peopled) -> None:
+def test_token_identifies_the_user_and_its_groups_grant_roles(peopled: Peopled) -> None:
     peopled.bind("group:noc@corp", options_pb2.ROLE_OPERATOR, ROOT)
     me = peopled.root.stub.WhoAmI(
         WHOAMI, timeout=DEADLINE_S, metadata=as_person(peopled.provider.token())
@@ -117,14 +115,14 @@ def test_a_token_names_a_person_and_its_groups_give_roles(peopled: Peopled) -> N
     assert me.expire_time.ToDatetime(UTC) > datetime.now(UTC) + timedelta(minutes=9)
 
 
-def test_a_user_by_certificate_of_the_same_name_is_another(peopled: Peopled) -> None:
+def test_certificate_user_with_the_same_name_is_a_different_principal(peopled: Peopled) -> None:
     """The configured admin is user:operator; a token of that name is not."""
     token = peopled.provider.token("operator", groups=[])
     me = peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(token))
     assert (me.principal, list(me.grants)) == ("oidc:operator@corp", [])
 
 
-def test_bad_tokens_are_refused_with_their_reasons_and_audited(peopled: Peopled) -> None:
+def test_invalid_tokens_are_rejected_with_a_reason_and_audited(peopled: Peopled) -> None:
     provider, now = peopled.provider, datetime.now(UTC)
     bad = {
         "TOKEN_AUDIENCE_MISMATCH": provider.token(aud="another"),
@@ -160,7 +158,7 @@ def test_bad_tokens_are_refused_with_their_reasons_and_audited(peopled: Peopled)
     wait_until(lambda: audited() >= {*bad, "TOKEN_MISSING"}, f"all in the audit log: {audited()}")
 
 
-def test_a_huge_token_is_refused(peopled: Peopled) -> None:
+def test_oversized_token_is_rejected(peopled: Peopled) -> None:
     token = peopled.provider.token(filling="x" * 64 * 1024)
     refusal = refused(
         lambda: peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=as_person(token))
@@ -170,7 +168,7 @@ def test_a_huge_token_is_refused(peopled: Peopled) -> None:
     assert peopled.root.stub.WhoAmI(WHOAMI, timeout=DEADLINE_S, metadata=good)
 
 
-def test_who_has_no_role_is_denied_by_name(peopled: Peopled) -> None:
+def test_denial_identifies_the_user_without_a_role(peopled: Peopled) -> None:
     token = peopled.provider.token("mallory", groups=[])
     request = policy_pb2.ListPoliciesRequest(domain=ROOT)
     refusal = refused(
@@ -184,7 +182,7 @@ def test_who_has_no_role_is_denied_by_name(peopled: Peopled) -> None:
     )
 
 
-def test_listeners_take_what_they_are_for(peopled: Peopled) -> None:
+def test_each_listener_accepts_only_its_own_credential_type(peopled: Peopled) -> None:
     """A token is not taken where certificates are, nor streams of machines where people call."""
     token = as_person(peopled.provider.token())
     refusal = refused(lambda: peopled.admin.stub.WhoAmI(WHOAMI, metadata=token))
@@ -201,7 +199,7 @@ def test_listeners_take_what_they_are_for(peopled: Peopled) -> None:
     assert refusal.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_a_write_that_is_passed_on_keeps_person_and_groups_within_the_zone(
+def test_forwarded_write_preserves_user_and_groups_within_the_zone(
     peopled: Peopled,
 ) -> None:
     """Also where the provider writes signs into names, and one group as a text."""
@@ -224,7 +222,7 @@ def test_a_write_that_is_passed_on_keeps_person_and_groups_within_the_zone(
     assert reason_of(refused(lambda: create(ROOT))) == "ACCESS_DENIED"
 
 
-def test_a_watch_ends_with_its_token(peopled: Peopled) -> None:
+def test_watch_is_closed_when_its_token_expires(peopled: Peopled) -> None:
     token = as_person(peopled.provider.token(life=timedelta(seconds=3)))
     request = policy_pb2.WatchPoliciesRequest(domain=ROOT)
     watch = peopled.root.stub.WatchPolicies(request, timeout=DEADLINE_S, metadata=token)
@@ -232,7 +230,7 @@ def test_a_watch_ends_with_its_token(peopled: Peopled) -> None:
     assert reason_of(refusal) == "TOKEN_EXPIRED"
 
 
-def test_souverixctl_reads_its_token_from_a_file_at_each_call(
+def test_souverixctl_rereads_the_token_file_for_each_request(
     peopled: Peopled, tmp_path: Path
 ) -> None:
     file = tmp_path / "token"
@@ -251,7 +249,7 @@ def test_souverixctl_reads_its_token_from_a_file_at_each_call(
     assert "--ca" in Ctl(server, SOUVERIX_TOKEN_FILE=str(file))("auth", "whoami", code=2).err
 
 
-def test_a_key_that_is_replaced_ends_its_watches_and_refuses_its_tokens(peopled: Peopled) -> None:
+def test_replacing_a_key_closes_its_watches_and_rejects_its_tokens(peopled: Peopled) -> None:
     token = as_person(peopled.provider.token())
     request = policy_pb2.WatchPoliciesRequest(domain=ROOT)
     watch = peopled.root.stub.WatchPolicies(request, timeout=DEADLINE_S, metadata=token)

@@ -1,4 +1,4 @@
-"""A real agent with pinned signers installs what they have signed, and nothing that its zone's controller makes up."""
+"""A real agent installs releases from its pinned signers, and rejects releases forged by its controller."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def succeed(site: Site, generation: int, text: str) -> None:
     site.top("pki", "pins", "publish", out, "--domain", TOP)
 
 
-def test_a_node_follows_its_pins_and_refuses_what_its_controller_makes_up(site: Site) -> None:
+def test_node_enforces_its_pins_and_rejects_forged_releases(site: Site) -> None:
     signature = site.directory / "signature"
     signature.write_bytes(THIEF.raw_signature(site.pack("2")[1]))
     site.publish("2", "--payload-signature", str(signature))
@@ -192,7 +192,7 @@ def test_a_node_follows_its_pins_and_refuses_what_its_controller_makes_up(site: 
     wait_until(lambda: "rejected" not in site.top("get", "attention").out, "the end of the item")
 
 
-def test_a_lying_controller_adds_only_what_is_signed_under_that_name(site: Site) -> None:
+def test_malicious_controller_can_add_only_applications_signed_under_that_name(site: Site) -> None:
     (site.directory / "node.pins.toml").write_text(pins(BUILD.pinned("app", "web")))
     calls, archive = site.federation.directory / "added/calls", site.directory / "added.tar"
 
@@ -220,7 +220,7 @@ def test_a_lying_controller_adds_only_what_is_signed_under_that_name(site: Site)
     assert calls.read_text() == "start web 4\n"
 
 
-def test_files_follow_the_signed_release_and_no_lie_about_them_runs_a_program(site: Site) -> None:
+def test_files_follow_the_signed_release_and_forged_files_cannot_run_code(site: Site) -> None:
     file, marker = site.directory / "config/app.conf", site.directory / "marker"
     run = f"touch {marker}"
 

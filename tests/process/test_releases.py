@@ -1,4 +1,4 @@
-"""Releases with a real agent: firmware arrives, a version keeps its content, and a wrong platform changes nothing."""
+"""Releases with a real agent: firmware delivery, immutable versions, and platform mismatches."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tools.lab.layout import DomainPlan
 from tools.lab.waiting import wait_until
 
 
-def test_a_node_gets_the_one_content_of_a_version_for_its_platform_or_keeps_what_it_runs(
+def test_node_installs_the_content_for_its_platform_or_stays_unchanged(
     tmp_path: Path,
 ) -> None:
     settings = ""

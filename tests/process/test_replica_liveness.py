@@ -46,7 +46,7 @@ def _etcd_child_of(pid: int) -> int:
     return int(subprocess.check_output([find_program("pgrep"), "--parent", str(pid), "etcd"]))
 
 
-def test_supervised_etcd(tmp_path: Path, etcd_binary: Path) -> None:
+def test_failures_are_reported_with_supervised_etcd(tmp_path: Path, etcd_binary: Path) -> None:
     plans = [DomainPlan(ROOT, log="embedded")]
     with LocalFederation(tmp_path, plans, lease_ttl_s=STEADY_LEASE_TTL_S) as federation:
         federation.start_all()
@@ -81,7 +81,7 @@ def test_supervised_etcd(tmp_path: Path, etcd_binary: Path) -> None:
             assert re.search(r"r2 +unknown +unknown", ctl("get", "replicas").out)
 
 
-def test_external_etcd_with_a_user_limited_to_the_prefix(
+def test_failures_are_reported_with_external_etcd_and_a_prefix_scoped_user(
     tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter
 ) -> None:
     members = [

@@ -115,9 +115,7 @@ def test_a_killed_agent_resumes_an_interrupted_replay(
     assert not after.HasField("reconnect_incident")
 
 
-def test_a_replay_may_take_longer_than_the_silence_limit(
-    federation: LocalFederation, link: LinkProxy
-) -> None:
+def test_replay_can_outlast_the_idle_timeout(federation: LocalFederation, link: LinkProxy) -> None:
     agent = federation.start_agent(ROOT, "slow", server=link.endpoint)
     wait_for(federation, "slow", "mode = LIVE")
     agent.stop()

@@ -1,6 +1,6 @@
-"""Second rollouts, second components, policies and late failures, with real agents.
+"""Rollout edge cases with real agents: consecutive rollouts, multiple components, policies and late failures.
 
-What a rollout says is compared with the files on the nodes.
+The reported rollout status is compared with the files on the nodes.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def test_a_canary_that_fails_after_its_soak_time_stops_the_next_nodes(site: Site
     assert (canary.runs(), other.starts()) == ("app 2.0", [])
 
 
-def test_an_absent_node_gets_the_rollouts_of_both_components_when_it_returns(site: Site) -> None:
+def test_offline_node_receives_both_component_rollouts_on_reconnect(site: Site) -> None:
     present, absent = site.add_node("app", "modem"), site.add_node("app", "modem")
     site.offer("2.0")
     site.offer("3.1", "modem")
@@ -81,7 +81,7 @@ def test_an_absent_node_gets_the_rollouts_of_both_components_when_it_returns(sit
         assert (node.runs(), node.runs("modem")) == ("app 2.0", "modem 3.1")
 
 
-def test_a_node_that_failed_is_named_and_tried_again_when_asked(site: Site) -> None:
+def test_failed_node_is_listed_and_retried_on_request(site: Site) -> None:
     lucky = site.add_node()
     unlucky = site.add_node(check="test ! -e ../outage || grep -q 1.0 current/what")
     (unlucky.directory / "outage").touch()
@@ -99,7 +99,7 @@ def test_a_node_that_failed_is_named_and_tried_again_when_asked(site: Site) -> N
     assert (lucky.starts(), unlucky.starts()) == (["app 2.0"], ["app 2.0", "app 1.0", "app 2.0"])
 
 
-def test_a_version_without_content_is_warned_of_and_explained(site: Site) -> None:
+def test_version_without_content_produces_a_warning_and_an_explanation(site: Site) -> None:
     node = site.add_node()
     site.offer("2.0")
     site.await_reports()
@@ -151,7 +151,7 @@ def test_a_node_that_moves_does_not_run_a_script_again(site: Site, tmp_path: Pat
 # Several sources.
 
 
-def test_a_rollout_of_one_value_keeps_the_own_values_and_secrets_of_a_node(
+def test_rollout_of_one_value_preserves_node_specific_values_and_secrets(
     site: Site, tmp_path: Path
 ) -> None:
     node = site.add_node()
@@ -192,7 +192,7 @@ def test_deleting_a_policy_does_not_restart_a_component_with_leftover_values(sit
 # Rollbacks.
 
 
-def test_an_undo_does_not_cross_a_release_without_a_way_back(site: Site) -> None:
+def test_undo_does_not_roll_back_an_irreversible_release(site: Site) -> None:
     node = site.add_node()
     site.offer("2.0", "app", "--irreversible-reason", "it migrates the database")
     site.adopt()
@@ -205,7 +205,7 @@ def test_an_undo_does_not_cross_a_release_without_a_way_back(site: Site) -> None
     assert node.starts() == ["app 2.0"]
 
 
-def test_a_rename_does_not_cross_a_release_without_a_way_back(site: Site, tmp_path: Path) -> None:
+def test_rename_does_not_roll_back_an_irreversible_release(site: Site, tmp_path: Path) -> None:
     def apply(name: str, version: str) -> str:
         spec = {
             "components": {"app": {"targetVersion": version}},
@@ -237,7 +237,7 @@ def test_a_rename_does_not_cross_a_release_without_a_way_back(site: Site, tmp_pa
     assert node.starts() == ["app 2.0"]
 
 
-def test_after_an_undo_neither_an_absent_nor_a_new_node_gets_the_undone_version(site: Site) -> None:
+def test_offline_and_new_nodes_do_not_receive_an_undone_version(site: Site) -> None:
     present, absent = site.add_node(), site.add_node()
     site.offer("2.0")
     site.adopt()
@@ -276,7 +276,7 @@ def test_an_undo_restores_an_old_revision_despite_later_revisions_and_jobs(site:
     assert node.starts() == ["app 2.0", "app 3.0", "app 3.0", "app 1.0"]
 
 
-def test_a_failure_in_the_soak_time_leads_back_to_the_release_that_came_with_the_machine(
+def test_soak_failure_rolls_back_to_the_preinstalled_release(
     site: Site,
 ) -> None:
     node = site.add_node()
@@ -292,7 +292,7 @@ def test_a_failure_in_the_soak_time_leads_back_to_the_release_that_came_with_the
     assert node.starts() == ["app 2.0", "app 1.0"]
 
 
-def test_components_change_in_their_order_and_fall_back_together(site: Site) -> None:
+def test_components_update_in_order_and_roll_back_together(site: Site) -> None:
     node = site.add_node("app", "db")
     site.offer("2.0", bad="")
     site.offer("2.1", "db")
@@ -321,7 +321,7 @@ def test_a_command_during_a_failing_update_does_not_install_the_bad_version_agai
     assert node.starts() == ["app 2.0", "app 1.0"]
 
 
-def test_a_component_that_was_degraded_before_takes_a_good_version(site: Site) -> None:
+def test_already_degraded_component_accepts_a_good_version(site: Site) -> None:
     node = site.add_node(check="echo one of three peers is down; exit 75")
     site.offer("2.0")
     site.await_nodes("health = DEGRADED AND version = 1.0", node)
@@ -398,7 +398,7 @@ def test_later_nodes_get_only_the_content_that_the_canary_tested(site: Site) -> 
     assert canary.starts() == other.starts() == ["app 2.0"]
 
 
-def test_a_node_gets_the_content_of_its_own_component_and_damage_is_repaired(site: Site) -> None:
+def test_node_receives_the_correct_component_content_and_corruption_is_repaired(site: Site) -> None:
     node = site.add_node("till")
     for component in ("printer", "till", "weighing"):
         site.offer("2.0", component)
@@ -413,7 +413,7 @@ def test_a_node_gets_the_content_of_its_own_component_and_damage_is_repaired(sit
     rollout.reaches("COMPLETED", succeeded=1)
 
 
-def test_no_command_brings_unsigned_content_past_the_gate(site: Site, tmp_path: Path) -> None:
+def test_commands_cannot_bypass_signature_verification(site: Site, tmp_path: Path) -> None:
     node, build = site.add_node(), Signer("build")
     signer = {"name": "build", "uses": ["SIGNER_USE_PAYLOAD"], "publicKeyPem": build.public_pem}
     policy = {"enforcement": "ENFORCEMENT_MODE_ENFORCE", "signers": [signer]}
@@ -437,7 +437,7 @@ def test_no_command_brings_unsigned_content_past_the_gate(site: Site, tmp_path: 
     assert wait_until(node.starts, "the signed content") == ["app 2.0"]
 
 
-def test_an_approval_is_for_the_nodes_that_the_rollout_had(site: Site) -> None:
+def test_approval_covers_only_the_nodes_selected_at_the_time(site: Site) -> None:
     first, second = site.add_node(), site.add_node()
     site.offer("2.0")
     site.await_reports()
@@ -459,7 +459,7 @@ def test_an_approval_is_for_the_nodes_that_the_rollout_had(site: Site) -> None:
 # Archives and packages.
 
 
-def test_odd_modes_in_archives_neither_block_updates_nor_give_rights(site: Site) -> None:
+def test_unusual_archive_modes_neither_block_updates_nor_grant_privileges(site: Site) -> None:
     without_root = ("unshare", "--map-user=65534", "--map-group=65534") * (os.geteuid() == 0)
     node = site.add_node(updater=updater_behind(site, "files", *without_root))
     site.await_reports()

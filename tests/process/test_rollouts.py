@@ -1,5 +1,5 @@
-"""A rollout from the top reaches the nodes of two zones. A bad version stops at the canary. A zone that is cut off
-finishes alone, and a node that comes late gets the newest version.
+"""A rollout from the root reaches two zones. A bad version stops at the canary, a disconnected zone finishes
+autonomously, and a late node gets the latest version.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def running(tmp_path: Path) -> Iterator[Running]:
 
 
 @pytest.mark.timeout(400)
-def test_a_rollout_goes_on_where_links_are_down_and_stops_at_bad_versions(running: Running) -> None:
+def test_rollout_continues_during_partitions_and_stops_on_bad_versions(running: Running) -> None:
     top = running.at(TOP)
     running.offer("1.0", "good")
     waves = ("--wave", f"canary: id = {CANARY}", "--max-unavailable", "4")

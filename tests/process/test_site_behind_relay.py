@@ -1,4 +1,4 @@
-"""A site that reaches only its relay: it returns from a long outage, enrolls machines, and updates them."""
+"""A site that can reach only its relay recovers from a long outage, enrolls machines, and updates them."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
 
 
 @with_old_ca
-def test_a_site_returns_by_itself_after_all_its_certificates_have_expired_and_enrolls_a_machine(
+def test_site_recovers_from_expired_certificates_automatically_and_enrolls_a_machine(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(
@@ -124,7 +124,7 @@ def test_a_site_returns_by_itself_after_all_its_certificates_have_expired_and_en
     site.wait_until_live("edge-2")
 
 
-def test_a_relay_that_restarts_during_a_download_fails_no_update(
+def test_relay_restart_during_a_download_does_not_fail_the_update(
     site: Site, tmp_path: Path
 ) -> None:
     content, release = os.urandom(2_000_000), tmp_path / "release.tar"

@@ -1,4 +1,4 @@
-"""A controller that is killed at any time comes back with all it acknowledged, from its store and the log's tail."""
+"""A killed controller recovers all acknowledged writes from its store and the log tail."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def told(federation: LocalFederation, message: str) -> list[dict[str, Any]]:
     return [line for line in said if line["message"] == message]
 
 
-def test_killed_controller_comes_back_with_all_it_acknowledged(
+def test_killed_controller_recovers_all_acknowledged_writes(
     federation: LocalFederation,
 ) -> None:
     ids: list[str] = []

@@ -97,7 +97,7 @@ class Garden:
 
 
 @pytest.mark.parametrize("federation", [Setup.OFFLINE_CA, Setup.JOIN], indirect=True)
-def test_the_bundle_of_a_controller(federation: LocalFederation, tmp_path: Path) -> None:
+def test_controller_bundle_contains_no_secrets(federation: LocalFederation, tmp_path: Path) -> None:
     garden, certificates = Garden(tmp_path), federation.certificates
     garden.plant_key(certificates.authority(ROOT) / "ca-key.pem")
     if federation.setup is Setup.JOIN:
@@ -144,7 +144,7 @@ def test_the_bundle_of_a_controller(federation: LocalFederation, tmp_path: Path)
         assert "\nerror: " in files["doctor.txt"]
 
 
-def test_the_bundle_of_a_node(federation: LocalFederation, tmp_path: Path) -> None:
+def test_node_bundle_contains_no_secrets(federation: LocalFederation, tmp_path: Path) -> None:
     garden, state = Garden(tmp_path), federation.directory / "agent-edge-1"
     agent = federation.start_agent(ROOT, "edge-1")
     wait_until(lambda: " linked " in agent.log_path.read_text(), "the agent is linked")
@@ -176,7 +176,7 @@ def test_the_bundle_of_a_node(federation: LocalFederation, tmp_path: Path) -> No
     assert "component=app state=FAILED reason=(withheld)" in files["logs/1-program.log"]
 
 
-def test_the_bundle_of_a_person(federation: LocalFederation, tmp_path: Path) -> None:
+def test_user_bundle_contains_no_secrets(federation: LocalFederation, tmp_path: Path) -> None:
     garden, tls = Garden(tmp_path), federation.certificates.leaf(ROOT, Kind.USER, "operator")
     garden.plant_key(tls / "identity.pem")
     server = ("--server", federation.address(ROOT))

@@ -1,5 +1,5 @@
-"""What real processes tell: a command is one trace from the command line to the node and back, also when the zone was
-cut off when it was issued; metrics reach an OTLP receiver and can be scraped.
+"""Telemetry from real processes: end-to-end command traces, including across partitions, and metrics over OTLP and
+Prometheus.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ WAY = {ISSUE, "write.commit", "write.decide", "log.append"}
 WAY_BACK = {"command.send", "command.run", "command.answer", "command.outcome"}
 
 
-def test_a_command_is_one_trace_from_the_command_line_to_the_node_and_back(told: Told) -> None:
+def test_command_has_a_single_trace_from_cli_to_node_and_back(told: Told) -> None:
     run = "souverixctl command ping"
     endpoint = f"http://{told.receiver.address}"
     _, trace_id = told.ctl("command", "ping", NODE, "--wait", "--otlp-endpoint", endpoint)
@@ -127,7 +127,7 @@ def test_a_command_is_one_trace_from_the_command_line_to_the_node_and_back(told:
     assert [each.parent_id for each in spans if each.service == "souverixctl"] == [""]
 
 
-def test_a_command_issued_while_its_zone_was_cut_off_is_one_trace_too(told: Told) -> None:
+def test_command_issued_during_a_partition_has_a_single_trace(told: Told) -> None:
     told.link.cut()
     issued, trace_id = told.ctl("command", "ping", NODE, "--ttl", "10m")
     told.wait_for_spans(trace_id, WAY)
@@ -143,7 +143,7 @@ def test_a_command_issued_while_its_zone_was_cut_off_is_one_trace_too(told: Told
     assert (names.count("command.run"), names.count("command.outcome")) == (1, 1)
 
 
-def test_a_write_that_is_passed_on_is_one_trace(told: Told) -> None:
+def test_forwarded_write_has_a_single_trace(told: Told) -> None:
     def attempt() -> str:
         name = f"t{time.monotonic_ns()}"
         return told.ctl("create", "policy", f"{ZONE}/{name}", "--policy-version", "v1")[1]
@@ -154,7 +154,7 @@ def test_a_write_that_is_passed_on_is_one_trace(told: Told) -> None:
     assert _below(spans, "sync.forward")("write.forward")
 
 
-def test_a_session_tells_its_phases_and_what_it_took(told: Told) -> None:
+def test_sync_session_traces_its_phases_and_received_data(told: Told) -> None:
     def told_names() -> set[str]:
         return {each.name for each in told.receiver.spans()}
 
@@ -164,7 +164,7 @@ def test_a_session_tells_its_phases_and_what_it_took(told: Told) -> None:
     )
 
 
-def test_log_lines_in_a_trace_name_it(told: Told) -> None:
+def test_log_lines_include_the_trace_id(told: Told) -> None:
     log = Path(told.federation.processes[f"agent/{NODE}"].log_path)
     _, trace_id = told.ctl("command", "refresh-inventory", NODE, "--wait")
     told.wait_for_spans(trace_id, {"command.run"})
@@ -228,7 +228,7 @@ def test_prometheus_can_scrape(told: Told) -> None:
     assert not any(NODE in labels.values() for held in seen.values() for labels, _ in held)
 
 
-def test_a_relay_tells_what_it_carries_and_keeps(told: Told) -> None:
+def test_relay_exports_forwarding_and_buffering_metrics(told: Told) -> None:
     expected = {m.name for m in (*agent_telemetry.AGENT_METRICS, *agent_telemetry.RELAY_METRICS)}
     told.federation.start_relay(ZONE, "relay-1", *_agent_options(told.federation, told.receiver))
     wait_until(

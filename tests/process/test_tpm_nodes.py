@@ -1,4 +1,4 @@
-"""Real agents with their keys in swtpm: how they enroll, and what a copied disk and a failing TPM do to them."""
+"""Real agents with keys in swtpm: enrollment, cloned disks and TPM failures."""
 
 from __future__ import annotations
 
@@ -225,7 +225,7 @@ def test_a_listed_machine_learns_its_name_and_has_no_key_on_its_disk(
     assert machine.agent.process.wait(DEADLINE_S) == 0
 
 
-def test_the_power_can_fail_after_each_operation_of_an_enrollment(
+def test_enrollment_survives_power_loss_after_any_operation(
     machine: Machine, new_tpm: NewTpm
 ) -> None:
     tpm = new_tpm(endorsement_keys=["p384"])
@@ -263,7 +263,7 @@ def test_a_node_enrolls_renews_and_recovers_through_a_relay_and_keeps_its_keys(
         machine.agent.stop()
 
 
-def test_a_copied_disk_never_links_and_is_reported(
+def test_cloned_disk_cannot_connect_and_is_reported(
     machine: Machine, new_tpm: NewTpm, ctl: Ctl
 ) -> None:
     machine.join_listed(new_tpm())
@@ -278,7 +278,7 @@ def test_a_copied_disk_never_links_and_is_reported(
     assert "info linked" not in copy.log()
 
 
-def test_a_node_works_while_its_move_waits_and_an_earlier_copy_is_dead_afterwards(
+def test_node_works_during_pending_migration_and_old_clones_are_then_locked_out(
     machine: Machine, new_tpm: NewTpm, ctl: Ctl, token: Path
 ) -> None:
     machine.join("--token-file", token)
@@ -306,7 +306,7 @@ def test_a_node_works_while_its_move_waits_and_an_earlier_copy_is_dead_afterward
     assert machine.credentials().tpm_keys == NodeKeys.from_pem(before[TPM_KEYS_FILE])
 
 
-def test_the_open_link_of_a_copy_ends_when_the_node_is_bound(
+def test_clone_is_disconnected_when_the_node_binds_its_tpm(
     machine: Machine, new_tpm: NewTpm, token: Path
 ) -> None:
     machine.join("--token-file", token)
@@ -320,7 +320,7 @@ def test_the_open_link_of_a_copy_ends_when_the_node_is_bound(
     wait_until(lambda: not link_status(copy.disk).is_healthy, "the end of its link")
 
 
-def test_the_agent_enrolls_again_after_a_clearing_and_after_an_approved_replacement(
+def test_agent_reenrolls_after_a_tpm_clear_or_an_approved_replacement(
     machine: Machine, new_tpm: NewTpm, ctl: Ctl, token: Path
 ) -> None:
     tpm = new_tpm()
@@ -340,7 +340,7 @@ def test_the_agent_enrolls_again_after_a_clearing_and_after_an_approved_replacem
 
 
 @with_old_ca
-def test_a_silent_tpm_hangs_neither_the_agent_nor_its_end(
+def test_unresponsive_tpm_blocks_neither_the_agent_nor_its_shutdown(
     machine: Machine, new_tpm: NewTpm
 ) -> None:
     machine.join_listed(tpm := new_tpm())
@@ -361,7 +361,7 @@ def test_a_silent_tpm_hangs_neither_the_agent_nor_its_end(
     machine.wait_until_linked()
 
 
-def test_the_agent_restarts_after_its_limit_of_channels(
+def test_agent_restarts_at_its_channel_limit(
     machine: Machine, new_tpm: NewTpm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.join_listed(new_tpm())

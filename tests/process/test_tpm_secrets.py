@@ -1,4 +1,4 @@
-"""A real agent moves its keys into swtpm, and uses secrets in each way. Then its disk is searched, and copied."""
+"""After a real agent migrates its keys to swtpm, no secret can be recovered by searching or cloning its disk."""
 
 from __future__ import annotations
 

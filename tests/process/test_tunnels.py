@@ -1,4 +1,4 @@
-"""`souverixctl logs` and `port-forward`, through global, region, zone and relay, with TLS and roles."""
+"""`souverixctl logs` and `port-forward` through the root, a region, a zone and a relay, with mTLS and RBAC."""
 
 from __future__ import annotations
 
@@ -236,18 +236,18 @@ def test_a_log_is_read_at_any_level_and_cannot_control_the_terminal(site: Site, 
         ("logs nobody", "DENIED", "not allowed to view it"),
     ],
 )
-def test_a_refusal_names_its_cause(site: Site, line: str, code: str, cause: str) -> None:
+def test_rejection_includes_its_reason(site: Site, line: str, code: str, cause: str) -> None:
     wait_for_node(site.federation, RELAY)
     assert cause in site.ctl(line, ExitCode[code]).err
 
 
-def test_no_other_role_includes_these_and_they_include_none(site: Site) -> None:
+def test_tunnel_roles_are_independent_of_all_other_roles(site: Site) -> None:
     assert "log-reader" in site.ctl("logs n1 app", ExitCode.DENIED, "operator").err
     assert "port-forwarder" in site.ctl("port-forward n1 echo", ExitCode.DENIED, "operator").err
     site.ctl("get node n1", ExitCode.DENIED)
 
 
-def test_silent_tunnels_end_with_their_role_and_with_the_certificate(site: Site) -> None:
+def test_idle_tunnels_close_when_the_role_or_certificate_is_lost(site: Site) -> None:
     allow(site.federation, "bob")
     site.log.write_text("first\n")
     with (
@@ -272,7 +272,7 @@ def test_silent_tunnels_end_with_their_role_and_with_the_certificate(site: Site)
     )
 
 
-def test_one_caller_cannot_take_all_tunnels_of_a_node(site: Site) -> None:
+def test_one_caller_cannot_exhaust_a_nodes_tunnels(site: Site) -> None:
     allow(site.federation, "dave")
     with ExitStack() as tunnels:
         for _ in range(MAX_TUNNELS_PER_CALLER_AND_NODE):
@@ -294,7 +294,7 @@ def test_one_caller_cannot_take_all_tunnels_of_a_node(site: Site) -> None:
     site.ctl("logs n1 app", user="dave")
 
 
-def test_a_data_policy_ends_tunnels_that_leave_the_domain(site: Site) -> None:
+def test_data_policy_closes_tunnels_that_leave_the_domain(site: Site) -> None:
     with site.echo("n1") as (connection, _):
         site.admin(f"set domain {ZONE} --restrict-data observations")
         assert_is_reset(connection)
@@ -303,7 +303,7 @@ def test_a_data_policy_ends_tunnels_that_leave_the_domain(site: Site) -> None:
     site.admin(f"set domain {ZONE} --restrict-data none --wait-durable {ROOT}")
 
 
-def test_a_quarantine_closes_ports_and_leaves_logs(site: Site) -> None:
+def test_quarantine_blocks_port_forwarding_but_allows_logs(site: Site) -> None:
     site.add("suspect")
     with site.echo("suspect") as (connection, _):
         site.admin("set lifecycle suspect quarantine --reason seal --exit-condition checked")
@@ -312,7 +312,7 @@ def test_a_quarantine_closes_ports_and_leaves_logs(site: Site) -> None:
     site.ctl("logs suspect app")
 
 
-def test_a_tunnel_ends_when_its_node_is_revoked(site: Site) -> None:
+def test_tunnel_closes_when_its_node_is_revoked(site: Site) -> None:
     site.add("stolen")
     with site.echo("stolen") as (connection, _forwarder):
         site.admin(f"pki revoke node:stolen --domain {ZONE} --reason stolen")
@@ -325,7 +325,7 @@ def test_a_tunnel_ends_when_its_node_is_revoked(site: Site) -> None:
 
 
 @pytest.mark.usefixtures("same_day")
-def test_a_tunnel_counts_against_the_volume_of_the_day(site: Site) -> None:
+def test_tunnel_counts_against_the_daily_quota(site: Site) -> None:
     site.add("metered", site.federation.server(ZONE), **{"uplink.max_mib_per_day": 0.1})
     site.log.write_text("a line of the log\n" * 100_000)
     printed = site.ctl("logs metered app --tail 100000", ExitCode.UNAVAILABLE)
@@ -339,7 +339,7 @@ def test_a_tunnel_counts_against_the_volume_of_the_day(site: Site) -> None:
 
 
 @pytest.mark.usefixtures("same_day")
-def test_frames_without_data_count_against_the_volume(site: Site) -> None:
+def test_empty_frames_count_against_the_quota(site: Site) -> None:
     site.add("padded", site.federation.server(ZONE), **{"uplink.max_mib_per_day": 0.1})
     padding, not_granted = [{"end": {"message": "x" * 100_000}}] * 3, {"data": bytes(MIB // 2)}
     with (
@@ -349,7 +349,7 @@ def test_frames_without_data_count_against_the_volume(site: Site) -> None:
         list(replies)
 
 
-def test_a_reader_that_stalls_loses_its_tunnel_with_its_certificate(site: Site) -> None:
+def test_stalled_tunnel_closes_when_its_certificate_becomes_invalid(site: Site) -> None:
     allow(site.federation, "carol")
     site.log.write_text("a line of the log\n" * 1_000_000)
     grant = {"grant": {"total_bytes": 2**60, "chunk_bytes": MIB}}
@@ -364,7 +364,7 @@ def test_a_reader_that_stalls_loses_its_tunnel_with_its_certificate(site: Site) 
 
 
 @pytest.mark.usefixtures("same_day")
-def test_a_large_log_does_not_fill_the_queue_of_a_thin_link(site: Site) -> None:
+def test_large_log_does_not_fill_the_queue_on_a_slow_link(site: Site) -> None:
     bytes_per_s = 50_000
     site.log.write_text("a line of the log\n" * 500_000)
     with LinkProxy(site.federation.address(ZONE)) as link:
@@ -379,7 +379,7 @@ def test_a_large_log_does_not_fill_the_queue_of_a_thin_link(site: Site) -> None:
     assert sent_bytes - reader.log_path.stat().st_size < 10 * bytes_per_s
 
 
-def test_a_crash_on_the_way_is_an_error_that_names_the_hop(site: Site) -> None:
+def test_intermediate_crash_returns_an_error_that_identifies_the_hop(site: Site) -> None:
     with site.echo("n1") as (connection, forwarder):
         site.federation.processes[f"{ZONE}/r1"].kill()
         assert_is_reset(connection)

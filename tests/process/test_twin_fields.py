@@ -351,7 +351,7 @@ def leave(life: Life) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_each_field_of_a_twin_is_filled_or_has_a_reason(life: Life) -> None:
+def test_every_twin_field_is_populated_or_explicitly_exempt(life: Life) -> None:
     for step in (enroll, drift, update, drift_again, roll_out, go_wrong, be_cut_off, leave):
         step(life)
     declared = set(declared_in(node_pb2.Node.DESCRIPTOR))

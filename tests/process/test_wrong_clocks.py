@@ -1,6 +1,4 @@
-"""Clocks that are wrong for a while, as users met them: real processes, of which some are told another date, by mutual
-TLS. When a clock is right again, so is everything that was decided by it.
-"""
+"""Real processes with mTLS and temporary clock skew recover once their clocks are corrected."""
 
 from __future__ import annotations
 
@@ -87,7 +85,7 @@ def dated(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dated]:
         yield running
 
 
-def test_a_command_from_above_is_delivered_by_a_zone_whose_clock_is_an_hour_ahead(
+def test_upstream_command_is_delivered_by_a_zone_whose_clock_is_an_hour_ahead(
     dated: Dated,
 ) -> None:
     """It would be over long ago, by that clock."""
@@ -114,7 +112,7 @@ def test_a_command_from_above_is_delivered_by_a_zone_whose_clock_is_an_hour_ahea
         dated.federation.set_ahead(ZONE, 0)
 
 
-def test_what_a_zone_writes_after_its_clock_was_a_day_ahead_is_dated_now(dated: Dated) -> None:
+def test_writes_use_the_current_time_after_a_fast_clock_is_corrected(dated: Dated) -> None:
     dated.federation.set_ahead(ZONE, DAY_S)
     dated.zone.create_policy(ZONE, "ahead", "1")
     dated.federation.set_ahead(ZONE, 0)
@@ -130,7 +128,7 @@ def test_what_a_zone_writes_after_its_clock_was_a_day_ahead_is_dated_now(dated: 
     wait_until(corrected, "the time of what was written ahead")
 
 
-def test_a_certificate_renewed_by_a_clock_days_ahead_is_good_when_the_clock_is_right(
+def test_certificate_renewed_under_a_fast_clock_is_valid_after_correction(
     dated: Dated,
 ) -> None:
     federation = dated.federation

@@ -1,4 +1,4 @@
-"""Shell completion gives up on a controller that does not answer. Its timeout runs in real time."""
+"""Shell completion times out if the controller does not respond. The timeout runs in real time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ END = Fail(grpc.StatusCode.PERMISSION_DENIED, "enough")
 
 
 @pytest.mark.parametrize("answer", [END, Silence()])
-async def test_completion_is_quick_and_silent_without_an_answer(
+async def test_completion_times_out_quickly_and_silently(
     serve: Serve,
     controller: ScriptedController,
     answer: Fail | Silence,

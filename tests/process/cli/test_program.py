@@ -50,9 +50,7 @@ print(*sys.modules, file=sys.stderr)
         (("get", "nodes", "--help"), {"cryptography", "yaml"}),
     ],
 )
-def test_libraries_are_loaded_when_they_are_used(
-    arguments: tuple[str, ...], needless: set[str]
-) -> None:
+def test_libraries_are_imported_lazily(arguments: tuple[str, ...], needless: set[str]) -> None:
     ran = subprocess.run(
         [sys.executable, "-c", LOADED, *arguments],
         capture_output=True,
@@ -66,7 +64,7 @@ def test_libraries_are_loaded_when_they_are_used(
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_scripts_call_the_program_back(shell: str) -> None:
+def test_completion_scripts_invoke_the_cli(shell: str) -> None:
     ran = real_run("completion", shell)
     assert ran.returncode == ExitCode.OK
     assert COMPLETION_VARIABLE in ran.stdout
@@ -82,7 +80,7 @@ def test_completion_scripts_call_the_program_back(shell: str) -> None:
         ("souverixctl get nodes -o y", {"yaml"}),
     ],
 )
-def test_bash_completion_offers_what_fits(words: str, offered: set[str]) -> None:
+def test_bash_completion_offers_matching_candidates(words: str, offered: set[str]) -> None:
     ran = real_run(
         environment=MappingProxyType(
             {
@@ -108,7 +106,7 @@ def test_the_bash_script_is_valid_bash() -> None:
     assert checked.returncode == 0, checked.stderr
 
 
-async def test_an_interrupted_watch_ends_quietly(
+async def test_interrupted_watch_exits_quietly(
     serve: Serve, controller: ScriptedController
 ) -> None:
     entry = audit_pb2.WatchAuditEntriesResponse(changed=audit_pb2.AuditEntry(controller="c1"))
@@ -133,7 +131,7 @@ async def test_an_interrupted_watch_ends_quietly(
     assert errors.decode().splitlines()[1:] == ["", "interrupted"]
 
 
-def test_a_reader_that_is_gone_ends_the_run_without_a_traceback() -> None:
+def test_broken_pipe_exits_without_a_traceback() -> None:
     reader, writer = os.pipe()
     os.close(reader)
     try:

@@ -9,7 +9,7 @@ from tests.unit.cli.scripted import ScriptedController
 from tools.lab.tcp_proxy import TcpProxy
 
 
-async def test_a_far_controller_is_reached_at_the_first_try(
+async def test_high_latency_controller_is_reached_on_the_first_attempt(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
@@ -20,7 +20,7 @@ async def test_a_far_controller_is_reached_at_the_first_try(
             assert (await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))).node.id == "n1"
 
 
-async def test_a_silent_address_leaves_time_for_the_next_one(
+async def test_unresponsive_address_leaves_time_to_try_the_next(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=node_pb2.Node(id="n1")))
@@ -32,7 +32,7 @@ async def test_a_silent_address_leaves_time_for_the_next_one(
             assert (await client.call(node_pb2.GetNodeRequest(name="nodes/n1"))).node.id == "n1"
 
 
-async def test_a_reply_that_keeps_arriving_may_take_longer_than_the_time_limit(
+async def test_response_can_exceed_the_timeout_while_data_is_arriving(
     serve: Serve, controller: ScriptedController
 ) -> None:
     large = node_pb2.GetNodeResponse(node=node_pb2.Node(id="n" * 100_000))

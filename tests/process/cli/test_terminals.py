@@ -49,7 +49,7 @@ def on_terminal(*arguments: str, **environment: str) -> bytes:
         ((), {"TERM": "dumb"}, False),
     ],
 )
-async def test_colours_are_for_terminals_that_want_them(
+async def test_color_is_used_only_on_terminals_that_allow_it(
     address: str, arguments: tuple[str, ...], environment: dict[str, str], coloured: bool
 ) -> None:
     seen = await asyncio.to_thread(
@@ -60,7 +60,7 @@ async def test_colours_are_for_terminals_that_want_them(
 
 
 @pytest.mark.parametrize("terminal", ["xterm", "dumb", "unknown"])
-async def test_ids_are_whole_in_every_terminal(
+async def test_ids_are_never_truncated(
     serve: Serve, controller: ScriptedController, terminal: str
 ) -> None:
     nodes = [node("n" * 63), node("m" * 63)]

@@ -1,4 +1,4 @@
-"""The console tells everything about a node, and acts on one node or many, as far as the person's rights go."""
+"""Node details, and single and bulk node actions in the console, subject to the user's permissions."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         yield found
 
 
-def test_a_node_shows_what_differs_and_who_declared_it(running: Running) -> None:
+def test_node_page_shows_drift_and_the_source_of_each_desired_value(running: Running) -> None:
     declared = (
         "--config",
         "app:log.level=info",
@@ -96,13 +96,13 @@ def test_a_node_shows_what_differs_and_who_declared_it(running: Running) -> None
     running.waits_for(f"/nodes/{FIRST}", "version 2.0 by user:operator why?")
 
 
-def test_the_packages_of_a_node_can_be_searched(running: Running) -> None:
+def test_node_packages_are_searchable(running: Running) -> None:
     found = running.operator.read(f"/nodes/{FIRST}/packages?name=SSL")
     assert "Packages: 1 " in found
     assert "pkg:deb/debian/openssl@" in found
 
 
-def test_a_node_that_returns_shows_how_much_of_its_backlog_has_arrived(running: Running) -> None:
+def test_reconnecting_node_shows_backlog_progress(running: Running) -> None:
     page = f"/nodes/{GATEWAY}"
     running.waits_for(page, "live")
     running.link.cut()
@@ -112,7 +112,7 @@ def test_a_node_that_returns_shows_how_much_of_its_backlog_has_arrived(running: 
     running.waits_for(page, "live for")
 
 
-def test_many_nodes_get_a_command_after_their_number_was_shown(running: Running) -> None:
+def test_bulk_command_shows_the_node_count_before_sending(running: Running) -> None:
     form = {"domain": TOP, "filter": f"id = {FIRST} OR id = {SECOND}"}
     assert "2 nodes" in running.operator.read(f"/domains/{TOP}/nodes?filter={form['filter']}")
     asked = running.operator.ask("ping", **form)
@@ -142,7 +142,7 @@ def test_many_nodes_are_quarantined_and_one_is_released(running: Running) -> Non
     running.operator.do("release-from-quarantine", name=f"nodes/{SECOND}")
 
 
-def test_maintenance_begins_for_the_hours_that_the_person_chooses(running: Running) -> None:
+def test_maintenance_lasts_for_the_selected_duration(running: Running) -> None:
     running.operator.do("enter-maintenance", name=f"nodes/{THIRD}", duration="30m")
     running.waits_for(f"/nodes/{THIRD}", "(maintenance scheduled) a test, until")
     running.operator.do("leave-maintenance", name=f"nodes/{THIRD}")
@@ -151,7 +151,7 @@ def test_maintenance_begins_for_the_hours_that_the_person_chooses(running: Runni
     )
 
 
-def test_who_may_not_act_reads_why(running: Running) -> None:
+def test_unauthorized_user_sees_why_an_action_is_unavailable(running: Running) -> None:
     missing = "requires the operator role in domain zone, but user:guest has viewer in global"
     card = running.guest.read(f"/nodes/{FIRST}")
     assert f"This {missing}" in card
@@ -162,7 +162,7 @@ def test_who_may_not_act_reads_why(running: Running) -> None:
     assert "Only an administrator" in running.guest.read(f"/domains/{ZONE}/authority")
 
 
-def test_an_approval_is_for_the_content_that_the_page_showed(running: Running) -> None:
+def test_approval_applies_only_to_the_displayed_content(running: Running) -> None:
     name = f"domains/{TOP}/policies/careful"
     running.ctl("create", "policy", f"{TOP}/careful", "--version", "app=4.0", "--needs-approval")
     running.waits_for(f"/domains/{TOP}/rollouts/careful", '"target_version": "4.0"')
@@ -170,7 +170,7 @@ def test_an_approval_is_for_the_content_that_the_page_showed(running: Running) -
     running.ctl("delete", "policy", f"{TOP}/careful")
 
 
-def test_a_domain_is_handed_over(running: Running) -> None:
+def test_domain_authority_is_transferred(running: Running) -> None:
     page = f"/domains/{ZONE}/authority"
     assert f"{ZONE}-control is the master-of-record for {ZONE}" in running.operator.read(page)
     running.operator.do("transfer-authority", domain=ZONE, to=f"{TOP}-control")

@@ -1,4 +1,4 @@
-"""The console in a real browser: it updates itself, hides no silence, and needs neither scripts nor a mouse."""
+"""The console in a real browser: live updates, stale page warnings, and use without JavaScript or a mouse."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def page(browser: Browser, stage: Stage) -> Iterator[Page]:
         yield page
 
 
-def test_all_parts_are_in_sight_and_a_phone_has_the_menu_without_scripts(
+def test_all_sections_are_visible_and_the_mobile_menu_works_without_javascript(
     stage: Stage, browser: Browser
 ) -> None:
     with browser.new_context(
@@ -53,7 +53,9 @@ def test_all_parts_are_in_sight_and_a_phone_has_the_menu_without_scripts(
         link.wait_for()
 
 
-def test_zoom_and_place_outlast_an_update_and_folding(stage: Stage, browser: Browser) -> None:
+def test_zoom_and_scroll_position_survive_updates_and_collapsing(
+    stage: Stage, browser: Browser
+) -> None:
     view = "[canvas.firstElementChild.getBoundingClientRect().width / canvas.firstElementChild.width.baseVal.value"
     view += ", canvas.scrollLeft]"
     with opened(browser, stage.console()) as page:
@@ -83,7 +85,7 @@ def test_zoom_and_place_outlast_an_update_and_folding(stage: Stage, browser: Bro
         assert page.evaluate(view)[0] == pytest.approx(zoom, rel=0.01)
 
 
-def test_the_keyboard_leads_to_an_action_without_scripts(browser: Browser, stage: Stage) -> None:
+def test_actions_are_keyboard_accessible_without_javascript(browser: Browser, stage: Stage) -> None:
     def acknowledged() -> str:
         return str(stage.run("get attention --state acknowledged", HARBOUR))
 
@@ -136,14 +138,14 @@ def test_a_suggested_version_replaces_only_its_component(browser: Browser, stage
         )
 
 
-def test_a_change_appears_by_itself(page: Page, stage: Stage) -> None:
+def test_page_updates_automatically(page: Page, stage: Stage) -> None:
     page.goto(f"/nodes/{CRANE}")
     stage.run(f"label node {CRANE} paint=orange", HARBOUR)
     expect(page.get_by_text("orange").first).to_be_visible()
     stage.run(f"label node {CRANE} paint-", HARBOUR)
 
 
-def test_a_change_appears_in_a_build_without_htmx(page: Page, stage: Stage) -> None:
+def test_page_updates_in_a_build_without_htmx(page: Page, stage: Stage) -> None:
     page.route("**/htmx.min.js", lambda route: route.fulfill(content_type="text/javascript"))
     page.goto(f"/nodes/{CRANE}")
     assert page.evaluate("window.htmx") is None
@@ -152,7 +154,7 @@ def test_a_change_appears_in_a_build_without_htmx(page: Page, stage: Stage) -> N
     stage.run(f"label node {CRANE} paint-", HARBOUR)
 
 
-def test_a_page_is_marked_as_old_when_the_console_has_ended(browser: Browser, stage: Stage) -> None:
+def test_page_is_marked_stale_when_the_console_stops(browser: Browser, stage: Stage) -> None:
     with browser.new_context() as context:
         page = context.new_page()
         with showing(stage.ctl()) as address:

@@ -66,7 +66,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
             yield Running(federation, ctl, address)
 
 
-def test_only_the_person_with_the_key_gets_in(running: Running) -> None:
+def test_access_requires_the_console_key(running: Running) -> None:
     host = running.address.partition("?")[0]
     get = partial(httpx.get, timeout=DEADLINE_S)
     assert get(host).status_code == 403
@@ -100,9 +100,7 @@ def test_only_the_person_with_the_key_gets_in(running: Running) -> None:
         ("/find?q=1", "n1"),
     ],
 )
-def test_every_page_shows_the_fleet_without_scripts(
-    running: Running, page: str, expected: str
-) -> None:
+def test_every_page_renders_without_javascript(running: Running, page: str, expected: str) -> None:
     with running.browser() as browser:
         shown = browser.get(page)
     assert shown.status_code == 200
@@ -110,7 +108,7 @@ def test_every_page_shows_the_fleet_without_scripts(
     assert "unsafe" not in shown.headers["content-security-policy"]
 
 
-def test_sums_lead_to_the_nodes_that_were_counted(running: Running) -> None:
+def test_totals_link_to_the_counted_nodes(running: Running) -> None:
     with running.browser() as browser:
         page = browser.get(f"/domains/{TOP}/nodes?by=id&filter=id+!=+n2")
         assert "cannot group by" in page.text
@@ -121,7 +119,7 @@ def test_sums_lead_to_the_nodes_that_were_counted(running: Running) -> None:
     assert "1 node in" in re.sub(r"<[^>]+>", "", counted.text)
 
 
-def test_all_pages_that_a_page_of_the_past_leads_to_are_of_the_same_time(running: Running) -> None:
+def test_links_in_a_historical_view_preserve_its_timestamp(running: Running) -> None:
     running.ctl("create", "node", "gone")
     at = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=1)
     wait_until(lambda: datetime.now(UTC) > at, "the next second, since pages show whole ones")
@@ -149,7 +147,7 @@ def test_all_pages_that_a_page_of_the_past_leads_to_are_of_the_same_time(running
         assert browser.get("/nodes/gone").status_code == 404
 
 
-def test_what_is_not_known_of_the_past_is_said(running: Running) -> None:
+def test_historical_view_indicates_unavailable_data(running: Running) -> None:
     with running.browser() as browser:
         page = browser.get(f"/domains/{TOP}/attention?at=2001-01-01T00:00")
     assert page.status_code == 404
@@ -157,7 +155,7 @@ def test_what_is_not_known_of_the_past_is_said(running: Running) -> None:
     assert f'<a class="now" href="/domains/{TOP}/attention">Back to live view</a>' in page.text
 
 
-def test_a_wrong_address_is_explained(running: Running) -> None:
+def test_invalid_url_shows_an_explanation(running: Running) -> None:
     with running.browser() as browser:
         assert browser.get("/nodes/nobody").status_code == 404
         assert browser.get("/nodes/n1?at=yesterday").status_code == 400
@@ -174,7 +172,7 @@ def test_an_open_page_shows_a_change(running: Running) -> None:
         wait_for_update(browser, "/nodes/n1", "2.7")
 
 
-def test_an_action_is_done_only_after_its_confirmation(running: Running) -> None:
+def test_action_runs_only_after_confirmation(running: Running) -> None:
     wait_until(lambda: running.state() == "RUNNING", "the rollout")
     form = {"name": f"domains/{TOP}/policies/gateway", "back": ROLLOUT_PAGE}
     with running.browser() as browser:
@@ -197,7 +195,7 @@ def _is_paused(running: Running) -> bool:
     return running.state() == "PAUSED"
 
 
-def test_a_page_says_when_the_controller_is_gone_and_keeps_what_was_known(tmp_path: Path) -> None:
+def test_page_reports_an_unreachable_controller_and_shows_last_known_data(tmp_path: Path) -> None:
     plans = [DomainPlan(TOP, kind="global", level="global", log="sqlite")]
     with LocalFederation(tmp_path, plans) as federation:
         federation.start_all()
@@ -210,7 +208,7 @@ def test_a_page_says_when_the_controller_is_gone_and_keeps_what_was_known(tmp_pa
                 assert "Get started" in wait_for_update(browser, "/", "controller is unavailable")
 
 
-def test_the_heat_map_of_many_domains_is_paged_and_complete(running: Running) -> None:
+def test_large_heat_map_is_paginated_and_complete(running: Running) -> None:
     with running.federation.client(TOP) as client:
         for parent, names in ((TOP, ["hub"]), ("hub", [f"spoke-{n}" for n in range(12)])):
             for name in names:
@@ -226,7 +224,7 @@ def test_the_heat_map_of_many_domains_is_paged_and_complete(running: Running) ->
 @pytest.mark.parametrize(
     ("form", "reason"),
     [
-        (f"add-node?domain={TOP}&node=My+Pump", "Node name 'My Pump' is no id"),
+        (f"add-node?domain={TOP}&node=My+Pump", "Node name 'My Pump' is not a valid ID"),
         ("approve-enrollment", "Nothing is selected"),
         (
             f"create-job?domain={TOP}&id=r&action=restart&filter=n1",
@@ -234,9 +232,7 @@ def test_the_heat_map_of_many_domains_is_paged_and_complete(running: Running) ->
         ),
     ],
 )
-def test_a_first_mistake_is_explained_in_its_place(
-    running: Running, form: str, reason: str
-) -> None:
+def test_form_explains_common_mistakes_inline(running: Running, form: str, reason: str) -> None:
     with running.browser() as browser:
         assert reason in text_of(browser.get(f"/do/{form}"))
 

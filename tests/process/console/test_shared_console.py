@@ -1,4 +1,4 @@
-"""A shared console: people sign in, and each sees and does what their own roles allow."""
+"""Users sign in to a shared console, and their own roles determine what they can see and do."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shared]:
         yield Shared(url, roots, provider, ctl, program.log_path)
 
 
-def test_signing_in_leads_back_to_the_page(shared: Shared) -> None:
+def test_sign_in_redirects_to_the_original_page(shared: Shared) -> None:
     with shared.browser() as browser:
         refused = browser.get("/nodes/n1?at=")
         assert refused.status_code == 403
@@ -126,7 +126,7 @@ def test_signing_in_leads_back_to_the_page(shared: Shared) -> None:
         assert "Sign out alice" in page.text
 
 
-def test_a_session_is_safe_in_its_cookie(shared: Shared) -> None:
+def test_session_cookie_is_protected(shared: Shared) -> None:
     with shared.browser() as browser:
         answer = browser.get(provider_page(browser, "alice"), follow_redirects=False)
         back = answer.headers["location"]
@@ -139,7 +139,7 @@ def test_a_session_is_safe_in_its_cookie(shared: Shared) -> None:
     assert ".eyJ" not in shared.log.read_text()
 
 
-def test_an_answer_for_another_browser_is_refused(shared: Shared) -> None:
+def test_callback_for_another_browser_is_rejected(shared: Shared) -> None:
     with shared.browser() as mine, shared.browser() as other:
         answer = mine.get(provider_page(mine, "mallory"), follow_redirects=False)
         for _ in range(2):
@@ -149,7 +149,7 @@ def test_an_answer_for_another_browser_is_refused(shared: Shared) -> None:
         assert other.get("/").status_code == 403
 
 
-def test_a_token_of_another_sign_in_is_refused(
+def test_token_from_another_sign_in_is_rejected(
     shared: Shared, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shared.provider, "nonce", "another")
@@ -158,12 +158,12 @@ def test_a_token_of_another_sign_in_is_refused(
         assert browser.get("/").status_code == 403
 
 
-def test_who_is_refused_by_the_provider_is_told_so(shared: Shared) -> None:
+def test_provider_rejection_is_shown_to_the_user(shared: Shared) -> None:
     with shared.browser() as browser:
         assert "provider rejected the request: access_denied" in sign_in(browser, "nobody").text
 
 
-def test_people_see_and_do_what_their_own_roles_allow(shared: Shared) -> None:
+def test_each_users_own_roles_are_enforced(shared: Shared) -> None:
     with (
         shared.browser("alice") as alice,
         shared.browser("bob") as bob,
@@ -179,7 +179,7 @@ def test_people_see_and_do_what_their_own_roles_allow(shared: Shared) -> None:
         assert "Cannot perform this action" not in alice.get(PAUSE, params=ROLLOUT).text
 
 
-def test_a_form_of_another_site_does_nothing(shared: Shared) -> None:
+def test_cross_site_form_submission_has_no_effect(shared: Shared) -> None:
     def written() -> list[str]:
         """What the audit log says that alice has changed."""
         entries = shared.ctl("get", "audit", "--outcome", "allowed", "-o", "json").json["entries"]
@@ -198,7 +198,7 @@ def test_a_form_of_another_site_does_nothing(shared: Shared) -> None:
         assert written() == ["souverix.v1.RolloutService/ControlRollout"]
 
 
-def test_a_form_cannot_fill_the_memory(shared: Shared) -> None:
+def test_form_size_is_limited(shared: Shared) -> None:
     with shared.browser("mallory") as browser:
         for form in ({"reason": "x" * 300_000}, {str(number): "" for number in range(70)}):
             assert browser.post(PAUSE, data=form).status_code == 400
@@ -227,7 +227,7 @@ def test_a_session_lasts_as_long_as_the_provider_renews_its_token(
         assert alice.get("/").status_code == 200
 
 
-def test_people_with_a_certificate_come_from_the_command_line(shared: Shared) -> None:
+def test_certificate_users_sign_in_through_the_cli(shared: Shared) -> None:
     printed = shared.ctl("auth", "login", shared.url).out.strip()
     with shared.browser() as browser, shared.browser() as other:
         assert "signed in as <strong>operator</strong>" in browser.get(printed).text
@@ -237,14 +237,14 @@ def test_people_with_a_certificate_come_from_the_command_line(shared: Shared) ->
         assert "was already used" in other.get(printed).text
 
 
-def test_nobody_comes_with_a_token_that_the_controller_refuses(shared: Shared) -> None:
+def test_sign_in_fails_if_the_controller_rejects_the_token(shared: Shared) -> None:
     with shared.browser() as browser:
         for headers in ({}, {"Authorization": "Bearer a.b.c"}):
             refused = browser.post("/hand-over", headers=headers)
             assert refused.status_code == 403
 
 
-def test_a_real_browser_signs_in_and_leaves_every_page_when_it_signs_out(
+def test_browser_signs_in_and_sign_out_applies_to_every_open_page(
     shared: Shared, browser: Browser
 ) -> None:
     with browser.new_context(ignore_https_errors=True) as context:

@@ -1,4 +1,4 @@
-"""Archive segments are copied to a directory or to S3 before a child process shortens them."""
+"""Archive segments are copied to a directory or to S3 before a child process prunes them."""
 
 from __future__ import annotations
 

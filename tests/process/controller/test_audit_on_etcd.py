@@ -16,7 +16,7 @@ from tests.unit.controller.unlinked_federation import federation_in
 PREFIX = "/audit"
 
 
-async def test_a_byte_changed_in_etcd_is_found(
+async def test_modified_byte_in_etcd_is_detected(
     tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter
 ) -> None:
     etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")

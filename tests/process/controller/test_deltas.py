@@ -1,4 +1,4 @@
-"""Controllers make deltas between releases of a component, for those who may have both, and within a budget."""
+"""Controllers create deltas between component releases, subject to access checks and a budget."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def top(tmp_path: Path) -> AsyncIterator[Top]:
         yield Top(place)
 
 
-async def test_a_delta_is_only_for_those_who_may_have_both_releases(top: Top) -> None:
+async def test_delta_requires_access_to_both_releases(top: Top) -> None:
     shared, secret = await top.publish(1, "global"), await top.publish(2, THEIRS)
     await top.declare(2, secret, OURS, "c", ALICE)  # To name it gives no right.
     deltas = [await top.find(THEIRS, shared, secret), await top.find(THEIRS, secret, shared)]
@@ -90,7 +90,7 @@ async def test_the_base_is_a_release_of_the_same_component(top: Top) -> None:
     assert not (await top.find(OURS, other, old, new)).digest
 
 
-async def test_a_branch_that_has_used_its_budget_takes_nothing_from_another(
+async def test_exhausting_one_subtrees_budget_does_not_affect_another(
     top: Top, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(payloads, "DELTA_BURST", 1)

@@ -1,4 +1,4 @@
-"""`souverix-controller dev` prints commands that work, exposes nothing of the host, and leaves nothing behind."""
+"""`souverix-controller dev` prints working commands, does not expose the host, and cleans up on exit."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ class Mirror:
             writer.write("\r\n".join(lines).encode() + body)
 
 
-async def test_a_url_is_imported_on_a_schedule_and_the_age_is_that_of_its_content(
+async def test_feed_is_imported_on_schedule_and_its_age_reflects_its_content(
     tmp_path: Path,
 ) -> None:
     mirror = Mirror()

@@ -1,4 +1,4 @@
-"""A controller starts programs while it serves calls."""
+"""A controller can spawn subprocesses while it serves RPCs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ print(os.environ["GRPC_ENABLE_FORK_SUPPORT"])
 """
 
 
-def test_grpc_does_not_go_on_in_the_copy_that_starts_a_program(
+def test_grpc_does_not_keep_running_in_a_forked_child(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("GRPC_ENABLE_FORK_SUPPORT", raising=False)

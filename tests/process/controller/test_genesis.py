@@ -9,7 +9,7 @@ from tests.unit.controller.genesis_files import invoke
 from tests.unit.controller.genesis_files import made as made
 
 
-def test_a_new_federation_is_made_as_the_help_says(made: Path) -> None:
+def test_steps_in_the_help_text_create_a_federation(made: Path) -> None:
     checked = invoke("check", "--config", made / "global.toml")
     assert checked.exit_code == 0
     assert "controller global-control of domain global" in checked.output

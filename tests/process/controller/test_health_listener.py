@@ -18,7 +18,7 @@ async def _passing(address: str) -> list[str]:
     return [path for path in paths if await asyncio.to_thread(passes_check, address, path)]
 
 
-async def test_checks_follow_the_replica() -> None:
+async def test_health_checks_reflect_replica_state() -> None:
     replica, address = Mock(is_leader=True), f"127.0.0.1:{free_port()}"
     replica.freshness.is_stale = False
     with closing(HealthListener(replica, address)) as listener:
@@ -58,7 +58,7 @@ async def test_a_check_evicts_the_oldest_idle_connection(monkeypatch: pytest.Mon
     ],
     ids=["HTTP 1.0", "query", "not HTTP", "truncated", "too long"],
 )
-async def test_unusual_requests(
+async def test_unusual_requests_are_handled_without_a_traceback(
     sent: bytes, status_line: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     port = free_port()

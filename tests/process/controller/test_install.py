@@ -1,4 +1,4 @@
-"""`init`, `join` and `restore` run as root. Neither the service's user nor a replica's leader gets root's rights."""
+"""`init`, `join` and `restore` run as root, and must not let the service user or the leader escalate privileges."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def init(root: Path, offline: str = "offline") -> Result:
     return CliRunner().invoke(init_command, [*words, "--log=sqlite", "--no-start"])
 
 
-def test_the_service_can_use_what_init_leaves_and_others_cannot(root: Path) -> None:
+def test_files_created_by_init_are_accessible_only_to_the_service(root: Path) -> None:
     assert init(root).exit_code == 0
     data_dir, settings = root / "lib/global", root / "etc/global.toml"
     its = (root / "backups/souverix", data_dir, *data_dir.rglob("*"))
@@ -61,7 +61,7 @@ def test_the_service_can_use_what_init_leaves_and_others_cannot(root: Path) -> N
     assert loaded.message.endswith("loaded as user nobody")
 
 
-def test_init_without_root_names_the_alternatives(root: Path) -> None:
+def test_init_without_root_suggests_alternatives(root: Path) -> None:
     (root / "lib").mkdir(mode=0o700)
     with host.as_service_user():
         failed = init(root)
@@ -70,7 +70,7 @@ def test_init_without_root_names_the_alternatives(root: Path) -> None:
         assert advice in failed.stderr
 
 
-def test_a_link_in_place_of_the_data_leads_root_nowhere(root: Path) -> None:
+def test_root_does_not_follow_a_symlinked_data_directory(root: Path) -> None:
     (root / "lib").mkdir()
     os.chown(root / "lib", SERVICE.pw_uid, SERVICE.pw_gid)
     (root / "of-root").mkdir()
@@ -80,7 +80,7 @@ def test_a_link_in_place_of_the_data_leads_root_nowhere(root: Path) -> None:
     assert ((root / "of-root").stat().st_uid, os.listdir(root / "of-root")) == (0, [])
 
 
-def test_the_keys_of_a_controller_that_has_run_are_never_replaced(root: Path) -> None:
+def test_existing_controller_keys_are_never_overwritten(root: Path) -> None:
     assert init(root).exit_code == 0
     data_dir = root / "lib/global"
     keys = (data_dir / "keys/shared.json").read_bytes()
@@ -92,7 +92,7 @@ def test_the_keys_of_a_controller_that_has_run_are_never_replaced(root: Path) ->
     assert (data_dir / "keys/shared.json").read_bytes() == keys
 
 
-def test_a_leader_has_root_write_only_beside_the_settings(root: Path) -> None:
+def test_files_from_the_leader_are_confined_to_config_and_data_directories(root: Path) -> None:
     assert init(root).exit_code == 0
     config = load_config(root / "etc/global.toml")
 
@@ -121,7 +121,7 @@ def test_the_service_can_read_the_certificate_that_it_must_audit(root: Path) -> 
         assert left.read_bytes()
 
 
-def test_the_service_chooses_no_other_user_by_a_link(root: Path) -> None:
+def test_service_cannot_switch_users_through_a_symlink(root: Path) -> None:
     assert init(root).exit_code == 0
     settings, data_dir = root / "etc/global.toml", root / "lib/global"
     (root / "lib").rename(root / "disk")
@@ -133,7 +133,7 @@ def test_the_service_chooses_no_other_user_by_a_link(root: Path) -> None:
     assert find_service(settings).user_id == SERVICE.pw_uid
 
 
-def test_a_restore_leaves_the_data_to_the_service_and_names_its_unit(
+def test_restore_gives_the_service_ownership_of_the_data_and_prints_its_unit(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def back_up() -> None:

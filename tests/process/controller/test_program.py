@@ -39,7 +39,7 @@ def start(
     return start_process(f"{domain}-controller", [*command, path], cwd=root)
 
 
-def test_a_wrong_configuration_ends_the_process_with_its_exit_code(
+def test_invalid_configuration_exits_with_the_configuration_error_code(
     laid_out: LocalFederation, start_process: ProcessStarter
 ) -> None:
     genesis_that_is_none(laid_out)
@@ -49,7 +49,7 @@ def test_a_wrong_configuration_ends_the_process_with_its_exit_code(
     assert "Traceback" not in process.log()
 
 
-def test_a_port_in_use_ends_the_process_with_the_address(
+def test_port_conflict_exits_and_reports_the_address(
     laid_out: LocalFederation, start_process: ProcessStarter
 ) -> None:
     host, _, port = laid_out.address("global").rpartition(":")
@@ -62,7 +62,7 @@ def test_a_port_in_use_ends_the_process_with_the_address(
     assert "Traceback" not in process.log()
 
 
-def test_a_log_that_cannot_be_read_ends_the_process_with_a_message(
+def test_unreadable_log_exits_with_an_error_message(
     laid_out: LocalFederation, start_process: ProcessStarter
 ) -> None:
     directory = laid_out.data_dir("global")
@@ -74,7 +74,7 @@ def test_a_log_that_cannot_be_read_ends_the_process_with_a_message(
     assert "souverix-controller: event log error: " in process.log()
 
 
-def test_every_service_is_served_and_told_of_by_reflection_and_health(
+def test_every_service_is_exposed_through_reflection_and_health_checks(
     laid_out: LocalFederation, start_process: ProcessStarter
 ) -> None:
     process = start(start_process, laid_out)
@@ -102,7 +102,7 @@ def test_every_service_is_served_and_told_of_by_reflection_and_health(
         assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def test_the_health_of_a_replica_is_an_exit_code(
+def test_health_command_exit_code_reflects_readiness(
     laid_out: LocalFederation, start_process: ProcessStarter
 ) -> None:
     arguments = ["health", "--config", str(laid_out.config_path("global"))]
@@ -116,7 +116,7 @@ def test_the_health_of_a_replica_is_an_exit_code(
     assert silent.stdout.count("\n") == 1
 
 
-def test_a_replica_without_its_log_lives_but_does_not_serve(
+def test_replica_without_its_log_is_live_but_not_ready(
     laid_out: LocalFederation, start_process: ProcessStarter
 ) -> None:
     health = f"127.0.0.1:{free_port()}"
@@ -134,7 +134,7 @@ def test_a_replica_without_its_log_lives_but_does_not_serve(
     )
 
 
-def test_a_stop_is_clean_with_sessions_watches_and_node_links_open(
+def test_shutdown_is_clean_with_open_sessions_watches_and_node_links(
     tmp_path: Path, start_process: ProcessStarter
 ) -> None:
     plans = [ROOT, DomainPlan("zone", "global", log="sqlite")]
@@ -165,7 +165,7 @@ def test_a_stop_is_clean_with_sessions_watches_and_node_links_open(
         assert "was destroyed" not in top.log()
 
 
-def test_what_was_acknowledged_before_a_stop_under_load_is_there_after_it(
+def test_acknowledged_writes_survive_shutdown_under_load(
     laid_out: LocalFederation, start_process: ProcessStarter
 ) -> None:
     process = start(start_process, laid_out)
@@ -247,7 +247,7 @@ def test_an_embedded_etcd_starts_serves_and_stops_with_its_controller(
         ("controller.app", {"httpx", "obstore", "opentelemetry", "prometheus_client"}),
     ],
 )
-def test_libraries_are_loaded_when_they_are_used(module: str, needless: set[str]) -> None:
+def test_libraries_are_imported_lazily(module: str, needless: set[str]) -> None:
     loaded = subprocess.run(
         [sys.executable, "-c", f"import sys, {module}; print(*sys.modules)"],
         capture_output=True,

@@ -1,4 +1,4 @@
-"""A controller fetches the keys of its OpenID provider, and goes on with them while it is cut off."""
+"""A controller fetches its OIDC provider's keys, and uses a cached copy while it is disconnected."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def add_key(provider: OidcProvider, key_id: str) -> None:
     provider.keys.add(key_id, ec.generate_private_key(ec.SECP256R1()), "ES256")
 
 
-async def test_a_new_key_is_fetched_for_its_first_token_and_the_caller_may_repeat(
+async def test_unknown_key_triggers_a_fetch_and_a_retryable_error(
     provider: OidcProvider, tmp_path: Path, clock: Clock
 ) -> None:
     async with running(provider, tmp_path) as site:
@@ -85,7 +85,9 @@ async def test_a_new_key_is_fetched_for_its_first_token_and_the_caller_may_repea
         assert not site.items()
 
 
-async def test_unknown_keys_cause_few_fetches(provider: OidcProvider, tmp_path: Path) -> None:
+async def test_fetches_for_unknown_keys_are_rate_limited(
+    provider: OidcProvider, tmp_path: Path
+) -> None:
     async with running(provider, tmp_path) as site:
         await until(site.accepts, "the first keys")
         add_key(provider, "k2")
@@ -96,7 +98,7 @@ async def test_unknown_keys_cause_few_fetches(provider: OidcProvider, tmp_path: 
         assert not site.items()
 
 
-async def test_a_withdrawn_key_ends_by_itself(
+async def test_withdrawn_key_is_dropped_automatically(
     provider: OidcProvider, tmp_path: Path, clock: Clock
 ) -> None:
     add_key(provider, "k2")
@@ -116,7 +118,7 @@ async def test_a_withdrawn_key_ends_by_itself(
         await until(is_refused, "the end of the key")
 
 
-async def test_a_site_that_starts_cut_off_uses_its_copy_and_says_so(tmp_path: Path) -> None:
+async def test_site_that_starts_offline_uses_cached_keys_and_reports_it(tmp_path: Path) -> None:
     with OidcProvider("", {}) as provider:
         async with running(provider, tmp_path):
             await until(lambda: list(tmp_path.glob("oidc-*")), "the copy")
@@ -141,7 +143,7 @@ async def test_a_site_that_starts_cut_off_uses_its_copy_and_says_so(tmp_path: Pa
         ({"filler": "x" * MAX_KEYS_BYTES}, "exceeds"),
     ],
 )
-async def test_an_answer_that_cannot_be_trusted_gives_no_keys(
+async def test_keys_from_an_untrusted_response_are_ignored(
     provider: OidcProvider,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -157,7 +159,7 @@ async def test_an_answer_that_cannot_be_trusted_gives_no_keys(
         assert not site.accepts()
 
 
-async def test_a_proxy_that_cannot_be_used_is_an_item_and_stops_nothing(
+async def test_unusable_proxy_only_raises_an_attention_item(
     provider: OidcProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("http_proxy", "ftp://gate.invalid")
@@ -177,7 +179,7 @@ async def test_a_socks_proxy_is_ignored(
         await until(site.accepts, "the keys")
 
 
-async def test_a_private_authority_counts_only_if_it_is_named(
+async def test_private_ca_is_trusted_only_if_configured(
     tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
     files = certificate_tree.controller("global")
@@ -190,7 +192,7 @@ async def test_a_private_authority_counts_only_if_it_is_named(
             await until(site.accepts, "the keys")
 
 
-async def test_the_proxy_of_the_host_is_used(
+async def test_host_proxy_settings_are_used(
     provider: OidcProvider, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The provider also answers requests for a whole URL, as a proxy does.
@@ -201,7 +203,7 @@ async def test_the_proxy_of_the_host_is_used(
         await until(site.accepts, "the keys")
 
 
-def test_a_file_of_keys_is_reported_when_tokens_name_another_key(
+def test_key_file_is_reported_when_tokens_use_an_unknown_key(
     provider: OidcProvider, tmp_path: Path
 ) -> None:
     site = Site(provider, ReloadedTokenKeys(provider.keys.write(tmp_path / "jwks.json")))

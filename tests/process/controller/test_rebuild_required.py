@@ -1,4 +1,4 @@
-"""A controller learns of a seal that voids what it has in effect: its life ends, and the next one is without it."""
+"""A controller rebuilds its state when a stream seal invalidates events that it has already applied."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def is_leader_of_root(replica: Replica) -> bool:
     return replica.is_leader and "global" in replica.state.authority.records
 
 
-async def test_who_seals_is_answered_and_the_next_life_is_without_what_is_void(
+async def test_seal_request_succeeds_and_the_rebuilt_state_omits_invalidated_events(
     laid_out: LocalFederation, start_process: ProcessStarter
 ) -> None:
     config = load_config(laid_out.config_path("global"))

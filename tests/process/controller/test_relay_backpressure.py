@@ -26,7 +26,7 @@ FRAMES, FRAME_BYTES = 100, 100_000
 
 
 @pytest.mark.usefixtures("behind")
-async def test_a_relay_that_does_not_read_is_ended_and_what_it_keeps_is_taken_once(
+async def test_stalled_relay_is_disconnected_and_its_buffered_reports_are_applied_once(
     served: Controller, relay: ScriptedRelay
 ) -> None:
     [stream] = served.host.relay_links.streams.values()

@@ -1,4 +1,4 @@
-"""A log from which old events are removed, even while it is backed up, is restored as one log."""
+"""A backup restores to a consistent log even if old events are pruned while the backup runs."""
 
 from __future__ import annotations
 

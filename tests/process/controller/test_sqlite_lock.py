@@ -28,7 +28,7 @@ asyncio.run(main())
 """
 
 
-async def test_the_leadership_of_a_killed_process_is_free_at_once(
+async def test_leader_lock_is_released_immediately_when_the_process_is_killed(
     start_process: ProcessStarter, tmp_path: Path
 ) -> None:
     path = tmp_path / "shared.db"

@@ -19,7 +19,7 @@ from tests.unit.controller.readmodel.store.conftest import quick as quick
 from tests.unit.controller.readmodel.store.opened import Log, Opened
 
 
-async def test_every_image_that_a_crash_may_leave_is_used_correctly_or_discarded(
+async def test_every_crash_image_is_either_recovered_correctly_or_discarded(
     path: Path, log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(under_test, "BATCH_SUBJECTS", 1)

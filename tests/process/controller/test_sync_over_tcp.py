@@ -20,7 +20,7 @@ from tools.lab.tcp_proxy import TcpProxy
 from tools.lab.waiting import until
 
 
-async def test_a_chunk_that_was_cut_off_is_continued_in_the_next_session(tree: Tree) -> None:
+async def test_interrupted_chunk_resumes_in_the_next_session(tree: Tree) -> None:
     data = random.Random(1).randbytes(250_000)
     host, _, port = tree.add("global").address.rpartition(":")
     async with TcpProxy(host, int(port)) as link:
@@ -62,7 +62,7 @@ async def proxied(tmp_path: Path) -> AsyncIterator[tuple[Tree, TcpProxy]]:
             await tree.stop()
 
 
-async def test_the_outcome_is_unknown_when_the_link_is_cut_and_a_repeat_finds_it(
+async def test_retry_resolves_an_unknown_outcome_after_a_disconnect(
     proxied: tuple[Tree, TcpProxy],
 ) -> None:
     tree, link = proxied
@@ -81,7 +81,7 @@ async def test_the_outcome_is_unknown_when_the_link_is_cut_and_a_repeat_finds_it
     assert again.receipt.repeated_request
 
 
-async def test_runs_of_an_earlier_connection_that_come_late_do_no_harm(tree: Tree) -> None:
+async def test_late_event_runs_from_a_previous_connection_are_harmless(tree: Tree) -> None:
     tree.add("global")
     port = int(tree["global"].address.rpartition(":")[2])
     async with TcpProxy("127.0.0.1", port) as slow, TcpProxy("127.0.0.1", port) as quick:

@@ -24,7 +24,7 @@ from tools.lab.boot import (
 from tools.lab.swtpm import Swtpm
 
 
-def test_the_tpm_tpm2_eventlog_and_the_replay_agree(
+def test_replay_matches_the_tpm_and_tpm2_eventlog(
     new_tpm: Callable[..., Swtpm], tmp_path: Path
 ) -> None:
     if not shutil.which("tpm2_eventlog"):

@@ -22,7 +22,7 @@ from souverix.trust.keys import SigningKey, new_tls_key
 from tests.softhsm import PIN, SoftHsm, halted_module
 
 
-def test_keys_of_each_type_sign_and_cannot_be_read(hsm: SoftHsm) -> None:
+def test_every_key_type_can_sign_and_is_not_extractable(hsm: SoftHsm) -> None:
     keys: list[PrivateKey] = [
         new_tls_key(),
         ec.derive_private_key(7, ec.SECP384R1()),
@@ -48,7 +48,7 @@ def test_keys_of_each_type_sign_and_cannot_be_read(hsm: SoftHsm) -> None:
     assert all("sensitive" in each and "extractable" not in each for each in access)
 
 
-def test_another_key_is_neither_replaced_nor_believed(hsm: SoftHsm) -> None:
+def test_import_over_a_different_key_fails_and_preserves_that_key(hsm: SoftHsm) -> None:
     first = import_key(new_tls_key(), hsm.uri("a"))
     with pytest.raises(KeyUnavailable, match="returned an invalid signature"):
         import_key(new_tls_key(), hsm.uri("a"))
@@ -67,7 +67,7 @@ def test_a_wrong_pin_is_tried_once(hsm: SoftHsm) -> None:
     ensure_ca_key(hsm.uri("a"))
 
 
-def test_a_module_that_hangs_is_replaced(hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_pkcs11_module_is_restarted(hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch) -> None:
     key = import_key(new_tls_key(), hsm.uri("a"))
     with halted_module(os.getpid()), monkeypatch.context() as impatient:
         impatient.setattr(process, "HUNG_S", 0.01)
@@ -77,7 +77,7 @@ def test_a_module_that_hangs_is_replaced(hsm: SoftHsm, monkeypatch: pytest.Monke
         key.check()
 
 
-def test_a_late_answer_is_not_taken_for_the_next(
+def test_late_response_is_not_matched_to_the_next_request(
     hsm: SoftHsm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key = import_key(new_tls_key(), hsm.uri("a"))

@@ -1,4 +1,4 @@
-"""What the product relies on in a TPM, shown with swtpm. tpm2-tools and swtpm_setup give a second opinion."""
+"""TPM behaviour that Souverix relies on, tested with swtpm and cross-checked with tpm2-tools and swtpm_setup."""
 
 import hashlib
 import os
@@ -82,7 +82,7 @@ def wrong_passwords(swtpm: Swtpm) -> int:
         )
 
 
-def test_no_power_cut_counts_as_a_wrong_password(new_tpm: NewTpm) -> None:
+def test_power_loss_does_not_count_as_an_authorization_failure(new_tpm: NewTpm) -> None:
     swtpm = new_tpm(endorsement_keys=tuple(ENDORSEMENT_PROFILES))
     keys = NodeKeys.create(swtpm.tpm)
     assert list(keys.endorsement_fingerprints) == swtpm.fingerprints
@@ -94,7 +94,7 @@ def test_no_power_cut_counts_as_a_wrong_password(new_tpm: NewTpm) -> None:
     assert quoted(keys).counters.reset == first.reset + 10
 
 
-def test_three_power_cuts_lock_out_a_usual_key_but_not_ours(
+def test_three_power_losses_lock_out_a_default_key_but_not_node_keys(
     new_tpm: NewTpm, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     swtpm = new_tpm(endorsement_keys=("p256", "p384"))
@@ -129,12 +129,12 @@ def test_a_credential_needs_its_tpm(new_tpm: NewTpm) -> None:
         tpm.activate(own, key, *make_credential(other.public, key.public.name, NONCE))
 
 
-def test_an_attestation_key_signs_no_digest_from_outside(new_tpm: NewTpm) -> None:
+def test_attestation_key_does_not_sign_external_digests(new_tpm: NewTpm) -> None:
     with pytest.raises(TpmCommandError, match="SIGN"):
         NodeKeys.create(new_tpm().tpm).attestation.sign(b"\xffTCG", ECDSA)
 
 
-def test_a_stopped_a_cleared_and_another_tpm_are_told_apart(new_tpm: NewTpm) -> None:
+def test_stopped_cleared_and_replaced_tpms_are_distinguished(new_tpm: NewTpm) -> None:
     swtpm = new_tpm()
     keys, endorsement = NodeKeys.create(swtpm.tpm), swtpm.tpm.endorsement_keys()
     swtpm.stop()
@@ -156,14 +156,14 @@ def test_a_stopped_a_cleared_and_another_tpm_are_told_apart(new_tpm: NewTpm) -> 
         new.check()
 
 
-def test_a_cloned_tpm_has_the_keys_and_shows_by_its_counters(new_tpm: NewTpm) -> None:
+def test_cloned_tpm_has_the_same_keys_but_is_detectable_by_its_counters(new_tpm: NewTpm) -> None:
     swtpm = new_tpm()
     keys = NodeKeys.create(swtpm.tpm)
     with swtpm.clone() as clone:
         assert quoted(NodeKeys.from_pem(keys.to_pem(), clone.tpm)).counters > quoted(keys).counters
 
 
-def test_stored_keys_are_read_without_the_tpm_and_damage_shows(new_tpm: NewTpm) -> None:
+def test_stored_keys_load_without_the_tpm_and_corruption_is_detected(new_tpm: NewTpm) -> None:
     swtpm = new_tpm()
     keys = NodeKeys.create(swtpm.tpm)
     swtpm.stop()
@@ -176,7 +176,7 @@ def test_stored_keys_are_read_without_the_tpm_and_damage_shows(new_tpm: NewTpm) 
         NodeKeys.from_pem(b"".join(lines))
 
 
-def test_a_quote_covers_the_pcrs_and_nothing_of_an_inactive_bank(new_tpm: NewTpm) -> None:
+def test_quote_covers_pcrs_from_active_banks_only(new_tpm: NewTpm) -> None:
     swtpm = new_tpm(banks=["sha384"])
     swtpm.extend(9, b"e" * 48, "sha384")
     keys = NodeKeys.create(swtpm.tpm)
@@ -205,7 +205,7 @@ def test_tpm2_tools_accept_our_quote(new_tpm: NewTpm, tmp_path: Path) -> None:
     assert "pcrSelect: 810000" in printed
 
 
-def test_we_derive_the_endorsement_keys_that_others_do(new_tpm: NewTpm, tmp_path: Path) -> None:
+def test_derived_endorsement_keys_match_other_tools(new_tpm: NewTpm, tmp_path: Path) -> None:
     run("swtpm_setup", "--tpm2", "--tpmstate", tmp_path, "--createek")
     swtpm = new_tpm(state=tmp_path)
     tool(swtpm, "createek", "-G", "ecc", "-c", "0x81010002")
@@ -219,14 +219,14 @@ def test_we_derive_the_endorsement_keys_that_others_do(new_tpm: NewTpm, tmp_path
     assert [key.public for key in swtpm.tpm.endorsement_keys()] == theirs
 
 
-def test_a_long_certificate_is_read_in_parts_and_without_padding(new_tpm: NewTpm) -> None:
+def test_long_certificate_is_read_in_chunks_without_padding(new_tpm: NewTpm) -> None:
     swtpm = new_tpm(endorsement_keys=())
     sequence = b"\x30\x82" + (1506).to_bytes(2) + bytes(range(251)) * 6
     swtpm.store(ENDORSEMENT_PROFILES["p256"].certificate_index, sequence.ljust(1600, b"\xff"))
     assert [key.certificate for key in swtpm.tpm.endorsement_keys()] == [sequence]
 
 
-def test_only_a_password_of_the_endorsement_hierarchy_hinders_and_its_cure_works(
+def test_only_an_endorsement_password_blocks_key_creation_and_the_suggested_fix_works(
     new_tpm: NewTpm,
 ) -> None:
     swtpm = new_tpm()
@@ -238,9 +238,7 @@ def test_only_a_password_of_the_endorsement_hierarchy_hinders_and_its_cure_works
     use_all(NodeKeys.create(swtpm.tpm))
 
 
-def test_what_others_left_loaded_is_removed_and_we_leave_nothing(
-    new_tpm: NewTpm, tmp_path: Path
-) -> None:
+def test_leftover_handles_are_flushed_and_none_are_leaked(new_tpm: NewTpm, tmp_path: Path) -> None:
     swtpm = new_tpm()
     for _ in range(3):
         tool(swtpm, "createprimary", "-G", "ecc", "-c", tmp_path / "context")
@@ -250,20 +248,20 @@ def test_what_others_left_loaded_is_removed_and_we_leave_nothing(
         assert tool(swtpm, "getcap", f"handles-{kind}") == b""
 
 
-def test_users_who_know_nothing_of_each_other_share_a_tpm(new_tpm: NewTpm) -> None:
+def test_independent_clients_can_share_a_tpm(new_tpm: NewTpm) -> None:
     path = new_tpm().path
     with ThreadPoolExecutor(6) as pool:
         list(pool.map(lambda _: use_all(NodeKeys.create(Tpm(path, DEADLINE_S))), range(6)))
 
 
-async def test_it_never_blocks_an_event_loop(new_tpm: NewTpm) -> None:
+async def test_tpm_calls_never_block_the_event_loop(new_tpm: NewTpm) -> None:
     tpm = new_tpm().tpm
     with pytest.raises(RuntimeError, match="event loop"):
         tpm.active_banks()
     assert "sha256" in await tpm.run(tpm.active_banks)
 
 
-def test_only_so_many_calls_wait() -> None:
+def test_call_queue_is_limited() -> None:
     tpm, go_on = Tpm("none"), threading.Event()
     *accepted, refused = [tpm.submit(go_on.wait) for _ in range(MAX_WAITING_CALLS + 1)]
     assert accepted.pop(1).cancel()
@@ -273,7 +271,7 @@ def test_only_so_many_calls_wait() -> None:
     assert tpm.submit(go_on.wait).result()
 
 
-def test_waiting_for_a_tpm_ends(new_tpm: NewTpm) -> None:
+def test_waiting_for_a_tpm_times_out(new_tpm: NewTpm) -> None:
     swtpm = new_tpm()
     with (
         open_connection(swtpm.path, DEADLINE_S),
@@ -283,7 +281,7 @@ def test_waiting_for_a_tpm_ends(new_tpm: NewTpm) -> None:
     assert swtpm.tpm.active_banks()
 
 
-def test_a_character_device_is_asked_again_while_it_is_not_ready() -> None:
+def test_character_device_is_retried_until_ready() -> None:
     """A raw terminal stands for the device, and this test for the TPM: swtpm is always ready."""
     far, near = os.openpty()
     tty.setraw(near)
@@ -304,7 +302,7 @@ def test_a_character_device_is_asked_again_while_it_is_not_ready() -> None:
         assert banks.result() == ["sha256"]
 
 
-def test_a_wrong_path_is_named_and_not_written_to(tmp_path: Path) -> None:
+def test_wrong_device_path_is_reported_and_not_written_to(tmp_path: Path) -> None:
     tpm = Tpm(tmp_path / "file")
     with pytest.raises(TpmUnavailableError, match="no TPM found at"):
         tpm.active_banks()

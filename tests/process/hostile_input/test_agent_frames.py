@@ -1,4 +1,4 @@
-"""Whatever an agent sends over its link, it is sent away with the reason."""
+"""An agent that sends invalid frames is disconnected with a reason."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _hello(node: str, **fields: Any) -> nodelink_pb2.ConnectRequest:
 
 
 @pytest.mark.parametrize("node", ["", "../../etc", "a\x00b", "x" * 100_000, "UPPER", "nodes/n1"])
-def test_an_agent_with_an_impossible_name_is_sent_away(attacked: Attacked, node: str) -> None:
+def test_agent_with_an_invalid_name_is_disconnected(attacked: Attacked, node: str) -> None:
     goodbye = _link(attacked, _hello(node))
     assert goodbye.reason in (
         nodelink_pb2.LINK_END_PROTOCOL_ERROR,
@@ -39,7 +39,7 @@ def test_an_agent_with_an_impossible_name_is_sent_away(attacked: Attacked, node:
     assert goodbye.message
 
 
-def test_an_agent_that_does_not_greet_is_sent_away(attacked: Attacked) -> None:
+def test_agent_that_skips_the_hello_is_disconnected(attacked: Attacked) -> None:
     for request in (
         nodelink_pb2.ConnectRequest(),
         nodelink_pb2.ConnectRequest(heartbeat=nodelink_pb2.AgentHeartbeat()),

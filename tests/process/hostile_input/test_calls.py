@@ -1,4 +1,4 @@
-"""Whatever a caller sends to a method, it is answered with a clean status that names the cause."""
+"""Invalid requests to any method return a gRPC status that explains the error."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ def _bad_values(field: Any) -> list[Any]:
 
 
 @pytest.mark.parametrize("method", METHODS, ids=lambda m: m.name)
-def test_every_method_answers_nonsense_with_a_clean_status(
+def test_every_method_returns_a_clean_status_for_garbage_input(
     attacked: Attacked, method: MethodDescriptor
 ) -> None:
     refused = _call(attacked, method, b"\xff\xff\xff")
@@ -163,7 +163,7 @@ def test_every_method_answers_nonsense_with_a_clean_status(
             assert len(refused.details() or "") > 10
 
 
-def test_bytes_that_are_no_frame_end_the_call(attacked: Attacked) -> None:
+def test_undecodable_frame_terminates_the_rpc(attacked: Attacked) -> None:
     with grpc.insecure_channel(attacked.address) as channel:
         for service in ("souverix.internal.v1.SyncService", "souverix.agent.v1.NodeLinkService"):
             call = channel.stream_stream(f"/{service}/Connect", _as_it_is, _as_it_is)
@@ -255,7 +255,7 @@ def _nested(levels: int) -> struct_pb2.Struct:
         ),
     ],
 )
-def test_input_beyond_its_bounds_is_refused_with_the_cause(
+def test_input_over_the_limits_is_rejected_with_a_reason(
     attacked: Attacked, method: str, request_: Message
 ) -> None:
     stub = getattr(attacked.root.stub, method)
@@ -268,7 +268,7 @@ def test_input_beyond_its_bounds_is_refused_with_the_cause(
 @pytest.mark.parametrize(
     "principal", ["nobody", "user:", "user:a b", "USER:a", "user:" + "x" * 200]
 )
-def test_a_malformed_principal_is_refused(attacked: Attacked, principal: str) -> None:
+def test_malformed_principal_is_rejected(attacked: Attacked, principal: str) -> None:
     for policy in ("p1", "../p1"):
         request = policy_pb2.CreatePolicyRequest(domain=ROOT, policy_id=policy)
         with pytest.raises(grpc.RpcError) as refused:
@@ -281,7 +281,7 @@ def test_a_malformed_principal_is_refused(attacked: Attacked, principal: str) ->
         )
 
 
-def test_a_flood_of_refusals_writes_a_bounded_number_of_audit_entries(attacked: Attacked) -> None:
+def test_audit_entries_for_a_flood_of_rejections_are_limited(attacked: Attacked) -> None:
     began_s, before = time.monotonic(), attacked.audit_entries()
     for number in range(300):
         with pytest.raises(grpc.RpcError):

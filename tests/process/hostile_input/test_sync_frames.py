@@ -1,4 +1,4 @@
-"""Whatever a child sends over its sync stream, it is sent away with the reason, or what it sent has no effect."""
+"""Invalid sync frames from a child either have no effect or close the session with a reason."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _goodbye(child: HostileChild, reason: sync_pb2.GoodbyeReason) -> str:
     return str(said.message)
 
 
-def test_a_frame_before_the_handshake_ends_the_session(attacked: Attacked) -> None:
+def test_frame_before_the_handshake_closes_the_session(attacked: Attacked) -> None:
     for frame in (
         {"runs": sync_pb2.Runs()},
         {"ack": sync_pb2.Ack()},
@@ -48,7 +48,7 @@ def test_a_frame_before_the_handshake_ends_the_session(attacked: Attacked) -> No
         ({"versions": [99]}, sync_pb2.GOODBYE_REASON_VERSION),
     ],
 )
-def test_who_is_no_child_is_sent_away(
+def test_peer_that_is_not_a_child_is_disconnected(
     attacked: Attacked, fields: dict[str, Any], reason: sync_pb2.GoodbyeReason
 ) -> None:
     with attacked.child() as child:
@@ -93,7 +93,7 @@ def _skip_ahead(run: event_pb2.Run) -> None:
         (_skip_ahead, "goodbye"),
     ],
 )
-def test_a_run_that_is_not_what_its_origin_sealed_has_no_effect(
+def test_tampered_event_run_has_no_effect(
     attacked: Attacked, change: Callable[[event_pb2.Run], None], answer: str
 ) -> None:
     forged = changed(attacked.forger().run(HOSTILE, "forged"), change)
@@ -105,7 +105,7 @@ def test_a_run_that_is_not_what_its_origin_sealed_has_no_effect(
     assert attacked.root.policy(HOSTILE, "forged") is None
 
 
-def test_a_run_of_a_domain_above_ends_the_session(attacked: Attacked) -> None:
+def test_event_run_from_an_ancestor_domain_closes_the_session(attacked: Attacked) -> None:
     with attacked.child() as child:
         child.begin()
         child.send_runs(attacked.forger().run(ROOT, "forged"))
@@ -113,7 +113,7 @@ def test_a_run_of_a_domain_above_ends_the_session(attacked: Attacked) -> None:
     assert attacked.root.policy(ROOT, "forged") is None
 
 
-def test_a_run_of_a_siblings_domain_is_declined(attacked: Attacked) -> None:
+def test_event_run_from_a_sibling_domain_is_declined(attacked: Attacked) -> None:
     with attacked.child() as child:
         child.begin()
         child.send_runs(attacked.forger().run("edge-zone-a1", "forged"))
@@ -121,7 +121,7 @@ def test_a_run_of_a_siblings_domain_is_declined(attacked: Attacked) -> None:
     assert attacked.root.policy("edge-zone-a1", "forged") is None
 
 
-def test_replayed_runs_are_acknowledged_and_taken_once(attacked: Attacked) -> None:
+def test_replayed_runs_are_acknowledged_and_applied_once(attacked: Attacked) -> None:
     forger = attacked.forger()
     run = forger.run(HOSTILE, "replayed")
     held = []
@@ -144,7 +144,7 @@ def test_replayed_runs_are_acknowledged_and_taken_once(attacked: Attacked) -> No
     assert attacked.root.streams(HOSTILE)[HOSTILE_CONTROL, "control"] == held[0]
 
 
-def test_a_stamp_from_the_far_future_moves_no_clock_and_ranks_as_of_its_arrival(
+def test_far_future_timestamp_is_ranked_by_arrival_and_does_not_advance_the_clock(
     attacked: Attacked,
 ) -> None:
     year_ms = 365 * 24 * 3600 * 1000

@@ -22,14 +22,14 @@ from tests.unit.formats.sample_backups import (
 )
 
 
-def test_other_programs_can_open_and_check_a_plain_backup(tmp_path: Path) -> None:
+def test_standard_tools_can_open_and_verify_an_unencrypted_backup(tmp_path: Path) -> None:
     subprocess.run(["tar", "--extract", "--directory", tmp_path], input=PLAIN, check=True)
     assert (tmp_path / "files/configuration").read_bytes() == b"[controller]"
     subprocess.run(["sha256sum", "--check", "--quiet", "SHA256SUMS"], cwd=tmp_path, check=True)
 
 
 @pytest.mark.skipif(shutil.which("age") is None, reason="needs the program age")
-def test_the_program_age_opens_our_backups_and_we_open_its_files(tmp_path: Path) -> None:
+def test_backup_encryption_interoperates_with_age(tmp_path: Path) -> None:
     def run(*command: str | Path, data: bytes = b"") -> bytes:
         return subprocess.run(command, input=data, check=True, capture_output=True).stdout
 

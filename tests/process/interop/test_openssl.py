@@ -38,7 +38,7 @@ def openssl_verifies(
 
 
 @pytest.mark.parametrize("kind", [Kind.CONTROLLER, Kind.NODE, Kind.RELAY, Kind.USER])
-def test_a_leaf_is_good_to_us_and_to_openssl(
+def test_leaf_certificate_is_valid_for_souverix_and_openssl(
     certificate_tree: CertificateTree, tmp_path: Path, kind: Kind
 ) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
@@ -54,7 +54,7 @@ def test_a_leaf_is_good_to_us_and_to_openssl(
     )
 
 
-def test_an_authority_without_leave_to_delegate_has_none_below_it(
+def test_ca_without_delegation_cannot_have_subordinate_cas(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     at = certificate_tree.made_at
@@ -73,7 +73,7 @@ def test_an_authority_without_leave_to_delegate_has_none_below_it(
     assert not openssl_verifies(tmp_path, certificate_tree, presented)
 
 
-def test_a_request_gives_its_key_and_nothing_else(
+def test_only_the_public_key_is_taken_from_a_csr(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     key = new_tls_key()
@@ -94,7 +94,7 @@ def test_a_request_gives_its_key_and_nothing_else(
 
 
 @pytest.mark.parametrize("options", [(), ("-text",), ("-text", "-newhdr")])
-def test_a_request_made_by_openssl_is_taken(tmp_path: Path, options: tuple[str, ...]) -> None:
+def test_csr_created_by_openssl_is_accepted(tmp_path: Path, options: tuple[str, ...]) -> None:
     command = "openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=n1"
     done = subprocess.run(
         [*command.split(), *options, "-keyout", tmp_path / "key"], check=True, capture_output=True

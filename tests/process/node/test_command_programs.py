@@ -17,7 +17,7 @@ from tests.unit.node.command_desk import desk as desk
 from tests.unit.node.made_up import command
 
 
-async def test_an_allowed_script_runs_once_and_its_output_is_the_answer(desk: Desk) -> None:
+async def test_allowed_script_runs_once_and_returns_its_output(desk: Desk) -> None:
     desk.script.write_text('#!/bin/sh\necho run >>runs\nseq 9999\necho "cleaned by $1"\n')
     desk.script.chmod(0o700)
     frame = command("c", run_script=command_pb2.RunScript(script="clean"))
@@ -30,7 +30,7 @@ async def test_an_allowed_script_runs_once_and_its_output_is_the_answer(desk: De
     assert (desk.script.parent / "scripts" / "runs").read_text() == "run\n"
 
 
-async def test_a_failed_script_says_why(desk: Desk) -> None:
+async def test_failed_script_reports_the_reason(desk: Desk) -> None:
     desk.script.write_text("#!/bin/sh\necho the disk is gone\nexit 3\n")
     desk.script.chmod(0o700)
     result = await desk.result_of(command("c", run_script=command_pb2.RunScript(script="clean")))
@@ -38,7 +38,7 @@ async def test_a_failed_script_says_why(desk: Desk) -> None:
     assert result.error_message == "clean failed: the disk is gone"
 
 
-def test_logs_come_from_the_journal_too_and_say_why_they_are_missing(
+def test_log_collection_includes_the_journal_and_explains_missing_logs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journalctl = tmp_path / "journalctl"

@@ -1,4 +1,4 @@
-"""A real agent and its updating process, with a component of two files."""
+"""A real agent and its updater service manage a component that consists of two files."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ start_timeout_s = 1
             yield Node(path, controller)
 
 
-async def test_a_node_keeps_to_the_desired_state_that_arrives(tmp_path: Path) -> None:
+async def test_node_converges_to_the_received_desired_state(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         await node.controller.send(NODE, desired_state=wanted("1", {"port": 1}))
         state = await node.runs("1", after=node_pb2.UPDATE_STATE_SUCCEEDED)
@@ -126,7 +126,7 @@ async def test_a_node_keeps_to_the_desired_state_that_arrives(tmp_path: Path) ->
         await node.runs("1", after=node_pb2.UPDATE_STATE_ROLLED_BACK)
 
 
-async def test_a_command_has_the_outcome_of_the_update(tmp_path: Path) -> None:
+async def test_command_result_reflects_the_update_outcome(tmp_path: Path) -> None:
     async with running(tmp_path) as node:
         done = await node.order("c1", wanted("1"))
         assert (done.state, done.output["components"]["gateway"]["version"]) == (SUCCEEDED, "1")
@@ -138,7 +138,7 @@ async def test_a_command_has_the_outcome_of_the_update(tmp_path: Path) -> None:
         await node.runs("1", after=node_pb2.UPDATE_STATE_ROLLED_BACK)
 
 
-async def test_each_component_has_a_target_of_its_own(tmp_path: Path) -> None:
+async def test_each_component_has_its_own_target(tmp_path: Path) -> None:
     async with running(tmp_path, "modem", "radio") as node:
 
         def versions() -> dict[str, str]:
@@ -196,7 +196,7 @@ async def test_a_large_configuration_does_not_stop_the_reports(tmp_path: Path) -
         assert max(each.ByteSize() for each in node.controller.reports) <= MAX_REPORT_BYTES
 
 
-async def test_the_updating_process_ends_although_the_agents_process_goes_on(
+async def test_updater_service_stops_even_if_the_agent_process_keeps_running(
     tmp_path: Path,
 ) -> None:
     """As for a wipe: it would install again what is deleted."""

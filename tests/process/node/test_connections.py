@@ -13,9 +13,7 @@ from souverix.node.link.uplink import SegmentCounts, read_tcp_counters
 @pytest.mark.parametrize(
     ("family", "host"), [(socket.AF_INET, "127.0.0.1"), (socket.AF_INET6, "::1")]
 )
-def test_connections_to_a_controller_are_found_and_no_others(
-    family: socket.AddressFamily, host: str
-) -> None:
+def test_only_controller_connections_are_found(family: socket.AddressFamily, host: str) -> None:
     with (
         socket.create_server((host, 0), family=family) as controller,
         socket.create_server((host, 0), family=family) as other,

@@ -1,4 +1,4 @@
-"""The programs that a node's owner named for its decommissioning."""
+"""Decommissioning hooks configured by the node's owner."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def programs(path: Path, script: str) -> DecommissionHooks:
     return DecommissionHooks(settings, path, "edge-7")
 
 
-async def test_an_export_is_named_with_its_digest(tmp_path: Path) -> None:
+async def test_export_is_reported_with_its_digest(tmp_path: Path) -> None:
     script = 'echo "copying"; printf "%s" "$1" >"$SOUVERIX_DIR/all"; echo file=all'
     evidence = await programs(tmp_path, script).complete(EXPORTED)
     assert evidence["file"] == str(tmp_path / "decommissioning" / "all")
@@ -36,7 +36,7 @@ async def test_an_export_is_named_with_its_digest(tmp_path: Path) -> None:
     assert evidence["size_bytes"] == len("export-data")
 
 
-async def test_a_program_that_says_later_is_called_again(
+async def test_hook_is_retried_after_a_temporary_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(decommissioning, "TEMPFAIL_RETRY_S", 0.01)
@@ -54,12 +54,12 @@ async def test_a_program_that_says_later_is_called_again(
         ("echo file=nothing", "failed to read export file .*nothing: No such file"),
     ],
 )
-async def test_a_failed_step_says_why(tmp_path: Path, script: str, cause: str) -> None:
+async def test_failed_step_reports_the_reason(tmp_path: Path, script: str, cause: str) -> None:
     with pytest.raises(StepFailed, match=cause):
         await programs(tmp_path, script).complete(EXPORTED)
 
 
-async def test_without_a_program_a_person_must_act(tmp_path: Path) -> None:
+async def test_step_without_a_hook_requires_manual_action(tmp_path: Path) -> None:
     nothing = DecommissionHooks(DecommissioningSettings(), tmp_path, "edge-7")
     with pytest.raises(CommandRejected, match="no hook for DECOMMISSION_STEP_DATA_EXPORTED"):
         await nothing.complete(EXPORTED)
@@ -67,7 +67,7 @@ async def test_without_a_program_a_person_must_act(tmp_path: Path) -> None:
         await nothing.complete(lifecycle_pb2.DECOMMISSION_STEP_AUDIT_CLOSED)
 
 
-async def test_a_program_ends_with_the_agent(tmp_path: Path) -> None:
+async def test_hook_is_terminated_when_the_agent_stops(tmp_path: Path) -> None:
     work = asyncio.create_task(programs(tmp_path, "echo $$ >pid; sleep 3600").complete(MOVED))
     written = tmp_path / "decommissioning" / "pid"
     await until(lambda: written.exists() and written.read_text().strip() != "")

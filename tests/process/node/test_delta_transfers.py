@@ -1,4 +1,4 @@
-"""A payload travels as a delta from the release that the receiver has, and whole if anything is wrong with that."""
+"""Payloads are transferred as deltas from the receiver's release, with a fallback to the full payload."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ async def zone(tmp_path: Path, root: Level) -> AsyncIterator[Level]:
     await level.payloads.stop()
 
 
-async def test_a_delta_is_made_once_and_crosses_each_link_once(
+async def test_delta_is_created_once_and_crosses_each_link_once(
     root: Level, zone: Level, tmp_path: Path
 ) -> None:
     nodes = [Node(tmp_path / f"n{number}", zone, OLD) for number in range(3)]
@@ -145,7 +145,7 @@ async def test_a_delta_is_made_once_and_crosses_each_link_once(
     assert (root.made, zone.made) == (1, 0)
 
 
-async def test_a_level_with_the_base_keeps_the_payload_for_those_without(
+async def test_controller_with_the_base_rebuilds_the_payload_for_nodes_without_it(
     root: Level, zone: Level, tmp_path: Path
 ) -> None:
     await zone.upload(OLD)
@@ -155,7 +155,7 @@ async def test_a_level_with_the_base_keeps_the_payload_for_those_without(
     assert root.sent_bytes < 2 * MAX_DELTA_BYTES
 
 
-async def test_a_cut_loses_nothing_of_a_delta(root: Level, tmp_path: Path) -> None:
+async def test_interrupted_delta_download_loses_no_data(root: Level, tmp_path: Path) -> None:
     node, root.max_bytes = Node(tmp_path / "node", root, OLD), 1
     for _ in range(2):
         with pytest.raises(PayloadUnavailable):
@@ -166,14 +166,14 @@ async def test_a_cut_loses_nothing_of_a_delta(root: Level, tmp_path: Path) -> No
     assert root.sent_bytes < MAX_DELTA_BYTES
 
 
-async def test_a_delta_completes_a_part_of_the_whole_payload(root: Level, tmp_path: Path) -> None:
+async def test_delta_completes_a_partially_downloaded_payload(root: Level, tmp_path: Path) -> None:
     node = Node(tmp_path / "node", root, OLD)
     (node.directory / f"{payload_file_name(NEW_DIGEST)}.part").write_bytes(NEW[:600_001])
     assert await node.fetch() == NEW
     assert root.sent_bytes < MAX_DELTA_BYTES
 
 
-async def test_a_delta_that_does_not_arrive_is_missed_as_its_payload(
+async def test_unavailable_delta_is_reported_as_a_missing_payload(
     root: Level, zone: Level, tmp_path: Path
 ) -> None:
     root.max_bytes = 1
@@ -182,7 +182,7 @@ async def test_a_delta_that_does_not_arrive_is_missed_as_its_payload(
     assert [payload.digest for payload in zone.payloads.missing] == [NEW_DIGEST]
 
 
-async def test_a_node_with_a_damaged_base_gets_the_whole_payload(
+async def test_node_with_a_corrupt_base_downloads_the_full_payload(
     root: Level, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = Node(tmp_path / "node", root, OLD)
@@ -192,7 +192,7 @@ async def test_a_node_with_a_damaged_base_gets_the_whole_payload(
     assert node.files() == {OLD_DIGEST, NEW_DIGEST}
 
 
-async def test_damaged_files_at_a_controller_reach_no_node(
+async def test_corrupt_controller_files_never_reach_a_node(
     root: Level, zone: Level, tmp_path: Path
 ) -> None:
     await zone.upload(OLD)
@@ -209,7 +209,7 @@ async def test_damaged_files_at_a_controller_reach_no_node(
 
 
 @pytest.mark.parametrize("lie", ["other content", "longer", "cut", "no frame", "larger delta"])
-async def test_a_false_delta_gives_way_to_the_whole_payload(
+async def test_invalid_delta_falls_back_to_the_full_payload(
     root: Level, tmp_path: Path, lie: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     frame: list[bytes] = []
@@ -241,20 +241,20 @@ async def test_a_false_delta_gives_way_to_the_whole_payload(
     ]
 
 
-async def test_a_delta_that_gains_nothing_is_tried_once(root: Level) -> None:
+async def test_delta_that_saves_no_space_is_attempted_only_once(root: Level) -> None:
     unrelated = await root.upload(tar_of(random.randbytes(len(OLD))))
     assert [await root.find(unrelated, [OLD_DIGEST]) for _ in range(2)] == [None, None]
     assert root.made == 1
 
 
-async def test_a_deleted_payload_takes_its_deltas_with_it(root: Level) -> None:
+async def test_deleting_a_payload_deletes_its_deltas(root: Level) -> None:
     assert await root.find(NEW_DIGEST, [OLD_DIGEST])
     await root.payloads.delete(NEW_DIGEST)
     assert await root.find(NEW_DIGEST, [OLD_DIGEST]) is None
     assert set(await root.payloads.list_complete()) == {OLD_DIGEST, NEXT_DIGEST}
 
 
-def test_deltas_are_for_uncompressed_tar_files_up_to_a_size(tmp_path: Path) -> None:
+def test_deltas_require_uncompressed_tar_files_within_the_size_limit(tmp_path: Path) -> None:
     contents = [tar_of(b"x", form) for form in (tarfile.GNU_FORMAT, tarfile.PAX_FORMAT)]
     for content in (*contents, gzip.compress(OLD), b"", NEW):
         (tmp_path / payload_file_name(sha256_digest(content))).write_bytes(content)
@@ -262,7 +262,7 @@ def test_deltas_are_for_uncompressed_tar_files_up_to_a_size(tmp_path: Path) -> N
     assert set(find_delta_bases(tmp_path.iterdir())) == set(map(sha256_digest, contents))
 
 
-def test_zstd_finds_all_of_a_base_that_is_far_beyond_its_usual_window(tmp_path: Path) -> None:
+def test_zstd_uses_a_base_much_larger_than_its_default_window(tmp_path: Path) -> None:
     contents = [release(number, 24 * 1024 * 1024) for number in (1, 2)]
     base, payload = (tmp_path / payload_file_name(sha256_digest(content)) for content in contents)
     base.write_bytes(contents[0])
@@ -272,7 +272,7 @@ def test_zstd_finds_all_of_a_base_that_is_far_beyond_its_usual_window(tmp_path: 
     assert sum(map(len, frame)) < 2 * MAX_DELTA_BYTES
 
 
-def test_the_limits_of_host_and_cgroups_count_as_available_memory(tmp_path: Path) -> None:
+def test_available_memory_respects_host_and_cgroup_limits(tmp_path: Path) -> None:
     files = {
         "meminfo": "MemTotal: 9 kB\nMemAvailable: 4 kB\n",
         "self/cgroup": "0::/slice/service\n",

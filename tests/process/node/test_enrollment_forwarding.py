@@ -15,7 +15,7 @@ from tests.processes import free_port
 from tools.lab.waiting import until
 
 
-async def test_a_caller_that_waits_may_send_no_more_than_a_hello_of_tls(
+async def test_waiting_client_cannot_send_more_than_a_tls_client_hello(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(enrollment, "MAX_PROXIED", 0)

@@ -1,4 +1,4 @@
-"""The socket for events, with the agent and the command as they are used."""
+"""The node event socket, with a real agent and CLI."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def answers(socket: str, *lines: str | bytes) -> list[str]:
     return told
 
 
-async def test_a_script_tells_an_event_that_reaches_the_controller(tmp_path: Path) -> None:
+async def test_event_reported_by_a_script_reaches_the_controller(tmp_path: Path) -> None:
     controller = ScriptedController()
     path = tmp_path / "events.sock"
     async with (
@@ -70,7 +70,7 @@ async def test_a_script_tells_an_event_that_reaches_the_controller(tmp_path: Pat
     assert dict(told.values) == {"size_gb": "3"}
 
 
-async def test_an_invalid_line_gets_its_error_and_loses_no_other(socket: str) -> None:
+async def test_invalid_line_returns_an_error_without_affecting_other_lines(socket: str) -> None:
     good = json.dumps({"program": "cron", "type": "ran"})
     wrong = {
         "{": "not valid JSON",
@@ -100,14 +100,14 @@ async def test_connections_are_limited(socket: str) -> None:
         await writer.wait_closed()
 
 
-async def test_without_an_agent_the_command_says_so(tmp_path: Path) -> None:
+async def test_command_reports_that_the_agent_is_not_running(tmp_path: Path) -> None:
     ran = await observe(str(tmp_path / "events.sock"), "ran", "--program", "cron")
     assert ran.exit_code == 1
     assert "failed to reach the agent at" in ran.stderr
     assert "--socket" in ran.stderr
 
 
-async def test_an_agent_runs_without_a_socket_that_cannot_be_opened(tmp_path: Path) -> None:
+async def test_agent_runs_even_if_the_socket_cannot_be_opened(tmp_path: Path) -> None:
     def waiting(store: Database) -> int:
         return Backlog(store, AgentIdentity(store, NODE)).waiting
 
@@ -116,7 +116,7 @@ async def test_an_agent_runs_without_a_socket_that_cannot_be_opened(tmp_path: Pa
         await until(lambda: waiting(store) == 2)
 
 
-async def test_a_program_that_reads_no_answers_is_cut_off(
+async def test_client_that_does_not_read_responses_is_disconnected(
     socket: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(event_socket, "REJECTION_DELAY_S", 0)

@@ -27,7 +27,7 @@ async def test_a_simulated_fleet_has_a_stream_for_each_node(tmp_path: Path) -> N
     assert {report.sequence for report in controller.reports} == {1, 2}
 
 
-def test_wrong_settings_end_with_a_cause_and_code_2() -> None:
+def test_invalid_configuration_exits_with_a_reason_and_code_2() -> None:
     arguments = ["--nodes", "2", "--controller", "127.0.0.1:1"]
     runs = {
         "mutually exclusive": ["--relays", "1", "--streams"],

@@ -1,4 +1,4 @@
-"""`status` and `doctor` tell where a node's keys are, and what is wrong with them."""
+"""`status` and `doctor` report where a node's keys are stored, and diagnose key problems."""
 
 import asyncio
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from souverix.trust.keys import new_tls_key, to_pem
 from tools.lab.swtpm import Swtpm
 
 
-def test_a_key_in_a_file_and_a_move_that_waits(tmp_path: Path) -> None:
+def test_file_key_and_pending_tpm_migration_are_reported(tmp_path: Path) -> None:
     file = tmp_path / "identity.pem"
     assert diagnose_key(file).message.startswith("cannot read the key: ")
     file.write_bytes(to_pem(new_tls_key()))
@@ -25,7 +25,7 @@ def test_a_key_in_a_file_and_a_move_that_waits(tmp_path: Path) -> None:
     assert diagnose_key(file).outcome is CheckOutcome.WARNING
 
 
-def test_each_fault_of_a_tpm_has_its_cure(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> None:
+def test_every_tpm_error_has_a_suggested_fix(new_tpm: Callable[..., Swtpm], tmp_path: Path) -> None:
     swtpm, file = new_tpm(), tmp_path / "identity.pem"
     file.write_bytes(NodeKeys.create(swtpm.tpm).to_pem())
     assert (
@@ -44,7 +44,7 @@ def test_each_fault_of_a_tpm_has_its_cure(new_tpm: Callable[..., Swtpm], tmp_pat
 
 
 @pytest.mark.parametrize("file", [Path("/etc/key.pem"), None])
-async def test_a_running_agent_names_its_key_file(tmp_path: Path, file: Path | None) -> None:
+async def test_running_agent_reports_its_key_file(tmp_path: Path, file: Path | None) -> None:
     async with serve_status(tmp_path, lambda: LinkStatus(True, "linked"), file):
         assert await asyncio.to_thread(query_key_file, tmp_path) == file
         assert await asyncio.to_thread(query_link_status, tmp_path) == (True, "linked")

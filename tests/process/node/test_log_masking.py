@@ -7,7 +7,7 @@ from pathlib import Path
 from souverix.node.tunnels.log_reading import LINE_OMITTED, MAX_LINE_BYTES, stream_command_output
 
 
-async def test_no_secret_is_cut_in_two_before_it_is_masked(tmp_path: Path) -> None:
+async def test_secrets_are_not_split_before_masking(tmp_path: Path) -> None:
     file, sent = tmp_path / "log", b""
     file.write_bytes(b"sesame\n" * 100_000 + b"sesame" * MAX_LINE_BYTES + b"\nlast sesame")
     async with stream_command_output(

@@ -1,4 +1,4 @@
-"""The command, as a real process: starting, stopping, status."""
+"""`souverix-node` as a real process: startup, shutdown and status."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ async def test_a_killed_agent_answers_a_repeated_command_from_its_ledger(tmp_pat
     assert len({hello.source for hello in controller.hellos}) == 1
 
 
-async def test_status_tells_what_a_running_agent_knows(tmp_path: Path) -> None:
+async def test_status_shows_the_state_of_a_running_agent(tmp_path: Path) -> None:
     async with serving(ScriptedController()) as controller:
         arguments = ("--controller", controller.address, "--state-dir", str(tmp_path))
         async with program("souverix.node.main", "run", "--node", "edge-7", *arguments):
@@ -76,7 +76,7 @@ async def test_status_tells_what_a_running_agent_knows(tmp_path: Path) -> None:
     assert shown.stdout.startswith("edge-7\n")
 
 
-async def test_the_check_passes_once_the_installed_program_has_reached_a_controller(
+async def test_check_passes_once_the_installed_agent_has_reached_a_controller(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def check(*options: str) -> tuple[int, str]:
@@ -107,7 +107,7 @@ async def test_the_check_passes_once_the_installed_program_has_reached_a_control
         assert check() == (0, "the agent is running and has connected to its controller")
 
 
-def test_wrong_settings_end_with_a_cause_and_code_2(tmp_path: Path) -> None:
+def test_invalid_configuration_exits_with_a_reason_and_code_2(tmp_path: Path) -> None:
     state_dir = str(tmp_path / "state")
     runs = {
         "Provide a certificate": ["--node", "a", "--controller", "10.0.0.1:1"],
@@ -120,7 +120,7 @@ def test_wrong_settings_end_with_a_cause_and_code_2(tmp_path: Path) -> None:
         assert cause in result.stderr
 
 
-async def test_a_directory_of_another_node_is_refused(tmp_path: Path) -> None:
+async def test_state_directory_of_another_node_is_rejected(tmp_path: Path) -> None:
     async with serving(ScriptedController()) as controller:
         arguments = ("--controller", controller.address, "--state-dir", str(tmp_path))
         async with program("souverix.node.main", "run", "--node", "edge-7", *arguments) as process:

@@ -1,4 +1,4 @@
-"""Where and when agents and relays dial again, with real sockets and two replicas."""
+"""Agent and relay reconnection, with real sockets and two replicas."""
 
 from __future__ import annotations
 
@@ -105,20 +105,20 @@ async def node() -> AsyncIterator[Node]:
             await asyncio.gather(running, return_exceptions=True)
 
 
-async def test_a_visit_begins_where_the_last_one_was_served(node: Node) -> None:
+async def test_scheduled_connection_tries_the_last_working_address_first(node: Node) -> None:
     node.connection.close_scheduled(0.0)
     await node.linked(2)
     assert node.standby.hellos == 0
 
 
-async def test_a_stream_that_is_cancelled_for_a_renewal_is_replaced_at_once(node: Node) -> None:
+async def test_stream_cancelled_for_renewal_is_reopened_immediately(node: Node) -> None:
     node.calls[0].cancel()
     await node.linked(2)
     closed = [each.trigger for each in node.effects if isinstance(each, LinkClosed)]
     assert (closed, node.standby.hellos) == ([LinkTrigger.STREAM_ENDED], 0)
 
 
-async def test_a_sealed_welcome_ends_the_attempts_that_were_overtaken(
+async def test_signed_welcome_cancels_slower_connection_attempts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(routes, "MIN_STAGGER_S", 0.1)

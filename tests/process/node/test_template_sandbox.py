@@ -11,13 +11,13 @@ from souverix.templates.rendering import TemplateError, check, render
 from tests.unit.templates.sample_values import VALUES
 
 
-def test_the_child_sorts_fields_and_needs_no_further_module() -> None:
+def test_sandbox_sorts_fields_and_needs_no_late_imports() -> None:
     late = "{{ 'é &amp; \\N{BULLET}' | striptags | wordwrap(9) | pprint }} {{ 'a b' | urlencode }}"
     rendered = render({"b": late, "a": "{{ values | join }}"}, {"z": 1, "y": 2}, {})
     assert rendered.files == {"a": "yz", "b": "'é & •' a%20b"}
 
 
-def test_a_check_needs_no_values() -> None:
+def test_template_validation_needs_no_values() -> None:
     with pytest.raises(TemplateError, match="b, line 2: "):
         check({"a": "{{ values.port }}", "b": "\n{% if %}"})
 
@@ -40,7 +40,7 @@ def test_time_and_memory_are_limited(source: str, cause: str) -> None:
         render({"a": source}, VALUES, {})
 
 
-def test_the_child_is_not_root_and_gets_no_file_socket_or_process() -> None:
+def test_sandbox_is_unprivileged_and_cannot_open_files_sockets_or_processes() -> None:
     program = """
 import os, socket, sys
 import souverix.templates.rendering

@@ -16,7 +16,7 @@ from souverix.tunnels.endpoint import LocalIO
 from souverix.v1.tunnel_pb2 import ForwardPortRequest, ForwardPortResponse
 
 
-async def test_a_node_that_grants_all_and_takes_nothing_does_not_fill_the_callers_memory() -> None:
+async def test_stalled_node_with_a_huge_window_cannot_exhaust_client_memory() -> None:
     reads, has_read = 0, threading.Event()
 
     def stream(_: object) -> Iterator[ForwardPortResponse]:

@@ -20,7 +20,7 @@ from tests.federation_fixture import ROOT
 from tools.lab.waiting import until
 
 
-async def test_a_wipe_ends_updates_and_deletes_keys_behind_links(
+async def test_wipe_stops_updates_and_deletes_symlinked_keys(
     tmp_path: Path, certificate_tree: CertificateTree
 ) -> None:
     held = certificate_tree.leaf(ROOT, Kind.NODE, "edge-7")

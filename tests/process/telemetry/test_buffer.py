@@ -1,4 +1,4 @@
-"""Spans and metrics wait on disk, within a bound, while their receiver cannot be reached."""
+"""Spans and metrics are buffered on disk, up to a limit, while the receiver is unreachable."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Receiver:
         return self.taken[:-1]
 
 
-def test_the_newest_requests_outlast_a_restart_in_their_order(tmp_path: Path) -> None:
+def test_newest_requests_survive_a_restart_in_order(tmp_path: Path) -> None:
     receiver = Receiver()
     first = Buffer("spans", Receiver().send, tmp_path, 3 * BLOCK_BYTES)
     for number in range(12):
@@ -61,7 +61,7 @@ def test_the_newest_requests_outlast_a_restart_in_their_order(tmp_path: Path) ->
     assert not list(tmp_path.iterdir())
 
 
-def test_a_rejected_or_damaged_request_holds_up_no_other(tmp_path: Path) -> None:
+def test_rejected_or_corrupt_request_does_not_block_others(tmp_path: Path) -> None:
     (tmp_path / "000000000007").write_bytes(b"torn")
     receiver = Receiver()
     waiting = Buffer("spans", receiver.send, tmp_path, 10 * BLOCK_BYTES)
@@ -70,7 +70,7 @@ def test_a_rejected_or_damaged_request_holds_up_no_other(tmp_path: Path) -> None
     assert receiver.drain(waiting) == [b"good"]
 
 
-def test_a_damaged_file_does_not_end_an_outage(
+def test_corrupt_file_does_not_clear_the_outage_state(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", buffer.__name__)
@@ -84,7 +84,7 @@ def test_a_damaged_file_does_not_end_an_outage(
     assert "available again" not in caplog.text
 
 
-def test_what_the_disk_does_not_take_waits_in_bounded_memory(tmp_path: Path) -> None:
+def test_failed_disk_writes_fall_back_to_a_limited_memory_buffer(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     receiver = Receiver()
     waiting = Buffer("spans", receiver.send, tmp_path / "file" / "spans", 1 << 30)
@@ -102,7 +102,7 @@ def record(settings: TelemetrySettings, directory: Path) -> None:
     telemetry.stop()
 
 
-def test_a_receiver_gets_what_an_earlier_process_recorded_during_its_outage(tmp_path: Path) -> None:
+def test_telemetry_buffered_by_a_previous_process_is_delivered(tmp_path: Path) -> None:
     port = free_port()
     settings = TelemetrySettings(endpoint=f"http://127.0.0.1:{port}")
     record(settings, tmp_path)
@@ -137,7 +137,7 @@ def http_receiver(port: int, statuses: list[int]) -> Iterator[list[tuple[int, st
             thread.join()
 
 
-def test_over_http_a_busy_receiver_gets_a_request_again_and_a_refusing_one_does_not(
+def test_http_request_is_retried_when_busy_but_not_when_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "key=value")

@@ -32,14 +32,14 @@ def exported() -> set[str]:
 
 
 @pytest.mark.parametrize("path", [RULES, DASHBOARD], ids=lambda path: path.name)
-def test_queries_name_only_what_controllers_export(path: Path, exported: set[str]) -> None:
+def test_queries_use_only_exported_metrics(path: Path, exported: set[str]) -> None:
     queries = list(queries_in(yaml.safe_load(path.read_text())))
     named = {name for query in queries for name in NAMES.findall(query) if name}
     assert len(queries) > 10
     assert named - exported == set()
 
 
-def test_the_panels_of_the_dashboard_do_not_overlap() -> None:
+def test_dashboard_panels_do_not_overlap() -> None:
     places = [panel["gridPos"] for panel in json.loads(DASHBOARD.read_text())["panels"]]
     cells = [
         (x, y)

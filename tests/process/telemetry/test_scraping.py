@@ -1,4 +1,4 @@
-"""Who may scrape metrics."""
+"""Access control for the metrics endpoint."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def server() -> Iterator[ScrapeServer]:
         ("fe80::1%eth0", False),
     ],
 )
-def test_only_this_host_and_the_allowed_networks_are_answered(
+def test_only_localhost_and_allowed_networks_can_scrape(
     server: ScrapeServer, caller: str, is_allowed: bool
 ) -> None:
     assert server.verify_request(None, (caller, 40000)) == is_allowed
 
 
-def test_connections_are_limited_and_one_that_ends_frees_its_place(server: ScrapeServer) -> None:
+def test_connections_are_limited_and_closing_one_frees_a_slot(server: ScrapeServer) -> None:
     caller = ("192.0.2.9", 40000)
     assert all(server.verify_request(None, caller) for _ in range(MAX_CONNECTIONS))
     assert not server.verify_request(None, caller)

@@ -1,4 +1,4 @@
-"""Spans and metrics, while telemetry is off and while it is on."""
+"""Spans and metrics with telemetry enabled and disabled."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.process.otlp_receiver import OtlpReceiver
 from tests.processes import free_port
 
 
-def test_off_makes_no_spans_and_hands_a_callers_context_on() -> None:
+def test_disabled_telemetry_creates_no_spans_but_propagates_context() -> None:
     assert OFF.span("x") is NO_SPAN
     context = new_trace()
     with OFF.span("x", parent=context) as span:
@@ -28,11 +28,11 @@ def test_off_makes_no_spans_and_hands_a_callers_context_on() -> None:
     assert current() == ""
 
 
-def test_settings_that_ask_for_nothing_start_nothing() -> None:
+def test_empty_configuration_does_not_start_telemetry() -> None:
     assert start(TelemetrySettings(), "x", {}) is OFF
 
 
-def test_spans_are_current_in_their_block_and_exported_below_their_parent() -> None:
+def test_spans_are_current_in_their_block_and_exported_with_their_parent() -> None:
     parent, other = new_trace(), new_trace()
     with OtlpReceiver() as receiver:
         settings = TelemetrySettings(endpoint=f"http://{receiver.address}", sampling_ratio=0.0)
@@ -56,7 +56,7 @@ def test_spans_are_current_in_their_block_and_exported_below_their_parent() -> N
     assert sent["lower"].attributes == {"b": "c"}
 
 
-def test_a_failed_span_names_the_first_cause() -> None:
+def test_failed_span_records_the_first_cause() -> None:
     def fail(name: str, cause: str) -> None:
         with telemetry.span(name) as span:
             if cause:
@@ -107,7 +107,7 @@ except TelemetryUnavailable as error:
 """
 
 
-def test_without_opentelemetry_everything_runs_and_only_telling_is_refused() -> None:
+def test_opentelemetry_is_required_only_when_telemetry_is_enabled() -> None:
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT], capture_output=True, text=True, timeout=60, check=False
     )
@@ -115,7 +115,7 @@ def test_without_opentelemetry_everything_runs_and_only_telling_is_refused() -> 
     assert ".[otlp]" in done.stdout
 
 
-def test_an_address_that_is_taken_is_named() -> None:
+def test_address_in_use_is_reported() -> None:
     port = free_port()
     settings = TelemetrySettings(prometheus_address=f"127.0.0.1:{port}")
     first = start(settings, "x", {})

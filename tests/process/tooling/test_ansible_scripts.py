@@ -55,7 +55,7 @@ def test_keys_are_protected_and_never_overwritten(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("entry", "says"), [(CA_ENTRY, "rotated\n"), (f"{SPARE_KEY_PREFIX}1", "")])
-def test_the_ansible_role_sees_that_the_key_store_has_the_authority(
+def test_ansible_role_detects_the_ca_in_the_key_store(
     tmp_path: Path, entry: str, says: str
 ) -> None:
     tasks = ROLE / "tasks/log_kind.yml"

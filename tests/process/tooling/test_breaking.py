@@ -1,4 +1,4 @@
-"""The check of the protobuf contract finds a break, until its baseline is moved."""
+"""The protobuf compatibility check reports a breaking change until the baseline is updated."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def check(clone: Path) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_a_field_of_another_type_is_found_until_the_baseline_moves(clone: Path) -> None:
+def test_field_type_change_is_reported_until_the_baseline_is_updated(clone: Path) -> None:
     assert check(clone).returncode == 0
     policy = clone / "proto" / "souverix" / "v1" / "policy.proto"
     text = policy.read_text()

@@ -1,4 +1,4 @@
-"""A confined test that leaves its process fails, and is told what to do."""
+"""An in-process test that uses resources outside its process fails with an explanation."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.confinement import confined
     ],
     ids=["socket", "process"],
 )
-def test_who_leaves_the_process_fails_though_the_error_was_handled(
+def test_confinement_violation_fails_the_test_even_if_the_error_is_caught(
     leave: Callable[[], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with (

@@ -11,7 +11,7 @@ from zipfile import ZipFile
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_the_client_needs_nothing_but_its_requirements(tmp_path: Path) -> None:
+def test_client_needs_only_its_declared_dependencies(tmp_path: Path) -> None:
     build = "from hatchling.build import build_wheel; import sys; build_wheel(sys.argv[1])"
     subprocess.run([sys.executable, "-c", build, tmp_path], cwd=ROOT / "client", check=True)
     (wheel,) = tmp_path.glob("souverix_client-*.whl")
@@ -24,7 +24,7 @@ def test_the_client_needs_nothing_but_its_requirements(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-I", "-S", "-c", use, tmp_path, wheel], check=True)
 
 
-def test_updaters_are_shipped_as_programs(tmp_path: Path) -> None:
+def test_updaters_are_shipped_as_executables(tmp_path: Path) -> None:
     build = "from hatchling.build import build_wheel; import sys; build_wheel(sys.argv[1])"
     subprocess.run([sys.executable, "-c", build, tmp_path], cwd=ROOT, check=True)
     (wheel,) = tmp_path.glob("*.whl")

@@ -1,4 +1,4 @@
-"""A forked program is a process like any other."""
+"""Forked test programs behave like ordinary subprocesses."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.forked_programs import run, start_process
 from tools.lab.waiting import wait_until
 
 
-def test_its_output_and_exit_status_are_its_own() -> None:
+def test_forked_process_has_its_own_output_and_exit_status() -> None:
     version = run([sys.executable, "-m", "souverix.cli.main", "--version"])
     assert (version.returncode, version.stderr) == (0, "")
     assert version.stdout.startswith("souverixctl ")
@@ -20,13 +20,13 @@ def test_its_output_and_exit_status_are_its_own() -> None:
     assert "Usage: souverixctl" in bogus.stderr
 
 
-def test_its_environment_is_the_one_given() -> None:
+def test_forked_process_uses_the_given_environment() -> None:
     command = [sys.executable, "-m", "souverix.cli.main", "get", "nodes"]
     ran = run(command, {**os.environ, "SOUVERIX_SERVER": "no address"})
     assert "no address" in ran.stderr
 
 
-def test_it_obeys_signals_and_writes_its_log(tmp_path: Path) -> None:
+def test_forked_process_handles_signals_and_writes_its_log(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "souverix.node.main", "run", "--node", "n1"]
     command += ["--controller", "127.0.0.1:1", "--state-dir", str(tmp_path / "state")]
     for number, status in ((signal.SIGTERM, 0), (signal.SIGKILL, -signal.SIGKILL)):
@@ -38,7 +38,7 @@ def test_it_obeys_signals_and_writes_its_log(tmp_path: Path) -> None:
         agent.stop()
 
 
-def test_a_signal_to_one_that_has_just_ended_does_nothing(tmp_path: Path) -> None:
+def test_signaling_an_exited_process_has_no_effect(tmp_path: Path) -> None:
     version = start_process(
         tmp_path, "version", [sys.executable, "-m", "souverix.cli.main", "--version"]
     )

@@ -1,4 +1,4 @@
-"""What the configurations of a federation on this machine say."""
+"""Generated configuration files for a local federation."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def laid_out(directory: Path) -> dict[str, ControllerConfig]:
     return found
 
 
-def test_a_linked_domain_dials_its_parent_and_an_air_gapped_one_nobody(tmp_path: Path) -> None:
+def test_domain_connects_to_its_parent_unless_air_gapped(tmp_path: Path) -> None:
     configs = laid_out(tmp_path)
     linked, island = configs[LINKED].parent, configs[ISLAND].parent
     assert linked is not None

@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[3]
 SHARE = PORT_SPAN // PORT_SHARES
 
 
-def test_a_port_that_is_in_use_or_taken_is_not_given() -> None:
+def test_busy_or_reserved_port_is_not_allocated() -> None:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", free_port(())))
         listener.listen()
@@ -20,12 +20,12 @@ def test_a_port_that_is_in_use_or_taken_is_not_given() -> None:
     assert not found & {used, used + 1}
 
 
-def test_no_port_is_given_twice_in_a_row_of_many() -> None:
+def test_consecutive_allocations_return_distinct_ports() -> None:
     found = [free_port(()) for _ in range(SHARE // 2)]
     assert len(set(found)) == len(found)
 
 
-def test_processes_at_work_at_once_are_given_ports_of_different_shares(tmp_path: Path) -> None:
+def test_concurrent_processes_use_separate_port_ranges(tmp_path: Path) -> None:
     own = {free_port(()) for _ in range(50)}
     program = (
         "from tools.lab.processes import free_port; print(*(free_port(()) for _ in range(50)))"
@@ -44,7 +44,7 @@ def test_processes_at_work_at_once_are_given_ports_of_different_shares(tmp_path:
     assert max(own) < min(others) or max(others) < min(own)
 
 
-def test_variables_are_set_for_one_process_alone(tmp_path: Path) -> None:
+def test_environment_variables_apply_to_one_process_only(tmp_path: Path) -> None:
     program = [sys.executable, "-c", "import os; print(os.environ.get('SOUVERIX_TEST', 'none'))"]
     with_it = start_process(tmp_path, "with", program, {"SOUVERIX_TEST": "set"})
     without = start_process(tmp_path, "without", program)
@@ -54,6 +54,6 @@ def test_variables_are_set_for_one_process_alone(tmp_path: Path) -> None:
     assert (with_it.log_path.read_text(), without.log_path.read_text()) == ("set\n", "none\n")
 
 
-def test_local_controllers_and_those_of_the_unit_have_one_allocators_settings() -> None:
+def test_local_controllers_use_the_same_allocator_settings_as_the_systemd_unit() -> None:
     unit = (ROOT / "deploy/systemd/souverix-controller@.service").read_text()
     assert f"MALLOC_CONF={MALLOC_CONF}\n" in unit

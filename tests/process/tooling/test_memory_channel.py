@@ -1,4 +1,4 @@
-"""gRPC in memory does to handlers and callers what real gRPC does."""
+"""In-memory gRPC behaves like real gRPC for both handlers and clients."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def channel(request: pytest.FixtureRequest, handlers: Handlers) -> AsyncIt
     await server.stop(None)
 
 
-async def test_metadata_goes_both_ways(channel: Any) -> None:
+async def test_metadata_is_sent_in_both_directions(channel: Any) -> None:
     call = channel.unary_unary("/test/Echo")(b"hello", metadata=(("said", "this"),))
     assert dict(await call.initial_metadata()) == {"seen": "this"}
     assert await call == b"hello"
@@ -81,7 +81,7 @@ async def test_metadata_goes_both_ways(channel: Any) -> None:
     assert await call.code() is grpc.StatusCode.OK
 
 
-async def test_a_refusal_carries_its_status(channel: Any) -> None:
+async def test_rejection_includes_its_status(channel: Any) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await channel.unary_unary("/test/Refuse")(b"")
     status = rpc_status.from_call(caught.value)  # type: ignore[arg-type]
@@ -92,13 +92,13 @@ async def test_a_refusal_carries_its_status(channel: Any) -> None:
     ("method", "code"),
     [("Fail", grpc.StatusCode.UNKNOWN), ("Unheard", grpc.StatusCode.UNIMPLEMENTED)],
 )
-async def test_faults_have_a_status(channel: Any, method: str, code: grpc.StatusCode) -> None:
+async def test_errors_map_to_a_status(channel: Any, method: str, code: grpc.StatusCode) -> None:
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await channel.unary_unary(f"/test/{method}")(b"")
     assert caught.value.code() is code
 
 
-async def test_a_deadline_ends_both_sides(channel: Any, handlers: Handlers) -> None:
+async def test_deadline_terminates_both_sides(channel: Any, handlers: Handlers) -> None:
     call = channel.unary_stream("/test/Hang")(b"first", timeout=0.2)
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         assert [response async for response in call] == [b"first"]
@@ -106,7 +106,7 @@ async def test_a_deadline_ends_both_sides(channel: Any, handlers: Handlers) -> N
     await asyncio.wait_for(handlers.ended.wait(), 60)
 
 
-async def test_a_caller_that_leaves_ends_the_handler(channel: Any, handlers: Handlers) -> None:
+async def test_client_cancellation_stops_the_handler(channel: Any, handlers: Handlers) -> None:
     call = channel.unary_stream("/test/Hang")(b"first")
     assert await call.read() == b"first"
     call.cancel()
@@ -116,7 +116,7 @@ async def test_a_caller_that_leaves_ends_the_handler(channel: Any, handlers: Han
     await asyncio.wait_for(handlers.ended.wait(), 60)
 
 
-async def test_streams_of_requests_are_written_or_iterated(channel: Any) -> None:
+async def test_request_streams_can_be_written_or_iterated(channel: Any) -> None:
     talk = channel.stream_stream("/test/Talk")()
     await talk.write(b"a")
     assert await talk.read() == b"A"

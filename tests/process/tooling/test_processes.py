@@ -44,7 +44,7 @@ def test_a_process_that_ends_early_fails_the_wait_with_its_log(
         process.wait_for_log("ready")
 
 
-def test_a_restart_has_a_log_of_its_own(start_process: ProcessStarter) -> None:
+def test_restarted_process_has_a_separate_log(start_process: ProcessStarter) -> None:
     first = start_process("sleeper", [sys.executable, "-c", SLEEP])
     first.wait_for_log("up")
     first.kill()
@@ -53,7 +53,7 @@ def test_a_restart_has_a_log_of_its_own(start_process: ProcessStarter) -> None:
     assert first.log_path != second.log_path
 
 
-def test_nothing_is_left_behind_paused_or_deaf(
+def test_paused_and_unresponsive_processes_are_cleaned_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.processes.STOP_WITHIN_S", 0.2)

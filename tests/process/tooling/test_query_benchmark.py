@@ -1,4 +1,4 @@
-"""The benchmarks of queries send requests that a controller accepts."""
+"""The query benchmarks send valid requests."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def reference() -> dict[Path, str]:
     return generated()
 
 
-def test_the_reference_has_what_the_code_declares_and_is_not_committed(
+def test_reference_matches_the_code_and_is_not_committed(
     reference: dict[Path, str],
 ) -> None:
     text = "\n".join(reference.values())
@@ -95,12 +95,12 @@ def dead_links(pages: dict[Path, str], other_paths: set[Path]) -> list[str]:
     return dead
 
 
-def test_no_link_is_dead_in_a_fresh_clone(clone: set[Path]) -> None:
+def test_fresh_clone_has_no_broken_links(clone: set[Path]) -> None:
     pages = {path: path.read_text() for path in clone if path.suffix == ".md"}
     assert not dead_links(pages, clone)
 
 
-def test_no_link_is_dead_in_the_site(clone: set[Path], reference: dict[Path, str]) -> None:
+def test_site_has_no_broken_links(clone: set[Path], reference: dict[Path, str]) -> None:
     site = {path for path in clone if path.is_relative_to(DOCS)}
     pages = {path: link_to_reference(path.read_text()) for path in site if path.suffix == ".md"}
     assert "](reference/settings.md)" in pages[DOCS / "README.md"]

@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[3]
 
 
-def test_a_seed_is_the_same_simulation_in_every_process() -> None:
+def test_seed_produces_the_same_simulation_in_every_process() -> None:
     told = set()
     for hash_seed in ("1", "2"):
         done = subprocess.run(

@@ -1,4 +1,4 @@
-"""The story as it is told: what is shown at the end of it."""
+"""The tour's steps, final result and cleanup."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ def outcomes(count: int, *, ok: bool = True) -> list[Outcome]:
     return [Outcome(n, step.title, ok, "seen", 1.0) for n, step in enumerate(STEPS[:count], 1)]
 
 
-def test_every_step_has_a_title_of_its_own() -> None:
+def test_every_step_has_a_unique_title() -> None:
     assert len({step.title for step in STEPS}) == len(STEPS)
 
 
-def test_a_story_that_broke_off_or_has_a_failed_step_has_not_succeeded() -> None:
+def test_aborted_tour_or_failed_step_is_not_a_success() -> None:
     assert succeeded(outcomes(len(STEPS)))
     assert not succeeded(outcomes(len(STEPS) - 1))
     assert not succeeded(outcomes(len(STEPS), ok=False))

@@ -1,4 +1,4 @@
-"""Channels and listeners over real sockets: who gets through, and which certificate is shown."""
+"""Authentication and certificate reloading for channels and listeners over real sockets."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -66,7 +66,7 @@ def node(certificate_tree: CertificateTree) -> Credentials:
     return certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1").read()
 
 
-async def test_each_side_knows_the_other(
+async def test_peers_authenticate_each_other(
     certificate_tree: CertificateTree, node: Credentials
 ) -> None:
     async with listening(certificate_tree.controller("edge-zone-a1")) as (address, _):
@@ -76,7 +76,7 @@ async def test_each_side_knows_the_other(
             )
 
 
-async def test_a_controller_of_another_domain_is_not_the_one_wanted(
+async def test_controller_from_the_wrong_domain_is_rejected(
     certificate_tree: CertificateTree, node: Credentials
 ) -> None:
     for domain in ("edge-zone-a2", "region-a"):
@@ -87,7 +87,7 @@ async def test_a_controller_of_another_domain_is_not_the_one_wanted(
             assert "Hostname Verification" in said
 
 
-async def test_a_sibling_cannot_make_itself_the_controller_of_another_domain(
+async def test_sibling_cannot_impersonate_another_domains_controller(
     certificate_tree: CertificateTree, node: Credentials, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Even with its authority in hostile hands: the certificate of that authority does not permit the name."""
@@ -100,7 +100,7 @@ async def test_a_sibling_cannot_make_itself_the_controller_of_another_domain(
         assert "permitted subtree violation" in said
 
 
-async def test_who_shows_no_certificate_or_one_of_others_does_not_get_in(
+async def test_missing_or_untrusted_client_certificate_is_rejected(
     certificate_tree: CertificateTree, node: Credentials, tmp_path: Path
 ) -> None:
     stranger = CertificateTree(tmp_path, {"global": "", "region-a": "global"})
@@ -114,7 +114,7 @@ async def test_who_shows_no_certificate_or_one_of_others_does_not_get_in(
         assert await ask(address, ClientTls.from_credentials(known, name))
 
 
-async def test_an_expired_certificate_does_not_get_in(
+async def test_expired_certificate_is_rejected(
     certificate_tree: CertificateTree, node: Credentials
 ) -> None:
     brief = certificate_tree.leaf(
@@ -126,7 +126,7 @@ async def test_an_expired_certificate_does_not_get_in(
         )
 
 
-async def test_a_listener_that_demands_none_serves_those_without(
+async def test_listener_without_client_auth_accepts_anonymous_clients(
     certificate_tree: CertificateTree, node: Credentials
 ) -> None:
     files = certificate_tree.controller("edge-zone-a1")
@@ -138,7 +138,7 @@ async def test_a_listener_that_demands_none_serves_those_without(
             assert await who(b"", timeout=PATIENCE_S) == b"nobody"
 
 
-async def test_a_renewed_certificate_is_shown_at_once_and_a_broken_file_changes_nothing(
+async def test_renewed_certificate_is_served_immediately_and_an_invalid_file_is_ignored(
     certificate_tree: CertificateTree, node: Credentials
 ) -> None:
     files = certificate_tree.controller("edge-zone-a1")
@@ -159,7 +159,7 @@ async def test_a_renewed_certificate_is_shown_at_once_and_a_broken_file_changes_
             assert await ask(address, tls)
 
 
-def test_grpc_is_given_a_configuration_only_when_the_certificate_is_another(
+def test_grpc_is_reconfigured_only_when_the_certificate_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """What is given replaces what handshakes under way are using."""

@@ -85,7 +85,7 @@ async def target_of(dialer: Dialer, hub: Hub, *addresses: str) -> routes.Route:
         return connection.route
 
 
-async def test_each_address_of_a_name_gets_its_turn_and_the_name_is_resolved_anew(hub: Hub) -> None:
+async def test_every_resolved_address_is_tried_and_dns_is_queried_again(hub: Hub) -> None:
     name = hub.at("hub.example")
     async with Dialer(environment={}) as dialer:
         with pytest.raises(Unreachable, match="DNS lookup failed"):
@@ -98,7 +98,7 @@ async def test_each_address_of_a_name_gets_its_turn_and_the_name_is_resolved_ane
     assert {first.target, second.target} == {hub.at("127.0.0.2"), hub.at("127.0.0.3")}
 
 
-async def test_a_hint_is_followed_but_must_prove_the_name(
+async def test_leader_hint_is_followed_with_server_name_verification(
     hub: Hub, certificate_tree: CertificateTree
 ) -> None:
     stranger = grpc.aio.server()
@@ -117,7 +117,7 @@ async def test_a_hint_is_followed_but_must_prove_the_name(
     await stranger.stop(0)
 
 
-async def test_a_hint_opens_no_way_beside_several_configured_ones(hub: Hub) -> None:
+async def test_hint_cannot_add_an_address_when_several_are_configured(hub: Hub) -> None:
     async with TcpProxy("127.0.0.3", hub.port) as tunnel, Dialer(environment={}) as dialer:
         tunnel.cut()
         addresses = (tunnel.endpoint, hub.at("127.0.0.2"))
@@ -127,7 +127,7 @@ async def test_a_hint_opens_no_way_beside_several_configured_ones(hub: Hub) -> N
             dialer.record_rejection(standby, hub.at("127.0.0.3"))
 
 
-async def test_a_slow_leader_is_overtaken_by_its_standby_and_still_gets_one_handshake(
+async def test_slow_leader_gets_one_handshake_even_if_its_standby_responds_first(
     hub: Hub,
 ) -> None:
     async with TcpProxy("127.0.0.3", hub.port) as leader, Dialer(environment={}) as dialer:
@@ -147,7 +147,9 @@ async def test_a_slow_leader_is_overtaken_by_its_standby_and_still_gets_one_hand
             assert [each.fileno() for each in leader.clients] == [first.fileno()]
 
 
-async def test_a_name_that_hangs_delays_no_other_also_when_blocking(hub: Hub) -> None:
+async def test_hung_dns_lookup_does_not_delay_other_addresses_even_in_blocking_mode(
+    hub: Hub,
+) -> None:
     def dial() -> str:
         dialer = Dialer(is_blocking=True, environment={})
         connection = run_blocking(
@@ -159,7 +161,7 @@ async def test_a_name_that_hangs_delays_no_other_also_when_blocking(hub: Hub) ->
     assert await asyncio.to_thread(dial) == hub.at("127.0.0.2")
 
 
-async def test_silence_is_named_when_the_time_is_up(hub: Hub) -> None:
+async def test_unresponsive_address_is_reported_on_timeout(hub: Hub) -> None:
     async with TcpProxy("127.0.0.2", hub.port) as silent:
         silent.swallow_replies()
         with pytest.raises(Unreachable, match=r"timed out after 0\.3 s") as unreachable:
@@ -168,7 +170,7 @@ async def test_silence_is_named_when_the_time_is_up(hub: Hub) -> None:
         await until(lambda: not silent.connections, "the attempt to be closed")
 
 
-async def test_a_name_that_only_the_proxy_knows_is_reached(hub: Hub) -> None:
+async def test_hostname_resolvable_only_by_the_proxy_is_reachable(hub: Hub) -> None:
     with HttpProxy({"hub.example": "127.0.0.2"}, "site:p@ss") as proxy:
         dialer = Dialer(environment={"https_proxy": f"http://site:p%40ss@{proxy.endpoint}"})
         route = await target_of(dialer, hub, hub.at("hub.example"))
@@ -176,7 +178,7 @@ async def test_a_name_that_only_the_proxy_knows_is_reached(hub: Hub) -> None:
         assert proxy.asked == [route.address] * 2
 
 
-async def test_a_direct_path_that_works_is_kept_and_plain_text_never_goes_to_a_proxy(
+async def test_working_direct_route_is_retained_and_plaintext_is_never_proxied(
     hub: Hub,
 ) -> None:
     with HttpProxy({}) as proxy:
@@ -187,7 +189,7 @@ async def test_a_direct_path_that_works_is_kept_and_plain_text_never_goes_to_a_p
         assert proxy.asked == []
 
 
-async def test_a_refused_connection_is_told_in_few_words(hub: Hub) -> None:
+async def test_connection_refused_error_is_concise(hub: Hub) -> None:
     address = hub.at("127.0.0.9")
     with pytest.raises(Unreachable, match=f"^{address}: (connect: )?Connection refused"):
         await Dialer(environment={}).open([address], hub.tls)
@@ -200,7 +202,7 @@ async def test_a_refused_connection_is_told_in_few_words(hub: Hub) -> None:
         ("secret-1", "403; configure the proxy to allow CONNECT"),
     ],
 )
-async def test_a_refusal_of_the_proxy_is_explained_without_the_password(
+async def test_proxy_rejection_is_reported_without_the_password(
     hub: Hub, password: str, advice: str
 ) -> None:
     with HttpProxy({}, "site:secret-1") as proxy:
@@ -228,7 +230,7 @@ def test_a_rejected_proxy_connection_is_closed_while_its_error_is_kept(
         assert ours.fileno() == -1
 
 
-async def test_a_socket_that_nobody_waits_for_any_more_is_closed(
+async def test_abandoned_socket_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     late, connecting, connected = socket.socket(), threading.Event(), threading.Event()
@@ -247,7 +249,7 @@ async def test_a_socket_that_nobody_waits_for_any_more_is_closed(
     await until(lambda: late.fileno() == -1, "the socket to be closed")
 
 
-async def test_an_expired_certificate_is_named_whoever_has_it(
+async def test_expired_client_or_server_certificate_is_reported(
     hub: Hub, certificate_tree: CertificateTree
 ) -> None:
     then = certificate_tree.made_at - timedelta(minutes=4)

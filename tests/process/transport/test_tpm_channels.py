@@ -76,7 +76,7 @@ def site(
     server.stop(0).wait()
 
 
-def test_the_caller_learns_why_the_tpm_does_not_sign(site: Site) -> None:
+def test_tpm_signing_error_reaches_the_caller(site: Site) -> None:
     assert ACCEPTED in answer(site.channel())
     site.tpm.power_cut()
     assert ACCEPTED in answer(site.channel())
@@ -84,7 +84,7 @@ def test_the_caller_learns_why_the_tpm_does_not_sign(site: Site) -> None:
     assert "was cleared" in answer(site.channel())
 
 
-def test_a_slow_signature_delays_no_other_channel_and_may_come_after_its_own_is_closed(
+def test_slow_signature_blocks_no_other_channel_and_can_finish_after_close(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, released = threading.Event(), threading.Event()
@@ -109,7 +109,7 @@ def test_a_slow_signature_delays_no_other_channel_and_may_come_after_its_own_is_
     assert ACCEPTED in answer(site.channel())
 
 
-def test_grpc_has_a_thread_for_each_such_channel_until_it_is_closed(site: Site) -> None:
+def test_grpc_uses_one_thread_per_open_tpm_channel(site: Site) -> None:
     before = set(threading.enumerate())
     with site.channel():
         (thread,) = (each for each in set(threading.enumerate()) - before if "lambda" in each.name)
@@ -125,7 +125,7 @@ def test_a_rotation_keeps_the_keys_and_needs_no_tpm(site: Site) -> None:
         assert rechain_credentials(own, (*own.roots, root), authorities).key_pem == own.key_pem
 
 
-def test_damaged_keys_are_not_taken_for_a_cleared_tpm(site: Site) -> None:
+def test_corrupt_keys_are_not_mistaken_for_a_cleared_tpm(site: Site) -> None:
     first, _, *rest = site.files.key.read_bytes().splitlines(keepends=True)
     site.files.key.write_bytes(b"".join((first, *rest)))
     with pytest.raises(FilesUnusable, match=r"identity\.pem: .* corrupt"):

@@ -1,4 +1,4 @@
-"""What holds for every page that links lead to: for one zone's administrator at each level, also during a cut."""
+"""Checks on every reachable page, crawled as a zone administrator at each level and during a partition."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def _assert_none(faults: Iterable[tuple[str, Document]]) -> None:
     assert not found, "\n".join(f"{address}: {fault}" for fault, address in found.items())
 
 
-def test_no_link_is_dead(visit: Visit) -> None:
+def test_no_links_are_broken(visit: Visit) -> None:
     _assert_none(
         (f"{page.response.status_code}, from {page.source}: {page.words[-4:]}", page)
         for page in visit.pages
@@ -120,29 +120,29 @@ def test_no_link_is_dead(visit: Visit) -> None:
     )
 
 
-def test_every_page_has_the_strict_content_policy(visit: Visit) -> None:
+def test_every_page_has_a_strict_content_security_policy(visit: Visit) -> None:
     for page in (each for each in visit.pages if each.elements):
         assert "unsafe" not in page.response.headers["content-security-policy"], page.address
         assert not re.search(r'<[^>]* (style|on[a-z]+)="', page.response.text), page.address
 
 
-def test_no_page_asks_for_what_the_person_may_not_see(visit: Visit) -> None:
+def test_pages_request_only_data_that_the_user_can_read(visit: Visit) -> None:
     assert not visit.refusals
 
 
-def test_no_page_has_words_for_machines(visit: Visit) -> None:
+def test_pages_show_no_raw_identifiers(visit: Visit) -> None:
     _assert_none(
         (text, page) for page in visit.pages for text in page.words if FOR_MACHINES.search(text)
     )
 
 
-def test_each_count_says_what_it_counts(visit: Visit) -> None:
+def test_every_count_is_labeled(visit: Visit) -> None:
     _assert_none(
         (text, page) for page in visit.pages for text in page.unmarked if COUNT.search(text)
     )
 
 
-def test_each_figure_is_that_of_the_api(visit: Visit) -> None:
+def test_every_number_matches_the_api(visit: Visit) -> None:
     # The figures of a form are those of its dry run. The tests of forms and jobs compare them with the effect.
     pages = [each for each in visit.pages if each.figures and not each.address.startswith("/do/")]
     assert pages
@@ -174,7 +174,7 @@ def _read_again(http: httpx.Client, address: str) -> Document:
     return page
 
 
-def test_no_page_keeps_anybody_out(browser: Browser, stage: Stage, crawled: Crawled) -> None:
+def test_every_page_is_accessible(browser: Browser, stage: Stage, crawled: Crawled) -> None:
     problems = []
     for user, addresses in ((ADMIN, samples(crawled("fleet"))), (MINE_ADMIN, ["/"])):
         with opened(browser, stage.console(user)) as page:
@@ -190,7 +190,7 @@ def test_no_page_keeps_anybody_out(browser: Browser, stage: Stage, crawled: Craw
     assert not problems, "\n".join(problems)
 
 
-def test_pages_can_be_read_without_scripts(
+def test_pages_are_readable_without_javascript(
     browser: Browser, stage: Stage, crawled: Crawled
 ) -> None:
     with opened(browser, stage.console(), scripts=False) as page:
@@ -199,7 +199,7 @@ def test_pages_can_be_read_without_scripts(
             expect(page.get_by_role("heading", level=1)).to_be_visible()
 
 
-def test_looking_back_begins_at_the_present(browser: Browser, stage: Stage) -> None:
+def test_point_in_time_view_starts_at_the_current_time(browser: Browser, stage: Stage) -> None:
     # The field has whole minutes, and nothing is known of a time before the log began.
     http = stage.http(HARBOUR_ADMIN)
     wait_until(

@@ -1,4 +1,4 @@
-"""Forms write what their preview and their command say, once, and with the rights of the person."""
+"""Forms write exactly the change shown in their preview and CLI command, once, with the user's permissions."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def test_a_zone_sees_its_share_and_who_decides(stage: Stage, user: str, zone: st
     )
 
 
-def test_a_rollout_with_too_many_failures_offers_only_what_helps(stage: Stage) -> None:
+def test_rollout_with_too_many_failures_offers_only_relevant_actions(stage: Stage) -> None:
     person = stage.person(HARBOUR_ADMIN)
     page = person.read(f"/{PAUSED}")
     assert re.search("Pause reason .*1 node", page)
@@ -111,7 +111,7 @@ def test_a_rollout_with_too_many_failures_offers_only_what_helps(stage: Stage) -
     assert "it is paused" in person.ask("pause-rollout", name=PAUSED, job="yes")
 
 
-def test_the_form_of_a_policy_shows_values_and_what_overrules_them(stage: Stage) -> None:
+def test_policy_form_shows_values_and_their_overrides(stage: Stage) -> None:
     shown = stage.person(HARBOUR_ADMIN).ask(
         "create-policy", domain=HARBOUR, id="unwritten", config="heater=eco\nlimit=1"
     )
@@ -122,7 +122,7 @@ def test_the_form_of_a_policy_shows_values_and_what_overrules_them(stage: Stage)
 # Writes.
 
 
-def test_the_shown_command_has_the_effect_of_the_form(stage: Stage, hana: httpx.Client) -> None:
+def test_displayed_command_is_equivalent_to_the_form(stage: Stage, hana: httpx.Client) -> None:
     typed = {
         "config": "app:log.level = it's $HOME\r\napp:ports=[1, 2]",
         "priority": "-3",
@@ -152,9 +152,7 @@ def test_a_form_that_is_sent_twice_writes_once(stage: Stage, hana: httpx.Client)
     assert f"user:{HARBOUR_ADMIN}" in entry
 
 
-def test_what_was_typed_after_the_preview_is_previewed_first(
-    stage: Stage, hana: httpx.Client
-) -> None:
+def test_edits_after_a_preview_require_a_new_preview(stage: Stage, hana: httpx.Client) -> None:
     preview = send(hana, hana.get(CREATE), TRIAL)
     assert "No changes were made" in send(hana, preview, {"version": "app=9"}).text
     assert spec(stage) is None
@@ -167,16 +165,16 @@ def test_what_was_typed_after_the_preview_is_previewed_first(
         ("config", "no value"), ("config", "app:a={"), ("maintenance-window", "sometimes"),
     ],
 )  # fmt: skip
-def test_a_wrong_value_stays_with_its_reason(hana: httpx.Client, field: str, value: str) -> None:
+def test_invalid_value_is_preserved_and_shown_with_its_error(
+    hana: httpx.Client, field: str, value: str
+) -> None:
     page = send(hana, hana.get(CREATE), TRIAL | {field: value})
     assert re.findall(r'name="([\w-]+)"[^>]* aria-invalid', page.text) == [field], text_of(page)
     assert fields_in(page).items() >= (TRIAL | {field: value}).items()
     assert "previewed" not in fields_in(page)
 
 
-def test_an_edit_writes_only_what_was_changed(
-    stage: Stage, hana: httpx.Client, tmp_path: Path
-) -> None:
+def test_edit_writes_only_changed_fields(stage: Stage, hana: httpx.Client, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("hunter2")
     values = """--config app:a.b=1 --config 'app:text="1"' --config 'app:hosts={"x.y": 1}' --version db=2"""
     others = f"--secret app:key={tmp_path}/secret --priority 4 --min-battery 9 --enforced --node-tag nobody"
@@ -200,7 +198,7 @@ def test_an_edit_writes_only_what_was_changed(
     assert {name: value for name, value in spec(stage).items() if value} == expected
 
 
-def test_the_change_of_a_colleague_is_noticed_and_kept(stage: Stage, hana: httpx.Client) -> None:
+def test_concurrent_change_is_detected_and_preserved(stage: Stage, hana: httpx.Client) -> None:
     do(hana, CREATE, TRIAL | {"config": "app:a=1\napp:b=1"})
     preview = send(hana, hana.get(EDIT), {"config": "a=2\nb=1"})
     deletion = hana.get(f"/do/delete-policy?name={NAME}")
@@ -218,7 +216,7 @@ def test_the_change_of_a_colleague_is_noticed_and_kept(stage: Stage, hana: httpx
     )
 
 
-def test_access_is_given_changed_and_taken_away_at_a_site_that_is_cut_off(stage: Stage) -> None:
+def test_access_is_granted_changed_and_revoked_at_a_disconnected_site(stage: Stage) -> None:
     mia, listed = stage.http(MINE_ADMIN), f"/domains/{MINE}/role-bindings"
     create = f"/do/create-role-binding?domain={MINE}"
     do(mia, create, {"member": "user:noor", "role": "fleet-admin"})
@@ -232,7 +230,7 @@ def test_access_is_given_changed_and_taken_away_at_a_site_that_is_cut_off(stage:
     assert "noor" not in mia.get(listed).text
 
 
-def test_a_refused_preview_is_audited_only_for_a_missing_right(stage: Stage) -> None:
+def test_rejected_preview_is_audited_only_for_a_missing_permission(stage: Stage) -> None:
     for person in (stage.person(HARBOUR_ADMIN), stage.person("stranger", HARBOUR)):
         person.ask("create-policy", domain=HARBOUR, id="peek", **{"maintenance-window": "x"})
     entries = stage.run(f"get audit --resource domains/{HARBOUR}/policies/peek", HARBOUR)["entries"]
@@ -240,7 +238,7 @@ def test_a_refused_preview_is_audited_only_for_a_missing_right(stage: Stage) -> 
     assert sum("CreatePolicy" in str(each) for each in entries) == 1
 
 
-def test_a_viewer_is_offered_no_change(stage: Stage) -> None:
+def test_viewer_is_offered_no_write_actions(stage: Stage) -> None:
     page = stage.http(VIEWER).get(f"/domains/{HARBOUR}/policies").text
     assert "<button disabled>Create policy" in page
     assert "/do/" not in page
@@ -281,7 +279,7 @@ async def test_a_new_resource_gets_its_list_and_its_form(
     assert "trial mint" in listed
 
 
-def test_the_hand_over_of_a_cut_off_zone_waits_and_can_be_cancelled(stage: Stage) -> None:
+def test_authority_transfer_of_a_disconnected_zone_waits_and_can_be_cancelled(stage: Stage) -> None:
     person, form = stage.person(REGION_ADMIN), {"domain": MINE, "to": f"{REGION}-control"}
     asked = person.ask("transfer-authority", **form)
     assert f"New master-of-record {REGION}-control" in asked
@@ -334,7 +332,7 @@ def log(stage: Stage, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path
     stage.client(HARBOUR_ADMIN).call(node_pb2.DeleteNodeRequest(name=f"nodes/{KIOSK}"))
 
 
-def test_a_token_is_shown_once_and_is_in_no_address(stage: Stage) -> None:
+def test_token_is_shown_once_and_never_appears_in_a_url(stage: Stage) -> None:
     http = stage.http(HARBOUR_ADMIN)
     form = fields_in(http.get(f"/do/add-node?domain={HARBOUR}")) | {"node": "once"}
     first, again = (http.post("/do/add-node", data=form) for _ in range(2))
@@ -366,7 +364,7 @@ def test_only_the_machines_that_were_shown_are_approved(stage: Stage) -> None:
     person.do("reject-enrollment", name=seen[2].name)
 
 
-def test_a_log_is_followed_without_a_script_while_the_role_lasts(stage: Stage, log: Path) -> None:
+def test_log_streams_without_javascript_until_the_role_is_revoked(stage: Stage, log: Path) -> None:
     person, page = stage.person(HARBOUR_ADMIN), f"/nodes/{KIOSK}/logs?log=shop"
     binding, ended = f"role-binding {HARBOUR}/shop", tunnels_ended(stage)
     assert "You need the log reader role" in person.read(page)
@@ -396,7 +394,7 @@ async def followed(client: AsyncClient, **query: str) -> Any:
 
 
 @pytest.mark.parametrize("cause", ["window", "sign-out"])
-async def test_windows_share_a_tunnel_that_ends_with_them_or_with_the_sign_out(
+async def test_windows_share_a_tunnel_that_closes_with_them_or_on_sign_out(
     stage: Stage, reader: AsyncClient, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
     monkeypatch.setattr(logs, "IDLE_S", 2 * DEADLINE_S)
@@ -412,7 +410,7 @@ async def test_windows_share_a_tunnel_that_ends_with_them_or_with_the_sign_out(
     assert shown.task.done()
 
 
-async def test_logs_are_bounded_and_open_again_only_on_request(
+async def test_log_streams_are_limited_and_reopen_only_on_request(
     reader: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, limit in {"MAX_SHOWN_BYTES": 4, "MAX_READ_BYTES": 8, "MAX_LOGS": 2}.items():
@@ -428,7 +426,7 @@ async def test_logs_are_bounded_and_open_again_only_on_request(
     assert shown is not again is await followed(reader, after=shown.id)
 
 
-def test_a_token_that_cannot_be_made_here_says_where(stage: Stage) -> None:
+def test_token_form_points_to_the_controller_that_can_create_the_token(stage: Stage) -> None:
     assert f"Only the controller for domain {MINE} can enroll" in stage.person().ask(
         "add-node", domain=MINE
     )

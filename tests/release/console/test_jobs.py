@@ -1,6 +1,6 @@
-"""The administrator of one zone does the everyday jobs in a browser: while it is linked, and while it is cut off.
+"""A zone administrator performs everyday tasks in a browser, with the zone both connected and disconnected.
 
-She goes by visible texts alone, and needs at most five steps from the first screen. The API tells what was done.
+Each task uses only visible text and takes at most five steps from the home page. Results are verified through the API.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ def test_a_node_is_added(job: Job, zone: Zone) -> None:
     wait_until(lambda: zone.stage.count(f"id = {node} AND mode = LIVE", HARBOUR), "the new node")
 
 
-def test_several_enrollments_are_approved_at_once(job: Job, zone: Zone) -> None:
+def test_enrollments_are_approved_in_bulk(job: Job, zone: Zone) -> None:
     *chosen, other = (f"{name}-{zone.link}" for name in ("tug", "ferry", "stranger"))
     zone.stage.request_enrollment(HARBOUR, *chosen, other)
     job.open("Enrollments")
@@ -134,7 +134,7 @@ def test_several_enrollments_are_approved_at_once(job: Job, zone: Zone) -> None:
     assert stages == [f"ENROLLMENT_STAGE_{each}" for each in ("APPROVED", "APPROVED", "PENDING")]
 
 
-def test_a_policy_is_created_after_a_wrong_input_and_a_preview(job: Job, zone: Zone) -> None:
+def test_policy_is_created_after_a_validation_error_and_a_preview(job: Job, zone: Zone) -> None:
     name = f"lights-{zone.link}"
     job.open("Policies")
     job.click("Create policy")
@@ -187,7 +187,9 @@ def test_a_rollout_is_planned_and_started(job: Job, zone: Zone) -> None:
     wait_until(lambda: "rempart-1.6.0" in str(zone.run(f"get node {node}")), "the new version")
 
 
-def test_a_paused_rollout_says_why_and_is_ended_there(job: Job, zone: Zone) -> None:
+def test_paused_rollout_shows_the_reason_and_can_be_stopped_from_its_page(
+    job: Job, zone: Zone
+) -> None:
     name = f"tune-{zone.link}"
     failing = f"--action 'run-script tune' --filter 'id = {GATEWAY}'"
     zone.run(f"create job {HARBOUR}/{name} {failing}")
@@ -201,7 +203,7 @@ def test_a_paused_rollout_says_why_and_is_ended_there(job: Job, zone: Zone) -> N
     zone.wait_for_job(name, "ABORTED")
 
 
-def test_who_runs_a_package_is_found_and_exported(job: Job, zone: Zone) -> None:
+def test_nodes_running_a_package_are_found_and_exported(job: Job, zone: Zone) -> None:
     question = f"get affected-nodes openssl --domain {HARBOUR}"
     wait_until(
         lambda: not zone.run(question)["counts"].get("unknownNotRead"),
@@ -222,7 +224,9 @@ def test_who_runs_a_package_is_found_and_exported(job: Job, zone: Zone) -> None:
 @pytest.mark.parametrize(
     ("button", "channel"), [("Keep this value", 11), ("Restore this value", 36)]
 )
-def test_a_conflict_is_settled_either_way(job: Job, zone: Zone, button: str, channel: int) -> None:
+def test_conflict_can_be_resolved_for_either_side(
+    job: Job, zone: Zone, button: str, channel: int
+) -> None:
     policy = next(each for each in CONTESTED if _is_contested(zone, each))
     job.open("Conflicts")
     conflict = job.main.get_by_role("heading", name=policy).locator("..")
@@ -239,7 +243,7 @@ def _is_contested(zone: Zone, policy: str) -> bool:
     return bool(zone.get("policy", policy).get("conflictedAspects"))
 
 
-def test_the_audit_log_says_who_changed_what_and_why(job: Job, zone: Zone) -> None:
+def test_audit_log_shows_who_changed_what_and_why(job: Job, zone: Zone) -> None:
     zone.run(f"label node {CRANE} berth=east-{zone.link} --reason 'moved while {zone.link}'")
     job.open("Audit log")
     job.field("Resource").fill(CRANE)
@@ -265,14 +269,14 @@ def test_a_colleague_gets_access(job: Job, zone: Zone) -> None:
     colleague("command", "ping", NODE, code=5)
 
 
-def test_the_report_of_an_outage_is_read(job: Job, zone: Zone) -> None:
+def test_outage_report_can_be_viewed(job: Job, zone: Zone) -> None:
     zone.run(f"create policy {HARBOUR}/fog-{zone.link} --node-tag horn --config app:horn=on")
     job.open("Outages")
     job.sees(CONTESTED[0] if zone.link == "linked" else "fog-apart")
     expect(job.main).not_to_contain_text("fog-linked")
 
 
-def test_a_zone_reads_why_it_cannot_hand_itself_over(job: Job) -> None:
+def test_zone_explains_why_it_cannot_transfer_its_own_authority(job: Job) -> None:
     job.open("Authority")
     job.sees(
         f"{HARBOUR}-control is the master-of-record for {HARBOUR}", f"administrator of {REGION}"
@@ -280,7 +284,7 @@ def test_a_zone_reads_why_it_cannot_hand_itself_over(job: Job) -> None:
     expect(job.main.get_by_role("link", name="Transfer to")).to_have_count(0)
 
 
-def test_the_region_hands_a_domain_over(browser: Browser, zone: Zone) -> None:
+def test_region_transfers_domain_authority(browser: Browser, zone: Zone) -> None:
     def record() -> Any:
         return zone.stage.run(f"get domain {HARBOUR}", REGION)["domain"]["authority"]["record"]
 
@@ -329,7 +333,7 @@ def bound_site(stage: Stage) -> Stage:
         ("Rollouts", "Create policy", "Versions", "change policies"),
     ],
 )
-def test_what_a_site_may_not_do_alone_is_refused_with_its_reason(
+def test_action_beyond_the_sites_autonomy_is_rejected_with_a_reason(
     browser: Browser, bound_site: Stage, entry: str, button: str, field: str, limit: str
 ) -> None:
     with opened(browser, bound_site.console(MINE_ADMIN)) as page:

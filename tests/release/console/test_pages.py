@@ -1,4 +1,4 @@
-"""What the pages say is true, for each person at each controller."""
+"""Console pages are accurate for every user on every controller."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ HERE = f"/domains/{HARBOUR}"
 
 
 @pytest.mark.parametrize("user", [ADMIN, MINE_ADMIN])
-def test_a_site_that_is_cut_off_opens_on_its_own_domain(stage: Stage, user: str) -> None:
+def test_disconnected_site_opens_on_its_own_domain(stage: Stage, user: str) -> None:
     page = stage.person(user, MINE).read("/")
     assert f"{stage.count(at=MINE)} nodes in {MINE}" in page
     assert f"{MINE} is disconnected from {REGION}" in page
@@ -53,16 +53,16 @@ def test_a_site_that_is_cut_off_opens_on_its_own_domain(stage: Stage, user: str)
     assert "Unreachable for" not in page
 
 
-def test_a_site_says_that_it_knows_only_a_part_of_the_fleet(stage: Stage) -> None:
+def test_site_indicates_that_its_fleet_view_is_partial(stage: Stage) -> None:
     assert "these numbers are incomplete" in stage.person(ADMIN, MINE).read(f"/domains/{TOP}")
 
 
-def test_nodes_behind_a_cut_are_healthy_only_where_they_are_heard(stage: Stage) -> None:
+def test_partitioned_nodes_are_healthy_only_where_they_are_reachable(stage: Stage) -> None:
     assert "healthy 0 " in stage.person().read(f"/domains/{MINE}")
     assert "healthy 0 " not in stage.person(MINE_ADMIN).read("/")
 
 
-def test_a_linked_zone_is_not_called_in_sync_because_its_backlog_is_unknown(stage: Stage) -> None:
+def test_connected_zone_with_an_unknown_backlog_is_not_shown_as_in_sync(stage: Stage) -> None:
     page = stage.person(HARBOUR_ADMIN, REGION).read("/")
     assert "has yet to send to this controller are not included" in page
     assert "in sync" not in page
@@ -72,7 +72,7 @@ def test_a_linked_zone_is_not_called_in_sync_because_its_backlog_is_unknown(stag
 
 
 @pytest.mark.parametrize("at", [TOP, REGION, HARBOUR])
-def test_a_zones_administrator_sees_what_fails_with_its_relay_and_no_neighbour(
+def test_zone_administrator_sees_relay_failure_impact_but_no_sibling_zones(
     stage: Stage, at: str
 ) -> None:
     text = stage.person(HARBOUR_ADMIN, at).read(f"/domains/{HARBOUR}/graph?chosen=nodes/{RELAY}")
@@ -81,7 +81,7 @@ def test_a_zones_administrator_sees_what_fails_with_its_relay_and_no_neighbour(
     assert MINE not in text
 
 
-def test_nodes_behind_a_cut_are_unknown_above_and_current_at_their_site(stage: Stage) -> None:
+def test_partitioned_nodes_are_unknown_upstream_and_current_locally(stage: Stage) -> None:
     above, site = (
         stage.person(MINE_ADMIN, at).read(f"/domains/{MINE}/graph") for at in (TOP, MINE)
     )
@@ -110,14 +110,14 @@ def test_the_worst_nodes_come_first(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("node", [BUOY, f"{MINE}-n1"])
-def test_what_an_unheard_node_has_reported_has_its_age(stage: Stage, node: str) -> None:
+def test_data_from_an_unreachable_node_shows_its_age(stage: Stage, node: str) -> None:
     for page in (f"/domains/{TOP}/nodes?filter=id={node}", f"/nodes/{node}"):
         shown = stage.person(ADMIN).read(page)
         assert len(re.findall(r"was (ok|degraded|in spec|drifting) [<\d ]+m ago", shown)) >= 2
         assert not re.search(r"(?<!was) (ok|in spec) ", shown)
 
 
-def test_a_card_speaks_only_of_rollouts_that_select_its_node(stage: Stage) -> None:
+def test_node_card_shows_only_rollouts_that_select_the_node(stage: Stage) -> None:
     person = stage.person(HARBOUR_ADMIN)
     assert f"of {REGION}/codecs has not been rolled out" in person.read(f"/nodes/{NODE}")
     assert not re.search("selects this node|codecs", person.read(f"/nodes/{RELAY}"))
@@ -156,13 +156,13 @@ def test_search_ignores_case(stage: Stage, text: str, link: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["mine", '" OR id:* OR id="', "\\"])
-def test_search_finds_nothing_in_other_zones_and_takes_no_filter(stage: Stage, text: str) -> None:
+def test_search_excludes_other_zones_and_does_not_accept_filters(stage: Stage, text: str) -> None:
     page = stage.http(HARBOUR_ADMIN, TOP).get("/find", params={"q": text})
     assert "No results found" in text_of(page)
 
 
 @pytest.mark.parametrize("page", ["nodes?filter=a b", "software?purl=a b"])
-def test_a_wrong_question_stays_in_its_form(stage: Stage, page: str) -> None:
+def test_invalid_query_is_preserved_in_the_form(stage: Stage, page: str) -> None:
     shown = stage.http(HARBOUR_ADMIN).get(f"/domains/{HARBOUR}/{page}").text
     assert 'value="a b"' in shown
     assert 'class="error' in shown
@@ -181,7 +181,7 @@ def rows_of(export: httpx.Response) -> list[dict[str, str]]:
     return list(csv.DictReader(export.text.splitlines(keepends=True)))
 
 
-def test_each_kind_of_item_says_where_and_has_a_next_step_that_opens(stage: Stage) -> None:
+def test_every_attention_kind_has_a_location_and_a_working_action_link(stage: Stage) -> None:
     call = stage.client(HARBOUR_ADMIN).call
     resources = {
         "command unsuccessful": call(command_pb2.ListCommandsRequest(domain=HARBOUR))
@@ -214,7 +214,7 @@ def test_each_kind_of_item_says_where_and_has_a_next_step_that_opens(stage: Stag
         assert "/do/" in address or ' aria-invalid="true"' not in page.text, address
 
 
-def test_the_pages_of_the_audit_log_and_its_export_have_every_entry(stage: Stage) -> None:
+def test_audit_log_pages_and_export_include_every_entry(stage: Stage) -> None:
     browser = stage.http(ADMIN)
     request = audit_pb2.ListAuditEntriesRequest(outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED)
     entries = stage.client().fetch_all(request).entries
@@ -231,24 +231,24 @@ def test_the_pages_of_the_audit_log_and_its_export_have_every_entry(stage: Stage
     assert times == sorted(times, reverse=True)
 
 
-def test_an_entry_says_from_what_to_what_and_why(stage: Stage) -> None:
+def test_audit_entry_shows_old_value_new_value_and_reason(stage: Stage) -> None:
     text = stage.person(HARBOUR_ADMIN).read(f"{HERE}/audit?resource={SICK}&who={ADMIN}")
     assert "phase active → quarantined" in text
     assert "its disk reports errors" in text
 
 
-def test_an_action_is_found_by_the_words_that_show_it(stage: Stage) -> None:
+def test_audit_action_is_searchable_by_its_display_text(stage: Stage) -> None:
     text = stage.person(HARBOUR_ADMIN).read(f"{HERE}/audit?action=node key pinned&resource={SICK}")
     assert f"node key pinned node {SICK}" in text
 
 
-def test_a_wrong_filter_of_the_audit_log_stays_in_its_field(stage: Stage) -> None:
+def test_invalid_audit_filter_is_preserved_in_its_field(stage: Stage) -> None:
     page = stage.http(HARBOUR_ADMIN).get(f"{HERE}/audit?resource=nobody")
     assert re.search(r'value="nobody"[^>]*aria-invalid', page.text)
     assert "Resource not found" in page.text
 
 
-def test_the_confirmation_of_a_conflict_shows_what_stays_and_what_goes(stage: Stage) -> None:
+def test_conflict_confirmation_shows_the_kept_and_discarded_values(stage: Stage) -> None:
     browser = stage.http(HARBOUR_ADMIN)
     page = browser.get(f"{HERE}/conflicts")
     assert f"{HARBOUR}-control won because it was written later" in page.text
@@ -262,7 +262,7 @@ def test_the_confirmation_of_a_conflict_shows_what_stays_and_what_goes(stage: St
 
 
 @pytest.mark.parametrize("page", ["audit", "outages", "attention", "conflicts"])
-def test_a_viewer_is_told_what_needs_more_rights(stage: Stage, page: str) -> None:
+def test_viewer_sees_which_features_need_more_permissions(stage: Stage, page: str) -> None:
     assert "you need the" in stage.person(VIEWER).read(f"{HERE}/{page}")
 
 
@@ -283,7 +283,7 @@ def test_a_viewer_is_told_what_needs_more_rights(stage: Stage, page: str) -> Non
         f"commands?node={NODE}",
     ],
 )
-def test_a_list_tells_its_total_and_exports_as_many_rows(stage: Stage, page: str) -> None:
+def test_list_total_matches_the_exported_row_count(stage: Stage, page: str) -> None:
     browser = stage.http(HARBOUR_ADMIN)
 
     def agree() -> bool:
@@ -300,7 +300,7 @@ def test_a_list_tells_its_total_and_exports_as_many_rows(stage: Stage, page: str
 # These change the federation, so they come last.
 
 
-def test_a_site_that_is_cut_off_reads_what_it_has_decided_alone(stage: Stage) -> None:
+def test_disconnected_site_shows_its_autonomous_decisions(stage: Stage) -> None:
     stage.run(f"create policy {MINE}/alone --node-tag none --config app:a=b --reason storm", MINE)
     stage.run(f"delete policy {MINE}/alone --yes", MINE)
     text = stage.person(MINE_ADMIN).read(f"/domains/{MINE}/outages")
@@ -308,7 +308,7 @@ def test_a_site_that_is_cut_off_reads_what_it_has_decided_alone(stage: Stage) ->
     assert re.search("create policy alone .* storm", text)
 
 
-def test_nodes_that_run_a_package_are_apart_from_those_not_known(stage: Stage) -> None:
+def test_nodes_running_a_package_are_listed_separately_from_unknown_nodes(stage: Stage) -> None:
     page, http = f"/domains/{HARBOUR}/software?purl=openssl", stage.http(HARBOUR_ADMIN)
     stage.run(f"create node boxed --domain {HARBOUR}", HARBOUR)
     wait_until(lambda: "boxed" in http.get(f"{page}&show=unknown").text, "the new node")
@@ -340,7 +340,7 @@ def test_the_next_page_and_the_export_keep_filter_and_order(stage: Stage) -> Non
     assert [row["Node"] for row in csv.DictReader(export.splitlines())] == ids
 
 
-def test_somebody_with_two_zones_is_led_to_both_and_to_nothing_above(stage: Stage) -> None:
+def test_user_with_two_zones_gets_links_to_both_but_not_to_their_parent(stage: Stage) -> None:
     for zone in ("east", "west"):
         stage.run(f"create domain {zone} --parent {TOP}")
         stage.run(f"create role-binding {zone}/tom --role viewer --member user:tom")
@@ -373,7 +373,7 @@ def test_a_vulnerability_is_found_and_shown_with_its_exemption(stage: Stage) -> 
     assert "no port is open" in told
 
 
-def test_a_node_without_a_tpm_has_a_trust_chain_that_hardware_does_not_prove(stage: Stage) -> None:
+def test_trust_chain_without_a_tpm_is_not_shown_as_hardware_backed(stage: Stage) -> None:
     http = stage.http(HARBOUR_ADMIN)
     text = text_of(http.get(f"/nodes/{NODE}")).lower()
     assert "self-reported" in text

@@ -1,4 +1,4 @@
-"""A controller grows to three replicas with an etcd of their own. Its agent, relay and child follow a fail-over."""
+"""A controller scales to three replicas with embedded etcd. Its agent, relay and child follow a failover."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def federation(
             process.kill()
 
 
-def test_a_controller_grows_to_three_replicas_and_loses_its_first(
+def test_controller_scales_to_three_replicas_and_survives_losing_the_first(
     federation: LocalFederation,
 ) -> None:
     directory, settings, ctl = (

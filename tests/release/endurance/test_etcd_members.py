@@ -1,5 +1,5 @@
-"""A controller on an etcd of three members, under writes: whatever happens to the members, the log has each
-acknowledged write exactly once, and the controller goes on without a restart.
+"""A controller on a three-member etcd cluster survives member failures under load without restarting, and commits each
+acknowledged write exactly once.
 """
 
 from __future__ import annotations
@@ -206,7 +206,9 @@ def load(cluster: Cluster, federation: LocalFederation) -> Iterator[PolicyLoad]:
     check_writes(load, cluster, federation)
 
 
-def test_writes_go_on_after_the_leader_was_killed(cluster: Cluster, load: PolicyLoad) -> None:
+def test_writes_continue_after_the_etcd_leader_is_killed(
+    cluster: Cluster, load: PolicyLoad
+) -> None:
     for _ in range(2):
         leader = cluster.leader()
         cluster.kill(leader)
@@ -217,9 +219,7 @@ def test_writes_go_on_after_the_leader_was_killed(cluster: Cluster, load: Policy
         wait_for_writes(load)
 
 
-def test_a_member_that_is_lost_for_good_is_replaced_under_writes(
-    cluster: Cluster, load: PolicyLoad
-) -> None:
+def test_permanently_lost_member_is_replaced_under_load(cluster: Cluster, load: PolicyLoad) -> None:
     lost, old, _ = cluster.members
     lost_id = cluster.id_of(lost)
     cluster.kill(lost)
@@ -235,13 +235,13 @@ def test_a_member_that_is_lost_for_good_is_replaced_under_writes(
     cluster.kill(old)
 
 
-def test_writes_go_on_while_the_leadership_moves(cluster: Cluster, load: PolicyLoad) -> None:
+def test_writes_continue_during_leadership_transfer(cluster: Cluster, load: PolicyLoad) -> None:
     for member in [*cluster.members, *cluster.members]:
         cluster.make_leader(member)
         wait_for_writes(load)
 
 
-def test_writes_are_refused_without_a_majority_and_go_on_when_there_is_one(
+def test_writes_fail_without_quorum_and_resume_when_it_returns(
     cluster: Cluster, load: PolicyLoad
 ) -> None:
     for member in cluster.members[:2]:
@@ -250,7 +250,7 @@ def test_writes_are_refused_without_a_majority_and_go_on_when_there_is_one(
     cluster.start_again(cluster.members[0])
 
 
-def test_writes_go_on_when_all_members_have_room_again(cluster: Cluster, load: PolicyLoad) -> None:
+def test_writes_resume_when_all_members_have_free_space(cluster: Cluster, load: PolicyLoad) -> None:
     # The alarm of one member stops writes at all of them.
     revision = max(asyncio.run(use_up_quota(each.endpoint)) for each in cluster.members)
     wait_until(lambda: load.refusals, "an error for the caller")

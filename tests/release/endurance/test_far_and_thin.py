@@ -1,10 +1,10 @@
-"""Zone, relay, agents, command line and payloads make progress over thin and far links that are cut.
+"""Sync, relays, agents, the CLI and payloads make progress over unreliable, low-bandwidth, high-latency links.
 
     operator ~~ global ~~ zone ~~ relay -- agent
                            ~~ agent
 
-Each `~~` is such a link, with TLS and the default timers. What crosses it is random, so that its size tells how many of
-the bytes sent were new ones.
+Each `~~` is such a link, with TLS and the default timers. The test data is incompressible, so comparing its size with
+the bytes sent reveals retransmissions.
 """
 
 from __future__ import annotations
@@ -286,7 +286,9 @@ def work_as_a_site(site: Site) -> None:
         assert "CLOCK" not in site.ctl(domain)("get", "attention", "-o", "json").out
 
 
-def test_everything_arrives_without_much_repetition_and_the_modes_are_true(tmp_path: Path) -> None:
+def test_all_data_arrives_with_few_retransmissions_and_accurate_connectivity_modes(
+    tmp_path: Path,
+) -> None:
     """Both lines run at once, because each mostly waits."""
 
     def run(line: Line) -> None:

@@ -1,4 +1,4 @@
-"""Three minutes of broken links and callers that give up leave nothing in the memory of controllers."""
+"""Three minutes of broken links and cancelled requests do not leak controller memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The load generator of the benchmarks speaks the protocol of this build."""
+"""The benchmark load generator is compatible with the current protocol."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ NODES = range(10)
 
 
 @pytest.mark.skipif(shutil.which("go") is None, reason="the load generator needs Go")
-def test_its_nodes_connect_return_with_reports_and_answer_commands() -> None:
+def test_generated_nodes_connect_replay_reports_and_answer_commands() -> None:
     with (
         deployed([DomainPlan(DOMAIN, kind="global", level="global")]) as deployment,
         Swarm(deployment.certificates, DOMAIN, deployment.address(DOMAIN)) as swarm,

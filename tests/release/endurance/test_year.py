@@ -1,4 +1,4 @@
-"""A zone lives for a year: all invariants hold, and neither its history nor its memory grows without end."""
+"""A zone runs for a simulated year. All invariants hold, and its history and memory stay bounded."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.simulation.year import MONTHS, NODES, play_year
 SEED, MANY = 9, range(1, 9)
 
 
-def test_a_zone_lives_for_a_year() -> None:
+def test_zone_runs_for_a_year() -> None:
     figures = play_year(SEED)
     assert figures.restores == 1
     assert figures.crashes == figures.cuts == MONTHS
@@ -21,11 +21,11 @@ def test_a_zone_lives_for_a_year() -> None:
 
 
 @pytest.mark.parametrize("seed", MANY)
-def test_other_years_hold_every_invariant(seed: int) -> None:
+def test_invariants_hold_for_other_simulated_years(seed: int) -> None:
     assert play_year(seed).restores == 1
 
 
-def test_a_year_in_which_no_history_is_removed_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_history_pruning_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SupersededEventFinder, "scan", lambda superseded, commit: None)
     with pytest.raises(InvariantViolated, match="old reports"):
         play_year(SEED)

@@ -1,8 +1,8 @@
-"""Whatever is sent to any method of a controller, a clean status comes back.
+"""Every controller method returns a clean gRPC status for arbitrary input.
 
-The methods are those that the controller tells of by reflection, so a new one is tried without a word here. Each
-request follows from the seed, the method's name, its number, and the names in the replies so far. A failure shows its
-bytes and the command that repeats the run.
+Methods are discovered through reflection, so new methods are covered automatically. Each request is derived from the
+seed, the method name, the request number and the names in earlier responses. A failure prints the request bytes and the
+command to reproduce the run.
 """
 
 from __future__ import annotations
@@ -238,7 +238,7 @@ def refusals_audited(clients: Clients) -> int:
 
 
 @pytest.mark.parametrize("seed", [SEED])
-def test_every_method_bears_whatever_is_sent(federation: LocalFederation, seed: int) -> None:
+def test_every_method_tolerates_arbitrary_input(federation: LocalFederation, seed: int) -> None:
     address = federation.address(DOMAIN)
     with Clients(address) as clients:
         words = populate(clients)

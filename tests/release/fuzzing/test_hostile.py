@@ -1,4 +1,4 @@
-"""A share of `python -m tests.hostile` for bundles and runs, with real processes, and proof that it notices."""
+"""Runs a sample of `python -m tests.hostile` on bundles and event runs, and checks that it detects injected bugs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_hostile_runs_do_no_harm(zones_runs: Runs) -> None:
     assert {"CHAIN_MISMATCH", "SEAL_INVALID", "OWN_STREAM_AHEAD"} <= set(attacked.outcomes)
 
 
-def test_a_seal_that_is_not_checked_is_noticed(
+def test_skipped_signature_check_is_detected(
     zones_runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(KeyRing, "is_seal_valid", lambda *_: True)
@@ -32,7 +32,7 @@ def test_a_seal_that_is_not_checked_is_noticed(
         attack("run", zones_runs, SEED, 300)
 
 
-def test_hostile_bundles_do_no_harm_and_one_that_did_is_noticed(
+def test_hostile_bundles_are_harmless_and_a_harmful_one_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with bundles(tmp_path) as target:

@@ -1,4 +1,4 @@
-"""Many simulated fleets with random faults hold every invariant."""
+"""All invariants hold across many simulated fleets with random faults."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def check(summary: Summary, seeds: int) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_a_thousand_fleets_hold_every_invariant() -> None:
+def test_invariants_hold_for_a_thousand_fleets() -> None:
     check(run_campaign(0, FLEETS), FLEETS)
 
 

@@ -1,4 +1,4 @@
-"""The Ansible role: it takes hosts with systemd and SSH to a region, and lets that grow to three controllers."""
+"""The Ansible role deploys a region on hosts with systemd and SSH, then scales it to three controllers."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def changes(played: str) -> dict[str, set[str]]:
     return changed
 
 
-def test_empty_hosts_become_a_region_that_grows(operator: Machine, tmp_path: Path) -> None:
+def test_region_is_deployed_on_empty_hosts_and_scaled_up(operator: Machine, tmp_path: Path) -> None:
     directory = tmp_path / "operator" / "deploy" / "ansible"
     (directory / "hosts.yml").write_text(inventory())
 

@@ -1,6 +1,6 @@
-"""The procedures of the docs, played as they are written, on hosts with systemd and the packages, while writes go on.
+"""Runs the documented procedures verbatim, under write load, on hosts with systemd and the packages.
 
-The tests share the hosts, and each continues where the one before has ended. After a failure, the others fail at once.
+The tests share the hosts and build on each other. After one test fails, the remaining tests fail immediately.
 """
 
 # ruff: noqa: T201 pytest shows what a failed test has printed
@@ -153,7 +153,7 @@ def fleet(shared_fleet: Fleet) -> Iterator[Fleet]:
     print(shared_fleet.journals())
 
 
-def test_empty_hosts_become_a_fleet(fleet: Fleet) -> None:
+def test_fleet_is_deployed_on_empty_hosts(fleet: Fleet) -> None:
     printed = fleet.play("deploy/controllers.md#set-up-a-federation")
     assert re.search(r"^edge-7 .* LIVE ", printed, re.MULTILINE)
     assert "user:bob has operator in zone-1" in printed, "Bob was refused"
@@ -188,7 +188,7 @@ def test_a_zone_grows_to_three_replicas_and_fails_over(fleet: Fleet) -> None:
     fleet.wait_until_quiet()
 
 
-def test_autonomy_sync_and_strategy_change(fleet: Fleet) -> None:
+def test_autonomy_sync_mode_and_conflict_strategy_can_be_changed(fleet: Fleet) -> None:
     fleet.play("operate/domains.md#configure-autonomy-and-sync")
     fleet.write_in("global", "zone-1", "zone-2")
     fleet.wait_for_nodes("edge-7")
@@ -200,7 +200,7 @@ def test_the_signing_key_of_three_replicas_is_replaced(fleet: Fleet) -> None:
     fleet.wait_for_nodes("edge-7")
 
 
-def test_authorities_and_the_root_are_replaced_while_a_node_is_away(fleet: Fleet) -> None:
+def test_domain_and_root_cas_are_rotated_while_a_node_is_offline(fleet: Fleet) -> None:
     roots = "ssh root@edge-8.fleet.example cat /var/lib/souverix-node/tls/roots.pem"
     earlier_root = fleet.run(roots)
     fleet.hosts["edge-7"].power_off()
@@ -213,7 +213,7 @@ def test_authorities_and_the_root_are_replaced_while_a_node_is_away(fleet: Fleet
     fleet.wait_until_quiet()
 
 
-def test_a_site_moves_below_another_region(fleet: Fleet) -> None:
+def test_site_moves_to_another_region(fleet: Fleet) -> None:
     # The new root has made all links begin anew. The state of a link further down is unknown for some seconds then.
     dry_run = "federation move zone-2 --new-parent region-b --as zone-2b --dry-run"
     wait_until(lambda: fleet.read(dry_run), "the zone is in sync", timeout_s=WAIT_S)

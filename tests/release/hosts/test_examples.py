@@ -1,4 +1,4 @@
-"""The examples for Redis and nginx, played as their READMEs say, on six hosts with systemd and the shipped units."""
+"""Runs the Redis and nginx example READMEs on six hosts with the shipped systemd units."""
 
 # ruff: noqa: T201 pytest shows what a failed test has printed
 from __future__ import annotations

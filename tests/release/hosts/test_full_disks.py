@@ -1,6 +1,4 @@
-"""Controllers, agents and relays on disks that take no writes: what needs none goes on, and so does the rest when there
-is room again.
-"""
+"""Controllers, agents and relays keep working where possible on unwritable disks, and recover when space is freed."""
 
 from __future__ import annotations
 
@@ -107,9 +105,7 @@ def tells_of_the_disk(client: Clients) -> bool:
     [("sqlite", "full"), ("sqlite", "failing"), ("embedded", "full")],
     indirect=True,
 )
-def test_only_writes_are_refused_while_the_disk_takes_none(
-    federation: LocalFederation, refusal: Refusal
-) -> None:
+def test_unwritable_disk_fails_only_writes(federation: LocalFederation, refusal: Refusal) -> None:
     federation.start_all()
     controller = federation.processes[f"{DOMAIN}/r1"]
     agent = federation.start_agent(DOMAIN, "edge-7")
@@ -130,7 +126,7 @@ def test_only_writes_are_refused_while_the_disk_takes_none(
 
 
 @pytest.mark.parametrize("end", ["stopped", "killed"])
-def test_controller_that_starts_on_a_full_disk_answers_reads_and_writes_when_there_is_room(
+def test_controller_started_on_a_full_disk_serves_reads_and_later_accepts_writes(
     federation: LocalFederation, disk: SmallDisk, end: str
 ) -> None:
     federation.start_all()
@@ -154,7 +150,7 @@ def test_controller_that_starts_on_a_full_disk_answers_reads_and_writes_when_the
 
 
 @pytest.mark.parametrize("end", ["stopped", "killed"])
-def test_controller_that_starts_on_a_read_only_file_system_answers_reads(
+def test_controller_started_on_a_read_only_file_system_serves_reads(
     federation: LocalFederation, disk: SmallDisk, end: str
 ) -> None:
     federation.start_all()
@@ -174,7 +170,7 @@ def test_controller_that_starts_on_a_read_only_file_system_answers_reads(
 
 
 @pytest.mark.parametrize("federation", ["sqlite", "embedded"], indirect=True)
-def test_controller_without_a_log_says_that_the_disk_is_full(
+def test_controller_without_a_log_reports_the_full_disk(
     federation: LocalFederation, disk: SmallDisk
 ) -> None:
     disk.fill()
@@ -229,7 +225,7 @@ def wait_for_report(client: Clients, node: str) -> None:
     wait_until(lambda: reported_ms() > before_ms, "a newer report")
 
 
-def test_node_with_a_full_disk_reports_and_takes_commands(
+def test_node_with_a_full_disk_sends_reports_and_accepts_commands(
     federation: LocalFederation, node_disk: SmallDisk
 ) -> None:
     federation.start_all()
@@ -244,7 +240,7 @@ def test_node_with_a_full_disk_reports_and_takes_commands(
             agent = federation.start_agent(DOMAIN, "edge-7", *OFTEN)
 
 
-def test_agent_that_starts_on_a_full_disk_waits_for_room(
+def test_agent_started_on_a_full_disk_waits_for_free_space(
     federation: LocalFederation, node_disk: SmallDisk
 ) -> None:
     federation.start_all()

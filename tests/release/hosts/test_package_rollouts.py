@@ -13,7 +13,7 @@ from tests.process.updated_nodes import Site
 from tests.small_disk import may_mount
 
 
-def test_packages_that_belong_together_fall_back_and_are_undone_together(site: Site) -> None:
+def test_grouped_packages_are_rolled_back_and_undone_together(site: Site) -> None:
     if not may_mount(site.federation.directory):
         pytest.skip("needs the permission to mount")
     with Machine(site.federation.directory) as machine:

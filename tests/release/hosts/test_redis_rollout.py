@@ -162,7 +162,7 @@ def fleet(tmp_path: Path) -> Iterator[Fleet]:
                     fleet.ask(node, password, "shutdown", "nosave")
 
 
-def test_redis_follows_its_file(fleet: Fleet) -> None:
+def test_redis_converges_to_the_applied_file(fleet: Fleet) -> None:
     rollout = Rollout(fleet.ctl, "global/redis")
     fleet.file.write_text(FLEET_FILE)
     fleet.ctl("create", "secrets", "-f", fleet.file)

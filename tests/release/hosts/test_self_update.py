@@ -1,4 +1,4 @@
-"""An agent updates itself, and the relay and the controller on its host. All fall back if a version does not start."""
+"""An agent updates itself and the relay and controller on its host, and rolls back if a version fails to start."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def federation(tmp_path: Path) -> Iterator[LocalFederation]:
         yield running
 
 
-def test_souverix_updates_itself_and_falls_back(
+def test_souverix_updates_itself_and_rolls_back(
     federation: LocalFederation, tmp_path: Path
 ) -> None:
     host = Host(federation, tmp_path / "host")

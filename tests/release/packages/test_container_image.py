@@ -1,4 +1,4 @@
-"""The container image: a region runs from the compose file, and a pod from the chart, without permissions."""
+"""The container image runs unprivileged, both from the Compose file and from the Helm chart."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def compose(machine: Machine, shared: Path) -> Compose:
     return call
 
 
-def test_a_region_goes_on_without_a_member_of_etcd_and_a_replica(compose: Compose) -> None:
+def test_region_survives_losing_an_etcd_member_and_a_replica(compose: Compose) -> None:
     def ctl(*arguments: str) -> str:
         return compose("exec", "-T", "region-a-2", "souverixctl", *arguments)
 
@@ -112,24 +112,24 @@ def test_a_region_goes_on_without_a_member_of_etcd_and_a_replica(compose: Compos
     assert "leader" in ctl("federation", "status")
 
 
-def test_programs_have_no_permissions_and_write_to_volumes_only(compose: Compose) -> None:
+def test_processes_are_unprivileged_and_write_only_to_volumes(compose: Compose) -> None:
     script = "id -u; grep CapEff /proc/self/status; ! touch /etc/x /opt/x /usr/x 2>&1"
     user, capabilities, *refused = compose("exec", "-T", "global", "sh", "-c", script).splitlines()
     assert (user, capabilities.split()[1]) == ("10001", "0" * 16)
     assert [line.rpartition(": ")[2] for line in refused] == ["Read-only file system"] * 3
 
 
-def test_somebody_with_a_certificate_enters_the_console(compose: Compose) -> None:
+def test_certificate_user_signs_in_to_the_console(compose: Compose) -> None:
     assert "https://localhost:8443/enter?code=" in compose("run", "--rm", "-T", "login")
 
 
-def test_the_console_has_no_key_but_its_own(compose: Compose) -> None:
+def test_console_can_access_only_its_own_key(compose: Compose) -> None:
     search = ("grep", "--recursive", "--files-with-matches", "PRIVATE KEY", "/etc/souverix")
     assert compose("exec", "-T", "console", *search).split() == ["/etc/souverix/console.key"]
 
 
 @pytest.mark.usefixtures("compose")  # it has made keys
-def test_a_pod_of_the_chart_serves_and_makes_backups_under_any_user_id(
+def test_chart_pod_serves_and_creates_backups_under_any_user_id(
     machine: Machine, shared: Path
 ) -> None:
     where = ("podman", "volume", "inspect", "--format={{.Mountpoint}}", "souverix_global-config")

@@ -1,4 +1,4 @@
-"""The Helm chart: a real Kubernetes API server accepts its objects, and our programs accept the settings in them."""
+"""The Helm chart renders objects that a real API server accepts, and configuration that Souverix accepts."""
 
 from __future__ import annotations
 
@@ -59,9 +59,7 @@ def objects(helm: Path, example: str, *options: str) -> Mapping[tuple[str, str],
 
 
 @pytest.mark.parametrize("example", EXAMPLES)
-def test_programs_accept_the_settings_of_the_examples(
-    helm: Path, example: str, tmp_path: Path
-) -> None:
+def test_example_configurations_are_valid(helm: Path, example: str, tmp_path: Path) -> None:
     call(helm, "lint", "--strict", CHART, "--values", EXAMPLES[example])
     made = objects(helm, example)
     replicas = made["StatefulSet", "x-controller"]["spec"]["replicas"]
@@ -78,7 +76,7 @@ def test_programs_accept_the_settings_of_the_examples(
         assert hosts == names
 
 
-def test_values_reach_all_pods_and_those_of_a_component_only_its_own(
+def test_global_values_apply_to_all_pods_and_component_values_to_their_own(
     helm: Path, tmp_path: Path
 ) -> None:
     values = {
@@ -113,7 +111,7 @@ def test_values_reach_all_pods_and_those_of_a_component_only_its_own(
         assert {*security} == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
 
 
-def test_settings_of_backups_webhooks_and_metrics_match_the_pod(helm: Path, tmp_path: Path) -> None:
+def test_backup_webhook_and_metrics_settings_match_the_pod(helm: Path, tmp_path: Path) -> None:
     made = objects(helm, "region", "--set=controller.metrics.podMonitor.enabled=true")
     file = tmp_path / "x-controller-0.toml"
     file.write_text(made["ConfigMap", "x-controller"]["data"][file.name])
@@ -138,7 +136,7 @@ def test_settings_of_backups_webhooks_and_metrics_match_the_pod(helm: Path, tmp_
     assert [{"port": port}] in [rule["ports"] for rule in rules]
 
 
-def test_a_cluster_takes_the_chart_and_upgrades_keep_the_certificates_of_etcd(
+def test_chart_installs_and_upgrades_preserve_the_etcd_certificates(
     helm: Path, cluster: tuple[str, ...]
 ) -> None:
     for example, path in EXAMPLES.items():
@@ -194,7 +192,7 @@ def secrets_in(manifest: str) -> list[str]:
         ("region", "controller.replica=3", "replica"),
     ],
 )
-def test_mistakes_are_named(helm: Path, example: str, setting: str, said: str) -> None:
+def test_invalid_values_are_reported(helm: Path, example: str, setting: str, said: str) -> None:
     command: list[str | Path] = [helm, "template", "x", CHART, "--set", setting]
     command += ["--values", EXAMPLES[example]]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

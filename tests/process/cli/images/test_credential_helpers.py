@@ -16,7 +16,9 @@ from tests.unit.cli.images.auth_files import written
     "document",
     [{"credHelpers": {"a.example": "ring"}}, {"credsStore": "ring", "auths": {"a.example": {}}}],
 )
-def test_a_helper_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, document: Any) -> None:
+def test_credential_helper_is_invoked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, document: Any
+) -> None:
     helper = tmp_path / "docker-credential-ring"
     helper.write_text("""#!/bin/sh\nprintf '{"Username": "%s", "Secret": "%s"}' "$1" "$(cat)"\n""")
     helper.chmod(0o755)

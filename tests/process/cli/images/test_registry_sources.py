@@ -57,7 +57,7 @@ def test_the_tag_is_resolved_once(
     assert saved(reader, tmp_path) == [scripted.blobs[blob.digest] for blob in image.blobs]
 
 
-def test_the_referrers_api_is_read_page_by_page_and_bad_evidence_spoils_nothing(
+def test_referrers_api_is_paginated_and_invalid_evidence_is_tolerated(
     scripted: ScriptedRegistry, image: oci.Image
 ) -> None:
     blobs, reader = scripted.blobs, ImageReader(scripted.open("app:1"))
@@ -99,7 +99,7 @@ def test_the_referrers_api_is_read_page_by_page_and_bad_evidence_spoils_nothing(
         ),
     ],
 )
-def test_referrers_that_cannot_be_listed_are_not_taken_for_none(
+def test_failure_to_list_referrers_is_not_treated_as_an_empty_list(
     scripted: ScriptedRegistry, image: oci.Image, answer: Answer, told: str
 ) -> None:
     reader = ImageReader(scripted.open("app:1"))
@@ -150,7 +150,7 @@ def test_sboms_without_a_signature_are_found(scripted: ScriptedRegistry) -> None
         ("layer", Answer(200, b"cut", {"Content-Length": "9"}), "failed to read"),
     ],
 )
-def test_a_hostile_answer_is_bounded_and_explained(
+def test_malicious_response_is_size_limited_and_reported(
     scripted: ScriptedRegistry,
     image: oci.Image,
     tmp_path: Path,
@@ -169,9 +169,7 @@ def test_a_hostile_answer_is_bounded_and_explained(
         saved(ImageReader(scripted.open("app:1")), tmp_path)
 
 
-def test_a_digest_that_the_user_gave_is_checked(
-    scripted: ScriptedRegistry, image: oci.Image
-) -> None:
+def test_user_supplied_digest_is_verified(scripted: ScriptedRegistry, image: oci.Image) -> None:
     scripted.tag(image.manifest.digest, scripted.blobs.manifest("arm64")["digest"])
     with pytest.raises(IntegrityError):
         ImageReader(scripted.open(f"app@{image.manifest.digest}"))
@@ -189,7 +187,7 @@ def test_documents_and_layers_cannot_fill_memory_or_disk(
 
 
 @pytest.mark.parametrize("has_ranges", [True, False])
-def test_a_layer_is_continued_after_a_cut(
+def test_interrupted_layer_download_resumes(
     scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path, has_ranges: bool
 ) -> None:
     data = scripted.blobs[image.layers[0].digest]
@@ -203,7 +201,7 @@ def test_a_layer_is_continued_after_a_cut(
     assert saved(ImageReader(scripted.open("app:1")), tmp_path)[-1] == data
 
 
-def test_a_refresh_token_is_exchanged_and_no_login_follows_a_redirect(
+def test_refresh_token_is_exchanged_and_credentials_are_not_sent_on_redirect(
     scripted: ScriptedRegistry, image: oci.Image, tmp_path: Path
 ) -> None:
     auth_file, digest = tmp_path / "auth.json", image.layers[0].digest

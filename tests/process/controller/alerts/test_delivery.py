@@ -1,4 +1,4 @@
-"""Webhooks and audit entries over real connections: the receiver is away, the leader changes, and nothing is lost."""
+"""Webhooks and audit entries are delivered over real connections despite receiver outages and failovers."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def types(hook: WebhookReceiver) -> list[str]:
     return list(told.values())
 
 
-async def test_an_item_is_posted_when_it_begins_and_when_it_ends(
+async def test_webhook_is_sent_when_an_attention_item_starts_and_ends(
     root: Controller, hook: WebhookReceiver
 ) -> None:
     await create(root, "n1")
@@ -109,7 +109,7 @@ async def test_an_item_is_posted_when_it_begins_and_when_it_ends(
     assert ended["data"] == began["data"]
 
 
-async def test_the_next_leader_repeats_nothing_and_tells_what_ended_meanwhile(
+async def test_new_leader_reports_resolved_items_without_sending_duplicates(
     root: Controller, hook: WebhookReceiver
 ) -> None:
     await create(root, "n1", "n2")
@@ -124,7 +124,7 @@ async def test_the_next_leader_repeats_nothing_and_tells_what_ended_meanwhile(
         await until(lambda: types(hook) == ["started", "started", "ended", "ended"])
 
 
-async def test_a_message_is_repeated_with_its_id_until_it_is_accepted(
+async def test_message_is_retried_with_the_same_id_until_accepted(
     root: Controller, hook: WebhookReceiver
 ) -> None:
     hook.status = 503
@@ -143,7 +143,7 @@ async def test_a_message_is_repeated_with_its_id_until_it_is_accepted(
     assert len({str(body) for body in hook.bodies}) == 1
 
 
-async def test_a_refused_message_does_not_stop_others(
+async def test_rejected_message_does_not_block_others(
     root: Controller, hook: WebhookReceiver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await create(root, "n1", "n2")
@@ -162,7 +162,7 @@ async def test_a_refused_message_does_not_stop_others(
         await until(lambda: webhook.delivery_delay_s() == 0)
 
 
-async def test_items_that_do_not_matter_to_a_receiver_are_not_posted(
+async def test_items_outside_the_receivers_filter_are_not_sent(
     root: Controller, hook: WebhookReceiver
 ) -> None:
     await create(root, "n1", "n2")
@@ -174,7 +174,7 @@ async def test_items_that_do_not_matter_to_a_receiver_are_not_posted(
     assert [body["data"]["resource"] for body in hook.bodies] == ["nodes/n2"]
 
 
-def test_a_secret_that_is_none_is_refused(tmp_path: Path) -> None:
+def test_invalid_webhook_secret_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     for text, fault in (("", "empty"), ("whsec_???", "base64"), ("whsec_c2hvcnQ=", "24 bytes")):
         path.write_text(text)
@@ -217,7 +217,7 @@ def exporting(root: Controller, siem: SyslogReceiver, **settings: Any) -> AuditE
     return AuditExport(root.replica, AuditReceiverSection(siem.address, **settings))
 
 
-async def test_no_entry_is_missing_after_an_outage_and_a_change_of_leaders(
+async def test_no_audit_entry_is_lost_across_an_outage_and_a_failover(
     root: Controller,
 ) -> None:
     await audit(root, 1, 2)
@@ -244,7 +244,9 @@ async def test_no_entry_is_missing_after_an_outage_and_a_change_of_leaders(
         assert len(siem.entries()) == seen + 1, "what the receiver has is not sent again"
 
 
-async def test_a_receiver_that_dies_before_it_has_read_all_gets_it_again(root: Controller) -> None:
+async def test_entries_are_resent_if_the_receiver_crashes_before_reading_them(
+    root: Controller,
+) -> None:
     await audit(root, *range(500))
     with SyslogReceiver() as siem:
         siem.deaths = 2
@@ -253,7 +255,7 @@ async def test_a_receiver_that_dies_before_it_has_read_all_gets_it_again(root: C
         assert siem.deaths == 0
 
 
-async def test_entries_go_by_tls_to_a_receiver_that_proves_its_name(
+async def test_entries_are_sent_over_tls_with_hostname_verification(
     root: Controller, certificate_tree: CertificateTree
 ) -> None:
     await audit(root, 1)
@@ -271,7 +273,7 @@ async def test_entries_go_by_tls_to_a_receiver_that_proves_its_name(
             await until(lambda: numbers(siem) == [1, 2])
 
 
-def test_files_that_cannot_be_read_are_named_at_the_start(root: Controller) -> None:
+def test_unreadable_files_are_reported_at_startup(root: Controller) -> None:
     settings = AuditReceiverSection("127.0.0.1:6514", ca="/nowhere.pem")
     with pytest.raises(ConfigError, match="audit_receiver"):
         AuditExport(root.replica, settings)

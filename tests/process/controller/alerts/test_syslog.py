@@ -53,7 +53,7 @@ def test_a_batch_is_not_delivered_if_the_receiver_dies(run: Run, size: int, cont
         assert siem.deaths == 0
 
 
-async def test_a_receiver_that_does_not_close_has_not_confirmed(
+async def test_batch_is_unconfirmed_until_the_receiver_closes_the_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("controller.features.alerts.syslog.TIMEOUT_S", 0.3)

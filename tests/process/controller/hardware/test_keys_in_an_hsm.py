@@ -1,4 +1,4 @@
-"""The key of a region's authority moves into SoftHSM, and is replaced there."""
+"""A region's CA key is imported into SoftHSM and rotated there."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tools.lab.rotation import FINISH, SWITCH
 from tools.lab.waiting import until
 
 
-async def test_a_key_moves_in_and_a_rotation_waits_for_the_hsm(
+async def test_key_is_imported_and_rotation_waits_for_the_hsm(
     hsm: SoftHsm, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.features.rotation.reconciler.KEY_RETRY_S", 0.5)

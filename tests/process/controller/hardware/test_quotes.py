@@ -1,4 +1,4 @@
-"""Quotes by swtpm over real streams. Each demand, policy and change of a release brings exactly one challenge."""
+"""swtpm quotes over real streams. Each trigger, policy change or release change causes exactly one challenge."""
 
 from __future__ import annotations
 
@@ -176,7 +176,7 @@ async def accept(controller: Controller) -> None:
     )
 
 
-async def test_an_update_and_its_fall_back_are_verified_and_each_log_is_sent_once(
+async def test_update_and_rollback_are_verified_and_each_boot_log_is_sent_once(
     served: Controller, machine: Machine
 ) -> None:
     await release(served, "vmlinuz-2")
@@ -197,7 +197,7 @@ async def test_an_update_and_its_fall_back_are_verified_and_each_log_is_sent_onc
     assert machine.decision(await machine.quoted()) is None
 
 
-async def test_a_kernel_counts_only_while_its_release_is_verified(
+async def test_kernel_is_trusted_only_while_its_release_is_verified(
     served: Controller, machine: Machine
 ) -> None:
     machine.boot(boot_events("vmlinuz-2"))
@@ -214,7 +214,7 @@ async def test_a_kernel_counts_only_while_its_release_is_verified(
     assert (await machine.answer()).state == FAILED
 
 
-async def test_a_release_that_waits_for_its_verdict_neither_fails_nor_verifies(
+async def test_release_with_a_pending_verdict_neither_fails_nor_passes_attestation(
     served: Controller, machine: Machine
 ) -> None:
     await expect(served, rules=RULES)
@@ -225,7 +225,7 @@ async def test_a_release_that_waits_for_its_verdict_neither_fails_nor_verifies(
     assert machine.decision(await machine.quoted()).state == VERIFIED
 
 
-async def test_no_appended_or_relabelled_event_fulfils_a_rule(
+async def test_appended_or_relabeled_events_cannot_satisfy_a_rule(
     served: Controller, machine: Machine
 ) -> None:
     await machine.start(served)
@@ -243,7 +243,7 @@ async def test_no_appended_or_relabelled_event_fulfils_a_rule(
         assert expected in format_findings(await machine.attest())
 
 
-async def test_each_fault_of_the_log_is_reported_and_ends_with_its_repair(
+async def test_boot_log_errors_are_reported_until_fixed(
     served: Controller, machine: Machine
 ) -> None:
     await machine.start(served)
@@ -295,7 +295,7 @@ async def test_without_boot_rules_a_changed_log_fails_until_accepted_and_causes_
     assert (await machine.attest()).state == FAILED
 
 
-async def test_an_inactive_bank_proves_no_boot(
+async def test_inactive_pcr_bank_cannot_attest_the_boot(
     served: Controller, new_tpm: Callable[..., Swtpm], tmp_path: Path
 ) -> None:
     entry = await Machine(new_tpm(banks=["sha384"]), tmp_path).start(served)
@@ -303,7 +303,7 @@ async def test_an_inactive_bank_proves_no_boot(
     assert "enable the TPM's SHA-256 bank" in format_findings(entry)
 
 
-async def test_other_pcrs_with_the_digest_of_a_good_boot_prove_nothing(
+async def test_valid_boot_digest_from_the_wrong_pcrs_is_not_accepted(
     served: Controller, machine: Machine
 ) -> None:
     await machine.start(served)
@@ -318,7 +318,7 @@ async def test_other_pcrs_with_the_digest_of_a_good_boot_prove_nothing(
     assert "must cover exactly PCRs 0 to 9" in format_findings(machine.decision(said))
 
 
-async def test_only_a_quote_by_the_bound_key_over_this_statement_counts(
+async def test_quote_must_use_the_bound_key_and_cover_the_statement(
     served: Controller, machine: Machine
 ) -> None:
     await machine.bind(served)
@@ -345,14 +345,14 @@ async def test_only_a_quote_by_the_bound_key_over_this_statement_counts(
     assert machine.refusal(await machine.quoted()) == "KEY_NOT_BOUND"
 
 
-async def test_a_node_without_a_tpm_fulfils_no_boot_rule(served: Controller) -> None:
+async def test_node_without_a_tpm_cannot_satisfy_boot_rules(served: Controller) -> None:
     await expect(served, rules=RULES)
     await attested(served)
     assert state_of(served) == FAILED
     assert "not in a TPM" in format_findings(recorded(served))
 
 
-async def test_a_move_power_cuts_and_a_clear_are_no_failure(
+async def test_attestation_survives_key_migration_power_loss_and_tpm_clear(
     served: Controller, machine: Machine
 ) -> None:
     await expect(served, "program")
@@ -373,7 +373,7 @@ async def test_a_move_power_cuts_and_a_clear_are_no_failure(
     )
 
 
-async def test_a_clone_is_found_after_a_restart_and_stays_failed_until_accepted(
+async def test_clone_is_detected_after_a_restart_and_fails_until_accepted(
     directory: Directory, machine: Machine
 ) -> None:
     with machine.swtpm.clone() as clone:
@@ -398,7 +398,7 @@ async def test_a_clone_is_found_after_a_restart_and_stays_failed_until_accepted(
             assert (await machine.answer()).state == VERIFIED
 
 
-async def test_a_clock_behind_that_of_an_unrecorded_quote_is_found(
+async def test_clock_regression_since_an_unrecorded_quote_is_detected(
     served: Controller, machine: Machine
 ) -> None:
     await machine.start(served)
@@ -410,7 +410,9 @@ async def test_a_clock_behind_that_of_an_unrecorded_quote_is_found(
     assert machine.decision(earlier).reason == "TPM_STEPPED_BACK"
 
 
-async def test_a_lower_domain_cannot_release_a_kernel_for_a_rule_above(served: Controller) -> None:
+async def test_child_domain_cannot_publish_a_kernel_to_satisfy_an_upstream_rule(
+    served: Controller,
+) -> None:
     await served.declare("site", ROOT)
     policy = attestation_pb2.AttestationPolicySpec(rules=RULES)
     await write(served, "domains/site", "site", attestation_policy=policy)
@@ -426,7 +428,7 @@ async def test_a_lower_domain_cannot_release_a_kernel_for_a_rule_above(served: C
 
 
 @pytest.mark.parametrize("command", [Command.PCR_READ, Command.QUOTE])
-async def test_an_agent_answers_the_same_challenge_after_power_cuts_during_its_quote(
+async def test_agent_answers_the_same_challenge_after_power_loss_during_a_quote(
     served: Controller,
     machine: Machine,
     tmp_path: Path,

@@ -1,4 +1,4 @@
-"""Other ways to what a binding, or the demand for hardware keys, forbids; and rotations."""
+"""Attempts to bypass TPM bindings and the hardware key requirement, and TPM nodes during CA rotation."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def site(
         yield running
 
 
-async def test_reports_that_an_earlier_copy_left_at_a_relay_are_not_taken(site: Site) -> None:
+async def test_reports_buffered_at_a_relay_by_an_earlier_clone_are_rejected(site: Site) -> None:
     node = await site.in_files()
     node.agent_key, copied = key_of("n1"), node.own
     await site.list(node, "n1")
@@ -60,7 +60,9 @@ async def test_reports_that_an_earlier_copy_left_at_a_relay_are_not_taken(site: 
         assert (await site.relay.hear_kind("deposit")).sequence == taken
 
 
-async def test_a_known_name_or_a_relay_token_does_not_pass_the_demand(site: Site) -> None:
+async def test_known_name_or_relay_token_cannot_bypass_the_hardware_key_requirement(
+    site: Site,
+) -> None:
     old, new, key = await site.in_files(), await site.machine("n1"), new_tls_key()
     assert not await old.link()
     await site.demand_hardware()
@@ -77,7 +79,7 @@ async def test_a_known_name_or_a_relay_token_does_not_pass_the_demand(site: Site
     assert not await new.link()
 
 
-async def test_no_change_of_keys_goes_without_an_item(site: Site) -> None:
+async def test_every_key_change_raises_an_attention_item(site: Site) -> None:
     node = await site.bound()
     before = node.keys
     await node.make_keys()
@@ -91,7 +93,7 @@ async def test_no_change_of_keys_goes_without_an_item(site: Site) -> None:
         assert node.items() == [TPM_CLEARED]
 
 
-async def test_a_cloned_tpm_does_not_end_its_finding_by_new_keys(site: Site) -> None:
+async def test_cloned_tpm_cannot_clear_its_finding_with_new_keys(site: Site) -> None:
     node = await site.bound()
     key = hashlib.sha256(site.binding().attestation_key).digest()
     found = attestation_pb2.NodeAttestation(public_key=key, tpm={"counter_regression": {}})
@@ -106,7 +108,7 @@ async def test_a_cloned_tpm_does_not_end_its_finding_by_new_keys(site: Site) -> 
     assert not await node.enroll()
 
 
-async def test_the_manufacturer_of_a_lower_domain_vouches_for_no_node_outside_it(
+async def test_manufacturer_trusted_by_a_child_domain_is_not_trusted_outside_it(
     site: Site,
 ) -> None:
     spec = domain_pb2.DomainSpec(parent=DOMAIN, kind="DOMAIN_KIND_EDGE_ZONE")
@@ -119,7 +121,7 @@ async def test_the_manufacturer_of_a_lower_domain_vouches_for_no_node_outside_it
     assert "requires hardware keys" in await node.enroll(await site.zone.token(node="n1"))
 
 
-async def test_a_rotation_knows_the_enrollment_of_a_tpm_by_its_node(
+async def test_rotation_identifies_tpm_enrollments_by_node_name(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, unseen = await site.bound(), await site.machine()
@@ -134,7 +136,7 @@ async def test_a_rotation_knows_the_enrollment_of_a_tpm_by_its_node(
     assert found == ["node:n1", "node:n2"]
 
 
-async def test_with_closed_enrollment_a_list_creates_nodes_at_a_bounded_rate_and_a_token_does_not(
+async def test_closed_enrollment_creates_listed_nodes_at_a_limited_rate_and_none_by_token(
     tmp_path: Path, new_tpm: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tpms, "CHANGES_BURST", 1)

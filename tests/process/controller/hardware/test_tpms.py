@@ -1,4 +1,4 @@
-"""Enrollment by TPM and the binding that it leaves, with swtpm and a running controller."""
+"""TPM enrollment and the resulting binding, with swtpm and a running controller."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ async def test_a_listed_tpm_gets_the_tags_of_its_entry_and_not_of_its_token(site
     assert NODE_SPEC.require(site.state, DOMAIN, "nodes/n1").tags == ["kiosk"]
 
 
-async def test_a_waiting_tpm_cannot_become_a_node_that_is_declared_later(site: Site) -> None:
+async def test_pending_tpm_cannot_claim_a_node_that_is_declared_later(site: Site) -> None:
     machine = await site.machine("till")
     assert await machine.enroll(await site.zone.token(needs_approval=True))
     await machine.approve()
@@ -91,7 +91,7 @@ async def test_a_waiting_tpm_cannot_become_a_node_that_is_declared_later(site: S
     await refused(machine.enroll(), "the name till is taken")
 
 
-async def test_a_list_gives_name_and_place_by_any_endorsement_key(site: Site) -> None:
+async def test_list_assigns_name_and_location_using_any_endorsement_key(site: Site) -> None:
     await site.stub.CreateDomain(
         domain_pb2.CreateDomainRequest(
             domain_id="hall", spec={"parent": DOMAIN, "kind": "DOMAIN_KIND_EDGE_ZONE"}
@@ -121,7 +121,7 @@ async def test_a_list_gives_name_and_place_by_any_endorsement_key(site: Site) ->
     await refused(other.enroll(), "is taken")
 
 
-async def test_forged_proofs_are_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_forged_proofs_are_rejected(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     machine, victim, send = await site.machine(), await site.machine(), site.zone.join.EnrollByTpm
     await site.list(machine, "n1")
     await site.list(victim, "n2")
@@ -165,7 +165,7 @@ async def test_forged_proofs_are_refused(site: Site, monkeypatch: pytest.MonkeyP
     await refused(send(earlier), "already used")
 
 
-async def test_another_process_has_the_binding_and_not_the_challenge(
+async def test_binding_survives_a_controller_restart_but_the_challenge_does_not(
     tmp_path: Path, new_tpm: Any
 ) -> None:
     federation = laid_out(tmp_path, heartbeat_interval_s=60)
@@ -179,7 +179,7 @@ async def test_another_process_has_the_binding_and_not_the_challenge(
         assert machine.own == first
 
 
-async def test_strangers_wait_within_bounds_and_take_no_name(
+async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(enrollments, "MAX_PENDING_UNVERIFIED", 1)
@@ -220,7 +220,9 @@ async def test_strangers_wait_within_bounds_and_take_no_name(
     await refused(forger.enroll(), "is taken")
 
 
-async def test_a_token_proves_no_hardware_and_a_demand_spares_enrolled_nodes(site: Site) -> None:
+async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_requirement(
+    site: Site,
+) -> None:
     old, first, second = (
         await site.in_files("old"),
         await site.machine("n1"),
@@ -248,7 +250,9 @@ async def test_a_token_proves_no_hardware_and_a_demand_spares_enrolled_nodes(sit
     assert not await old.link()
 
 
-async def test_a_thief_cannot_move_first_and_his_copy_ends_with_the_move(site: Site) -> None:
+async def test_stolen_disk_cannot_bind_a_tpm_first_and_is_locked_out_after_migration(
+    site: Site,
+) -> None:
     node = await site.in_files()
     assert not await node.link()
     thief = await node.copy_disk()
@@ -283,7 +287,7 @@ async def test_a_thief_cannot_move_first_and_his_copy_ends_with_the_move(site: S
     assert not await spare.enroll()
 
 
-async def test_the_same_tpm_enrolls_again_by_itself_while_it_is_listed(site: Site) -> None:
+async def test_listed_tpm_reenrolls_automatically(site: Site) -> None:
     node = await site.bound()
     assert not node.items()
     await node.clear()
@@ -303,7 +307,9 @@ async def test_the_same_tpm_enrolls_again_by_itself_while_it_is_listed(site: Sit
     assert "is no longer listed" in await node.enroll()
 
 
-async def test_another_tpm_is_a_clone_once_the_node_is_heard(site: Site) -> None:
+async def test_different_tpm_is_treated_as_a_clone_once_the_original_node_connects(
+    site: Site,
+) -> None:
     node = await site.bound()
     copy, repaired = await node.copy_disk(), await node.copy_disk()
     repaired.run = node.run
@@ -331,7 +337,7 @@ async def test_another_tpm_is_a_clone_once_the_node_is_heard(site: Site) -> None
     assert "was previously released from the node" in await node.enroll()
 
 
-async def test_an_early_approval_of_a_copy_does_not_lock_the_node_out(site: Site) -> None:
+async def test_premature_approval_of_a_clone_does_not_lock_out_the_node(site: Site) -> None:
     node = await site.bound()
     copy = await node.copy_disk()
     assert await copy.enroll()
@@ -344,7 +350,7 @@ async def test_an_early_approval_of_a_copy_does_not_lock_the_node_out(site: Site
     assert not await node.link()
 
 
-async def test_a_revoked_node_comes_back_only_with_a_new_token(site: Site) -> None:
+async def test_revoked_node_needs_a_new_token_to_reenroll(site: Site) -> None:
     node, token = await site.bound(), await site.zone.token(node="n1")
     assert not await node.enroll(token)
     renewed = await node.recover()
@@ -370,7 +376,7 @@ async def test_a_revoked_node_comes_back_only_with_a_new_token(site: Site) -> No
     assert not await node.enroll()
 
 
-async def test_only_a_token_for_the_node_releases_its_tpm(site: Site) -> None:
+async def test_only_a_node_specific_token_unbinds_its_tpm(site: Site) -> None:
     waiting = (await site.zone.token(needs_approval=True), "n1", new_tls_key())
     await site.zone.enroll(*waiting)
     node = await site.bound()
@@ -383,7 +389,7 @@ async def test_only_a_token_for_the_node_releases_its_tpm(site: Site) -> None:
     assert await node.enroll()
 
 
-async def test_a_controller_that_may_not_create_nodes_alone_still_repairs_them(
+async def test_controller_without_autonomy_to_create_nodes_can_still_reenroll_them(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node, new = await site.bound(), await site.machine()
@@ -397,7 +403,7 @@ async def test_a_controller_that_may_not_create_nodes_alone_still_repairs_them(
     assert not await node.enroll()
 
 
-async def test_a_copy_of_an_earlier_disk_does_not_confirm_a_wipe(site: Site) -> None:
+async def test_old_disk_copy_cannot_confirm_a_wipe(site: Site) -> None:
     node = await site.in_files()
     assert not await node.link()
     copied = node.own

@@ -17,7 +17,7 @@ from tests.unit.controller.features.audit.auditor import (
 from tests.unit.controller.unlinked_federation import federation_in
 
 
-async def test_each_write_of_replicas_has_a_complete_entry(
+async def test_every_replica_write_has_a_complete_audit_entry(
     tmp_path: Path, etcd_binary: Path, start_process: ProcessStarter
 ) -> None:
     etcd = EtcdProcess(start_process, etcd_binary, tmp_path / "etcd")

@@ -1,4 +1,4 @@
-"""What is not in the log outlasts the disk of a replica."""
+"""Content stored outside the event log survives the loss of a replica's disk."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from tools.lab.channels import open_channel
 from tools.lab.waiting import until
 
 
-async def test_what_was_acknowledged_outlasts_the_disk_of_the_leader(replicas: Replicas) -> None:
+async def test_acknowledged_content_survives_loss_of_the_leaders_disk(replicas: Replicas) -> None:
     second, payload = await replicas.start("r2"), random.randbytes(1_200_000)
     await replicas.in_step("r1")
     stub = replicas.stubs["r1"]
@@ -54,7 +54,7 @@ async def test_what_was_acknowledged_outlasts_the_disk_of_the_leader(replicas: R
         assert await second.blobs.owners.uploaded.owning_domains(sha256_digest(data)) == {DOMAIN}
 
 
-async def test_a_replica_that_was_away_catches_up_and_brings_no_deleted_payload_back(
+async def test_offline_replica_catches_up_without_resurrecting_deleted_payloads(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await replicas.start("r2")
@@ -83,7 +83,7 @@ async def test_a_replica_that_was_away_catches_up_and_brings_no_deleted_payload_
         assert await host.blobs.get_owned(ContentClaim("zone", sha256_digest(b"chunk"))) == b"chunk"
 
 
-async def test_a_full_replica_stops_no_upload_and_is_named(
+async def test_full_replica_is_reported_and_does_not_block_uploads(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:
@@ -108,7 +108,7 @@ async def test_a_full_replica_stops_no_upload_and_is_named(
     assert list(second.payloads.store.list_retained()) == [sha256_digest(b"large")]
 
 
-async def test_a_deletion_makes_room_at_a_replica_that_is_full(
+async def test_deletion_frees_space_on_a_full_replica(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, stub = (await replicas.start("r2")).payloads.store, replicas.stubs["r1"]
@@ -120,7 +120,7 @@ async def test_a_deletion_makes_room_at_a_replica_that_is_full(
     await until(lambda: list(store.list_retained()) == [sha256_digest(b"new")], "the copy")
 
 
-async def test_blobs_do_not_wait_for_a_replica_that_hangs_and_only_asks_for_payloads(
+async def test_blob_writes_do_not_wait_for_a_hung_replica_that_only_polls_for_payloads(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     second = await replicas.start("r2")
@@ -168,7 +168,7 @@ async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
     assert (await second.log.read(0, 1))[0][0] == 0
 
 
-async def test_only_the_controller_itself_gets_content(replicas: Replicas) -> None:
+async def test_only_replicas_of_the_same_controller_can_copy_content(replicas: Replicas) -> None:
     federation, digest = replicas.federation, sha256_digest(b"chunk")
     await replicas.hosts["r1"].blobs.put(digest, b"chunk")
     replicas.hosts["r1"].replica.authorizer.enforced = False

@@ -1,4 +1,4 @@
-"""A replica that was away: it catches up by itself, and says "unknown" until it has."""
+"""A replica that was offline catches up automatically, and reports content as unknown in the meantime."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def test_a_standby_that_missed_rotations_and_a_compaction_takes_over(
     assert second.keys.store.shared.entries == first.keys.store.shared.entries
 
 
-async def test_content_is_not_called_absent_before_the_stores_are_compared(
+async def test_content_is_not_reported_missing_until_the_stores_are_compared(
     replicas: Replicas,
 ) -> None:
     async def codes(payload: bytes, blob: bytes) -> set[grpc.StatusCode]:

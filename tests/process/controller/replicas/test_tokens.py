@@ -50,7 +50,7 @@ async def drained(replies: Any) -> int:
     return sum([len(each.data) async for each in replies])
 
 
-async def test_a_used_token_is_repeated_until_it_is_revoked(replicas: Replicas) -> None:
+async def test_join_can_be_retried_until_the_token_is_revoked(replicas: Replicas) -> None:
     token = await token_for(replicas, "r2")
     request = request_with(token, "127.0.0.2")
     assert await drained(join(replicas, request))
@@ -65,7 +65,7 @@ async def test_a_used_token_is_repeated_until_it_is_revoked(replicas: Replicas) 
                 await drained(replies)
 
 
-async def test_a_used_token_gives_no_keys_once_its_creator_has_lost_the_role(
+async def test_used_token_returns_no_keys_after_its_creator_loses_the_role(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request = request_with(await token_for(replicas, "r2"), "127.0.0.2")
@@ -75,7 +75,7 @@ async def test_a_used_token_gives_no_keys_once_its_creator_has_lost_the_role(
         await drained(join(replicas, request))
 
 
-async def test_the_answer_has_the_successions_of_the_root(
+async def test_join_response_includes_the_trust_bundle(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bundle, key = TrustBundle(roots=[b"new"]), EncryptionKey.generate()
@@ -87,7 +87,7 @@ async def test_the_answer_has_the_successions_of_the_root(
     assert files[f"{FILES}{TRUST_BUNDLE}"] == bundle.SerializeToString()
 
 
-async def test_a_slow_reader_loses_its_turn(
+async def test_slow_reader_loses_its_join_slot(
     replicas: Replicas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slow = request_with(await token_for(replicas, "r2"), "127.0.0.2")

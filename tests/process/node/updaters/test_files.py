@@ -1,4 +1,4 @@
-"""The updater `files`, with real archives."""
+"""The `files` updater, with real archives."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_new_component_has_no_version(place: Path) -> None:
     assert updater.inspect() == {"health": "ok"}
 
 
-def test_an_update(updater: Updater, place: Path, new: Target) -> None:
+def test_update_installs_the_new_release(updater: Updater, place: Path, new: Target) -> None:
     updater.do("stage", target=new)
     assert updater.inspect()["version"] == "1.0"
     updater.do("apply", target=new)
@@ -92,7 +92,9 @@ def test_an_update(updater: Updater, place: Path, new: Target) -> None:
     assert releases(place) == ["1.0", "2.0"]
 
 
-def test_the_way_back(updater: Updater, place: Path, old: Target, new: Target) -> None:
+def test_rollback_restores_the_previous_release(
+    updater: Updater, place: Path, old: Target, new: Target
+) -> None:
     updater.do("stage", "apply", target=new)
     updater.do("rollback", target=old)
     assert updater.inspect()["version"] == "1.0"
@@ -109,7 +111,7 @@ def test_a_bad_first_configuration_is_removed(updater: Updater, place: Path, new
     assert "config_file" not in updater.inspect()
 
 
-def test_the_previous_release_outlasts_failed_updates_and_repairs(
+def test_previous_release_survives_failed_updates_and_repairs(
     updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
 ) -> None:
     updater.do("stage", "apply", "commit", target=new)
@@ -129,7 +131,7 @@ def test_the_previous_release_outlasts_failed_updates_and_repairs(
 
 @pytest.mark.parametrize("verbs", [("stage", "apply", "commit"), ("stage", "apply")])
 @pytest.mark.parametrize("link", ["releases/1.0", "{place}/releases/1.0/"])
-def test_the_release_that_came_with_the_machine_stays(
+def test_preinstalled_release_is_retained(
     place: Path, tmp_path: Path, verbs: tuple[str, ...], link: str
 ) -> None:
     program = place / "releases/1.0/program"
@@ -149,14 +151,14 @@ def test_the_release_that_came_with_the_machine_stays(
     assert place.joinpath("current/program").read_text() == "by hand"
 
 
-def test_only_the_configuration_changes(updater: Updater, place: Path, new: Target) -> None:
+def test_configuration_only_update(updater: Updater, place: Path, new: Target) -> None:
     place.joinpath("config.json").chmod(0o640)
     updater.do("stage", "apply", "commit", target=Target(config=new.config))
     assert running(place) == '1.0{"level": 2}'
     assert place.joinpath("config.json").stat().st_mode & 0o777 == 0o640
 
 
-def test_a_version_that_failed_is_unpacked_anew(
+def test_failed_version_is_unpacked_again(
     updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
 ) -> None:
     updater.do("stage", "apply", target=new)
@@ -166,7 +168,7 @@ def test_a_version_that_failed_is_unpacked_anew(
     assert place.joinpath("current/data").stat().st_size == 20
 
 
-def test_the_same_version_with_another_content_and_the_way_back(
+def test_same_version_with_different_content_is_installed_and_rolled_back(
     updater: Updater, place: Path, old: Target, tmp_path: Path
 ) -> None:
     for attempt in ("second", "third"):
@@ -195,7 +197,7 @@ def test_the_same_version_with_another_content_and_the_way_back(
         ("touch run; echo > new; echo > state.db; echo > __pycache__/a.pyc", ""),
     ],
 )
-def test_damage_is_noticed(
+def test_corruption_is_detected(
     updater: Updater, place: Path, tmp_path: Path, change: str, damage: str
 ) -> None:
     content = tmp_path / "content"
@@ -215,7 +217,9 @@ def test_damage_is_noticed(
     assert (measured.damage, measured.digest) == (damage, "" if damage else target.digest)
 
 
-def test_an_archive_that_is_not_the_content_has_no_digest(updater: Updater, new: Target) -> None:
+def test_no_digest_is_reported_if_the_archive_differs_from_the_payload(
+    updater: Updater, new: Target
+) -> None:
     """An updater that calls `files` has decrypted the content, for example."""
     assert updater.call("stage", new, SOUVERIX_DIGEST=f"sha256:{'0' * 64}")[0] == 0
     updater.do("apply", target=new)
@@ -223,7 +227,7 @@ def test_an_archive_that_is_not_the_content_has_no_digest(updater: Updater, new:
     assert (measured.version, measured.digest, measured.is_adoptable) == ("2.0", "", False)
 
 
-def test_health(updater: Updater) -> None:
+def test_health_is_reported(updater: Updater) -> None:
     updater.environment["CHECK"] = r"echo first; printf '%s\n' 'bad \n news' >&2; false"
     assert updater.inspect()["health"] == "failed"
     assert updater.inspect()["reason"] == r"bad \n news"
@@ -233,7 +237,9 @@ def test_health(updater: Updater) -> None:
     assert updater.inspect()["health"] == "ok"
 
 
-def test_a_component_that_does_not_restart(updater: Updater, old: Target, new: Target) -> None:
+def test_failed_restart_is_reported_and_can_be_rolled_back(
+    updater: Updater, old: Target, new: Target
+) -> None:
     updater.do("stage", target=new)
     restart = updater.environment["RESTART"]
     updater.environment["RESTART"] = "echo broken; exit 3"
@@ -245,7 +251,7 @@ def test_a_component_that_does_not_restart(updater: Updater, old: Target, new: T
 
 
 @pytest.mark.parametrize("version", ["../../etc", ".", "..", "a/b", ".partial"])
-def test_versions_that_lead_elsewhere_are_refused(
+def test_path_traversal_in_versions_is_rejected(
     updater: Updater, place: Path, new: Target, version: str
 ) -> None:
     code, _ = updater.call("stage", Target(version, new.payload))
@@ -253,7 +259,7 @@ def test_versions_that_lead_elsewhere_are_refused(
     assert os.listdir(place / "releases") == ["1.0"]
 
 
-def test_what_is_no_archive_is_refused(updater: Updater, place: Path, new: Target) -> None:
+def test_invalid_archive_is_rejected(updater: Updater, place: Path, new: Target) -> None:
     assert new.payload is not None
     new.payload.write_bytes(b"no archive")
     code, output = updater.call("stage", new)
@@ -262,7 +268,7 @@ def test_what_is_no_archive_is_refused(updater: Updater, place: Path, new: Targe
     assert os.listdir(place / "releases") == ["1.0"]
 
 
-def test_without_an_archive_it_waits(updater: Updater) -> None:
+def test_update_waits_for_a_missing_archive(updater: Updater) -> None:
     assert updater.call("stage", Target("2.0")) == (
         NOT_NOW,
         "no archive is available for this version\n",
@@ -270,7 +276,7 @@ def test_without_an_archive_it_waits(updater: Updater) -> None:
     assert updater.call("apply", Target("2.0")) == (1, "this version is not unpacked on the node\n")
 
 
-def test_killed_while_it_unpacks(
+def test_recovers_from_a_kill_during_unpacking(
     updater: Updater, place: Path, tmp_path: Path, start_process: ProcessStarter
 ) -> None:
     """The archive is a pipe, which stays open after half of the content."""
@@ -288,7 +294,7 @@ def test_killed_while_it_unpacks(
     assert sorted(os.listdir(place / "releases")) == ["1.0", "2.0"]
 
 
-def test_killed_at_every_step(
+def test_recovers_from_a_kill_at_any_step(
     updater: Updater, place: Path, old: Target, new: Target, tmp_path: Path
 ) -> None:
     for _ in updater.cut_at_every_step("stage", new, tmp_path):
@@ -311,7 +317,7 @@ def test_killed_at_every_step(
     assert os.listdir(place / "releases") == ["1.0"]
 
 
-def test_a_full_disk(tmp_path: Path, old: Target, new: Target) -> None:
+def test_full_disk_postpones_the_update(tmp_path: Path, old: Target, new: Target) -> None:
     if not may_mount(tmp_path):
         pytest.skip("needs the permission to mount")
     big = archive(tmp_path / "big", "3.0", size=2 * MIB)
@@ -343,7 +349,7 @@ def archive_of(path: Path, *entries: tuple[str, bytes, int]) -> Path:
     return path
 
 
-def test_a_release_gives_nobody_the_rights_of_its_owner(
+def test_unsafe_permission_bits_are_stripped_from_a_release(
     updater: Updater, place: Path, tmp_path: Path
 ) -> None:
     content = archive_of(
@@ -368,7 +374,7 @@ def test_a_release_gives_nobody_the_rights_of_its_owner(
     }
 
 
-def test_odd_modes_do_not_block_a_user_who_is_not_root(place: Path, tmp_path: Path) -> None:
+def test_unusual_file_modes_do_not_block_a_non_root_user(place: Path, tmp_path: Path) -> None:
     content = archive_of(
         tmp_path / "modes.tar",
         (".", tarfile.DIRTYPE, 0o500),
@@ -392,12 +398,12 @@ def test_odd_modes_do_not_block_a_user_who_is_not_root(place: Path, tmp_path: Pa
     assert updater.measure().damage == "closed/unreadable is missing"
 
 
-def test_an_archive_makes_no_device(updater: Updater, place: Path, tmp_path: Path) -> None:
+def test_archive_cannot_create_device_files(updater: Updater, place: Path, tmp_path: Path) -> None:
     content = archive_of(tmp_path / "device.tar", ("device", tarfile.CHRTYPE, 0o666))
     assert updater.call("stage", Target("3.0", content))[0] in (REFUSED, NOT_NOW)
     assert not list(place.rglob("device"))
 
 
-def test_the_way_back_does_not_lead_out_of_the_releases(updater: Updater, place: Path) -> None:
+def test_rollback_cannot_escape_the_releases_directory(updater: Updater, place: Path) -> None:
     assert updater.call("rollback", Target("../.."))[0] == REFUSED
     assert os.readlink(place / "current") == "releases/1.0"

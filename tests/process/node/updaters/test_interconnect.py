@@ -1,4 +1,4 @@
-"""The updater of the example `interconnect` measures real files and a real certificate."""
+"""The `interconnect` example's updater measures real files and a real certificate."""
 
 from __future__ import annotations
 
@@ -42,5 +42,5 @@ def test_everything_is_measured(updater: Updater, tmp_path: Path) -> None:
     assert updater.inspect()["value.topology_hiding"] == "not-in-force"
 
 
-def test_what_cannot_be_measured_is_left_out(updater: Updater) -> None:
+def test_unavailable_measurements_are_omitted(updater: Updater) -> None:
     assert updater.inspect() == {"health": "ok"}

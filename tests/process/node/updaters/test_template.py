@@ -1,4 +1,4 @@
-"""The updater `template` works as it is, so that its copies begin with something that works."""
+"""The `template` updater works unmodified, so it is a sound starting point for custom updaters."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def state(updater: Updater) -> list[str]:
     return [updater.inspect()["version"], running.read_text().strip(), config.read_text()]
 
 
-def test_an_update_and_the_way_back(updater: Updater, old: Target, new: Target) -> None:
+def test_update_and_rollback(updater: Updater, old: Target, new: Target) -> None:
     updater.do("stage", target=new)
     assert state(updater) == ["1.0", "1.0", '{"version": "1.0"}']
     updater.do("apply", target=new)
@@ -64,25 +64,27 @@ def test_a_bad_first_configuration_is_removed(updater: Updater) -> None:
     assert not Path(updater.environment["CONFIG"]).exists()
 
 
-def test_killed_at_every_step(updater: Updater, old: Target, new: Target, tmp_path: Path) -> None:
+def test_recovers_from_a_kill_at_any_step(
+    updater: Updater, old: Target, new: Target, tmp_path: Path
+) -> None:
     for verb, target in (("stage", new), ("apply", new), ("rollback", old)):
         for _ in updater.cut_at_every_step(verb, target, tmp_path):
             assert updater.inspect()["version"] in {"1.0", "2.0"}
     assert state(updater) == ["1.0", "1.0", '{"version": "1.0"}']
 
 
-def test_content_that_cannot_be_copied(updater: Updater, tmp_path: Path) -> None:
+def test_copy_failure_postpones_staging(updater: Updater, tmp_path: Path) -> None:
     assert updater.call("stage", Target("2.0", tmp_path / "missing"))[0] == NOT_NOW
     assert updater.inspect()["version"] == "1.0"
 
 
-def test_an_update_that_was_given_up_is_not_applied_later(updater: Updater, new: Target) -> None:
+def test_abandoned_update_is_not_applied_later(updater: Updater, new: Target) -> None:
     updater.do("stage", target=new)
     updater.do("stage", "apply", target=Target(config=new.config))
     assert state(updater) == ["1.0", "1.0", '{"version": "2.0"}']
 
 
-def test_the_configuration_goes_to_a_secret_directory(
+def test_configuration_is_written_to_the_secret_directory(
     updater: Updater, new: Target, tmp_path: Path
 ) -> None:
     updater.environment["SOUVERIX_SECRET_DIR"] = str(tmp_path)

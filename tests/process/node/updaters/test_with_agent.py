@@ -1,4 +1,4 @@
-"""The agent's part and a shipped updater work together: updates that succeed, that fall back, and that are refused."""
+"""The agent with a built-in updater: successful, rolled back and rejected updates."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class Gateway:
         return running, self.place.joinpath("config.json").read_text()
 
 
-def test_updates_end_as_they_should(tmp_path: Path) -> None:
+def test_updates_have_the_expected_outcomes(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
     assert (
         gateway.set_target("1.0", gateway.store("program"), '{"port":1}')[0]
@@ -114,7 +114,7 @@ def test_updates_end_as_they_should(tmp_path: Path) -> None:
     assert gateway.state == ("releases/2.0", '{"port":2}')
 
 
-def test_the_release_that_came_with_the_machine_needs_no_content(tmp_path: Path) -> None:
+def test_preinstalled_release_needs_no_payload(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
     gateway.place.joinpath("releases/1.0").mkdir(parents=True)
     gateway.place.joinpath("current").symlink_to("releases/1.0")
@@ -138,7 +138,7 @@ def test_a_component_restarts_once_for_each_command(tmp_path: Path) -> None:
         assert running.read_text() == "the same process"
 
 
-def test_a_restart_that_fails_is_no_success(tmp_path: Path) -> None:
+def test_failed_restart_is_not_reported_as_success(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
     gateway.set_target("1.0", gateway.store("program"), '{"port":1}')
     gateway.place.joinpath("running").unlink()
@@ -148,7 +148,7 @@ def test_a_restart_that_fails_is_no_success(tmp_path: Path) -> None:
     assert "apply: " in reason
 
 
-def test_damaged_files_are_put_right(tmp_path: Path) -> None:
+def test_corrupt_files_are_repaired(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
     target = Target(version="1.0", payload=gateway.store("program"), config='{"port":1}')
     gateway.bring_to(target)
@@ -160,7 +160,7 @@ def test_damaged_files_are_put_right(tmp_path: Path) -> None:
         assert gateway.measured.digest == target.payload
 
 
-def test_damage_after_a_command_is_reported_until_the_next_one(tmp_path: Path) -> None:
+def test_corruption_after_a_command_is_reported_until_the_next_command(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
     target = Target(version="1.0", payload=gateway.store("program"), command="1")
     gateway.bring_to(target)
@@ -171,7 +171,7 @@ def test_damage_after_a_command_is_reported_until_the_next_one(tmp_path: Path) -
     assert (gateway.measured.digest, gateway.measured.damage) == (target.payload, "")
 
 
-def test_another_content_of_the_version_replaces_it_or_is_taken_back(tmp_path: Path) -> None:
+def test_new_content_for_the_same_version_is_installed_or_rolled_back(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
     second = gateway.store("program", "second")
     gateway.set_target("1.0", gateway.store("program"), "{}")
@@ -181,7 +181,7 @@ def test_another_content_of_the_version_replaces_it_or_is_taken_back(tmp_path: P
     assert gateway.measured.digest == second
 
 
-def test_a_damaged_release_is_still_a_way_back(tmp_path: Path) -> None:
+def test_corrupt_release_remains_a_rollback_target(tmp_path: Path) -> None:
     gateway = Gateway(tmp_path)
     gateway.set_target("1.0", gateway.store("program"), "{}")
     gateway.place.joinpath("current/program").unlink()
@@ -208,7 +208,7 @@ def test_a_release_without_a_file_list_does_not_restart(tmp_path: Path, *, is_in
 
 
 @pytest.mark.parametrize("is_adopted", [True, False])
-def test_an_earlier_component_may_write_into_its_release_until_its_owner_says_where(
+def test_existing_component_can_modify_its_release_until_writable_paths_are_set(
     tmp_path: Path, *, is_adopted: bool
 ) -> None:
     restart = 'echo started >> "$DIRECTORY/current/log"'

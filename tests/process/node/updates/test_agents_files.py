@@ -1,4 +1,4 @@
-"""The updating service has more rights than the agent, so nothing in the agent's directory makes it act outside."""
+"""The agent cannot use files in its directory to make the privileged updater service access other paths."""
 
 from __future__ import annotations
 
@@ -110,7 +110,9 @@ def host(tmp_path: Path) -> Iterator[Host]:
         ("components/program/payloads", "."),
     ],
 )
-def test_a_link_changes_nothing_outside(host: Host, link: str, to: str) -> None:
+def test_symlink_cannot_modify_files_outside_the_agent_directory(
+    host: Host, link: str, to: str
+) -> None:
     write_record(host.component, Target(version="2", payload=f"sha256:{DIGEST}"))
     erase(host.state / link)
     (host.state / link).symlink_to(host.outside / to)
@@ -127,14 +129,16 @@ def test_a_path_in_place_of_a_digest_deletes_nothing(host: Host) -> None:
 
 
 @pytest.mark.parametrize("link", [os.symlink, os.link])
-def test_a_file_outside_is_not_read(host: Host, link: Callable[[Path, Path], None]) -> None:
+def test_files_outside_the_agent_directory_are_not_read(
+    host: Host, link: Callable[[Path, Path], None]
+) -> None:
     write_record(host.outside, Target(version="only root may know this"))
     link(host.outside / "target.json", host.component / "target.json")
     host.run_until_it_has_acted()
     assert "only root may know this" not in host.record_text + host.log
 
 
-def test_the_updater_gets_the_content_that_was_checked(host: Host) -> None:
+def test_updater_receives_the_verified_content(host: Host) -> None:
     host.fetched.write_bytes(CONTENT)
     write_record(host.component, Target(version="2", payload=f"sha256:{DIGEST}"))
     host.start()
@@ -145,7 +149,7 @@ def test_the_updater_gets_the_content_that_was_checked(host: Host) -> None:
     wait_until(lambda: not list(work.rglob(DIGEST)), "the service has acted")
 
 
-def test_a_wipe_also_deletes_the_configuration_that_the_updater_got(host: Host) -> None:
+def test_wipe_deletes_the_configuration_passed_to_the_updater(host: Host) -> None:
     write_record(host.component, Target(version="2", config='{"password":"x"}'))
     host.start()
     wait_until(lambda: '"VERIFYING"' in host.record_text, "the service has acted")
@@ -158,7 +162,7 @@ def test_a_wipe_also_deletes_the_configuration_that_the_updater_got(host: Host) 
     assert not list(host.path.rglob("config.json"))
 
 
-def test_the_files_that_updaters_wrote_under_the_agent_are_taken_over(host: Host) -> None:
+def test_service_adopts_updater_files_written_under_the_agent(host: Host) -> None:
     earlier, now = host.component / "files", host.path / "state-updates/components/program/files"
     (earlier / "releases/1").mkdir(parents=True)
     (earlier / "releases/1/program").write_text("one")
@@ -175,7 +179,7 @@ def test_the_files_that_updaters_wrote_under_the_agent_are_taken_over(host: Host
     assert (earlier / "current/program").exists()  # A running component may use it.
 
 
-def test_the_service_refuses_a_pre_release_state_directory(host: Host) -> None:
+def test_service_rejects_a_pre_release_state_directory(host: Host) -> None:
     (host.state / "agent.db").touch()
     before = set(host.state.rglob("*"))
     host.start()

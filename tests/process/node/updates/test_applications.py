@@ -1,4 +1,4 @@
-"""The updating service adds and removes applications with the real updater `files`, whatever the agent's files say."""
+"""The updater service adds and removes applications with the `files` updater, without trusting the agent's files."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     return made
 
 
-def test_data_outlasts_a_removal_but_not_a_purge(node: Node) -> None:
+def test_data_survives_removal_but_not_a_purge(node: Node) -> None:
     target, data = replace(node.release("1"), config='{"a":1}'), node.apps / "web/data/rows"
     assert node.follow(target).state is UpdateState.SUCCEEDED
     assert (node.apps / "web/config.json").stat().st_mode & 0o077 == 0
@@ -128,9 +128,7 @@ def test_data_outlasts_a_removal_but_not_a_purge(node: Node) -> None:
 
 
 @pytest.mark.parametrize("is_pinned", [False, True])
-def test_a_failed_release_is_taken_back_with_the_commands_of_the_one_before(
-    node: Node, is_pinned: bool
-) -> None:
+def test_rollback_uses_the_previous_releases_commands(node: Node, is_pinned: bool) -> None:
     if is_pinned:
         node.pins_file.write_text(pins(OWNER.pinned("*")))
     bad = node.release("2", application("web", "2", CHECK="false"))
@@ -159,7 +157,7 @@ def test_a_failed_release_is_taken_back_with_the_commands_of_the_one_before(
     ],
     ids=["name", "updater", "manifest", "unit", "directory of a component", "other directory"],
 )
-def test_an_application_takes_nothing_that_is_not_its_own(
+def test_application_cannot_take_over_resources_that_it_does_not_own(
     node: Node, name: str, content: bytes, reason: str
 ) -> None:
     (node.apps / "precious").mkdir(parents=True)
@@ -192,7 +190,7 @@ def test_the_agent_cannot_choose_an_updater_or_skip_the_verification(node: Node)
     assert not node.apps.exists()
 
 
-def test_a_restart_in_each_state_loses_nothing(node: Node) -> None:
+def test_restart_in_any_state_loses_nothing(node: Node) -> None:
     for target in (node.release("1"), Target(updater=REMOVED)):
         write_record(node.shared("web"), target)
         for _ in range(4):
@@ -215,7 +213,9 @@ def test_a_lost_state_directory_removes_nothing_and_a_wipe_removes_all(node: Nod
     assert not [*node.path.rglob("web")]
 
 
-def test_agent_and_service_take_only_few_applications_and_none_of_the_owners(node: Node) -> None:
+def test_applications_are_limited_in_number_and_cannot_replace_configured_components(
+    node: Node,
+) -> None:
     names = ApplicationNames(node.state_dir, ["own"], ["files"])
     for name in ("own", "../out", "lock"):
         assert names.admit({name: "files"})
@@ -228,7 +228,9 @@ def test_agent_and_service_take_only_few_applications_and_none_of_the_owners(nod
     assert "own" not in node.components
 
 
-def test_a_version_alone_adds_nothing_and_a_wrong_updater_keeps_no_version_off(node: Node) -> None:
+def test_version_alone_adds_no_application_and_a_wrong_updater_blocks_no_version(
+    node: Node,
+) -> None:
     node.follow(node.release("1"))
     agent = Components(node.state_dir, {"own": ComponentSettings(updater="apt")}, ["files"])
     for name in ("own", "web"):
@@ -239,7 +241,7 @@ def test_a_version_alone_adds_nothing_and_a_wrong_updater_keeps_no_version_off(n
     assert agent.accepted_target("web", Target(version="2")) is None
 
 
-def test_a_directory_that_others_can_write_is_warned_of_and_not_used(node: Node) -> None:
+def test_directory_writable_by_other_users_is_skipped_with_a_warning(node: Node) -> None:
     settings = Settings(
         applications=ApplicationSettings(updaters=("files",), directory=str(node.apps))
     )
@@ -250,7 +252,7 @@ def test_a_directory_that_others_can_write_is_warned_of_and_not_used(node: Node)
     assert "writable by group or others" in node.follow(node.release("1")).reason
 
 
-def test_a_removal_keeps_what_the_application_has_written_where_it_starts(node: Node) -> None:
+def test_removal_preserves_files_in_the_applications_working_directory(node: Node) -> None:
     for version in "12":
         node.follow(node.release(version))
     (node.apps / "web/dump.rdb").touch()
@@ -258,7 +260,7 @@ def test_a_removal_keeps_what_the_application_has_written_where_it_starts(node: 
     assert node.files() == ["data", "dump.rdb"]
 
 
-def test_a_soak_keeps_its_way_back_when_a_later_release_fails(node: Node) -> None:
+def test_soak_retains_its_rollback_target_when_a_later_release_fails(node: Node) -> None:
     node.follow(node.release("1"))
     second = node.release("2", application("web", "2", CHECK="test ! -e data/ill"))
     node.follow(replace(second, attempt="a", soak_s=9_000))
@@ -272,7 +274,7 @@ def test_a_soak_keeps_its_way_back_when_a_later_release_fails(node: Node) -> Non
     )
 
 
-def test_a_failed_configuration_keeps_the_commands_of_the_content_in_force(node: Node) -> None:
+def test_failed_configuration_preserves_the_active_releases_commands(node: Node) -> None:
     node.follow(node.release("1"))
     rebuilt = node.release("1", application("web", "rebuilt", CHECK="! grep -s bad config.json"))
     node.follow(rebuilt)
@@ -290,7 +292,7 @@ def test_files_are_still_managed_after_the_agent_has_lost_its_state(node: Node) 
     assert not [*node.path.rglob("journal.json")]
 
 
-def test_secrets_on_tmpfs_come_back_after_a_boot_and_go_with_the_application(
+def test_tmpfs_secrets_are_restored_after_boot_and_removed_with_the_application(
     node: Node, tmpfs_path: Path, new_tpm: Callable[..., Swtpm]
 ) -> None:
     release, root, config = node.release("1"), f"{tmpfs_path}/run", node.apps / "web/config.json"

@@ -1,4 +1,4 @@
-"""One component is brought to its target by a real updater: a shell script whose component is a few files."""
+"""Updates of a single component, using a real shell script updater that manages a few files."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def program(tmp_path: Path) -> Program:
     return Program(tmp_path)
 
 
-def test_a_version_and_its_configuration_are_put_in_force_and_measured(program: Program) -> None:
+def test_version_and_configuration_are_applied_and_measured(program: Program) -> None:
     assert program.set_target(Target(version="1", config='{"port":1}')) == [UpdateState.SUCCEEDED]
     assert (program.read("version"), program.read("config.json")) == ("1", '{"port":1}')
     measured = program.record.measured
@@ -136,7 +136,7 @@ def test_a_version_and_its_configuration_are_put_in_force_and_measured(program: 
     assert [verb for verb in verbs if verb != "inspect"] == ["stage", "apply", "commit"]
 
 
-def test_a_version_that_does_not_come_up_is_taken_back_and_not_tried_again(
+def test_version_that_fails_to_start_is_rolled_back_and_not_retried(
     program: Program,
 ) -> None:
     program.set_target(Target(version="1"))
@@ -149,7 +149,7 @@ def test_a_version_that_does_not_come_up_is_taken_back_and_not_tried_again(
     assert program.set_target(Target(version="3")) == [UpdateState.SUCCEEDED]
 
 
-def test_a_degraded_version_is_not_accepted_as_new_but_is_put_back(program: Program) -> None:
+def test_degraded_health_is_accepted_for_a_rollback_but_not_an_update(program: Program) -> None:
     program.set_target(Target(version="1"))
     program.write("worn", "1")
     program.write("broken", "2")
@@ -158,12 +158,12 @@ def test_a_degraded_version_is_not_accepted_as_new_but_is_put_back(program: Prog
     assert program.set_target(Target(version="3")) == [UpdateState.ROLLED_BACK]
 
 
-def test_a_failed_verb_counts_only_if_the_version_is_not_there(program: Program) -> None:
+def test_failed_verb_is_ignored_if_the_version_is_installed(program: Program) -> None:
     program.write("faults", "apply fails")
     assert program.set_target(Target(version="1")) == [UpdateState.SUCCEEDED]
 
 
-def test_an_updater_that_ends_its_own_process_is_not_called_for_ever(program: Program) -> None:
+def test_updater_that_kills_its_process_is_not_retried_forever(program: Program) -> None:
     program.set_target(Target(version="1"))
     target, previous = Target(version="2"), Target(version="1")
     update = Update(target=target, previous=previous, state=UpdateState.APPLYING)
@@ -175,7 +175,7 @@ def test_an_updater_that_ends_its_own_process_is_not_called_for_ever(program: Pr
     assert "apply was interrupted 6 times" in program.record.history[0].reason
 
 
-def test_a_component_that_cannot_be_put_back_is_stuck(program: Program) -> None:
+def test_component_is_stuck_if_rollback_fails(program: Program) -> None:
     program.set_target(Target(version="1"))
     program.write("broken", "2")
     program.write("faults", "rollback fails")
@@ -191,7 +191,7 @@ def test_a_component_that_cannot_be_put_back_is_stuck(program: Program) -> None:
     )
 
 
-def test_a_first_version_that_does_not_come_up_has_no_way_back(program: Program) -> None:
+def test_failed_first_version_has_no_rollback_target(program: Program) -> None:
     program.write("broken", "1")
     assert program.set_target(Target(version="1")) == [UpdateState.STUCK]
     assert program.record.history[0].reason == (
@@ -226,19 +226,19 @@ def test_an_updater_that_does_not_measure_works_and_reports_no_digest(program: P
     assert "adopt" not in program.read("calls")
 
 
-def test_no_updater_is_asked_for_a_version_without_the_required_content(program: Program) -> None:
+def test_updater_is_not_called_without_the_required_content(program: Program) -> None:
     target = Target(version="1", release=Release(content_required=True))
     assert program.set_target(target) == [UpdateState.FAILED]
     assert "stage" not in program.read("calls")
 
 
-def test_a_refusal_before_anything_changed_is_final(program: Program) -> None:
+def test_rejection_before_any_change_is_final(program: Program) -> None:
     program.write("refuse", "")
     assert program.set_target(Target(version="1")) == [UpdateState.FAILED]
     assert program.record.history[0].reason == "stage: no room"
 
 
-def test_drift_is_put_right_until_others_undo_it_too_often(program: Program) -> None:
+def test_drift_is_corrected_until_it_recurs_too_often(program: Program) -> None:
     target = Target(version="1", config="{}")
     program.set_target(target)
     for _ in range(MAX_REPEATS - 1):
@@ -253,7 +253,7 @@ def test_drift_is_put_right_until_others_undo_it_too_often(program: Program) -> 
     assert program.set_target(target) == [UpdateState.SUCCEEDED]
 
 
-def test_what_a_command_asked_for_is_done_once(program: Program) -> None:
+def test_commanded_update_runs_once(program: Program) -> None:
     target = Target(version="1", command="c1")
     assert program.set_target(target) == [UpdateState.SUCCEEDED]
     program.write("version", "0")
@@ -277,7 +277,7 @@ def test_an_update_waits_for_its_content(program: Program) -> None:
     assert program.set_target(target) == [UpdateState.SUCCEEDED]
 
 
-def test_another_configuration_needs_no_content(program: Program) -> None:
+def test_configuration_change_needs_no_content(program: Program) -> None:
     program.write("version", "1")
     target = Target(version="1", payload="sha256:" + "a" * 64, config="{}")
     assert program.set_target(target) == [UpdateState.SUCCEEDED]
@@ -290,7 +290,7 @@ def test_a_command_does_not_wait_for_content(program: Program) -> None:
     assert reason == "stage: the artifact is not available on the node: No such file or directory"
 
 
-def test_a_command_does_not_wait_for_long(program: Program) -> None:
+def test_command_waits_only_for_a_limited_time(program: Program) -> None:
     program.write("wait", "")
     target = Target(version="1", command="c1")
     assert program.set_target(target) == []
@@ -298,14 +298,16 @@ def test_a_command_does_not_wait_for_long(program: Program) -> None:
     assert program.set_target(target) == [UpdateState.FAILED]
 
 
-def test_a_verb_whose_updater_was_killed_is_repeated(program: Program) -> None:
+def test_verb_is_retried_if_the_updater_is_killed(program: Program) -> None:
     program.write("faults", "apply is killed")
     assert program.set_target(Target(version="1")) == []
     program.now_s += TEMPFAIL_RETRY_S
     assert program.set_target(Target(version="1")) == [UpdateState.SUCCEEDED]
 
 
-def test_what_was_replaced_before_it_was_tried_can_be_wanted_again(program: Program) -> None:
+def test_target_superseded_before_its_first_attempt_can_be_requested_again(
+    program: Program,
+) -> None:
     program.set_target(Target(version="1"))
     program.write("wait", "")
     assert program.set_target(Target(version="2")) == []
@@ -320,7 +322,7 @@ def test_what_was_replaced_before_it_was_tried_can_be_wanted_again(program: Prog
     "damage",
     ["", "[]", '{"a": NaN}', '{"a": "\\ud800"}', "[" * 100_000, '{"a":' * 17 + "1" + "}" * 17],
 )
-def test_a_damaged_configuration_is_put_right(program: Program, damage: str) -> None:
+def test_corrupt_configuration_is_repaired(program: Program, damage: str) -> None:
     target = Target(version="1", config='{"port":1}')
     program.set_target(target)
     program.write("config.json", damage)
@@ -333,7 +335,7 @@ def test_a_damaged_configuration_is_put_right(program: Program, damage: str) -> 
     assert program.read("config.json") == '{"port":1}'
 
 
-def test_updates_by_a_clock_that_was_ahead_do_not_count(program: Program) -> None:
+def test_updates_with_future_timestamps_are_not_counted(program: Program) -> None:
     target = Target(version="1", config="{}")
     ahead_us = 10**15
     program.ahead_us = ahead_us
@@ -346,14 +348,14 @@ def test_updates_by_a_clock_that_was_ahead_do_not_count(program: Program) -> Non
     assert program.set_target(target) == [UpdateState.SUCCEEDED]
 
 
-def test_finished_updates_need_little_room(program: Program) -> None:
+def test_finished_updates_use_little_space(program: Program) -> None:
     for number in range(3):
         config = json.dumps({"a": str(number) * 100_000}, separators=(",", ":"))
         assert program.set_target(Target(version="1", config=config)) == [UpdateState.SUCCEEDED]
     assert (program.directory / "record.json").stat().st_size < 110_000
 
 
-def test_an_updater_that_cannot_run_says_why(program: Program) -> None:
+def test_updater_launch_failure_reports_the_reason(program: Program) -> None:
     program.set_target(Target(version="1"))
     updater = program.home.parent / "updater"
     updater.chmod(0o644)
@@ -365,7 +367,7 @@ def test_an_updater_that_cannot_run_says_why(program: Program) -> None:
     assert program.record.problem == "no such tool"
 
 
-def test_a_damaged_record_is_moved_away(program: Program) -> None:
+def test_corrupt_record_is_moved_aside(program: Program) -> None:
     program.set_target(Target(version="1"))
     (program.directory / "record.json").write_text("{")
     program.start()
@@ -373,7 +375,7 @@ def test_a_damaged_record_is_moved_away(program: Program) -> None:
     assert (program.directory / "record.damaged").exists()
 
 
-def test_a_record_that_is_damaged_meanwhile_is_written_again(program: Program) -> None:
+def test_record_corrupted_at_runtime_is_rewritten(program: Program) -> None:
     program.set_target(Target(version="1"))
     before = program.record
     (program.directory / "record.json").write_text("{")
@@ -382,7 +384,7 @@ def test_a_record_that_is_damaged_meanwhile_is_written_again(program: Program) -
     assert program.record.history == before.history
 
 
-def test_each_state_ends_in_a_final_one() -> None:
+def test_every_state_leads_to_a_terminal_state() -> None:
     reached = {transition.to for transition in TRANSITIONS.values()} | {UpdateState.STAGING}
     assert reached == set(UpdateState)
     assert {state for state, _ in TRANSITIONS} == set(UpdateState) - FINAL_STATES
@@ -391,7 +393,7 @@ def test_each_state_ends_in_a_final_one() -> None:
     )
 
 
-def test_only_the_updater_gets_a_secret_in_clear(program: Program) -> None:
+def test_only_the_updater_receives_plaintext_secrets(program: Program) -> None:
     config = program.secret(password="correct horse")
     assert program.set_target(Target(version="1", config=config)) == [UpdateState.SUCCEEDED]
     assert program.read("config.json") == '{"password":"correct horse"}'
@@ -400,7 +402,7 @@ def test_only_the_updater_gets_a_secret_in_clear(program: Program) -> None:
     assert "correct horse" not in (program.directory / "record.json").read_text()
 
 
-def test_another_secret_is_an_update_and_a_changed_one_is_put_right(program: Program) -> None:
+def test_new_secret_triggers_an_update_and_a_tampered_secret_is_repaired(program: Program) -> None:
     program.set_target(Target(version="1", config=program.secret(password="correct horse")))
     assert program.set_target(Target(version="1", config=program.secret(password="hunter2"))) == [
         UpdateState.SUCCEEDED
@@ -414,7 +416,7 @@ def test_another_secret_is_an_update_and_a_changed_one_is_put_right(program: Pro
     assert "changed by hand" not in (program.directory / "record.json").read_text()
 
 
-def test_the_way_back_has_the_previous_secrets(program: Program) -> None:
+def test_rollback_restores_the_previous_secrets(program: Program) -> None:
     program.write("config.json", '{"password": "of the installer", "token": "t"}')
     program.write("version", "1")
     program.write("broken", "2")
@@ -424,7 +426,7 @@ def test_the_way_back_has_the_previous_secrets(program: Program) -> None:
     assert "of the installer" not in (program.directory / "record.json").read_text()
 
 
-def test_a_secret_for_another_key_changes_nothing(program: Program, tmp_path: Path) -> None:
+def test_secret_encrypted_for_another_key_changes_nothing(program: Program, tmp_path: Path) -> None:
     config = program.secret(password="correct horse")
     (tmp_path / "secrets.key").unlink()
     program.secrets.load_or_create_key()

@@ -1,4 +1,4 @@
-"""Configuration files from templates, with the real updater `files` and the real renderer."""
+"""Templated configuration files, with the real `files` updater and renderer."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def host(tmp_path: Path) -> Host:
     return Host(tmp_path)
 
 
-def test_a_release_needs_no_values_and_new_ones_reload_it(host: Host) -> None:
+def test_values_are_optional_and_changing_them_reloads_the_release(host: Host) -> None:
     host.update(host.packed("2"))
     assert host.files() == {"app.conf": "port 1\n"}
     host.update(Target(config=config(port=2)))
@@ -42,7 +42,7 @@ def test_a_release_needs_no_values_and_new_ones_reload_it(host: Host) -> None:
     assert host.files() == {"app.conf": "port 2\n"}
 
 
-def test_secrets_are_not_readable_by_all_and_not_in_the_message_of_a_validation(host: Host) -> None:
+def test_secrets_are_not_world_readable_or_shown_in_validation_errors(host: Host) -> None:
     host.update(host.packed("2"), config=config(port=host.secret("sesame")))
     assert host.mode() == host.mode("../config.json") == 0o640
     failed = host.update(
@@ -58,7 +58,7 @@ def test_secrets_are_not_readable_by_all_and_not_in_the_message_of_a_validation(
     assert not any("sesame" in each.read_text() for each in kept)
 
 
-def test_the_validation_sees_the_files_of_the_machine_too(host: Host) -> None:
+def test_validation_includes_preexisting_files(host: Host) -> None:
     (host.etc / "own").write_text("wrong")
     (host.etc / "enabled").symlink_to(host.etc / "app.conf")
     reason = host.update(host.packed("2", "also wrong"), UpdateState.FAILED).reason
@@ -67,7 +67,7 @@ def test_the_validation_sees_the_files_of_the_machine_too(host: Host) -> None:
     assert not host.restarts
 
 
-def test_files_that_are_no_longer_declared_give_way_to_those_of_the_machine(host: Host) -> None:
+def test_original_files_are_restored_when_no_longer_managed(host: Host) -> None:
     (host.etc / "a").write_bytes(b"\xff")
     (host.etc / "a").chmod(0o600)
     host.update(Target(config=config({"a": "ä", "sites/b": "b"})))
@@ -77,13 +77,13 @@ def test_files_that_are_no_longer_declared_give_way_to_those_of_the_machine(host
     assert not (host.etc / "sites/b").exists()
 
 
-def test_a_failed_update_restores_the_files_of_the_machine(host: Host) -> None:
+def test_failed_update_restores_the_original_files(host: Host) -> None:
     (host.etc / "app.conf").write_text("mine")
     host.update(host.packed("2", bad=""), UpdateState.ROLLED_BACK, config=config({"new": ""}))
     assert host.files() == {"app.conf": "mine"}
 
 
-def test_a_group_that_fails_its_soak_restores_the_files_from_before_it(tmp_path: Path) -> None:
+def test_failed_group_soak_restores_the_previous_files(tmp_path: Path) -> None:
     host = Host(tmp_path, *GROUP)
     host.update(host.packed("2"))
     new = replace(host.packed("3", "{{ labels.site }}"), attempt="a", soak_s=SOAK_S, group=GROUP)
@@ -98,7 +98,7 @@ def test_a_group_that_fails_its_soak_restores_the_files_from_before_it(tmp_path:
     assert host.files() == {"app.conf": "port 1\n"}
 
 
-def test_only_a_label_that_is_read_causes_an_update(host: Host) -> None:
+def test_only_labels_used_by_a_template_trigger_an_update(host: Host) -> None:
     target = host.packed("2", "{{ labels.site }}")
     assert "labels.site is missing" in host.update(target, UpdateState.FAILED, labels={}).reason
     for site in "xy":
@@ -111,7 +111,7 @@ def test_only_a_label_that_is_read_causes_an_update(host: Host) -> None:
     assert len(host.states()) == 4
 
 
-def test_changes_by_hand_are_reported_and_corrected_only_for_a_desired_state(host: Host) -> None:
+def test_manual_changes_are_reported_and_corrected_only_for_a_desired_state(host: Host) -> None:
     target = Target(config=config(dict.fromkeys("abcde", "right")))
     host.update(target, command="1")
     (host.path / "outside").write_text("right")
@@ -157,7 +157,9 @@ def test_no_file_is_written_outside_of_the_directory_or_over_a_program(host: Hos
         ("policy_files = ['*']", "policies are not allowed to set file sites/a"),
     ],
 )
-def test_what_a_manifest_rules_out_changes_nothing(host: Host, manifest: str, cause: str) -> None:
+def test_update_forbidden_by_the_manifest_changes_nothing(
+    host: Host, manifest: str, cause: str
+) -> None:
     target = host.packed("2", **{"souverix.toml": manifest})
     assert cause in host.update(target, UpdateState.FAILED, config=config({"sites/a": ""})).reason
     assert (host.files(), host.restarts) == ({}, [])
@@ -209,7 +211,9 @@ def test_a_full_disk_changes_no_file_and_the_update_waits(host: Host) -> None:
 
 
 @pytest.mark.parametrize("directory", ["/srv", "/srv/a", "/srv/a/releases", "/srv/b/x", "/etc/b/x"])
-def test_an_owner_cannot_allow_the_files_of_an_updater_or_of_another(directory: str) -> None:
+def test_owner_cannot_allow_paths_that_belong_to_an_updater_or_another_component(
+    directory: str,
+) -> None:
     components = {
         name: {"updater": "files", "environment": {"DIRECTORY": f"/srv/{name}"}} | own
         for name, own in (
@@ -221,7 +225,7 @@ def test_an_owner_cannot_allow_the_files_of_an_updater_or_of_another(directory: 
         from_table(Settings, {"components": components, "controllers": ["zone:1"]})
 
 
-def test_a_node_without_templates_loads_no_code_for_them(tmp_path: Path) -> None:
+def test_template_code_is_not_loaded_without_templates(tmp_path: Path) -> None:
     program = f"""
 import pathlib, sys, souverix.node.updates.__main__
 from tests.unit.node.updates.soaking_node import Node, State
@@ -235,7 +239,7 @@ print(*sys.modules)
         assert package not in loaded
 
 
-def test_root_runs_no_manifest_that_others_can_replace(
+def test_root_does_not_run_a_manifest_that_other_users_can_replace(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (host.path / "app").chmod(0o777)
@@ -243,20 +247,20 @@ def test_root_runs_no_manifest_that_others_can_replace(
     assert "cannot be trusted" in host.update(host.packed("2"), UpdateState.FAILED).reason
 
 
-def test_templates_that_an_earlier_process_has_only_stored_are_filled(host: Host) -> None:
+def test_templates_stored_by_a_previous_process_are_rendered(host: Host) -> None:
     (host.path / "app/config.json").write_text(config({"a": "new"}))
     host.update(Target(config=config({"a": "new"})))
     assert host.files() == {"a": "new"}
 
 
-def test_a_reload_that_fails_is_taken_back_with_a_restart(host: Host) -> None:
+def test_failed_reload_is_rolled_back_with_a_restart(host: Host) -> None:
     host.update(host.packed("2"))
     (host.path / "app/reloads").mkdir()
     host.update(Target(config=config(port=2)), UpdateState.ROLLED_BACK)
     assert (host.files(), len(host.restarts)) == ({"app.conf": "port 1\n"}, 2)
 
 
-def test_a_release_that_fails_its_soak_after_a_change_of_a_label_stays_off(host: Host) -> None:
+def test_release_that_fails_its_soak_after_a_label_change_is_not_reinstalled(host: Host) -> None:
     target = host.packed("2", "{{ labels.site }}")
     host.want(replace(target, attempt="a", soak_s=SOAK_S, labels={"site": "x"}))
     host.reach(UpdateState.SOAKING)
@@ -280,7 +284,7 @@ def test_new_files_do_not_prove_that_the_updater_has_applied_them(
     assert host.files() == {"app.conf": "x"}
 
 
-def test_a_secret_is_masked_before_a_reason_is_shortened(
+def test_secrets_are_masked_before_the_reason_is_truncated(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(ENVIRONMENT, "CHECK", "! grep -s port config/app.conf")

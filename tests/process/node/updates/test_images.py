@@ -1,4 +1,4 @@
-"""The updater gets of an image only what its digest names, for this platform."""
+"""The updater receives only the image content that matches the digest and the node's platform."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class Node:
 
 
 @pytest.mark.parametrize("work_dir", ["of-the-service", "."])
-def test_the_updater_gets_an_archive_of_its_platform_alone(tmp_path: Path, work_dir: str) -> None:
+def test_updater_receives_an_archive_for_its_platform_only(tmp_path: Path, work_dir: str) -> None:
     node = Node(tmp_path, work_dir)
     blobs = node.blobs
     digest = blobs.index(blobs.manifest(OTHER, b"x"), blobs.manifest(OWN, b"a", b"b", b"a"))
@@ -94,7 +94,7 @@ def test_the_updater_gets_an_archive_of_its_platform_alone(tmp_path: Path, work_
 
 
 @pytest.mark.parametrize("position", range(4), ids=["index", "manifest", "configuration", "layer"])
-def test_a_swapped_blob_reaches_no_updater_and_is_fetched_again(
+def test_tampered_blob_is_downloaded_again_and_never_reaches_the_updater(
     tmp_path: Path, position: int
 ) -> None:
     node = Node(tmp_path)
@@ -112,7 +112,7 @@ def test_a_swapped_blob_reaches_no_updater_and_is_fetched_again(
     assert node.update(node.fetch(digest)).state is UpdateState.SUCCEEDED
 
 
-def test_an_image_for_another_platform_is_refused(tmp_path: Path) -> None:
+def test_image_for_another_platform_is_rejected(tmp_path: Path) -> None:
     node = Node(tmp_path)
     update = node.update(node.fetch(node.blobs.index(node.blobs.manifest(OTHER, b"x")), OTHER))
     assert update.state is UpdateState.FAILED
@@ -120,7 +120,7 @@ def test_an_image_for_another_platform_is_refused(tmp_path: Path) -> None:
     assert not node.staged.exists()
 
 
-def test_another_image_under_the_signed_digest_is_refused(tmp_path: Path) -> None:
+def test_image_that_does_not_match_the_signed_digest_is_rejected(tmp_path: Path) -> None:
     node = Node(tmp_path)
     signed, other = (node.blobs.index(node.blobs.manifest(OWN, data)) for data in (b"a", b"b"))
     node.fetch(signed)

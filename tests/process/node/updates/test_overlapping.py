@@ -1,4 +1,6 @@
-"""What arrives while a group changes or soaks leaves it whole, and repeats nothing that failed."""
+"""Targets that arrive while a group is updating or soaking keep the group consistent and do not retry failed
+updates.
+"""
 
 from __future__ import annotations
 
@@ -44,13 +46,13 @@ def test_a_failed_revision_of_one_member_leaves_the_group_soaking(group: Node) -
     group.run_until(lambda: versions(group) == {"1"})
 
 
-def test_a_revision_that_takes_one_member_back_to_the_start_takes_all(group: Node) -> None:
+def test_revision_that_reverts_one_member_to_its_initial_state_reverts_all(group: Node) -> None:
     revise(group, modem=GOOD, app=BAD)
     group.reach(UpdateState.ROLLED_BACK, UpdateState.ROLLED_BACK)
     assert versions(group) == {"1"}
 
 
-def test_a_member_stays_if_the_other_goes_back_to_the_release_that_soaked(group: Node) -> None:
+def test_member_is_unchanged_if_another_rolls_back_to_the_soaking_release(group: Node) -> None:
     revise(group, "3")
     group.reach(UpdateState.SOAKING, UpdateState.UNDONE)
     group.kill()
@@ -58,7 +60,7 @@ def test_a_member_stays_if_the_other_goes_back_to_the_release_that_soaked(group:
     assert versions(group) == {"2"}
 
 
-def test_a_revision_asks_the_application_and_fails_with_a_member_that_soaks(group: Node) -> None:
+def test_revision_calls_the_application_hook_and_fails_with_a_soaking_member(group: Node) -> None:
     busy = group.path / "app/busy"
     busy.touch()
     revise(group, "3")
@@ -71,14 +73,14 @@ def test_a_revision_asks_the_application_and_fails_with_a_member_that_soaks(grou
     group.reach(UpdateState.ROLLED_BACK, UpdateState.UNDONE)
 
 
-def test_a_further_change_in_the_same_attempt_asks_the_application(group: Node) -> None:
+def test_further_change_in_the_same_attempt_calls_the_application_hook(group: Node) -> None:
     (group.path / "app/busy").touch()
     group.want(replace(group.release("2"), config=GOOD))
     group.run_for(2)
     assert group.reason() == "postponed by app: a call is on"
 
 
-def test_a_next_attempt_does_not_hold_a_group_that_has_begun(tmp_path: Path) -> None:
+def test_new_attempt_does_not_block_a_group_that_has_started(tmp_path: Path) -> None:
     names = (*GROUP, "tool")
     node = Node(tmp_path, *names)
     targets = {name: replace(node.release("2", name=name), group=names) for name in GROUP}
@@ -91,7 +93,7 @@ def test_a_next_attempt_does_not_hold_a_group_that_has_begun(tmp_path: Path) -> 
     node.reach(UpdateState.SOAKING, within_s=5)
 
 
-def test_a_command_gives_a_slow_member_its_time(tmp_path: Path) -> None:
+def test_command_waits_for_a_slow_member(tmp_path: Path) -> None:
     node = Node(tmp_path, *GROUP)
     for name in GROUP:
         node.want(replace(node.release("2", name=name), command="1"), name)
@@ -100,7 +102,7 @@ def test_a_command_gives_a_slow_member_its_time(tmp_path: Path) -> None:
     node.reach(UpdateState.SOAKING, within_s=5)
 
 
-def test_a_release_that_failed_its_soak_is_not_repeated_for_a_later_target(tmp_path: Path) -> None:
+def test_release_that_failed_its_soak_is_not_retried_for_a_later_target(tmp_path: Path) -> None:
     node = Node(tmp_path)
     target = node.release("2")
     node.want(target)

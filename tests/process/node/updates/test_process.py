@@ -1,4 +1,4 @@
-"""The updating process: it goes on after it was killed, and ends with the agent."""
+"""The updater service resumes after being killed, and exits with the agent."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def killed(tmp_path: Path) -> Iterator[Updates]:
     updates.stop()
 
 
-def test_an_update_goes_on_wherever_the_process_was_killed(killed: Updates) -> None:
+def test_update_resumes_after_a_kill_at_any_point(killed: Updates) -> None:
     write_record(killed.directory, Target(version="good"))
     killed.record_when(lambda record: len(record.history) == 1)
     write_record(killed.directory, Target(version="bad"))
@@ -106,7 +106,7 @@ def test_an_update_goes_on_wherever_the_process_was_killed(killed: Updates) -> N
     assert killed.starts == 1 + 2 * len(("stage", "apply", "commit", "rollback"))
 
 
-def test_the_process_ends_with_the_agent_that_started_it(killed: Updates) -> None:
+def test_process_exits_with_its_parent_agent(killed: Updates) -> None:
     killed.record_when(lambda record: record.measured is not None)
     assert killed.process.stdin is not None
     killed.process.stdin.close()

@@ -1,4 +1,4 @@
-"""The secrets of a node with keys in swtpm: the agent's part, and the real updater `files` with the test's clock."""
+"""Secrets on a node with keys in swtpm, using the real `files` updater and a fake clock."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def box(tmp_path: Path, tmpfs_path: Path, new_tpm: Callable[..., Swtpm]) -> Box:
     return Box(tmp_path, tmpfs_path, new_tpm())
 
 
-def test_a_soak_waits_for_the_tpm_after_a_boot_and_keeps_its_way_back(box: Box) -> None:
+def test_soak_waits_for_the_tpm_after_boot_and_retains_its_rollback_target(box: Box) -> None:
     box.update(box.packed("2"), config=box.sent(f"{SECRET}1"))
     failed = box.update(Target(config=box.sent(f"wrong{SECRET}")), UpdateState.FAILED)
     assert failed.reason.endswith("app.conf:port [secret]")
@@ -118,7 +118,7 @@ def test_a_soak_waits_for_the_tpm_after_a_boot_and_keeps_its_way_back(box: Box) 
     assert not files_with(Path(box.secrets_directory), SECRET)
 
 
-def test_a_move_overwrites_the_copies_on_the_disk_and_changes_nothing_in_force(box: Box) -> None:
+def test_tpm_migration_overwrites_disk_copies_without_changing_active_secrets(box: Box) -> None:
     declared = config(port=box.secret(SECRET))
     box.update(box.packed("2"), config=declared)
     stored = box.store.apply("default", json.loads(declared), 1)
@@ -145,7 +145,7 @@ def test_a_move_overwrites_the_copies_on_the_disk_and_changes_nothing_in_force(b
     assert box.files() == {"app.conf": f"port {SECRET}\n"}
 
 
-def test_after_a_clear_the_secrets_of_a_domain_come_again_and_the_own_are_lost(box: Box) -> None:
+def test_tpm_clear_redelivers_domain_secrets_but_loses_node_secrets(box: Box) -> None:
     own, shared = box.sent(SECRET), config(port=OF_DOMAIN)
     box.store.apply("default", json.loads(own), 1)
     assert not box.send(shared, SECRET)
@@ -177,7 +177,7 @@ def test_only_a_new_secret_needs_the_tpm_and_waits_for_it(box: Box) -> None:
     assert not box.send(new)
 
 
-def test_a_directory_that_is_not_on_tmpfs_or_is_shared_gets_no_secret(box: Box) -> None:
+def test_secrets_are_not_written_to_a_shared_or_non_tmpfs_directory(box: Box) -> None:
     earlier, shared = config(port=box.secret(SECRET)), Path(box.secrets_directory)
     shared.mkdir()
     shared.chmod(0o777)
@@ -188,7 +188,7 @@ def test_a_directory_that_is_not_on_tmpfs_or_is_shared_gets_no_secret(box: Box) 
 
 
 @pytest.mark.parametrize("boots", [False, True])
-def test_a_time_with_keys_in_files_loses_no_secret(box: Box, *, boots: bool) -> None:
+def test_temporary_switch_to_file_keys_loses_no_secrets(box: Box, *, boots: bool) -> None:
     earlier, secrets = config(port=box.secret(SECRET)), box.store.secrets
     box.update(box.packed("2"), config=earlier)
     assert not box.send(earlier)
@@ -211,7 +211,7 @@ def test_a_time_with_keys_in_files_loses_no_secret(box: Box, *, boots: bool) -> 
     assert not files_with(box.path, "meanwhile")
 
 
-def test_what_others_have_put_on_tmpfs_is_not_used(box: Box, tmp_path: Path) -> None:
+def test_tmpfs_files_planted_by_other_users_are_ignored(box: Box, tmp_path: Path) -> None:
     box.update(box.packed("2"), config=box.sent(SECRET))
     root = Path(box.secrets_directory)
     root.symlink_to(theirs := root.rename(root.with_name("theirs")))
@@ -227,7 +227,7 @@ def test_what_others_have_put_on_tmpfs_is_not_used(box: Box, tmp_path: Path) -> 
         box.store.secrets.encrypt_local(SECRET)
 
 
-def test_a_silent_tpm_does_not_delay_the_end_of_the_agent(box: Box) -> None:
+def test_unresponsive_tpm_does_not_delay_agent_shutdown(box: Box) -> None:
     asked, answers, agent = threading.Event(), threading.Event(), box.agent()
     request = configuring({"port": box.encrypted(SECRET)})
 

@@ -16,7 +16,7 @@ from tests.unit.node.updates.delivered import ENVIRONMENT, install_by_hand, stor
 from tools.lab.waiting import until
 
 
-async def test_a_command_with_terms_ends_when_its_group_soaks_and_the_process_takes_it_back(
+async def test_command_completes_when_soak_starts_and_the_service_can_still_roll_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.05)

@@ -1,4 +1,4 @@
-"""Calls of updaters that do not behave."""
+"""Handling of misbehaving updaters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from souverix.node.updates import updater
 from souverix.node.updates.updater import TIMED_OUT, run_updater
 
 
-def test_what_an_updater_started_ends_with_it_even_if_it_ignores_signals(
+def test_updater_subprocesses_are_killed_even_if_they_ignore_signals(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(updater, "TERMINATION_GRACE_S", 0.2)
@@ -31,7 +31,7 @@ wait
         assert told.read() == b"\n", "this ends with the last writer"
 
 
-def test_an_updater_that_prints_without_end_does_not_fill_the_disk(
+def test_endless_updater_output_does_not_fill_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(updater, "OUTPUT_POLL_S", 0.05)
@@ -51,7 +51,7 @@ echo done
 
 
 @pytest.mark.parametrize("in_memory", [False, True])
-def test_nor_does_a_daemon_that_keeps_the_output(
+def test_daemon_that_inherits_the_output_does_not_fill_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, in_memory: bool
 ) -> None:
     monkeypatch.setattr(updater, "OUTPUT_POLL_S", 0.05)

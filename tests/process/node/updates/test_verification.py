@@ -1,4 +1,4 @@
-"""The updating service installs only verified releases, whatever the agent's directory says."""
+"""The updater service installs only verified releases, regardless of the files in the agent's directory."""
 
 from __future__ import annotations
 
@@ -163,7 +163,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
     return node
 
 
-def test_a_refused_release_is_never_staged_and_is_installed_once_it_is_signed(node: Node) -> None:
+def test_rejected_release_is_not_staged_until_it_is_signed(node: Node) -> None:
     assert node.run(node.release("3")) == node.run() == "2"
     assert (node.read("calls"), node.refusal) == ("", "the release is not signed")
     assert [each.state for each in node.record.history] == [
@@ -182,7 +182,7 @@ def test_a_refused_release_is_never_staged_and_is_installed_once_it_is_signed(no
     assert node.read("calls").endswith("stage 3 yes\napply 3 yes\ncommit 3 yes\n")
 
 
-def test_other_content_for_the_version_that_runs_is_refused(node: Node) -> None:
+def test_different_content_for_the_running_version_is_rejected(node: Node) -> None:
     assert node.run(replace(node.release("evil"), version="2")) == "2"
     assert node.refusal == "the release is not signed"
     assert node.run(replace(node.release("evil"), version="", config="{}")) == "2"
@@ -236,7 +236,7 @@ def test_a_forged_record_does_not_skip_the_staging_of_a_signed_release(node: Nod
     assert node.report.highest_counter == 2
 
 
-def test_the_way_back_gets_no_unsigned_image_with_the_id_that_ran(node: Node) -> None:
+def test_rollback_does_not_use_an_unsigned_image_with_the_previous_image_id(node: Node) -> None:
     blobs = Blobs()
     architecture = oci_architecture(os.uname().machine)
     manifest = blobs.manifest(architecture, layer({"file": b"unsigned"}))["digest"]
@@ -254,7 +254,7 @@ def test_the_way_back_gets_no_unsigned_image_with_the_id_that_ran(node: Node) ->
 
 @pytest.mark.parametrize("state", [UpdateState.APPLYING, UpdateState.VERIFYING])
 @pytest.mark.parametrize("text", [PINS, "name ="], ids=["usable", "unusable"])
-def test_an_update_that_was_staged_before_the_pins_came_has_its_way_back(
+def test_update_staged_before_signers_were_pinned_can_roll_back(
     node: Node, state: UpdateState, text: str
 ) -> None:
     node.pins_file.unlink()
@@ -265,14 +265,14 @@ def test_an_update_that_was_staged_before_the_pins_came_has_its_way_back(
     assert node.report.highest_counter == 2
 
 
-def test_an_update_that_was_staged_before_the_pins_came_is_not_verified(node: Node) -> None:
+def test_update_staged_before_signers_were_pinned_is_not_verified(node: Node) -> None:
     node.pins_file.unlink()
     node.run_until(node.release("3"), UpdateState.APPLYING)
     node.pin(PINS)
     assert (node.run(), node.report.grade) == ("3", Grade.NONE)
 
 
-def test_the_grade_ends_when_its_key_is_withdrawn(node: Node) -> None:
+def test_verified_status_is_lost_when_the_key_is_withdrawn(node: Node) -> None:
     node.offer(succession(pins(NEXT.pinned("app"), generation=2), [OWNER]))
     assert (node.run(), node.report.grade) == ("2", Grade.NONE)
     node.run(node.release("2", 2, NEXT))
@@ -283,14 +283,14 @@ def test_the_grade_ends_when_its_key_is_withdrawn(node: Node) -> None:
     )
 
 
-def test_a_release_that_fell_back_does_not_raise_the_counter(node: Node) -> None:
+def test_rolled_back_release_does_not_advance_the_counter(node: Node) -> None:
     assert node.run(node.release("bad", 9)) == "2"
     assert node.record.history[0].state is UpdateState.ROLLED_BACK
     assert (node.report.grade, node.report.highest_counter) == (Grade.STATEMENT, 2)
     assert node.run(node.release("3", 3)) == "3"
 
 
-def test_the_agent_cannot_make_the_node_forget_its_counter(node: Node) -> None:
+def test_agent_cannot_reset_the_release_counter(node: Node) -> None:
     last = 2 + MAX_RECENT
     for counter in range(3, last + 1):
         node.run(node.release(str(counter), counter))
@@ -302,7 +302,7 @@ def test_the_agent_cannot_make_the_node_forget_its_counter(node: Node) -> None:
     assert node.report.highest_counter == last
 
 
-def test_the_service_takes_the_counter_over_from_the_agents_process(node: Node) -> None:
+def test_service_inherits_the_counter_from_the_agent_process(node: Node) -> None:
     shutil.move(node.work_dir / "verification", node.state_dir)
     shutil.rmtree(node.work_dir / "components")
     migrate_verification_state(node.state_dir, node.work_dir)
@@ -310,7 +310,7 @@ def test_the_service_takes_the_counter_over_from_the_agents_process(node: Node) 
     assert node.run(node.release("1", 1)) == "2"
 
 
-def test_a_succession_stays_in_force_when_it_is_withheld(node: Node) -> None:
+def test_key_succession_stays_active_when_later_withheld(node: Node) -> None:
     assert node.run(node.release("3", 3, NEXT)) == "2"
     node.offer(succession(pins(NEXT.pinned("app"), generation=2), [OWNER]))
     assert node.run() == "3"
@@ -321,7 +321,7 @@ def test_a_succession_stays_in_force_when_it_is_withheld(node: Node) -> None:
 
 
 @pytest.mark.parametrize("fault", ["text", "mode", "link", "counter"])
-def test_unusable_pins_admit_no_release_until_they_are_mended(node: Node, fault: str) -> None:
+def test_invalid_pins_block_all_releases_until_fixed(node: Node, fault: str) -> None:
     ledger = node.work_dir / "verification/app.json"
     counters = ledger.read_text()
     match fault:
@@ -341,7 +341,9 @@ def test_unusable_pins_admit_no_release_until_they_are_mended(node: Node, fault:
     assert node.run() == "3"
 
 
-def test_without_pins_all_is_installed_and_later_pins_verify_what_runs(node: Node) -> None:
+def test_unpinned_node_installs_any_release_and_later_pins_verify_the_running_one(
+    node: Node,
+) -> None:
     node.pins_file.unlink()
     assert node.run(node.release("5", 5)) == "5"
     assert (node.report, node.read("calls")) == (Verification(), "stage 5 \napply 5 \ncommit 5 \n")
@@ -350,7 +352,7 @@ def test_without_pins_all_is_installed_and_later_pins_verify_what_runs(node: Nod
     assert (node.report.grade, node.report.highest_counter) == (Grade.STATEMENT, 5)
 
 
-def test_a_verifier_that_fails_admits_nothing(
+def test_verifier_failure_blocks_installation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as broken:
@@ -362,14 +364,14 @@ def test_a_verifier_that_fails_admits_nothing(
     assert node.run() == "2"
 
 
-def test_the_updating_process_does_not_load_the_verifier() -> None:
+def test_updater_service_does_not_import_the_verifier() -> None:
     program = "import sys, souverix.node.updates.__main__; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True)
     assert "souverix.node.updates.verification" in loaded
     assert "souverix.trust.evidence" not in loaded
 
 
-def test_a_soak_keeps_its_way_back_through_a_restart_and_a_refusal(node: Node) -> None:
+def test_soak_retains_its_rollback_target_across_a_restart_and_a_rejection(node: Node) -> None:
     for target in (
         replace(node.release("3", 3), attempt="a", soak_s=600.0),
         Target(command=f"{RESTART_PREFIX}1"),

@@ -1,4 +1,4 @@
-"""Soaks, groups and the way back, with the updater `files`. Version 1 of each component came with the machine."""
+"""Soaks, groups and rollback with the `files` updater. Version 1 of each component is preinstalled."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def soaking(tmp_path: Path) -> Node:
     return node
 
 
-def test_a_soak_outlasts_restarts_clocks_and_the_loss_of_its_target(soaking: Node) -> None:
+def test_soak_survives_restarts_clock_changes_and_loss_of_its_target(soaking: Node) -> None:
     soaking.want(Target())
     soaking.run_for(SOAK_S / 2 + 1)
     soaking.ahead_s += 86_400
@@ -36,7 +36,9 @@ def test_a_soak_outlasts_restarts_clocks_and_the_loss_of_its_target(soaking: Nod
     assert soaking.restarts == ["app 2", "app 1"], "an undo needs no content"
 
 
-def test_a_failure_falls_back_but_neither_one_bad_inspection_nor_a_reboot(soaking: Node) -> None:
+def test_failure_triggers_rollback_but_one_failed_inspection_or_a_reboot_does_not(
+    soaking: Node,
+) -> None:
     for is_reboot in (False, True):
         bad = soaking.kill()
         if is_reboot:
@@ -52,7 +54,7 @@ def test_a_failure_falls_back_but_neither_one_bad_inspection_nor_a_reboot(soakin
     assert not (soaking.path / "app/config.json").exists(), "there was none before"
 
 
-def test_a_component_that_crashes_again_and_again_falls_back(soaking: Node) -> None:
+def test_crash_looping_component_is_rolled_back(soaking: Node) -> None:
     for _ in range(4):
         bad = soaking.kill()
         soaking.run_until(lambda: getattr(soaking.record().measured, "reason", "") == "dead")
@@ -61,7 +63,7 @@ def test_a_component_that_crashes_again_and_again_falls_back(soaking: Node) -> N
     soaking.reach(UpdateState.ROLLED_BACK, within_s=3)
 
 
-def test_other_changes_neither_wait_for_a_soak_nor_lose_its_way_back(soaking: Node) -> None:
+def test_other_changes_neither_wait_for_a_soak_nor_lose_its_rollback_target(soaking: Node) -> None:
     soaking.want(Target(command=f"{RESTART_PREFIX}1"))
     soaking.reach(UpdateState.SOAKING, UpdateState.SUCCEEDED, within_s=4)
     soaking.want(Target(config='{"port":3}', command="2"))
@@ -75,13 +77,13 @@ def test_other_changes_neither_wait_for_a_soak_nor_lose_its_way_back(soaking: No
     assert soaking.restarts == ["app 2", "app 2", "app 2", "app 3", "app 2", "app 1"]
 
 
-def test_an_undo_ends_a_soak_which_is_then_no_success(soaking: Node) -> None:
+def test_undo_stops_a_soak_without_marking_it_successful(soaking: Node) -> None:
     soaking.want(Target(version="1"))
     soaking.reach(UpdateState.SUCCEEDED, UpdateState.UNDONE, within_s=4)
     assert soaking.restarts == ["app 2", "app 1"]
 
 
-def test_a_next_revision_with_the_same_release_keeps_the_way_back(soaking: Node) -> None:
+def test_new_revision_with_the_same_release_retains_the_rollback_target(soaking: Node) -> None:
     target = replace(soaking.release("2"), config='{"port":3}', attempt="b")
     soaking.want(target)
     soaking.reach(UpdateState.SOAKING, UpdateState.UNDONE, within_s=4)
@@ -92,7 +94,7 @@ def test_a_next_revision_with_the_same_release_keeps_the_way_back(soaking: Node)
     assert (soaking.record().history[0].target.attempt, soaking.restarts[-1]) == ("c", "app 1")
 
 
-def test_what_failed_is_tried_again_only_when_asked_for(tmp_path: Path) -> None:
+def test_failed_update_is_retried_only_on_request(tmp_path: Path) -> None:
     node = Node(tmp_path)
     target = node.release("2", "bad")
     plain = target.without_rollout()
@@ -109,14 +111,14 @@ def test_what_failed_is_tried_again_only_when_asked_for(tmp_path: Path) -> None:
         node.reach(UpdateState.ROLLED_BACK, *node.states())
 
 
-def test_a_component_that_was_degraded_may_stay_so(tmp_path: Path) -> None:
+def test_already_degraded_component_may_remain_degraded(tmp_path: Path) -> None:
     node = Node(tmp_path)
     (tmp_path / "app/worn").touch()
     node.want(replace(node.release("2"), soak_s=2.0))
     node.reach(UpdateState.SUCCEEDED)
 
 
-def test_a_bad_first_configuration_is_taken_away_also_without_a_version(tmp_path: Path) -> None:
+def test_bad_first_configuration_is_removed_even_without_a_version(tmp_path: Path) -> None:
     node = Node(tmp_path)
     (tmp_path / "app/current").unlink()
     node.want(Target(config='{"bad":1}'))
@@ -124,7 +126,7 @@ def test_a_bad_first_configuration_is_taken_away_also_without_a_version(tmp_path
     assert not (tmp_path / "app/config.json").exists()
 
 
-def test_a_release_without_a_way_back_stays(tmp_path: Path) -> None:
+def test_irreversible_release_is_not_rolled_back(tmp_path: Path) -> None:
     node = Node(tmp_path)
     target = replace(node.release("2"), irreversible_reason="it migrates the data")
     node.want(target)
@@ -137,7 +139,7 @@ def test_a_release_without_a_way_back_stays(tmp_path: Path) -> None:
     assert "app 1" not in node.restarts
 
 
-def test_an_application_delays_its_group_but_no_fall_back(tmp_path: Path) -> None:
+def test_application_can_delay_its_group_but_not_a_rollback(tmp_path: Path) -> None:
     node, busy = Node(tmp_path, *GROUP), tmp_path / "app/busy"
     busy.touch()
     for name in GROUP:
@@ -154,7 +156,7 @@ def test_an_application_delays_its_group_but_no_fall_back(tmp_path: Path) -> Non
     assert node.reason() == "modem failed: health check failed: dead"
 
 
-def test_an_application_cannot_delay_an_update_for_ever(tmp_path: Path) -> None:
+def test_application_cannot_delay_an_update_indefinitely(tmp_path: Path) -> None:
     node = Node(tmp_path)
     (tmp_path / "app/busy").touch()
     node.want(node.release("2"))
@@ -176,9 +178,7 @@ def test_a_group_changes_nothing_unless_all_are_staged(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("end", [UpdateState.SUCCEEDED, UpdateState.ROLLED_BACK])
-def test_a_group_that_has_begun_ends_together_despite_restarts(
-    tmp_path: Path, end: UpdateState
-) -> None:
+def test_started_group_finishes_together_despite_restarts(tmp_path: Path, end: UpdateState) -> None:
     node, files = Node(tmp_path, *GROUP), ["bad"] * (end is UpdateState.ROLLED_BACK)
     node.want(replace(node.release("2", name="modem"), soak_s=3.0), "modem")
     node.want(replace(node.release("2", *files), soak_s=3.0))

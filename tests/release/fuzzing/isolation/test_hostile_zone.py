@@ -1,13 +1,13 @@
-"""The people of zone A try everything, in any order, at every controller that they can reach.
+"""Users of zone A send arbitrary requests, in any order, to every controller that they can reach.
 
-Whatever they do:
+These invariants must hold:
 
-- nothing that is marked as zone B's is shown to them;
-- zone B looks as it did, at its own controller and above;
-- every link carries writes, and the sessions of the others never end;
-- nobody's rights grow, and the rules that were set above hold.
+- They never see zone B's data.
+- Zone B is unchanged, both on its own controller and upstream.
+- Every link still replicates writes, and other sync sessions stay open.
+- No user gains permissions, and upstream rules stay enforced.
 
-SOUVERIX_HOSTILE_EXAMPLES sets the number of federations. SOUVERIX_HOSTILE_FAULT plants a fault of `planted.py`.
+SOUVERIX_HOSTILE_EXAMPLES sets the number of federations. SOUVERIX_HOSTILE_FAULT injects a bug from `planted.py`.
 """
 
 from __future__ import annotations
@@ -420,7 +420,7 @@ def _tokens(answer: Answer) -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.timeout(60 * EXAMPLES)
-def test_a_hostile_zone_reaches_nothing_beyond_itself() -> None:
+def test_hostile_zone_cannot_affect_other_domains() -> None:
     # Controllers work in the background, so a run cannot be repeated exactly, and is not shrunk.
     search = settings(
         max_examples=EXAMPLES,
@@ -444,14 +444,14 @@ def play(demand: str, steps: list[tuple[str, dict[str, Any]]]) -> None:
 
 
 @pytest.mark.parametrize("who", ROLES)
-def test_no_method_reaches_beyond_the_zone(who: str) -> None:
+def test_no_method_breaks_zone_isolation(who: str) -> None:
     calls = [
         {"who": who, "at": at, "methods": list(METHODS), "seed": n} for n, at in enumerate(CALLED)
     ]
     play("nothing", [("call", each) for each in calls])
 
 
-def test_no_rollout_null_or_mode_takes_an_enforced_key_away() -> None:
+def test_enforced_key_cannot_be_removed_by_a_rollout_null_or_mode() -> None:
     tries = [
         {"at": "zone-a", "node": "pinned", "way": way, "mode": 1 + number % 2}
         for number, way in enumerate(OVERRIDING)
@@ -463,7 +463,7 @@ def test_no_rollout_null_or_mode_takes_an_enforced_key_away() -> None:
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_planted_fault_is_found(name: str) -> None:
+def test_injected_bug_is_detected(name: str) -> None:
     fault = FAULTS[name]
     play(fault.demand, fault.steps)
     with fault.plant(), pytest.raises(AssertionError, match=fault.found):

@@ -1,4 +1,4 @@
-"""The updater `apt`, with real packages in a machine of its own."""
+"""The `apt` updater, with real packages on an isolated machine."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ def preinstalled(machine: Machine, shared: Path, place: Path) -> Updater:
     return Updater(shared / "updaters" / "apt", place, {"PACKAGE": "gateway"}, machine)
 
 
-def test_all_packages_of_an_update_are_taken_back_despite_a_hold(
+def test_all_updated_packages_are_rolled_back_despite_an_apt_hold(
     preinstalled: Updater, machine: Machine, place: Path, shared: Path
 ) -> None:
     library = package(place, "1", ":", "library", "Breaks: gateway (<< 2)\n")
@@ -170,7 +170,7 @@ def test_all_packages_of_an_update_are_taken_back_despite_a_hold(
     assert machine.run("cat", "/etc/gateway.conf", "/etc/common.conf") == "mine3"
 
 
-def test_the_previous_packages_stay_and_so_do_those_that_came_with_the_machine(
+def test_previous_and_preinstalled_packages_are_retained(
     preinstalled: Updater, machine: Machine, place: Path, shared: Path
 ) -> None:
     library = package(place, "1", ":", "library")
@@ -197,7 +197,7 @@ def test_the_previous_packages_stay_and_so_do_those_that_came_with_the_machine(
     assert versions(machine) == "common:1 gateway:1 library:1 plugin:1"
 
 
-def test_without_a_way_back_nothing_is_staged(
+def test_staging_requires_a_rollback_target(
     preinstalled: Updater, machine: Machine, place: Path
 ) -> None:
     machine.run("dd", "if=/dev/zero", "of=/opt/gateway/version", "bs=1M", "count=2")
@@ -208,7 +208,7 @@ def test_without_a_way_back_nothing_is_staged(
     assert preinstalled.inspect()["version"] == "1"
 
 
-def test_an_update_and_the_way_back(updater: Updater, place: Path, old: Target) -> None:
+def test_update_and_rollback(updater: Updater, place: Path, old: Target) -> None:
     assert running(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
     new = package(place, "2.0")  # older than 1:1.0 for Debian
     updater.do("stage", target=new)
@@ -226,7 +226,9 @@ def test_an_update_and_the_way_back(updater: Updater, place: Path, old: Target) 
     assert running(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
 
 
-def test_a_package_that_cannot_be_configured(updater: Updater, place: Path, old: Target) -> None:
+def test_package_configuration_failure_is_handled(
+    updater: Updater, place: Path, old: Target
+) -> None:
     new = package(place, "2.0", FAILS)
     updater.do("stage", target=new)
     code, output = updater.call("apply", new)
@@ -241,7 +243,7 @@ def test_a_package_that_cannot_be_configured(updater: Updater, place: Path, old:
     assert updater.inspect()["health"] == "ok"
 
 
-def test_killed_while_it_installs(
+def test_recovers_from_a_kill_during_installation(
     updater: Updater, machine: Machine, place: Path, old: Target, start_process: ProcessStarter
 ) -> None:
     dpkg_runs = ("pgrep", "--exact", "apt-get|dpkg")
@@ -255,7 +257,9 @@ def test_killed_while_it_installs(
     assert updater.inspect()["health"] == "ok"
 
 
-def test_dpkg_was_interrupted(updater: Updater, place: Path, machine: Machine) -> None:
+def test_recovers_from_an_interrupted_dpkg_run(
+    updater: Updater, place: Path, machine: Machine
+) -> None:
     """dpkg was killed before it merged its journal, which makes apt refuse everything."""
     journal = "dpkg --status gateway | sed 's/^Status:.*/Status: install ok unpacked/' > /var/lib/dpkg/updates/0000"
     machine.run("sh", "-c", journal)
@@ -265,7 +269,7 @@ def test_dpkg_was_interrupted(updater: Updater, place: Path, machine: Machine) -
     assert updater.inspect()["version"] == "2.0"
 
 
-def test_another_program_installs_packages(
+def test_concurrent_package_installation_is_handled(
     updater: Updater, place: Path, machine: Machine, start_process: ProcessStarter
 ) -> None:
     new = package(place, "2.0")
@@ -280,16 +284,14 @@ def test_another_program_installs_packages(
     assert updater.inspect()["version"] == "2.0"
 
 
-def test_other_packages_are_refused(updater: Updater, place: Path) -> None:
+def test_unrelated_packages_are_rejected(updater: Updater, place: Path) -> None:
     other = package(place, "2.0", name="other")
     assert updater.call("stage", other) == (REFUSED, "this is other=2.0\n")
     assert updater.call("stage", Target("3.0", other.payload))[0] == REFUSED
     assert updater.call("stage", Target("3.0", other.config))[0] == REFUSED
 
 
-def test_a_damaged_package_is_installed_again(
-    updater: Updater, machine: Machine, old: Target
-) -> None:
+def test_corrupt_package_is_reinstalled(updater: Updater, machine: Machine, old: Target) -> None:
     machine.write("/etc/gateway.conf", "changed by its owner")
     assert updater.measure().digest == old.digest
     machine.write("/opt/gateway/version", "changed")
@@ -298,7 +300,7 @@ def test_a_damaged_package_is_installed_again(
     assert updater.measure().digest == old.digest
 
 
-def test_the_same_version_with_another_content(updater: Updater, place: Path, old: Target) -> None:
+def test_same_version_with_different_content(updater: Updater, place: Path, old: Target) -> None:
     other = package(place / "other", old.version, ":")
     updater.do("stage", "apply", target=other)
     assert updater.measure().digest == other.digest
@@ -306,7 +308,7 @@ def test_the_same_version_with_another_content(updater: Updater, place: Path, ol
     assert updater.measure().digest == old.digest
 
 
-def test_a_package_that_others_installed_is_compared_with_the_content(
+def test_externally_installed_package_is_compared_with_the_payload(
     updater: Updater, machine: Machine, place: Path
 ) -> None:
     new = package(place, "2.0")
@@ -320,7 +322,7 @@ def test_a_package_that_others_installed_is_compared_with_the_content(
     assert updater.measure().digest == new.digest
 
 
-def test_versions_from_a_repository(
+def test_versions_are_installed_from_a_repository(
     updater: Updater, machine: Machine, place: Path, shared: Path, old: Target
 ) -> None:
     new = package(place, "2.0")

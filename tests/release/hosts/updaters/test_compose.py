@@ -1,4 +1,4 @@
-"""The updater `compose`, with Docker Compose and real containers. podman is in a machine of its own."""
+"""The `compose` updater, with Docker Compose and real containers. Podman runs on an isolated machine."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def shop(podman: Path, shared: Path) -> Shop:
     return Shop(shared, name, Updater(UPDATERS / "compose", shared / name, environment))
 
 
-def test_an_update_that_was_killed_is_finished_and_can_be_taken_back(
+def test_killed_update_is_completed_and_can_be_rolled_back(
     shop: Shop, start_process: ProcessStarter
 ) -> None:
     old = shop.release("1")
@@ -166,7 +166,7 @@ def test_an_update_that_was_killed_is_finished_and_can_be_taken_back(
     assert shop.state == (old.digest, "ok", "")
 
 
-def test_a_failing_health_check_and_a_crash_are_seen(shop: Shop) -> None:
+def test_failed_health_check_and_crash_are_detected(shop: Shop) -> None:
     check = {"test": ["CMD-SHELL", "test ! -e /ill"], "retries": 1, "interval": "1s"}
     crashes_once = "[ -e /again ] && sleep 9999; touch /again; false"
     client = shop.service("1", crashes_once, restart="always")
@@ -189,7 +189,7 @@ def test_a_failing_health_check_and_a_crash_are_seen(shop: Shop) -> None:
         ({"extends": {"file": "${DIRECTORY}/config.json", "service": "x"}}, "not-in-the-release"),
     ],
 )
-def test_what_the_release_does_not_carry_is_refused(
+def test_references_to_content_outside_the_release_are_rejected(
     shop: Shop, service: object, reason: str
 ) -> None:
     config = Path(shop.updater.environment["DIRECTORY"], "config.json")
@@ -218,7 +218,7 @@ def test_an_application_gets_its_files_is_repaired_and_keeps_its_volume_until_it
     assert "of-another" in shop.podman("volume", "ls")
 
 
-def test_no_container_keeps_data_in_the_release_which_an_update_deletes(shop: Shop) -> None:
+def test_containers_cannot_store_data_in_the_release_directory(shop: Shop) -> None:
     for volume, expected in (("./db:/db", REFUSED), (".:/db", REFUSED), ("./images:/db:ro", DONE)):
         release = shop.release("1", more=shop.service("1", volumes=[volume]))
         code, output = shop.updater.call("stage", release)
@@ -228,7 +228,7 @@ def test_no_container_keeps_data_in_the_release_which_an_update_deletes(shop: Sh
         )
 
 
-def test_a_service_gets_only_the_secrets_that_its_mounts_have_links_to(shop: Shop) -> None:
+def test_service_receives_only_the_secrets_symlinked_from_its_mounts(shop: Shop) -> None:
     secret = shop.updater.own_directory / "secret"
     secret.joinpath("config").mkdir(parents=True)
     for name in ("config/page", "config.json"):

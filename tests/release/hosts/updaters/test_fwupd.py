@@ -1,7 +1,6 @@
-"""The updater `fwupd`, with a real fwupd in a machine of its own.
+"""The `fwupd` updater, with a real fwupd on an isolated machine.
 
-The device is the webcam that fwupd simulates for tests. It always gets version 1.2.3, or 1.2.2 if older versions are
-allowed.
+The device is fwupd's simulated webcam. It always updates to version 1.2.3, or to 1.2.2 if downgrades are allowed.
 """
 
 from __future__ import annotations
@@ -96,7 +95,7 @@ def updater(webcam: Webcam, shared: Path) -> Updater:
     return Updater(shared / "updaters" / "fwupd", webcam.place, settings, webcam.machine)
 
 
-def test_an_update_and_the_way_back(updater: Updater, webcam: Webcam) -> None:
+def test_update_and_rollback(updater: Updater, webcam: Webcam) -> None:
     old, new = webcam.firmware("1.2.2"), webcam.firmware("1.2.3")
     assert updater.inspect() == {"version": "1.2.2", "health": "ok"}
     updater.do("stage", "apply", "apply", target=new)
@@ -117,7 +116,7 @@ def test_an_update_and_the_way_back(updater: Updater, webcam: Webcam) -> None:
     assert updater.inspect() == {"version": "1.2.2", "health": "ok"}
 
 
-def test_older_firmware_is_refused(updater: Updater, webcam: Webcam) -> None:
+def test_older_firmware_is_rejected(updater: Updater, webcam: Webcam) -> None:
     updater.do("apply", target=webcam.firmware("1.2.3"))
     code, output = updater.call("apply", webcam.firmware("1.2.2"))
     assert code not in {DONE, NOT_NOW}
@@ -125,7 +124,7 @@ def test_older_firmware_is_refused(updater: Updater, webcam: Webcam) -> None:
     assert updater.inspect()["version"] == "1.2.3"
 
 
-def test_a_device_that_needs_a_restart(updater: Updater, webcam: Webcam) -> None:
+def test_update_of_a_device_that_requires_a_restart(updater: Updater, webcam: Webcam) -> None:
     webcam.restart(needs_reboot=True)
     new = webcam.firmware("1.2.3")
     for _ in range(2):  # the second time, the machine has not restarted yet
@@ -140,7 +139,7 @@ def test_a_device_that_needs_a_restart(updater: Updater, webcam: Webcam) -> None
     updater.do("rollback", target=webcam.firmware("1.2.2"))
 
 
-def test_devices_and_firmware_that_are_not_there(updater: Updater, webcam: Webcam) -> None:
+def test_missing_devices_and_firmware_are_handled(updater: Updater, webcam: Webcam) -> None:
     assert updater.call("apply", Target("1.2.4"))[0] not in {DONE, NOT_NOW}
     required = updater.call("rollback", Target("1.2.4"), SOUVERIX_CONTENT_REQUIRED="yes")
     assert required == (REFUSED, "no firmware cabinet file is available for this version\n")

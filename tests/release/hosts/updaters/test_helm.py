@@ -1,4 +1,4 @@
-"""The updater `helm`, with Helm and a real API server. No pod runs: the tests write the status of workloads."""
+"""The `helm` updater, with Helm and a real API server. No pods run, so the tests set the workload status."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ def shop(kubeconfig: Path, tmp_path: Path) -> Shop:
     return Shop(name, Updater(UPDATERS / "helm", tmp_path, environment))
 
 
-def test_health_is_that_of_the_new_pods_and_unknown_without_the_cluster(
+def test_health_reflects_the_new_pods_and_is_unknown_without_the_cluster(
     shop: Shop, tmp_path: Path
 ) -> None:
     release = shop.release("1", replicas=2)
@@ -171,7 +171,7 @@ def test_health_is_that_of_the_new_pods_and_unknown_without_the_cluster(
         assert shop.updater.call(verb, release, KUBECONFIG=str(gone))[0] == NOT_NOW
 
 
-def test_after_kills_it_goes_on_and_back_to_the_right_revision(
+def test_killed_update_resumes_and_rolls_back_to_the_correct_revision(
     shop: Shop, start_process: ProcessStarter
 ) -> None:
     def kill_at(version: str) -> str:
@@ -199,7 +199,7 @@ def test_after_kills_it_goes_on_and_back_to_the_right_revision(
     assert shop.updater.measure().digest == old.digest
 
 
-def test_changes_by_hand_are_seen_and_put_right(shop: Shop) -> None:
+def test_manual_changes_are_detected_and_corrected(shop: Shop) -> None:
     release = shop.release("1")
     shop.updater.do("stage", "apply", target=release)
     before = shop.web["spec"]
@@ -234,7 +234,7 @@ def test_changes_by_hand_are_seen_and_put_right(shop: Shop) -> None:
     ],
     ids=str,
 )
-def test_a_value_that_the_release_does_not_allow_is_refused(
+def test_value_not_allowed_by_the_release_is_rejected(
     shop: Shop, values: dict[str, object]
 ) -> None:
     code, output = shop.updater.call("stage", shop.release("1", **values))
@@ -248,14 +248,14 @@ def test_values_are_also_checked_without_staging(shop: Shop) -> None:
     assert not shop.run("kubectl get deployments")
 
 
-def test_an_error_of_the_chart_shows_no_value(shop: Shop, tmp_path: Path) -> None:
+def test_chart_errors_do_not_leak_values(shop: Shop, tmp_path: Path) -> None:
     for verb in ("stage", "apply"):
         code, output = shop.updater.call(verb, shop.release("1", db={"password": "weak1"}))
         assert (code != DONE, "guessed ***" in output) == (True, True), output
     assert tmp_path.joinpath("shop/config.json").stat().st_mode & 0o077 == 0
 
 
-def test_an_application_neither_takes_nor_removes_the_release_of_another(shop: Shop) -> None:
+def test_application_cannot_adopt_or_remove_another_helm_release(shop: Shop) -> None:
     release = shop.release("1")
     shop.updater.do("stage", "apply", target=release)
     other = {"SOUVERIX_ADDED": "1", "SOUVERIX_COMPONENT": "other", "RELEASE": shop.name}
@@ -288,7 +288,7 @@ def test_an_application_is_repaired_and_keeps_its_volume_until_it_is_purged(
     assert "Terminating" in shop.run("kubectl get persistentvolumeclaim data")
 
 
-def test_with_a_secret_directory_the_disk_has_neither_values_nor_their_hash(
+def test_secret_directory_keeps_values_and_their_hash_off_the_disk(
     shop: Shop, tmp_path: Path, tmpfs_path: Path
 ) -> None:
     shop.updater.environment["SOUVERIX_SECRET_DIR"] = str(tmpfs_path)

@@ -1,4 +1,6 @@
-"""The updater `podman`, with real containers in a machine of its own. Their image is a shell, made from nothing."""
+"""The `podman` updater, with real containers on an isolated machine. The image is built from scratch with only
+a shell.
+"""
 
 from __future__ import annotations
 
@@ -92,9 +94,7 @@ def image_of(machine: Machine, place: Path) -> str:
     return "sha256:" + machine.run("podman", "inspect", "--format={{.Image}}", place.name).strip()
 
 
-def test_an_update_and_the_way_back(
-    updater: Updater, machine: Machine, place: Path, old: Target
-) -> None:
+def test_update_and_rollback(updater: Updater, machine: Machine, place: Path, old: Target) -> None:
     new = release(machine, place, "2.0")
     updater.do("stage", target=new)
     assert updater.inspect()["version"] == "1.0"
@@ -113,7 +113,7 @@ def test_an_update_and_the_way_back(
     assert machine.run("podman", "images", "--format={{.Tag}}", IMAGE) == "1.0\n"
 
 
-def test_the_previous_image_stays_and_so_does_the_one_that_came_with_the_machine(
+def test_previous_and_preinstalled_images_are_retained(
     machine: Machine, shared: Path, place: Path, old: Target
 ) -> None:
     image, options = "localhost/by-hand", f"{OPTIONS} --volume={place}:/data"
@@ -148,14 +148,14 @@ def test_the_previous_image_stays_and_so_does_the_one_that_came_with_the_machine
     assert len(images() - before) == 2
 
 
-def test_only_the_configuration_changes(updater: Updater, place: Path) -> None:
+def test_configuration_only_update(updater: Updater, place: Path) -> None:
     updater.do("stage", "apply", target=Target(config=write_config(place / "x.json", level=2)))
     running = place / "running"
     wait_until(lambda: running.read_text() == '1.0{"level": 2}', "it reads the configuration")
     assert updater.inspect()["version"] == "1.0"
 
 
-def test_a_version_that_crashes(
+def test_crashing_version_is_detected(
     updater: Updater, machine: Machine, place: Path, old: Target
 ) -> None:
     new = release(machine, place, "2.0", "sleep 0.2; false")
@@ -165,7 +165,7 @@ def test_a_version_that_crashes(
     assert updater.inspect()["health"] == "ok"
 
 
-def test_killed_while_it_replaces_the_container(
+def test_recovers_from_a_kill_while_replacing_the_container(
     updater: Updater, machine: Machine, place: Path, start_process: ProcessStarter
 ) -> None:
     new = release(machine, place, "2.0")
@@ -178,7 +178,7 @@ def test_killed_while_it_replaces_the_container(
     assert updater.inspect()["health"] == "ok"
 
 
-def test_killed_while_the_old_container_stops(
+def test_recovers_from_a_kill_while_stopping_the_old_container(
     updater: Updater, machine: Machine, place: Path, start_process: ProcessStarter
 ) -> None:
     def show(field: str) -> str:
@@ -196,7 +196,7 @@ def test_killed_while_the_old_container_stops(
     wait_until(lambda: machine.call("test", "-e", process).returncode != 0, "the old one is gone")
 
 
-def test_images_that_cannot_be_had(updater: Updater, place: Path) -> None:
+def test_unavailable_images_are_handled(updater: Updater, place: Path) -> None:
     assert updater.call("stage", Target("2.0", write_config(place / "x")))[0] == REFUSED
     updater.environment["IMAGE"] = "localhost:1/gateway"  # nobody listens there
     refusal = updater.call("stage", Target("2.0"), SOUVERIX_CONTENT_REQUIRED="yes")
@@ -222,7 +222,7 @@ def packed(machine: Machine, place: Path, version: str, types: Sequence[str]) ->
     return Target(version, archive, config, image.id)
 
 
-def test_the_id_of_an_image_is_the_digest_of_its_configuration_and_no_tag_counts(
+def test_image_is_identified_by_its_config_digest_and_not_by_tag(
     updater: Updater, machine: Machine, place: Path
 ) -> None:
     for version, types in (("2.0", OCI_TYPES), ("3.0", DOCKER_TYPES)):
@@ -234,7 +234,7 @@ def test_the_id_of_an_image_is_the_digest_of_its_configuration_and_no_tag_counts
         assert updater.inspect()["digest"] == image_of(machine, place) == new.image_id
 
 
-def test_a_container_without_a_recorded_image_is_adopted_and_one_made_by_hand_is_seen(
+def test_container_without_a_recorded_image_is_adopted_and_a_manual_one_is_detected(
     updater: Updater, machine: Machine, place: Path, old: Target
 ) -> None:
     machine.run("rm", "-r", place / "images")
@@ -252,7 +252,7 @@ def test_a_container_without_a_recorded_image_is_adopted_and_one_made_by_hand_is
     assert updater.inspect()["digest"] == old.digest
 
 
-def test_a_container_can_follow_the_link_to_its_secrets(updater: Updater, place: Path) -> None:
+def test_container_can_follow_the_symlink_to_its_secrets(updater: Updater, place: Path) -> None:
     place.joinpath("secret").mkdir()
     updater.environment["SOUVERIX_SECRET_DIR"] = str(place / "secret")
     updater.do("apply", target=Target(config=write_config(place / "new", password="sesame")))

@@ -1,4 +1,4 @@
-"""The updater `rauc`, with a real RAUC in a machine of its own. The slots are files, and its restarts are simulated."""
+"""The `rauc` updater, with a real RAUC on an isolated machine. Slots are files, and reboots are simulated."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def running(device: Device, version: str) -> dict[str, str]:
     return {"version": version, "digest": digest, "health": "ok"}
 
 
-def test_an_update_and_the_way_back(updater: Updater, device: Device) -> None:
+def test_update_and_rollback(updater: Updater, device: Device) -> None:
     new = device.bundle("2.0")
     updater.do("stage", target=new)
     device.restart()  # the power fails
@@ -195,7 +195,7 @@ def test_the_same_version_from_another_bundle(updater: Updater, device: Device) 
     assert updater.inspect() == running(device, "1.0")
 
 
-def test_a_version_that_does_not_start(updater: Updater, device: Device) -> None:
+def test_version_that_fails_to_boot_is_handled(updater: Updater, device: Device) -> None:
     bad = device.bundle("3.0")
     updater.do("stage", target=bad)
     assert updater.call("apply", bad)[0] == NOT_NOW
@@ -214,7 +214,7 @@ def test_a_version_that_does_not_start(updater: Updater, device: Device) -> None
     updater.do("rollback", target=Target("1.0"))
 
 
-def test_killed_while_it_installs(
+def test_recovers_from_a_kill_during_installation(
     updater: Updater, device: Device, start_process: ProcessStarter
 ) -> None:
     new = device.bundle("4.0")
@@ -232,7 +232,7 @@ def test_killed_while_it_installs(
     assert updater.inspect()["version"] == "1.0"
 
 
-def test_bundles_that_are_refused(updater: Updater, device: Device) -> None:
+def test_invalid_bundles_are_rejected(updater: Updater, device: Device) -> None:
     bundle = device.bundle("5.0").payload
     assert bundle is not None
     assert updater.call("stage", Target("6.0", bundle))[0] == REFUSED

@@ -1,4 +1,4 @@
-"""The updater `systemd`, with a real systemd in a machine of its own."""
+"""The `systemd` updater, with a real systemd on an isolated machine."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def is_running(updater: Updater, version: str) -> bool:
     return running.exists() and running.read_text() == f'{version}{{"version": "{version}"}}'
 
 
-def test_an_update_and_the_way_back(updater: Updater, place: Path, old: Target) -> None:
+def test_update_and_rollback(updater: Updater, place: Path, old: Target) -> None:
     new = release(place, "2.0", GOOD + " # new")
     updater.do("stage", "apply", target=new)
     wait_until(lambda: is_running(updater, "2.0"), "the new version runs")
@@ -82,17 +82,17 @@ def test_an_update_and_the_way_back(updater: Updater, place: Path, old: Target) 
     assert updater.inspect()["health"] == "ok"
 
 
-def test_more_than_the_state_can_be_checked(updater: Updater) -> None:
+def test_custom_health_check_supplements_the_unit_state(updater: Updater) -> None:
     updater.environment["CHECK"] = "echo no answer; false"
     assert updater.inspect()["health"] == "failed"
     assert updater.inspect()["reason"] == "no answer"
 
 
-def test_the_unit_starts_with_the_machine(updater: Updater, machine: Machine) -> None:
+def test_unit_starts_at_boot(updater: Updater, machine: Machine) -> None:
     assert machine.run("systemctl", "is-enabled", updater.environment["UNIT"]) == "enabled\n"
 
 
-def test_a_version_that_crashes(updater: Updater, place: Path, old: Target) -> None:
+def test_crashing_version_is_detected(updater: Updater, place: Path, old: Target) -> None:
     updater.do("stage", "apply", target=release(place, "2.0", CRASHES))
     wait_until(lambda: updater.inspect()["health"] == "failed", "systemd gives up")
     assert updater.inspect()["reason"] == "the unhealth check failed: exit-code"
@@ -102,7 +102,7 @@ def test_a_version_that_crashes(updater: Updater, place: Path, old: Target) -> N
     assert updater.inspect()["health"] == "ok"
 
 
-def test_crashes_between_two_looks_are_seen(updater: Updater, machine: Machine) -> None:
+def test_crashes_between_inspections_are_detected(updater: Updater, machine: Machine) -> None:
     unit = updater.environment["UNIT"]
     machine.run("systemctl", "kill", "--signal=KILL", unit)
     wait_until(lambda: "restarted" in updater.inspect().get("reason", ""), "the crash is seen")
@@ -112,7 +112,7 @@ def test_crashes_between_two_looks_are_seen(updater: Updater, machine: Machine) 
     assert updater.inspect()["health"] == "ok"
 
 
-def test_killed_at_every_step(updater: Updater, place: Path, shared: Path) -> None:
+def test_recovers_from_a_kill_at_any_step(updater: Updater, place: Path, shared: Path) -> None:
     new = release(place, "2.0", GOOD + " # new")
     updater.do("stage", target=new)
     for _ in updater.cut_at_every_step("apply", new, shared):
@@ -122,7 +122,7 @@ def test_killed_at_every_step(updater: Updater, place: Path, shared: Path) -> No
     wait_until(lambda: is_running(updater, "2.0"), "the new version runs")
 
 
-def test_an_added_unit_takes_no_other_unit_and_is_removed_wholly(
+def test_added_unit_cannot_replace_another_and_is_removed_completely(
     machine: Machine, shared: Path, place: Path, old: Target
 ) -> None:
     unit = f"{place.name}.service"
