@@ -43,7 +43,7 @@ def read_bindings(facts: Facts) -> Iterator[tuple[str, Grant]]:
         winner = facts.winner(Key(domain, subject, aspects.ROLE_BINDING))
         if winner is None or not exists(facts, domain, subject):
             continue
-        spec = winner.iter_body()
+        spec = winner.body()
         if int(spec.role) not in BINDABLE_ROLES:
             continue
         for member in spec.members:

@@ -244,7 +244,7 @@ def field_or_effective_ms(facts: Facts, key: Key, write: Write, field: str) -> i
 
     If the field is unset, returns the effective time of `write`, which is stored under `key`.
     """
-    field_ms = optional_ms(write.iter_body(), field)
+    field_ms = optional_ms(write.body(), field)
     return effective_ms(facts, key, write) if field_ms is None else field_ms
 
 

@@ -48,7 +48,7 @@ def latest_record(facts: Facts, domain: str) -> facts_pb2.LogRolledBack | None:
     writes = facts.siblings(rollback_record_key(domain, authority.controller)) if authority else ()
     if not writes:
         return None
-    records = [write.iter_body() for write in writes]
+    records = [write.body() for write in writes]
     latest = deepcopy(max(records, key=lambda record: record.incarnation))
     latest.key_epoch = max(record.key_epoch for record in records)
     return latest
@@ -70,9 +70,7 @@ def has_unrecorded_restore(facts: Facts, identity: Identity) -> bool:
         return False
     writes = facts.siblings(rollback_record_key(identity.domain, identity.controller))
     is_in_tree = state.authority.path_of(identity.domain) is not None
-    return is_in_tree and all(
-        write.iter_body().incarnation < restore_incarnation for write in writes
-    )
+    return is_in_tree and all(write.body().incarnation < restore_incarnation for write in writes)
 
 
 def _last_restore(state: FederationState, identity: Identity) -> int:
@@ -129,7 +127,7 @@ def pause_s(state: FederationState, key: Key[facts_pb2.LogRolledBack]) -> float:
     """
     previous = state.winner(key)
     excess_repeats = (
-        previous.iter_body().repeats - MAX_REPEATS_PER_RESTORE if previous is not None else 0
+        previous.body().repeats - MAX_REPEATS_PER_RESTORE if previous is not None else 0
     )
     return min(MAX_PAUSE_S, 2.0**excess_repeats) if excess_repeats > 0 else 0.0
 

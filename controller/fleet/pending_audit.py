@@ -61,7 +61,7 @@ class PendingAudit:
         """
         for item in applied.audits:
             if item.stream.origin.controller == self._state.controller:
-                self._subtract(item.write.iter_body())
+                self._subtract(item.write.body())
         for key, write in applied.superseded:
             record = self._state.authority.records.get(key.domain)
             if record is not None and record.master_of_record == self._state.controller:

@@ -201,7 +201,7 @@ def _generation_before(state: FederationState, domain: str, record: LogRolledBac
     """Returns the highest generation of the domain's keys that were published before a restore."""
     writes = state.siblings(published_key(domain))
     earlier_writes = (write for write in writes if write.origin.incarnation < record.incarnation)
-    return max((write.iter_body().generation for write in earlier_writes), default=0)
+    return max((write.body().generation for write in earlier_writes), default=0)
 
 
 def _write_record(proposal: Proposal, record: LogRolledBack, action: str, message: str) -> None:
@@ -227,7 +227,7 @@ def _target_key(domain: str) -> Key[CatchUpTarget]:
 def _find_catch_up_targets(
     state: FederationState, domain: str, record: LogRolledBack
 ) -> list[CatchUpTarget]:
-    targets = (write.iter_body() for write in state.siblings(_target_key(domain)))
+    targets = (write.body() for write in state.siblings(_target_key(domain)))
     restore = record.incarnation, record.time.ToMilliseconds()
     return [t for t in targets if (t.incarnation, t.time.ToMilliseconds()) == restore]
 

@@ -107,7 +107,7 @@ class ResourceKind(Generic[M]):
         winner = facts.winner(key)
         fields = self.message.DESCRIPTOR.fields_by_name
         if winner is not None:
-            body = winner.iter_body()
+            body = winner.body()
             field_values |= {
                 "update_principal": winner.principal,
                 "last_controller": winner.origin.controller,

@@ -41,7 +41,7 @@ def lost_exclusion_count(state: FederationState, domain: str) -> int:
     """Returns how many retirements and revocations are reflected in a domain's key generation but missing from
     the log.
     """
-    generations = (write.iter_body().generation for write in state.siblings(published_key(domain)))
+    generations = (write.body().generation for write in state.siblings(published_key(domain)))
     return max(0, max(generations, default=0) - sum(count_exclusions(state, domain).values()))
 
 
@@ -60,7 +60,7 @@ def key_holder_domain(state: FederationState, domain: str) -> str:
 def replaced_key_names(state: FederationState, domain: str) -> set[str]:
     """Returns the names of all of a domain's replaced keys."""
     writes = state.siblings(published_key(domain))
-    return {name for write in writes for name in write.iter_body().earlier_names}
+    return {name for write in writes for name in write.body().earlier_names}
 
 
 def current_secret_key(state: FederationState, domain: str) -> SecretKey | None:
@@ -68,7 +68,7 @@ def current_secret_key(state: FederationState, domain: str) -> SecretKey | None:
     write = state.winner(published_key(domain))
     if write is None:
         return None
-    (controller, incarnation), key = write.origin, write.iter_body()
+    (controller, incarnation), key = write.origin, write.body()
     is_current = (
         controller == delivering_controller(state.authority, domain)
         and incarnation > state.validity.restrictions.revoked_incarnation(controller)
@@ -82,7 +82,7 @@ def key_names(state: FederationState, domain: str) -> list[str]:
     """Returns the names of a domain's keys, oldest first. Merges the concurrent lists that a restore can leave
     behind.
     """
-    keys = [write.iter_body() for write in state.siblings(published_key(domain))]
+    keys = [write.body() for write in state.siblings(published_key(domain))]
     names = (name for key in keys for name in (*key.earlier_names, key.name))
     # An upstream controller can also write this record, and must not be able to get another domain's key wrapped.
     return [name for name in dict.fromkeys(names) if name.startswith(f"{domain}/")]

@@ -289,7 +289,7 @@ class Dispatcher:
         write = state.winner(Key(domain, subject, COMMAND))
         if write is None:
             return None
-        command = command_from_fact(domain, write.iter_body(), hlc_to_ms(write.stamp))
+        command = command_from_fact(domain, write.body(), hlc_to_ms(write.stamp))
         recorded: dict[str, RecordedDelivery] = {}
         for node in command.nodes:
             record = self._load_delivery(DeliveryTarget(domain, command_id, node))
@@ -306,7 +306,7 @@ class Dispatcher:
     def _load_delivery(self, target: DeliveryTarget) -> tuple[Delivery, Write] | None:
         """Returns a target's delivery and the write that recorded it, or None if there is no record."""
         write = self._replica.state.winner(delivery_key(target))
-        delivery = delivery_from_message(target.domain, write.iter_body()) if write else None
+        delivery = delivery_from_message(target.domain, write.body()) if write else None
         return (delivery, write) if delivery is not None and write is not None else None
 
     # Effects.

@@ -57,7 +57,7 @@ class DuplicateAgents:
             now_s: The current monotonic time.
         """
         write = facts.winner(Key(domain, f"nodes/{node}", LINK_STATE))
-        if write is None or not _is_other_run_connected(write.iter_body(), run):
+        if write is None or not _is_other_run_connected(write.body(), run):
             self._sightings.pop(node, None)
             return False
         first_sighting = self._sightings.get(node)
@@ -70,7 +70,7 @@ class DuplicateAgents:
                 self._sightings.popitem(last=False)
             return False
         # Detecting a lost link takes longer when latency is high.
-        is_high_latency = write.iter_body().mode == connectivity_pb2.CONNECTIVITY_MODE_DELAYED
+        is_high_latency = write.body().mode == connectivity_pb2.CONNECTIVITY_MODE_DELAYED
         return now_s - first_sighting.at_s >= MIN_SIGHTING_GAP_S + is_high_latency * (
             MAX_SILENCE_S + MAX_CONNECT_S
         )

@@ -119,7 +119,7 @@ class DomainKeys:
                 controller_key = _derive_key(seed, _CONTROLLER_KEY)
                 with suppress(InvalidTag, ValueError):  # Wrapped for a different seed.
                     raw = hpke_suite().decrypt(
-                        write.iter_body().ciphertext, controller_key, _WRAP_INFO + name.encode()
+                        write.body().ciphertext, controller_key, _WRAP_INFO + name.encode()
                     )
                     yield X25519PrivateKey.from_private_bytes(raw)
 

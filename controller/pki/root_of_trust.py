@@ -52,10 +52,7 @@ def check_roots(state: FederationState, config: ControllerConfig) -> None:
             )
         return
     succession = state.winner(succession_key(path[0]))
-    if (
-        succession is not None
-        and state.keys.roots.rejection_reason(succession.iter_body()) is not None
-    ):
+    if succession is not None and state.keys.roots.rejection_reason(succession.body()) is not None:
         raise ConfigError(
             "trust.root_chain conflicts with the root keys in the event log, so one of them was "
             "signed with a compromised root key. Determine which is genuine before starting this "

@@ -301,7 +301,7 @@ def summarize_node(
     values = siblings_by_key(facts, domain, subject, NODE_ASPECTS)
     winners = select_winners(facts, values)
     bodies: Bodies = {
-        aspect: write.iter_body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
+        aspect: write.body() for aspect, write in winners.items() if aspect in _READ_ASPECTS
     }
     if ACTUAL_STATE in bodies:
         clear_measurements(bodies[ACTUAL_STATE])
@@ -513,7 +513,7 @@ def _compute_observed_fields(
     """
     fields = dict(_OBSERVED)
     link_write, report_write = winners.get(LINK_STATE), winners.get(ACTUAL_STATE)
-    link = None if link_write is None else link_write.iter_body()
+    link = None if link_write is None else link_write.body()
     if report_write is not None:
         fields |= _compute_measured_fields(facts, domain, subject, report_write)
         fields["unchanged_until_ms"] = unchanged_until_ms(link, fields["report_ms"])

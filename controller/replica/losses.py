@@ -109,7 +109,7 @@ def _recovered_offsets(state: FederationState, domain: str, current: Origin) -> 
     if (
         write := state.winner(log_rollback.rollback_record_key(domain, current.controller))
     ) is not None:
-        record = write.iter_body()
+        record = write.body()
         since_ms = (
             record.time.ToMilliseconds() - (record.repeats + 1) * log_rollback.REPEAT_WINDOW_MS
         )

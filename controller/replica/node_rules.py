@@ -76,7 +76,7 @@ def require_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
         if home is not None:
             metadata["domain"] = home.domain
             existence = facts.winner(Key(home.domain, subject, EXISTENCE))
-            is_deleted = existence is not None and not existence.iter_body().exists
+            is_deleted = existence is not None and not existence.body().exists
             detail = f"belongs to domain {home.domain}, for which this controller has no data"
             if is_deleted:
                 detail = "has been deleted"

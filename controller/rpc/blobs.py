@@ -140,6 +140,6 @@ def _find_references(
             # The digest appears literally in the event, so only events that contain it need decoding.
             if digest_bytes in write.raw:
                 references.update(
-                    (domain, blob) for blob in write.iter_body().blobs if blob.digest == digest
+                    (domain, blob) for blob in write.body().blobs if blob.digest == digest
                 )
     return list(references.items())

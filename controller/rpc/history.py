@@ -433,7 +433,7 @@ async def _authority_at(
         key = Key(domain, f"domains/{domain}", AUTHORITY)
         siblings = await siblings_at(reader, key, time_ms)
         if siblings:
-            table.put(pick_winner(key, siblings, state.rank).iter_body())
+            table.put(pick_winner(key, siblings, state.rank).body())
         elif current_record is not None and not current_record.parent and not state.siblings(key):
             table.put(current_record)
     return table

@@ -111,7 +111,7 @@ class Write(NamedTuple, Generic[B]):
         """Parses and returns the full event message."""
         return event_pb2.Event.FromString(self.raw)
 
-    def iter_body(self) -> B:
+    def body(self) -> B:
         """Returns the event's body message, with invalid values removed."""
         body: Any = getattr(_parse(self.raw), self.aspect)
         event_hash = hash(self.raw)
@@ -124,10 +124,10 @@ class Write(NamedTuple, Generic[B]):
         return getattr(_parse(self.raw), self.aspect)  # type: ignore[no-any-return]
 
     def body_as(self, aspect: Aspect[_Body]) -> _Body:
-        """Like `iter_body`, but typed for `aspect`. Raises `TypeError` if the write has a different aspect."""
+        """Like `body`, but typed for `aspect`. Raises `TypeError` if the write has a different aspect."""
         if self.aspect != aspect:
             raise TypeError(f"cannot read a {self.aspect} write as {aspect}")
-        return self.iter_body()  # type: ignore[return-value]
+        return self.body()  # type: ignore[return-value]
 
 
 #: Hashes of events known to contain no invalid values. Most events are read several times, and validation costs more

@@ -99,7 +99,7 @@ class Aspect(str, Generic[B]):
     def read(self, reader: _ValueReader, domain: str, subject: str) -> B | None:
         """Returns the subject's current value for this aspect, or None if it was never written."""
         winner = reader.winner(as_key((domain, subject, self)))
-        return winner.iter_body() if winner is not None else None
+        return winner.body() if winner is not None else None
 
     def require(self, reader: _ValueReader, domain: str, subject: str) -> B:
         """Like `read`, but raises `NotFound` if there is no value."""
@@ -116,7 +116,7 @@ class Key(NamedTuple, Generic[B]):
     def read(self, reader: _ValueReader) -> B | None:
         """Returns the current value of the key, or None if it was never written."""
         winner = reader.winner(self)
-        return winner.iter_body() if winner is not None else None
+        return winner.body() if winner is not None else None
 
     def require(self, reader: _ValueReader) -> B:
         """Like `read`, but raises `NotFound` if there is no value."""
@@ -130,7 +130,7 @@ class Key(NamedTuple, Generic[B]):
 
 
 class _HasBody(Protocol):
-    def iter_body(self) -> Any: ...
+    def body(self) -> Any: ...
 
 
 class _ValueReader(Protocol):

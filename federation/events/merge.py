@@ -186,7 +186,7 @@ def conflicting_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
 
 def _comparable_value(write: Write) -> Any:
     """Returns the value to compare when detecting conflicts. For `existence`, only the `exists` flag matters."""
-    return write.body_as(EXISTENCE).exists if write.aspect == EXISTENCE else write.iter_body()
+    return write.body_as(EXISTENCE).exists if write.aspect == EXISTENCE else write.body()
 
 
 def compute_etag(siblings: Siblings, winner: Write) -> str:

@@ -64,7 +64,7 @@ def adopt_genesis(
     """If `write` is the valid genesis, installs the root domain's key and authority record, and returns True."""
     if write is None or write.aspect != GENESIS or write.sequence != 1:
         return False
-    genesis: facts_pb2.Genesis = write.iter_body()
+    genesis: facts_pb2.Genesis = write.body()
     if genesis.domain != stream.domain or genesis.key.controller != stream.origin.controller:
         return False
     if not keys.roots.is_genesis_valid(genesis):
@@ -125,7 +125,7 @@ def find_anchor_key(
     """
     successions = []
     for write in writes:
-        if write is None or write.aspect != KEY_SUCCESSION or not write.iter_body().restated:
+        if write is None or write.aspect != KEY_SUCCESSION or not write.body().restated:
             break
         successions.append(write)
     controller, domain = stream.origin.controller, stream.domain
@@ -152,7 +152,7 @@ def _declared_parent(stream: StreamId, first: Write | None) -> str:
     """Returns the parent domain if `first` is the authority record of the stream's domain, or an empty string."""
     if stream.lane is not Lane.CONTROL or first is None or first.aspect != AUTHORITY:
         return ""
-    record: authority_pb2.AuthorityRecord = first.iter_body()
+    record: authority_pb2.AuthorityRecord = first.body()
     return record.parent if record.domain == stream.domain else ""
 
 
@@ -168,11 +168,11 @@ def check_event(
     if write.aspect in GRANTING_ASPECTS:
         reason = check_granting_write(stream, write, keys, table)
     elif write.aspect == ADMISSION:
-        reason = _check_timestamp_cap(stream, write.iter_body(), keys, table)
+        reason = _check_timestamp_cap(stream, write.body(), keys, table)
     elif write.aspect == KEY_SUCCESSION:
         reason = _check_succession(stream, write, seal, keys)
     elif write.aspect == ROOT_SUCCESSION:
-        reason = _check_root_succession(stream, write.iter_body(), keys, table)
+        reason = _check_root_succession(stream, write.body(), keys, table)
     if not reason and not table.is_term_known(stream.domain, write.term):
         return "TERM_UNKNOWN"
     return reason
@@ -192,7 +192,7 @@ def check_granting_write(
     author = stream.origin.controller
     if stream.domain in keys.domains_of(author) and not _is_root_ca_write(stream, write, table):
         return "SELF_GRANT"
-    body = write.iter_body()
+    body = write.body()
     if body.domain != stream.domain:
         return "WRONG_DOMAIN"
     if write.aspect == AUTHORITY:
@@ -252,7 +252,7 @@ def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal, keys
 
     A controller may rotate only its own key, and must specify the last event signed with the old key.
     """
-    body: facts_pb2.KeySuccession = write.iter_body()
+    body: facts_pb2.KeySuccession = write.body()
     end = index_stream_ends(body.controller, body.ends).get(stream)
     is_valid = (
         StreamId(body.domain, stream.origin, stream.lane) == stream

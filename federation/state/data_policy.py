@@ -34,7 +34,7 @@ def restricting_domain(
         if table.is_within(reader, ancestor):
             continue
         spec = state.winner(Key(ancestor, f"domains/{ancestor}", DOMAIN_SPEC))
-        restricted_kinds = spec.iter_body().restricted_data if spec is not None else ()
+        restricted_kinds = spec.body().restricted_data if spec is not None else ()
         if kind in restricted_kinds or (kind == BLOBS and OBSERVATIONS in restricted_kinds):
             return ancestor
     return ""

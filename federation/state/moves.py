@@ -51,7 +51,7 @@ def moves_in_domain(state: FederationState, domain: str) -> Iterator[DomainMove]
     """
     for subject in state.subjects_of(domain, COLLECTION):
         for write in state.siblings(Key(domain, subject, DOMAIN_MOVE)):
-            move = write.iter_body()
+            move = write.body()
             participants = (move.source, move.parent, move.successor)
             known_participants = (
                 participant
@@ -146,8 +146,8 @@ def read_reply(state: FederationState, move: DomainMove, domain: str) -> MoveRep
     """Returns the reply to a move from the controller of `domain`, or an empty message if it has not replied."""
     controller = next(iter(state.authority.controllers_on_path(domain)), "")
     for write in state.siblings(reply_key(domain, move)):
-        if write.origin.controller == controller and write.iter_body().order_id == move.order_id:
-            return write.iter_body()
+        if write.origin.controller == controller and write.body().order_id == move.order_id:
+            return write.body()
     return MoveReply()
 
 

@@ -407,7 +407,7 @@ class FederationState:
         elif aspect == CONFLICT:
             self.conflicts.add_record_event(write)
         elif aspect == CONFIRMATION:
-            applied.keys += self.confirmations.record_confirmation(stream.domain, write.iter_body())
+            applied.keys += self.confirmations.record_confirmation(stream.domain, write.body())
 
     def _handle_superseded_write(
         self, stream: StreamId, key: Key, write: Write, siblings: Siblings, applied: AppliedCommit
@@ -456,7 +456,7 @@ class FederationState:
         """
         aspect = write.aspect
         if aspect == ADMISSION:
-            capped_stream = self.timestamp_caps.put(stream.domain, write.iter_body())
+            capped_stream = self.timestamp_caps.put(stream.domain, write.body())
             self._recheck_winners(capped_stream, applied)
             return
         if aspect == NAME_COLLISION:
@@ -473,11 +473,11 @@ class FederationState:
             if not self.authority.is_within(own_domain, key.domain):
                 self.authority.retire(key.domain)
         elif aspect == KEY_GRANT:
-            self.keys.add_grant(write.iter_body())
+            self.keys.add_grant(write.body())
         elif aspect == GENESIS:
             adopt_genesis(write, stream, self.keys, self.authority)
         elif aspect == ROOT_SUCCESSION:
-            self.keys.roots.add(write.iter_body())
+            self.keys.roots.add(write.body())
         elif aspect in INVALIDATING_ASPECTS:
             self._apply_invalidation(stream, write)
         else:
@@ -490,7 +490,7 @@ class FederationState:
 
         An unauthorized decision is ignored, even if this controller wrote it.
         """
-        aspect, body = write.aspect, write.iter_body()
+        aspect, body = write.aspect, write.body()
         # After a repair, this controller's decisions about a domain can precede the domain's declaration in the log.
         # They were checked when they were written, and must remain effective.
         precedes_domain = (
@@ -506,7 +506,7 @@ class FederationState:
 
     def _update_authority(self, key: Key, applied: AppliedCommit) -> None:
         for write in self.siblings(key):
-            self.authority.observe_term(write.iter_body())
+            self.authority.observe_term(write.body())
         winner = self.winner(key)
         if winner is None:
             return

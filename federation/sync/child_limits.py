@@ -78,7 +78,7 @@ def read_child_limit(state: FederationState, parent: str, child: str) -> child_l
     """Returns the limits that the domain `parent` sets for `child`, or an empty message if there are none."""
     spec = state.winner(Key(parent, f"domains/{parent}", DOMAIN_SPEC))
     limits_by_domain = (
-        {limit.domain: limit for limit in spec.iter_body().child_limits} if spec is not None else {}
+        {limit.domain: limit for limit in spec.body().child_limits} if spec is not None else {}
     )
     return limits_by_domain.get(child) or limits_by_domain.get("") or child_limit_pb2.ChildLimit()
 

@@ -98,10 +98,10 @@ def verify_grant(state: FederationState, own_domain: str, signed: sync_pb2.Signe
         writes = list(_verified_writes(state, own_domain, signed.runs))
     except InvalidWrite as error:
         raise GrantRejected("the grant is malformed") from error
-    keys = [write.iter_body() for write in writes if write.aspect == KEY_GRANT]
-    if not keys or writes[0].aspect != AUTHORITY or writes[0].iter_body().parent != own_domain:
+    keys = [write.body() for write in writes if write.aspect == KEY_GRANT]
+    if not keys or writes[0].aspect != AUTHORITY or writes[0].body().parent != own_domain:
         raise GrantRejected(f"the grant does not declare a child of {own_domain}")
-    seals = (write.iter_body() for write in writes if write.aspect == STREAM_SEALED)
+    seals = (write.body() for write in writes if write.aspect == STREAM_SEALED)
     revoked_incarnation = max((seal.incarnation for seal in seals), default=0)
     return Grant(keys[-1], tuple(signed.runs), revoked_incarnation)
 

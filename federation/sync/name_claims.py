@@ -107,7 +107,7 @@ def _find_collision(
             return facts_pb2.NameCollision(declined_parent=parent)
     if scope.peer_role is PeerRole.CHILD:
         for claim in claims:
-            if serves_other_domain(state, controller := claim.iter_body().controller, domain):
+            if serves_other_domain(state, controller := claim.body().controller, domain):
                 return facts_pb2.NameCollision(controller=controller)
     return None
 
@@ -155,11 +155,9 @@ def pending_withdrawals(
             continue
         existence = state.winner(Key(domain, losing_subject, EXISTENCE))
         is_gone = (
-            existence is None
-            or not existence.iter_body().exists
-            or domain in state.authority.retired
+            existence is None or not existence.body().exists or domain in state.authority.retired
         )
-        collision: facts_pb2.NameCollision = write.iter_body()
+        collision: facts_pb2.NameCollision = write.body()
         if collision.given_up != is_gone and not collision.declined_parent:
             collision.given_up = is_gone
             updates.append((key, collision))

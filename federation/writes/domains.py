@@ -62,7 +62,7 @@ class ConflictStrategyCache:
         if domain not in self._strategies:
             spec = self._state.winner(Key(domain, f"domains/{domain}", DOMAIN_SPEC))
             self._strategies[domain] = effective_conflict_strategy(
-                spec.iter_body() if spec else domain_pb2.DomainSpec()
+                spec.body() if spec else domain_pb2.DomainSpec()
             )
         return self._strategies[domain] == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
 

@@ -132,7 +132,7 @@ class MembershipCopies:
     def lost_members(self) -> list[authority_pb2.AuthorityRecord]:
         """Returns the authority records of domains whose join was lost. Complete once `has_work` is false."""
         joins = (write for key, write in self._orphans.values() if key.aspect == AUTHORITY)
-        records = {record.domain: record for record in map(Write.iter_body, joins)}
+        records = {record.domain: record for record in map(Write.body, joins)}
         return [records[d] for d in sorted(records) if not self._state.authority.record_of(d)]
 
     def _next_batch(self) -> dict[Key, list[MembershipDecision]]:
@@ -219,7 +219,7 @@ class MembershipCopies:
         """Returns the copied authority record of an unknown domain, provided that its parent is known."""
         tree = self._state.authority
         for decision in filter(None, map(self._read, self._copy_keys(authority_key(domain)))):
-            if self._own_domain in (tree.path_of(decision.write.iter_body().parent) or ()):
+            if self._own_domain in (tree.path_of(decision.write.body().parent) or ()):
                 return decision
         return None
 
@@ -238,8 +238,8 @@ class MembershipCopies:
 def _is_decision(write: Write) -> bool:
     """Returns whether a write of a copied aspect adds a controller or withdraws trust."""
     if write.aspect == AUTHORITY:
-        return bool(write.iter_body().controller)
-    return write.aspect != CERTIFICATE_AUTHORITY or bool(write.iter_body().withdrawn)
+        return bool(write.body().controller)
+    return write.aspect != CERTIFICATE_AUTHORITY or bool(write.body().withdrawn)
 
 
 def _is_invalidated(state: FederationState, decision: MembershipDecision) -> bool:
@@ -269,5 +269,5 @@ def _reinstate(proposal: Proposal, decision: MembershipDecision) -> None:
     key, write = decision
     context = join([(write.context, write.dot)])
     proposal.write(
-        *key, write.iter_body(), principal=write.principal, stamp=write.stamp, context=context
+        *key, write.body(), principal=write.principal, stamp=write.stamp, context=context
     )

@@ -97,7 +97,7 @@ def nodes_to_move(reader: ValueReader, move: DomainMove, subjects: Iterable[str]
     return [
         subject
         for subject, write in placements
-        if write and write.iter_body().domain == move.source and is_before_cutoff(move, write)
+        if write and write.body().domain == move.source and is_before_cutoff(move, write)
     ]
 
 
@@ -198,7 +198,7 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
             new_key,
             context,
             demoted=demoted,
-            body=rewrite_for_successor(write.iter_body(), move),
+            body=rewrite_for_successor(write.body(), move),
         )
         move.copied[_stream_key(write)] = write.sequence
         count += 1

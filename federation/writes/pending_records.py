@@ -72,7 +72,7 @@ def pending_drop_records(
         key = Key(record_domain, f"drops/{state.controller}/{domain}", DROPPED_EVENTS)
         record, stored_write = state.dropped.build_record(domain), state.winner(key)
         stored_record = (
-            stored_write.iter_body()
+            stored_write.body()
             if stored_write is not None
             else facts_pb2.DroppedEvents(domain=domain)
         )

@@ -117,15 +117,13 @@ def move_node(
                 copy_write(proposal, old_key, sibling, new_key, context, demoted=demoted)
     placement = facts_pb2.Placement(
         domain=new_domain,
-        epoch=old_placement.iter_body().epoch + 1,
+        epoch=old_placement.body().epoch + 1,
         moved_from_domain=old_domain,
         chain_id=placement_chain_id(old_domain, old_placement),
         reason=reason,
     )
     assignments = proposal.siblings(Key(new_domain, subject, NODE_ASSIGNMENT))
-    placement.assignment_generation = max(
-        (e.iter_body().generation for e in assignments), default=0
-    )
+    placement.assignment_generation = max((e.body().generation for e in assignments), default=0)
     placement.time.FromMilliseconds(proposal.wall_ms)
     for domain in (new_domain, old_domain):
         proposal.write(
@@ -166,7 +164,7 @@ def former_placements(
         if (
             placement is not None
             and placement.origin.controller == controller
-            and placement.iter_body().domain != domain
+            and placement.body().domain != domain
         ):
             yield domain, placement
 
@@ -209,7 +207,7 @@ def copy_late_writes(proposal: Proposal, subject: str) -> int:
         if key.domain in placements
     ]
     for key, write in uncopied:
-        new_key = key._replace(domain=placements[key.domain].iter_body().domain)
+        new_key = key._replace(domain=placements[key.domain].body().domain)
         copy_write(
             proposal,
             key,
@@ -220,9 +218,7 @@ def copy_late_writes(proposal: Proposal, subject: str) -> int:
         )
     for domain in {key.domain for key, _ in uncopied}:
         placement = placements[domain]
-        proposal.write(
-            domain, subject, PLACEMENT, placement.iter_body(), principal=placement.principal
-        )
+        proposal.write(domain, subject, PLACEMENT, placement.body(), principal=placement.principal)
     return len(uncopied)
 
 
@@ -241,16 +237,16 @@ def find_partial_moves(
     }
     partial_moves = []
     for write in placements.values():
-        old_domain = write.iter_body().moved_from_domain
+        old_domain = write.body().moved_from_domain
         if write.origin.controller == controller and old_domain in placements:
-            old_placement = placements[old_domain].iter_body()
+            old_placement = placements[old_domain].body()
             is_same_node = (
-                placement_chain_id(old_domain, placements[old_domain]) == write.iter_body().chain_id
+                placement_chain_id(old_domain, placements[old_domain]) == write.body().chain_id
             )
             if (
                 is_same_node
                 and old_placement.domain == old_domain
-                and old_placement.epoch < write.iter_body().epoch
+                and old_placement.epoch < write.body().epoch
             ):
                 partial_moves.append(write)
     return partial_moves
@@ -262,7 +258,7 @@ def finish_partial_moves(proposal: Proposal, subject: str) -> None:
     The move's original log offset is lost, so late writes are identified by timestamp.
     """
     for move in find_partial_moves(proposal.state, proposal.identity.controller, subject):
-        placement = move.iter_body()
+        placement = move.body()
         old_domain = placement.moved_from_domain
         for aspect in MOVED_ASPECTS:
             key, new_key = Key(old_domain, subject, aspect), Key(placement.domain, subject, aspect)

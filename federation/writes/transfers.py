@@ -157,7 +157,7 @@ def pending_completions(
 def is_released(state: FederationState, record: authority_pb2.AuthorityRecord) -> bool:
     """Returns whether the record's master-of-record has released the domain for the record's term."""
     return any(
-        write.origin.controller == record.master_of_record and write.iter_body().term == record.term
+        write.origin.controller == record.master_of_record and write.body().term == record.term
         for write in state.siblings(release_key(record.domain))
     )
 

@@ -150,9 +150,7 @@ class Commands:
         state, named = self._controllers[at].state, self._named(at, subject)
         key = next(key for key in state.conflicts.open_keys if key[:2] == named)
         lost = next(write for write in state.siblings(key) if write.origin.controller == by)
-        self._execute(
-            at, key.domain, lambda context: context.write(*key, lost.iter_body()), key.aspect
-        )
+        self._execute(at, key.domain, lambda context: context.write(*key, lost.body()), key.aspect)
 
     def strategy(self, at: str, name: str) -> None:
         """`strategy zone-a1 master-wins`: sets the conflict strategy of a controller's own domain."""
@@ -270,7 +268,7 @@ class Commands:
     def audit(self, at: str) -> None:
         """`audit region-a`: shows the audit log of a controller."""
         for item in self._controllers[at].state.audits:
-            record = item.write.iter_body()
+            record = item.write.body()
             name = words.events(item.stream, item.sequence, item.sequence)
             self._output.tell(at, f"{name}: {record.principal} {record.action} {record.reason}")
 

@@ -63,7 +63,7 @@ def writer(origin: Origin) -> str:
 
 def value(write: Write) -> str:
     """Describes a value and its writer."""
-    aspect, body = write.aspect, write.iter_body()
+    aspect, body = write.aspect, write.body()
     if aspect in FIELDS:
         text = f"{FIELDS[aspect]}={getattr(body, FIELDS[aspect])}"
     else:
@@ -74,7 +74,7 @@ def value(write: Write) -> str:
 def values(state: FederationState, key: Key, siblings: Siblings) -> str:
     """Describes the value in effect for a key, and why it wins over concurrent ones."""
     winner = pick_winner(key, siblings, state.rank)
-    subject = winner.iter_body().subject if key.aspect == "conflict" else key.subject
+    subject = winner.body().subject if key.aspect == "conflict" else key.subject
     text = f"{key.domain}/{subject}: {value(winner)}"
     if winner.unconfirmed:
         is_confirmed = state.confirmations.is_confirmed(key.domain, winner)

@@ -218,11 +218,11 @@ class Backups:
                 assert write is not None
                 event = _event(stream.domain, write)
                 # A repair does not append a restated rotation again if the other version has one too.
-                if not (write.aspect == KEY_SUCCESSION and write.iter_body().restated):
+                if not (write.aspect == KEY_SUCCESSION and write.body().restated):
                     self.kept.add(event)
                 self._origins[event] = origin
                 if write.aspect == "dropped_events":
-                    self._told.append(write.iter_body())
+                    self._told.append(write.body())
                 if stream.lane is Lane.AUDIT:
                     continue
                 key = Key(stream.domain, write.subject, write.aspect)

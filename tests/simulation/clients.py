@@ -60,7 +60,7 @@ class Request:
     subject: str
     aspect: Aspect
     permission: AutonomyPermission
-    iter_body: Any
+    body: Any
     tries: int = 0
     answered: bool = False
 
@@ -307,7 +307,7 @@ class Clients:
             request.domain,
             request.subject,
             request.aspect,
-            request.iter_body,
+            request.body,
             principal=PRINCIPAL,
             request_id=request.request_id,
             unconfirmed=unconfirmed,
@@ -331,11 +331,7 @@ class Clients:
         subject.
         """
         existence = proposal.winner(Key(request.domain, request.subject, EXISTENCE))
-        if (
-            request.aspect != "existence"
-            and existence is not None
-            and not existence.iter_body().exists
-        ):
+        if request.aspect != "existence" and existence is not None and not existence.body().exists:
             raise NotFound(f"{request.subject} is deleted")
         keys = [Key(request.domain, request.subject, aspect) for aspect in VALUE_ASPECTS]
         return join((w.context, w.dot) for key in keys for w in proposal.siblings(key))
@@ -396,5 +392,5 @@ def _knows_last_write_wins(replica: Replica, domain: str) -> bool:
     spec = replica.state.winner(Key(domain, f"domains/{domain}", DOMAIN_SPEC))
     return (
         spec is not None
-        and spec.iter_body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
+        and spec.body().conflict_strategy == domain_pb2.CONFLICT_STRATEGY_LAST_WRITE_WINS
     )

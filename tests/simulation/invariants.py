@@ -300,7 +300,7 @@ def _check_deletions(fleet: Fleet, root: FederationState) -> None:
         # Only the clients, which delete nodes, record what they had seen.
         if key.domain in SHARED_IDS or not key.subject.startswith("nodes/"):
             continue
-        if key.aspect != "existence" or any(write.iter_body().exists for write in deletions):
+        if key.aspect != "existence" or any(write.body().exists for write in deletions):
             continue
         places = [
             (StreamId(key.domain, w.origin, Lane.CONTROL), w.sequence, w.stamp) for w in deletions
@@ -316,7 +316,7 @@ def _check_deletions(fleet: Fleet, root: FederationState) -> None:
 
 def _recorded(state: FederationState, key: Key) -> list[list[Dot]]:
     return [
-        [Dot(Origin(s.controller, s.incarnation), s.sequence) for s in write.iter_body().siblings]
+        [Dot(Origin(s.controller, s.incarnation), s.sequence) for s in write.body().siblings]
         for recorded_key, write in state.conflicts.recorded.values()
         if recorded_key == key
     ]
@@ -351,7 +351,7 @@ def _forked_authorities(fleet: Fleet) -> frozenset[str]:
     for key, writes in fleet.history.by_key.items():
         if key.aspect == "authority":
             for write in writes:
-                begun[key.domain, write.iter_body().term].add(write.stamp)
+                begun[key.domain, write.body().term].add(write.stamp)
     return frozenset(domain for (domain, _), stamps in begun.items() if len(stamps) > 1)
 
 
@@ -472,7 +472,7 @@ def _check_audit(fleet: Fleet, states: dict[str, FederationState], void: _Void) 
     """I12: the root has an audit entry for every client's write, from the controller that executed it."""
     root = states[fleet.root.name]
     audited = {
-        (item.stream.origin.controller, item.write.iter_body().request_id) for item in root.audits
+        (item.stream.origin.controller, item.write.body().request_id) for item in root.audits
     }
     for request_id, places in fleet.history.executions.items():
         for stream, sequence in places:

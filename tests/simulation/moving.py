@@ -290,7 +290,7 @@ class Moving:
             if (origin := each.event().moved_from).domain
             and (origin.dot.controller, origin.dot.sequence)
             == (value.origin.controller, value.sequence)
-            and each.iter_body() == value.iter_body()
+            and each.body() == value.body()
         ]
 
     def _check_copies(

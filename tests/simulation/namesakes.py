@@ -188,9 +188,9 @@ def _name_of(state: FederationState, domain: str) -> str:
 
 def _check_meanings(state: FederationState) -> None:
     for domain in SHARED_IDS:
-        said = [w.iter_body().version for w in state.siblings(Key(domain, POLICY, aspects.POLICY))]
+        said = [w.body().version for w in state.siblings(Key(domain, POLICY, aspects.POLICY))]
         reports = state.siblings(Key(domain, "nodes/n0", ACTUAL_STATE))
-        for meant in (*said, *(write.iter_body().reported_version for write in reports)):
+        for meant in (*said, *(write.body().reported_version for write in reports)):
             if meant != _name_of(state, domain):
                 _fail(f"{state.controller} has a value of {meant} in {_name_of(state, domain)}")
     for stream in state.blocked:

@@ -95,7 +95,7 @@ class ObservedState(FederationState):
             self._check_grounds(stream, write, writer)
 
     def _grant(self, stream: StreamId, write: Write) -> None:
-        body = write.iter_body()
+        body = write.body()
         if write.aspect == "key_grant":
             self._granted.add(body.controller)
             return

@@ -384,7 +384,7 @@ class Replica:
         for run in built.prepared.values():
             last = run.writes[-1]
             if last is not None and last.aspect == KEY_SUCCESSION and last.origin == origin:
-                self.controller.rotations.setdefault(last.iter_body().old_key_id, last.iter_body())
+                self.controller.rotations.setdefault(last.body().old_key_id, last.body())
         if fleet.backups is not None:
             fleet.backups.note_commit(state, origin, built)
 

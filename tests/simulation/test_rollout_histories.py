@@ -428,7 +428,7 @@ def test_a_zone_without_its_master_of_record_takes_only_steps_without_a_slot(
     story.settle()
     write = story.replica(C).state.winner(Key(C, story.c.subject, NODE_ASSIGNMENT))
     assert write is not None
-    assert (TRIAL.name in write.iter_body().pins, write.unconfirmed) == (is_pinned, is_pinned)
+    assert (TRIAL.name in write.body().pins, write.unconfirmed) == (is_pinned, is_pinned)
     assert story.running() == [version, version, 1]
     story.reconnect()
     AtRest(story).check_finished()

@@ -38,7 +38,7 @@ class Fact(NamedTuple):
 
     subject: str
     aspect: Aspect
-    iter_body: Any
+    body: Any
     principal: str
     request_id: str
 
@@ -72,7 +72,7 @@ def values(count: int) -> list[bytes]:
             subject=fact.subject,
             request_id=fact.request_id,
             principal=fact.principal,
-            **{fact.aspect: fact.iter_body},
+            **{fact.aspect: fact.body},
         ).SerializeToString()
         for fact in facts(count)
     ]

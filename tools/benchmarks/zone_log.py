@@ -68,7 +68,7 @@ class ZoneLogWriter:
                 self._identity.domain,
                 fact.subject,
                 fact.aspect,
-                fact.iter_body,
+                fact.body,
                 principal=fact.principal,
                 request_id=fact.request_id,
             )

@@ -140,7 +140,7 @@ class ItemReader:
             path,
         )
         return ScoredItem(
-            item, score, get_mark_state(mark.iter_body() if mark else None, item, now_ms), mark
+            item, score, get_mark_state(mark.body() if mark else None, item, now_ms), mark
         )
 
     def to_messages(
@@ -188,8 +188,8 @@ def _item_to_message(
         as_of_time=optional_timestamp(freshness.as_of_ms(item.domain)),
         unreachable_since_time=optional_timestamp(freshness.unreachable_since_ms(item.domain)),
     )
-    if scored.mark is not None and applies_to(scored.mark.iter_body(), item):
-        message.mark.CopyFrom(scored.mark.iter_body())
+    if scored.mark is not None and applies_to(scored.mark.body(), item):
+        message.mark.CopyFrom(scored.mark.body())
         message.mark_principal = scored.mark.principal
         message.mark_time.CopyFrom(effective_time(committed(facts), mark_key(item), scored.mark))
     return message

@@ -110,7 +110,7 @@ class CheckedNode:
         write = self.facts.winner(key)
         if write is None:
             return aspect.message(), 0
-        return write.iter_body(), field_or_effective_ms(self.facts, key, write, time_field)
+        return write.body(), field_or_effective_ms(self.facts, key, write, time_field)
 
     def requeue_at(self, time_ms: int) -> None:
         """Schedules another check of the node at `time_ms`, in milliseconds since the epoch, unless that has passed."""

@@ -220,7 +220,7 @@ def _attestation_message(
             reply.attestation.reason = "TOO_OLD"
     baseline = facts.winner(Key(domain, subject, ATTESTATION_BASELINE))
     if baseline is not None:
-        reply.baseline.CopyFrom(baseline.iter_body())
+        reply.baseline.CopyFrom(baseline.body())
         reply.baseline_writer = baseline.principal
     trigger = ATTESTATION_TRIGGER.read(facts, domain, subject)
     if trigger is not None:

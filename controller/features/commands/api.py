@@ -82,7 +82,7 @@ class CommandService(ServicePart):
         subject = command_subject(command_id)
         is_visible = self._replica.authorizer.visibility_for(caller)
         existing_targets = {
-            domain: tuple(part.iter_body().nodes)
+            domain: tuple(part.body().nodes)
             for domain, part in command_facts(self._state, command_id)
             if is_visible(domain)
         }
@@ -159,7 +159,7 @@ class CommandService(ServicePart):
         for domain, part in command_facts(self._state, command.id):
             pending_nodes = [
                 node
-                for node in (part.iter_body().nodes if is_visible(domain) else ())
+                for node in (part.body().nodes if is_visible(domain) else ())
                 if get_delivery_state(
                     self._state, delivery_key(DeliveryTarget(domain, command.id, node))
                 )

@@ -137,7 +137,7 @@ class ConflictService(ServicePart):
             self._check_moved_node(
                 context.proposal, key, caller, is_winner=selected_write is values[0]
             )
-            body = selected_write.iter_body()
+            body = selected_write.body()
             if key.aspect == PLACEMENT:  # Nodes reject frames from an earlier epoch.
                 body.epoch = max(value.body_as(PLACEMENT).epoch for value in values) + 1
             _write_resolution(context, key, body)

@@ -106,12 +106,12 @@ async def compare_conflict(replica: Replica, conflict_id: str) -> ComparisonResu
             message.sides.add(
                 controller=side.origin.controller,
                 sequence=side.sequence,
-                diff=await asyncio.to_thread(_build_diff, key.aspect, base, side.iter_body()),
+                diff=await asyncio.to_thread(_build_diff, key.aspect, base, side.body()),
             )
         if state.conflicts.open_keys.get(key) != conflict_id:
             current = state.winner(key)
             if current and not (key in state.conflicts.open_keys or find_merge_blocker(state, key)):
-                value = current.iter_body()
+                value = current.body()
                 message.resolution = await _describe_resolution(history, base, sides, value)
                 message.current.CopyFrom(
                     await asyncio.to_thread(_build_diff, key.aspect, base, value)
@@ -181,7 +181,7 @@ class _KeyHistory:
         retained_context = join((write.context, write.dot) for write in latest_writes)
         if not all(covers(retained_context, dot) for dot in context):
             raise _MergeBlocked(_NOT_RETAINED)
-        return pick_winner(self._key, latest_writes, self._state.rank).iter_body()
+        return pick_winner(self._key, latest_writes, self._state.rank).body()
 
     async def _read_retained(self, dots: Sequence[Dot]) -> list[Write]:
         try:
@@ -197,14 +197,14 @@ async def _merge_sides(history: _KeyHistory, sides: Sequence[Write]) -> tuple[Do
     A single base is not enough. Two of three sides may share a change that one of them later reverted. Relative to the
     version common to all three, that revert is invisible and would be lost.
     """
-    document = await asyncio.to_thread(_to_document, sides[0].iter_body())
+    document = await asyncio.to_thread(_to_document, sides[0].body())
     overlaps: set[Path] = set()
     for index, side in enumerate(sides[1:], 1):
         merged_context = join((earlier.context, earlier.dot) for earlier in sides[:index])
         base = await asyncio.to_thread(
             _to_document, await history.value_at(meet(merged_context, side.context))
         )
-        theirs = await asyncio.to_thread(_to_document, side.iter_body())
+        theirs = await asyncio.to_thread(_to_document, side.body())
         document, paths = await asyncio.to_thread(merge_documents, base, document, theirs)
         overlaps.update(paths)
     return document, overlaps
@@ -215,7 +215,7 @@ async def _describe_resolution(
 ) -> str:
     """Describes how the current value relates to the values of a resolved conflict."""
     for side in sides:
-        if side.iter_body() == current:
+        if side.body() == current:
             return f"the current value is the one written at {side.origin.controller}"
     with contextlib.suppress(_MergeBlocked):
         document, overlaps = await _merge_sides(history, sides)
@@ -248,7 +248,7 @@ def _to_validated_value(
     """Converts a merged document to the value to store. Raises `_MergeBlocked` if the value fails validation."""
     no_labels = {"labels": None}
     if aspect not in _VALIDATORS and all(
-        _to_document(side.iter_body()) | no_labels != document | no_labels for side in sides
+        _to_document(side.body()) | no_labels != document | no_labels for side in sides
     ):
         raise _MergeBlocked(f"only the labels of {aspect} values can be merged")
     value = ParseDict(document, aspect.message())

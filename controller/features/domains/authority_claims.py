@@ -45,7 +45,7 @@ async def find_authority_claims(
     if record.next_master:
         claims.append(_build_claim(record.next_master, "NEXT", (), time_ms))
     for sibling in state.siblings(key):
-        concurrent, time_ms = sibling.iter_body(), effective_ms(state, key, sibling)
+        concurrent, time_ms = sibling.body(), effective_ms(state, key, sibling)
         if concurrent.master_of_record != record.master_of_record:
             claims.append(
                 _build_claim(

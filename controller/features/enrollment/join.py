@@ -299,7 +299,7 @@ class JoinService(ServicePart):
                 domain, applicant.token.subject, JOIN_TOKEN, outcome.token, principal=principal
             )
         write = proposal.winner(Key(domain, applicant.subject, ENROLLMENT))
-        if write is None or write.iter_body() != outcome.record:
+        if write is None or write.body() != outcome.record:
             proposal.write(
                 domain, applicant.subject, ENROLLMENT, outcome.record, principal=principal
             )

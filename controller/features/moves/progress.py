@@ -51,7 +51,7 @@ def find_unmigrated_nodes(facts: Facts, move: DomainMove, subjects: list[str]) -
             else _has_enrolled(facts, move, node)
         )
         if has_old_certificate and must_migrate(facts, move.successor, subject):
-            chain = chain_write.iter_body() if chain_write else None
+            chain = chain_write.body() if chain_write else None
             if not is_node_revoked(facts, move.successor, subject, chain):
                 yield node
 
@@ -59,15 +59,15 @@ def find_unmigrated_nodes(facts: Facts, move: DomainMove, subjects: list[str]) -
 def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
     """Returns whether a node obtained its certificate by enrolling in the source domain."""
     tpm_binding = facts.winner(Key(move.successor, f"nodes/{node}", TPM_BINDING))
-    if tpm_binding is not None and binding_if_active(tpm_binding.iter_body()):
+    if tpm_binding is not None and binding_if_active(tpm_binding.body()):
         return tpm_binding.event().HasField("moved_from")
     write = facts.winner(Key(move.successor, f"{enrollments.COLLECTION}/{node}", ENROLLMENT))
     return (
         write is not None
         and write.event().HasField("moved_from")
-        and write.iter_body().kind != enrollment_pb2.ENROLLMENT_KIND_RELAY
-        and not write.iter_body().HasField("tpm")
-        and bool(write.iter_body().certificate)
+        and write.body().kind != enrollment_pb2.ENROLLMENT_KIND_RELAY
+        and not write.body().HasField("tpm")
+        and bool(write.body().certificate)
     )
 
 

@@ -302,7 +302,7 @@ def _explain_loss(winner: Precedence, loser: Precedence) -> str:
 
 def _format_reason(write: Write) -> str:
     """Returns the reason recorded in a write, followed by its evidence if there is any."""
-    body = write.iter_body()
+    body = write.body()
     parts = (getattr(body, name, "") for name in ("reason", "evidence"))
     return ": ".join(part for part in parts if part and isinstance(part, str))
 

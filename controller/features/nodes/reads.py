@@ -110,7 +110,7 @@ class NodeReads(ServicePart):
         node = build_full_node(facts, subject, freshness, with_drift=with_drift)
         if not request.HasField("as_of_time"):
             local_events = self._replica.histories.get_transitions(subject, LOCAL_EVENT)
-            fill_update_history(node, (write.iter_body() for write in local_events))
+            fill_update_history(node, (write.body() for write in local_events))
             if with_drift:
                 self._explain_waits(node, freshness)
                 self._fill_pending_rollouts(node, freshness.now_ms)

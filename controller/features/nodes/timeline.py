@@ -63,7 +63,7 @@ class HistoricalNode:
     def value(self, aspect: Aspect[B]) -> B | None:
         """Returns the value of an aspect, or None."""
         write = self.winning_write(aspect)
-        return None if write is None else write.iter_body()
+        return None if write is None else write.body()
 
     @property
     def is_drift_unknown(self) -> bool:
@@ -127,7 +127,7 @@ def _find_new_write(old: HistoricalNode, new: HistoricalNode, aspect: Aspect[B])
 
 def _build_transition_event(node: HistoricalNode, write: Write[Any], field: str) -> TimelineEvent:
     """Builds the event for a recorded transition. `field` is the name of the state field in the write's body."""
-    body = write.iter_body()
+    body = write.body()
     return TimelineEvent(
         previous_state=enum_field_name(body, f"previous_{field}"),
         state=enum_field_name(body, field),
@@ -170,15 +170,13 @@ def _derive_connectivity_events(
 
 
 def _derive_attestation_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
-    if (
-        write := _find_new_write(old, new, ATTESTATION)
-    ) is not None and not write.iter_body().renewal:
+    if (write := _find_new_write(old, new, ATTESTATION)) is not None and not write.body().renewal:
         yield _build_transition_event(new, write, "state")
 
 
 def _derive_local_events(old: HistoricalNode, new: HistoricalNode) -> Iterator[TimelineEvent]:
     if (write := _find_new_write(old, new, LOCAL_EVENT)) is not None:
-        event = write.iter_body()
+        event = write.body()
         values = (f"{name}={value}" for name, value in sorted(event.values.items()))
         yield TimelineEvent(
             state=enum_field_name(event, "severity"),
@@ -241,11 +239,7 @@ def find_report_time(old: HistoricalNode, new: HistoricalNode) -> Timestamp | No
     report.
     """
     write = _find_new_write(old, new, ACTUAL_STATE)
-    return (
-        write.iter_body().report_time
-        if write and write.iter_body().HasField("report_time")
-        else None
-    )
+    return write.body().report_time if write and write.body().HasField("report_time") else None
 
 
 class TimelineSource(NamedTuple):

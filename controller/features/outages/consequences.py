@@ -95,7 +95,7 @@ async def _find_undelivered_commands(
             write = state.winner(key)
             if write is None or not _contains_event(events, key, write.origin, write.sequence):
                 continue
-            command, counts = write.iter_body(), Counter[str]()
+            command, counts = write.body(), Counter[str]()
             async for node in _iterate_cooperatively(command.nodes):
                 delivery = delivery_key(DeliveryTarget(domain, command.command_id, node))
                 counts[DeliveryState(get_delivery_state(state, delivery)).name.lower()] += 1

@@ -133,7 +133,7 @@ class DecisionReader:
         return is_inherited or tree.is_within(owner, self._domain)
 
     async def _derive_entry(self, historical: HistoricalEvent) -> audit_pb2.AuditEntry | None:
-        key, body = historical.ref.key, historical.write.iter_body()
+        key, body = historical.ref.key, historical.write.body()
         aspect, predecessors = key.aspect, causal_predecessors(historical.ref, historical.event)
         is_declared = aspect.contested or aspect.options.HasField("write")
         is_by_user = is_member(historical.write.principal) and aspect not in UNAUDITED_ASPECTS
@@ -156,7 +156,7 @@ class DecisionReader:
         writes = [event.write for event in earlier_events if event is not None]
         is_known = len(writes) == len(earlier_events)
         old_value = (
-            pick_winner(key, merge_writes(writes), self._state.rank).iter_body()
+            pick_winner(key, merge_writes(writes), self._state.rank).body()
             if writes and is_known
             else None
         )

@@ -171,7 +171,7 @@ class SigningKeyService(ServicePart):
             key = succession_key(domain)
             last_published = context.proposal.winner(key)
             unpublished = request.chain.successions[
-                last_published.iter_body().number if last_published is not None else 0 :
+                last_published.body().number if last_published is not None else 0 :
             ]
             for succession in unpublished:
                 context.write(*key, succession)

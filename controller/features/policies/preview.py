@@ -24,7 +24,7 @@ from souverix.v1 import node_pb2, policy_pb2, supply_chain_pb2
 class _AssumedWrite(NamedTuple):
     value: Any
 
-    def iter_body(self) -> Any:
+    def body(self) -> Any:
         return self.value
 
 

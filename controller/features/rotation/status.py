@@ -43,7 +43,7 @@ def read_progress(facts: Facts, domain: str, trust: DomainTrust) -> RotationProg
     # key.
     if write is None or record is None or write.origin.controller != record.controller:
         return None
-    for progress in write.iter_body().rotations:
+    for progress in write.body().rotations:
         # The rotating domain's controller need not confirm the signed certificate, because it arrives together with the
         # switch. This saves a round trip across an air gap.
         knows_successor = progress.signed == rotation.signed or domain == trust.fact.domain

@@ -46,7 +46,7 @@ class CompromisePropagator(Reconciler[str]):
     ) -> tuple[str, int] | None:
         """Returns the rotation ID and time of a compromise that the successor has not recorded yet, if any."""
         for write in self.state.siblings(trust_key(move.source)):
-            source = DomainTrust.parse(write.iter_body())
+            source = DomainTrust.parse(write.body())
             for key, withdrawn in source.withdrawn.items() if is_before_cutoff(move, write) else ():
                 if withdrawn.compromised_ms is not None and successor.is_uncompromised_key(key):
                     return source.rotation.id, withdrawn.compromised_ms

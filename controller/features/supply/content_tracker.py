@@ -68,7 +68,7 @@ class ContentTracker(Reconciler[tuple[str, str]]):
             for write in state.siblings(record_key)
             if write.origin.controller == self.controller_id
         )
-        records = [write.iter_body() for write in local_writes] or [ArtifactContent()]
+        records = [write.body() for write in local_writes] or [ArtifactContent()]
         was_stored = {digest for record in records for digest in record.stored_digests}
         was_missing = {digest for record in records for digest in record.missing_digests}
         expected = (was_stored | was_missing) & referenced_digests(spec)

@@ -36,9 +36,9 @@ def read_assignment(facts: Facts, domain: str, subject: str) -> Assignment:
     """
     siblings = facts.siblings(Key(domain, subject, NODE_ASSIGNMENT))
     if len(siblings) < 2:
-        return _normalize_states(siblings[0].iter_body()) if siblings else Assignment()
+        return _normalize_states(siblings[0].body()) if siblings else Assignment()
     records = [
-        write.iter_body() for write in sorted(siblings, key=lambda write: (write.stamp, write.dot))
+        write.body() for write in sorted(siblings, key=lambda write: (write.stamp, write.dot))
     ]
     merged = Assignment(
         generation=max(record.generation for record in records),

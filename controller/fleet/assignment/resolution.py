@@ -56,12 +56,12 @@ def resolve_node_release(
             return _rejected_release(f"{claim}, but its artifact has been deleted")
     if not artifacts:
         return None
-    has_platforms = bool(artifacts[0].write.iter_body().platforms)
+    has_platforms = bool(artifacts[0].write.body().platforms)
     platform = (
         read_node_platform(facts, domain, subject) if has_platforms else release_pb2.Platform()
     )
     for artifact in artifacts:
-        if (content := select_content(artifact.write.iter_body(), platform)) is not None:
+        if (content := select_content(artifact.write.body(), platform)) is not None:
             return build_node_release(supply_policy, domain, artifact, content)
     release = build_node_release(supply_policy, domain, artifacts[0], None)
     supported_platforms = ", ".join(

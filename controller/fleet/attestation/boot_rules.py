@@ -60,7 +60,7 @@ class ReleasedPrograms:
                 for ancestor in index.path(rule_domain)
                 for candidate in index.all_artifacts(ancestor)
             ):
-                measurements = artifact.write.iter_body().measurements
+                measurements = artifact.write.body().measurements
                 has_programs = artifact.exists and (
                     measurements.kernels or measurements.boot_loaders
                 )

@@ -177,7 +177,7 @@ def add_conflict_changes(record: audit_pb2.AuditRecord, writes: list[Write]) -> 
     changes = (
         change
         for loser in writes[1:]
-        for change in changes_between(loser.aspect, loser.iter_body(), writes[0].iter_body())
+        for change in changes_between(loser.aspect, loser.body(), writes[0].body())
     )
     add_changes(record, changes)
     record.details["principals"] = truncate_value(", ".join(write.principal for write in writes))
@@ -234,9 +234,7 @@ def _diff_subject(
     existed = exists = True
     if EXISTENCE in before:
         key, siblings = Key(domain, subject, EXISTENCE), before[EXISTENCE]
-        existed = (
-            bool(siblings) and pick_winner(key, siblings, proposal.state.rank).iter_body().exists
-        )
+        existed = bool(siblings) and pick_winner(key, siblings, proposal.state.rank).body().exists
         exists = key.require(proposal).exists
         before = before | {
             value_aspect: proposal.siblings(Key(domain, subject, value_aspect))
@@ -256,7 +254,7 @@ def _diff_subject(
                 pick_winner(Key(domain, subject, aspect), values, rank) if values[1:] else values[0]
             )
         new = aspect.read(proposal, domain, subject) if exists else None
-        yield from changes_between(aspect, old and old.iter_body(), new)
+        yield from changes_between(aspect, old and old.body(), new)
 
 
 def _copy(record: audit_pb2.AuditRecord) -> audit_pb2.AuditRecord:

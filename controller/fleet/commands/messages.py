@@ -204,7 +204,7 @@ def list_targets(
     return [
         DeliveryTarget(domain, command_id, node)
         for domain, write in command_facts(facts, command_id, also_in)
-        for node in write.iter_body().nodes
+        for node in write.body().nodes
     ]
 
 
@@ -230,7 +230,7 @@ def get_delivery(facts: Facts, target: DeliveryTarget) -> command_pb2.Delivery:
     """
     record = delivery_record(facts, delivery_key(target))
     delivery = (
-        record.iter_body()
+        record.body()
         if record
         else command_pb2.Delivery(
             command_id=target.command_id,
@@ -282,13 +282,13 @@ def build_command_view(
         if candidate.request_digest == visible_write.request_digest
     ]
     subject = command_subject(command_id)
-    fact, principal = visible_write.iter_body(), visible_write.principal
+    fact, principal = visible_write.body(), visible_write.principal
     keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in same_command]
     cancels = [write for key in keys if can_read(key.domain) and (write := facts.winner(key))]
     deliveries = [
         delivery_key(DeliveryTarget(domain, command_id, node))
         for domain, write in same_command
-        for node in write.iter_body().nodes
+        for node in write.body().nodes
     ]
     states = Counter(DeliveryState(get_delivery_state(facts, key)) for key in deliveries)
     states[DeliveryState.PENDING] += fact.target_count - len(deliveries)
@@ -315,7 +315,7 @@ def build_command_view(
     if cancels:
         first_cancel = min(cancels, key=lambda write: write.stamp)
         view.cancel_requested = True
-        view.cancel_reason = first_cancel.iter_body().reason
+        view.cancel_reason = first_cancel.body().reason
         view.cancel_principal = first_cancel.principal
         view.cancel_time.CopyFrom(timestamp(hlc_to_ms(first_cancel.stamp)))
     return view

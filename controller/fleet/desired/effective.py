@@ -232,7 +232,7 @@ def list_domain_policies(
         if (write := facts.winner(Key(domain, subject, POLICY))) and exists(facts, domain, subject)
     }
     ordered = sort_by_precedence(
-        PolicyAtRevision(domain, name, write.iter_body()) for name, write in writes.items()
+        PolicyAtRevision(domain, name, write.body()) for name, write in writes.items()
     )
     return [(policy.key.subject, writes[policy.policy], policy.spec) for policy in ordered]
 

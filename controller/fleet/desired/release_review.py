@@ -88,4 +88,4 @@ def resolve_releases(
     """Yields every release that one of `versions` can resolve to in a domain."""
     for component, version in sorted(versions):
         for artifact in supply_policy.index.artifacts(domain, version, component):
-            yield ReviewedRelease.from_spec(domain, artifact.name, artifact.write.iter_body())
+            yield ReviewedRelease.from_spec(domain, artifact.name, artifact.write.body())

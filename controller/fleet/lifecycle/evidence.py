@@ -128,7 +128,7 @@ def read_lifecycle_evidence(
     def read_with_stamp(aspect: Aspect, empty: M) -> tuple[M, int]:
         key = Key(domain, subject, aspect)
         write = facts.winner(key)
-        return (write.iter_body(), effective_stamp(key, write)) if write is not None else (empty, 0)
+        return (write.body(), effective_stamp(key, write)) if write is not None else (empty, 0)
 
     lifecycle = read_with_stamp(LIFECYCLE, lifecycle_pb2.LifecycleState())
     stage = get_lifecycle_stage(lifecycle[0])
@@ -148,7 +148,7 @@ def read_lifecycle_evidence(
         provisioned_stamps += [
             effective_stamp(key, write)
             for write in history(subject, LIFECYCLE)
-            if get_lifecycle_stage(write.iter_body()) is LifecycleStage.PROVISIONING
+            if get_lifecycle_stage(write.body()) is LifecycleStage.PROVISIONING
         ]
     return LifecycleEvidence(*lifecycle, max(provisioned_stamps), *link, *report)
 

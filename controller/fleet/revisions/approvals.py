@@ -46,4 +46,4 @@ def clamp_to_requirements_ms(facts: Facts, owner: str, now_ms: int) -> int:
 
 def _requirement_start_ms(facts: Facts, domain: str) -> int:
     writes = facts.siblings(Key(domain, f"domains/{domain}", APPROVAL_REQUIREMENT))
-    return min((write.iter_body().start_time.ToMilliseconds() for write in writes), default=0)
+    return min((write.body().start_time.ToMilliseconds() for write in writes), default=0)

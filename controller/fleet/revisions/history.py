@@ -433,7 +433,7 @@ def _read_revisions(
     for revision_id in ids:
         rollout = RolloutId(owner, policy, revision_id)
         if write := facts.winner(Key(owner, rollout.subject, POLICY_REVISION)):
-            record, marks = write.iter_body(), read_marks(facts, rollout, domain)
+            record, marks = write.body(), read_marks(facts, rollout, domain)
             # A downstream domain must not be able to block an enforced policy.
             approval_domain = owner if record.spec.enforced else domain
             yield Revision(
@@ -448,7 +448,7 @@ def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> 
     The winner is identified by its spec digest, so the order is consistent with any conflict strategy.
     """
     indexes = [
-        write.iter_body() for write in sorted(writes, key=lambda w: (w.stamp, w.dot), reverse=True)
+        write.body() for write in sorted(writes, key=lambda w: (w.stamp, w.dot), reverse=True)
     ]
     if len(indexes) < 2:
         return indexes[0] if indexes else RevisionIndex()

@@ -222,9 +222,7 @@ def _owner_marks(facts: Facts, rollout: RolloutId) -> MarksDraft:
 
 def _merge_marks(facts: Facts, key: Key[RolloutMarks]) -> RolloutMarks:
     """Combines the concurrent values of a key into a new message."""
-    values = [
-        write.iter_body() for write in sorted(facts.siblings(key), key=lambda w: (w.stamp, w.dot))
-    ]
+    values = [write.body() for write in sorted(facts.siblings(key), key=lambda w: (w.stamp, w.dot))]
     if len(values) < 2:
         return values[0] if values else RolloutMarks()
 
@@ -305,5 +303,5 @@ def _stops_in(facts: Facts, rollout: RolloutId, domains: Iterable[str]) -> list[
         )
         for domain in domains
         for write in facts.siblings(rollout.key_in(domain))
-        for stop in write.iter_body().stops
+        for stop in write.body().stops
     ]

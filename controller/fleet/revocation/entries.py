@@ -67,15 +67,13 @@ def read_revocation(facts: Facts, domain: str, subject: str) -> RevocationEntry 
     winner = facts.winner(key)
     if winner is None or not is_revocation_subject(subject):
         return None
-    specs: list[revocation_pb2.RevocationSpec] = [
-        write.iter_body() for write in facts.siblings(key)
-    ]
+    specs: list[revocation_pb2.RevocationSpec] = [write.body() for write in facts.siblings(key)]
     cutoffs_s = [_issued_before_s(facts, key, write) for write in facts.siblings(key)]
     is_identity = subject.startswith(f"{COLLECTION}/identity-")
     expiries_ms = [
         value.expire_time.ToMilliseconds() for value in specs if value.HasField("expire_time")
     ]
-    spec: revocation_pb2.RevocationSpec = winner.iter_body()
+    spec: revocation_pb2.RevocationSpec = winner.body()
     owners = sorted((value.revoke_time.ToMilliseconds(), value.principal) for value in specs)
     return RevocationEntry(
         domain,

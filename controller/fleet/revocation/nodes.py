@@ -143,5 +143,5 @@ def revoked_principals(facts: Facts, domain: str, subject: str) -> set[str]:
     """Returns the certificate owners recorded in a revocation, such as "node:edge-7". An unknown owner
     appears as "".
     """
-    specs = (write.iter_body() for write in facts.siblings(Key(domain, subject, REVOCATION)))
+    specs = (write.body() for write in facts.siblings(Key(domain, subject, REVOCATION)))
     return {spec.certificates.identity.principal or spec.principal for spec in specs}

@@ -310,7 +310,7 @@ def find_certificate_owner(state: FederationState, domain: str, fingerprint: str
         # There can be a hundred thousand entries. Searching the raw bytes is much faster than decoding them.
         if item.stream.domain != domain or needle not in item.raw:
             continue
-        record = item.write.iter_body()
+        record = item.write.body()
         if record.details.get("fingerprint") != fingerprint:
             continue
         if record.action in RENEWAL_ACTIONS:

@@ -69,7 +69,7 @@ def read_job(facts: Facts, name: str, domain: str = "") -> Job | None:
     if write is None or not exists(facts, owner, subject):
         return None
     spec, create_ms = (
-        write.iter_body(),
+        write.body(),
         EXISTENCE.require(facts, owner, subject).time.ToMilliseconds(),
     )
     digest = hashlib.sha256(b"%d %b" % (create_ms, spec.SerializeToString(deterministic=True)))

@@ -195,14 +195,14 @@ class AdmissionPolicy:
                 (coverage, candidate)
                 for coverage, candidate in ranked
                 if candidate.claim.digest == ranked[0][1].claim.digest
-                and measured in map(installed_digest, release_contents(candidate.write.iter_body()))
+                and measured in map(installed_digest, release_contents(candidate.write.body()))
             ] or ranked
         for coverage, artifact in ranked[:1]:
             if component or version != artifact.claim.version:
                 verdict = ARTIFACT_VERDICT.read(self.facts, artifact.claim.domain, artifact.subject)
                 return (
                     coverage,
-                    artifact.write.iter_body(),
+                    artifact.write.body(),
                     verdict or artifact_pb2.ArtifactVerdict(),
                 )
         return None
@@ -241,7 +241,7 @@ class AdmissionPolicy:
                 valid_verdict = verdict if verdict and coverage.is_verified else None
                 return (
                     artifact.name,
-                    artifact.write.iter_body(),
+                    artifact.write.body(),
                     valid_verdict or artifact_pb2.ArtifactVerdict(),
                 )
         return None
@@ -272,7 +272,7 @@ class AdmissionPolicy:
         """Returns an artifact's verification status in `domain`. The artifact must belong to `domain` or an
         ancestor.
         """
-        name, owner, spec = artifact.name, artifact.claim.domain, artifact.write.iter_body()
+        name, owner, spec = artifact.name, artifact.claim.domain, artifact.write.body()
         verdict = recorded_verdict(self.facts, owner, artifact.subject, spec)
         if verdict is None:
             return Coverage(name, 0, f"{name} has not been verified yet")

@@ -48,7 +48,7 @@ def _component_rejection_reason(
         content.digest
         for artifact in supply_policy.index.artifacts(domain, version, component)
         if artifact.claim.digest in verified_digests or not verified_digests
-        for content in release_contents(artifact.write.iter_body())
+        for content in release_contents(artifact.write.body())
     }
     if digest in content_digests:
         return ""

@@ -72,7 +72,7 @@ def _has_artifact_with_digest(state: FederationState, domain: str, digest: str) 
         is_referenced = (
             winner is not None
             and needle in winner.raw
-            and digest in referenced_digests(winner.iter_body())
+            and digest in referenced_digests(winner.body())
         )
         if is_referenced and exists(state, domain, subject):
             return True

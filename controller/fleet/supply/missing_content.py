@@ -23,7 +23,7 @@ def missing_content(facts: Facts, domain: str, subject: str) -> list[MissingCont
     lost_by: dict[str, str] = {}
     stored: set[str] = set()
     for write in facts.siblings(Key(domain, subject, ARTIFACT_CONTENT)):
-        record = write.iter_body()
+        record = write.body()
         lost_by.update(dict.fromkeys(record.missing_digests, write.origin.controller))
         stored.update(record.stored_digests)
     spec = ARTIFACT.read(facts, domain, subject) if lost_by else None

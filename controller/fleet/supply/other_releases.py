@@ -43,7 +43,7 @@ def _iter_artifact_files(
         for subject in state.subjects_of(domain, "artifacts"):
             winner = state.winner(Key(domain, subject, ARTIFACT))
             if winner is not None and needle in winner.raw and exists(state, domain, subject):
-                spec = winner.iter_body()
+                spec = winner.body()
                 for content in release_contents(spec):
                     if not content.image_id:
                         yield spec.component, format_platform(content.platform), content.digest

@@ -140,7 +140,7 @@ class ReleaseIndex:
                 for owner in self.path(domain)
                 for artifact in self.all_artifacts(owner)
                 if artifact.exists and artifact.claim.component == component
-                if (reason := artifact.write.iter_body().irreversible_reason)
+                if (reason := artifact.write.body().irreversible_reason)
                 and not self.claim_conflict_reason(artifact.claim)
                 for spelling in _version_aliases(artifact.claim)
             }

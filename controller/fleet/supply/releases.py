@@ -72,7 +72,7 @@ def find_release_by_digest(
         if artifact.exists
         and artifact.claim.component == component
         and needle in artifact.write.raw
-        for content in release_contents(artifact.write.iter_body())
+        for content in release_contents(artifact.write.body())
         if installed_digest(content) == digest
     ]
     return min(
@@ -98,7 +98,7 @@ def release_message(
     )
     message.content.ClearField("sbom")
     copies = supply_policy.release_artifacts(domain, spec.version, spec.component)
-    specs = [artifact.write.iter_body() for artifact in copies]
+    specs = [artifact.write.body() for artifact in copies]
     message.irreversible_reason = next(
         filter(None, (copy_spec.irreversible_reason for copy_spec in specs)), ""
     )
@@ -129,7 +129,7 @@ def build_node_release(
     verdict = ARTIFACT_VERDICT.read(supply_policy.facts, owner, artifact.subject)
     return NodeRelease(
         artifact.name,
-        artifact.write.iter_body(),
+        artifact.write.body(),
         verdict or artifact_pb2.ArtifactVerdict(),
         digest in supply_policy.verified_digests(domain, version, component),
         content,

@@ -101,7 +101,7 @@ def fill_recorded_link(node: node_pb2.Node, winners: Winners) -> None:
         node.actual_state.ClearField("link_quality")
     write = winners.get(LINK_STATE)
     if write is not None:
-        node.connectivity.link.CopyFrom(write.iter_body())
+        node.connectivity.link.CopyFrom(write.body())
 
 
 def explain_unknown(view: connectivity_pb2.Connectivity, domain: str) -> None:

@@ -150,7 +150,7 @@ def compose_domain(facts: Facts, domain: str, freshness: Freshness) -> domain_pb
     spec_key = Key(domain, subject, DOMAIN_SPEC)
     spec = facts.winner(spec_key)
     if spec is not None:
-        resource.spec.CopyFrom(spec.iter_body())
+        resource.spec.CopyFrom(spec.body())
         resource.effective_conflict_strategy = effective_conflict_strategy(resource.spec)
         resource.update_time.CopyFrom(effective_time(facts, spec_key, spec))
         resource.unconfirmed = is_unconfirmed(facts, domain, spec)

@@ -54,7 +54,7 @@ class Histories:
         for key, write in applied.transitions:
             if key.aspect == ATTESTATION and write.body_as(ATTESTATION).renewal:
                 continue
-            if key.aspect == LOCAL_EVENT and not is_installation(write.iter_body()):
+            if key.aspect == LOCAL_EVENT and not is_installation(write.body()):
                 continue
             if write.event().HasField("moved_from") and any(
                 transitions.aspect == key.aspect

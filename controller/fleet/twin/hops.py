@@ -84,7 +84,7 @@ def recorded_link(facts: Facts, hop: Hop) -> facts_pb2.PeerLink:
     write = facts.winner(link_key(hop))
     if write is None or write.origin.controller != hop.near:
         return facts_pb2.PeerLink()
-    return write.iter_body()
+    return write.body()
 
 
 def parse_link_schedule(link: facts_pb2.PeerLink) -> Schedule | None:
@@ -105,7 +105,7 @@ def recorded_down_since_ms(facts: Facts, hop: Hop, up_before_ms: float = math.in
     write = facts.winner(key)
     if write is None or write.origin.controller != hop.near:
         return None
-    link = write.iter_body()
+    link = write.body()
     received_ms = arrived_ms(facts, key, write)
     if link.state != facts_pb2.PEER_LINK_STATE_DOWN and (received_ms or 0) <= up_before_ms:
         return None

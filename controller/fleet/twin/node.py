@@ -74,7 +74,7 @@ def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None
     write = winners.get(ATTESTATION)
     if write is None:
         return
-    recorded: attestation_pb2.NodeAttestation = write.iter_body()
+    recorded: attestation_pb2.NodeAttestation = write.body()
     state = integrity_at(recorded, now_ms)
     attestation = node.trust.runtime_attestation
     attestation.integrity_state = int(state)  # type: ignore[assignment]
@@ -121,7 +121,7 @@ def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
     write = winners.get(NODE_SBOM)
     if write is None:
         return
-    lineage: facts_pb2.NodeSbom = write.iter_body()
+    lineage: facts_pb2.NodeSbom = write.body()
     for version in (*lineage.versions, *lineage.releases):
         node.trust.sbom_lineage.add(
             component=version.component or node.id,
@@ -299,22 +299,22 @@ def has_unconfirmed_writes(facts: Facts, domain: str, winners: Winners) -> bool:
 def _fill_declared(node: node_pb2.Node, winners: Winners) -> None:
     spec, desired_write = winners.get(NODE_SPEC), winners.get(DESIRED_STATE)
     if spec is not None:
-        node.spec.CopyFrom(spec.iter_body())
+        node.spec.CopyFrom(spec.body())
     if desired_write is not None:
-        desired = desired_write.iter_body()
+        desired = desired_write.body()
         # Omit an empty desired state, which declares nothing. An empty spec is still meaningful.
         if desired.ByteSize():
             node.desired_state.CopyFrom(desired)
     waiver_write = winners.get(DRIFT_WAIVER)
     if waiver_write is not None:
-        node.drift_waivers.extend(waiver_write.iter_body().waivers)
+        node.drift_waivers.extend(waiver_write.body().waivers)
 
 
 def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
     for aspect in _COPIED_ASPECTS:
         winner = winners.get(aspect)
         if winner is not None:
-            getattr(node, aspect).CopyFrom(winner.iter_body())
+            getattr(node, aspect).CopyFrom(winner.body())
     if node.HasField("actual_state"):
         actual = node.actual_state
         actual.reported_version = reported_version(node.spec.component_type, actual)
@@ -325,7 +325,7 @@ def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
         node.lifecycle.recorded_phase = recorded_phase
     trust_chain = winners.get(TRUST_CHAIN)
     if trust_chain is not None:
-        node.trust.certificate_chain.extend(trust_chain.iter_body().certificates)
+        node.trust.certificate_chain.extend(trust_chain.body().certificates)
     inventory, report = winners.get(INVENTORY), winners.get(ACTUAL_STATE)
     if inventory is not None:
         node.observations.last_snapshot_ref = observation_id(inventory)
@@ -336,7 +336,7 @@ def _fill_reported(node: node_pb2.Node, winners: Winners) -> None:
 def _fill_times(node: node_pb2.Node, facts: Facts, node_at: NodeAt, winners: Winners) -> None:
     existence = winners.get(EXISTENCE)
     if existence is not None:
-        body = existence.iter_body()
+        body = existence.body()
         if body.HasField("time"):
             node.create_time.CopyFrom(body.time)
     if winners:

@@ -179,7 +179,7 @@ def check_edge(change: RecordChange[graph_pb2.RelationshipSpec]) -> None:
         return
     if old is not None and edge_endpoints(new) != edge_endpoints(old):
         if all(
-            edge_endpoints(sibling.iter_body()) != edge_endpoints(new)
+            edge_endpoints(sibling.body()) != edge_endpoints(new)
             for sibling in change.before.siblings(change.key)
         ):
             raise InvalidWrite(

@@ -50,7 +50,7 @@ def find_payload_use(state: FederationState, own_domain: str, digest: str) -> st
         if needle in artifact.write.raw
         and any(
             digest in required_payloads(content)
-            for content in release_contents(artifact.write.iter_body())
+            for content in release_contents(artifact.write.body())
         )
     ]
     for artifact in artifacts:
@@ -101,10 +101,10 @@ def _uses_in_nodes(
             if not any(write is not None and needle in write.raw for write in (desired, actual)):
                 continue
             if actual and any(
-                matches_version(release, c.version, c.name) for c in actual.iter_body().components
+                matches_version(release, c.version, c.name) for c in actual.body().components
             ):
                 yield f"{node.subject} runs version {release.version}"
-            if desired and _references_release(desired.iter_body(), release):
+            if desired and _references_release(desired.body(), release):
                 yield f"{node.subject} has desired version {release.version}"
 
 

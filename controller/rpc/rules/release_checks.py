@@ -36,7 +36,7 @@ def _check_edit(change: RecordChange[ArtifactSpec]) -> None:
         return
     identity, contents = _immutable_fields(change.new_value)
     old_releases = (
-        _immutable_fields(sibling.iter_body()) for sibling in change.before.siblings(change.key)
+        _immutable_fields(sibling.body()) for sibling in change.before.siblings(change.key)
     )
     if not any(
         old_identity == identity and old_contents.items() <= contents.items()
@@ -66,9 +66,7 @@ def _check_version(change: RecordChange[ArtifactSpec], supply_policy: AdmissionP
                 f"{existing_claims[0]}; {_IMMUTABILITY_HINT}", domain=existing_claims[0].domain
             )
         for other in declared_artifacts:
-            if other.claim.digest == new.digest and not _platforms_match(
-                other.write.iter_body(), new
-            ):
+            if other.claim.digest == new.digest and not _platforms_match(other.write.body(), new):
                 raise WrongState(
                     f"{other.name} has the same digest but different platform contents; the platform "
                     "contents must match",
@@ -85,8 +83,7 @@ def _check_deletion(change: RecordChange[ArtifactSpec], supply_policy: Admission
     is_in_release = any(artifact.name == name for artifact in release)
     contents = _immutable_fields(change.old)[1].items()
     has_copy = is_in_release and any(
-        artifact.name != name
-        and contents <= _immutable_fields(artifact.write.iter_body())[1].items()
+        artifact.name != name and contents <= _immutable_fields(artifact.write.body())[1].items()
         for artifact in release
     )
     is_forced = getattr(change.request, "force", False)

@@ -60,9 +60,7 @@ def check_versions(change: RecordChange[Any]) -> None:
     supply_policy, domain = _supply_policy(change), change.key.domain
     # Any of the conflicting values may be in effect somewhere.
     existing_specs = [
-        sibling.iter_body()
-        for sibling in change.before.siblings(change.key)
-        if change.old is not None
+        sibling.body() for sibling in change.before.siblings(change.key) if change.old is not None
     ]
     if change.key.aspect == POLICY:
         history = history_before(change)

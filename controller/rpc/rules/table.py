@@ -262,4 +262,4 @@ def _read_live_value(facts: Facts, key: Key, rule: AdmissionRule) -> Any:
         and facts.siblings(Key(domain, subject, EXISTENCE))
     ):
         return None
-    return winner.iter_body()
+    return winner.body()

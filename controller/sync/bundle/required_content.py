@@ -191,7 +191,7 @@ def _resolve_content(
     domain, component, version, platform = requirement
     # A release's platforms can be split across several artifacts.
     for artifact in supply_policy.release_artifacts(domain, version, component):
-        spec = artifact.write.iter_body()
+        spec = artifact.write.body()
         if not platform.architecture:
             yield from (
                 ReleaseContent(spec, platform_content)

@@ -60,7 +60,7 @@ def _iter_default_sboms(
             is_new = write.sequence > peer_positions.get(
                 StreamId(domain, write.origin, Lane.STATE), 0
             )
-            spec = write.iter_body()
+            spec = write.body()
             for content in release_contents(spec):
                 reference = select_sbom(spec, content)
                 if reference.digest and (content.digest in payloads or (is_for_parent and is_new)):

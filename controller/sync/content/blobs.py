@@ -149,7 +149,7 @@ class BlobExchange:
                     for write in scan.siblings(Key(domain, subject, INVENTORY)):
                         stream = StreamId(domain, write.origin, Lane.TELEMETRY)
                         chunks_by_event[stream, write.sequence] = _inventory_chunks(
-                            domain, write.iter_body()
+                            domain, write.body()
                         )
                 missing = await self._blobs.missing_for_owners(
                     chunk for event_chunks in chunks_by_event.values() for chunk in event_chunks

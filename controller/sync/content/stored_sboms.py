@@ -50,7 +50,7 @@ def find_declared_sbom(state: FederationState, domain: str, digest: str) -> Decl
     for write in iter_artifacts(state, domain) if digest else ():
         # The digest appears literally in the event, so only events that contain it need decoding.
         if digest.encode() in write.raw:
-            spec = write.iter_body()
+            spec = write.body()
             for reference in (spec.sbom, *(content.sbom for content in spec.platforms)):
                 if reference.digest == digest:
                     return DeclaredSbom.from_reference(domain, reference)

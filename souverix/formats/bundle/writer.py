@@ -47,7 +47,7 @@ class _Volume:
     """An unfinished volume: its segments on disk, and the entries for its manifest."""
 
     number: int
-    iter_body: Path
+    body: Path
     ranges: dict[StreamId, bundle_pb2.StreamRange] = field(default_factory=dict)
     payloads: list[bundle_pb2.PayloadPart] = field(default_factory=list)
     segments: list[bundle_pb2.Segment] = field(default_factory=list)
@@ -145,7 +145,7 @@ class BundleWriter:
     def discard(self) -> None:
         """Removes the temporary files."""
         for volume in self._volumes:
-            volume.iter_body.unlink(missing_ok=True)
+            volume.body.unlink(missing_ok=True)
 
     def _flush_if_full(self, size: int) -> None:
         if self._content_bytes and self._content_bytes + size > SEGMENT_BYTES:
@@ -173,7 +173,7 @@ class BundleWriter:
         if self._recipient is not None:
             position = (self._head.set_id, volume.number, len(volume.segments))
             data = encrypt(data, self._recipient, *position)
-        with volume.iter_body.open("ab") as body:
+        with volume.body.open("ab") as body:
             body.write(data)
         volume.size += len(data)
         volume.segments.append(
@@ -233,13 +233,13 @@ class BundleWriter:
                 f"the manifest is too large ({len(volume.ranges)} streams)",
             )
         path = self._directory / f"{self._head.set_id}-{volume.number:05}.svxb"
-        with path.open("xb") as file, volume.iter_body.open("rb") as body:
+        with path.open("xb") as file, volume.body.open("rb") as body:
             file.write(header(len(signed)))
             file.write(signed)
             shutil.copyfileobj(body, file, COPY_BYTES)
             file.flush()
             os.fsync(file.fileno())
-        volume.iter_body.unlink()
+        volume.body.unlink()
         return path
 
 

@@ -24,13 +24,13 @@ class Mirror:
     """An HTTP server with one file."""
 
     def __init__(self) -> None:
-        self.status, self.header, self.iter_body = 404, "Server: test", b""
+        self.status, self.header, self.body = 404, "Server: test", b""
         self.unchanged_count = 0
 
     async def answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
             request = (await reader.readuntil(b"\r\n\r\n")).decode()
-            status, body, tag = self.status, self.iter_body, f'"{len(self.iter_body)}"'
+            status, body, tag = self.status, self.body, f'"{len(self.body)}"'
             if status == 200 and f"If-None-Match: {tag}" in request:
                 status, body, self.unchanged_count = 304, b"", self.unchanged_count + 1
             lines = [f"HTTP/1.0 {status} X", f"ETag: {tag}", self.header, "", ""]
@@ -56,19 +56,19 @@ async def test_feed_is_imported_on_schedule_and_its_age_reflects_its_content(
         await until(lambda: "non-TLS URL" in str(feeds.problems), "the refusal")
         mirror.header = "Location: /again"
         await until(lambda: "too many redirects" in str(feeds.problems), "the end of a loop")
-        mirror.status, mirror.iter_body = 200, archive(1, 1)[:-9]
+        mirror.status, mirror.body = 200, archive(1, 1)[:-9]
         await until(lambda: "corrupt" in str(feeds.problems), "the damage")
         assert not feeds.current
 
-        mirror.iter_body = archive(1, 1)
+        mirror.body = archive(1, 1)
         await until(lambda: mirror.unchanged_count, "a download that is spared")
         await items_say(top, "PyPI has no data after 2024-01-01")
         request = audit_pb2.ListAuditEntriesRequest(action="advisories.imported")
         (entry,) = (await top.stub.ListAuditEntries(request)).entries
-        assert entry.record.resource == f"advisories/{sha256_digest(mirror.iter_body)}"
+        assert entry.record.resource == f"advisories/{sha256_digest(mirror.body)}"
         assert entry.record.message == "source pypi: 1 advisories new or changed, 0 unreadable"
         gauges = [each for read in top.host.gauge_readers for each in read() if each[0] is FEED_AGE]
         assert [(each[1] > 365 * 86_400, each[2:]) for each in gauges] == [(True, ("PyPI",))]
         new = record("NEW", affected("PyPI", "fir", "introduced=0"), modified=utc_now().isoformat())
-        mirror.iter_body = archive(1, 1, new)
+        mirror.body = archive(1, 1, new)
         await items_say(top)

@@ -36,7 +36,7 @@ async def test_stalled_relay_is_disconnected_and_its_buffered_reports_are_applie
             relay_pb2.RelayLinkServiceConnectResponse(deposit={"problem": "x" * FRAME_BYTES})
         )
     await relay.say(deposit=deposit(report(1, "v1")))
-    await until(lambda: served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE))
+    await until(lambda: served.body(ROOT, "nodes/n1", ACTUAL_STATE))
     said = 0
     async with asyncio.timeout(DEADLINE_S):
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):

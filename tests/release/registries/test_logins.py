@@ -94,7 +94,7 @@ def test_a_real_registry_with_tokens(
             "access": access,
         }
         token = jwt.encode(claims, key, "ES256", {"x5c": [base64.b64encode(certificate).decode()]})
-        return Answer(iter_body=json.dumps({"token": token}).encode())
+        return Answer(body=json.dumps({"token": token}).encode())
 
     scripted.answers["/token"] = issue
     token = {"realm": f"http://{scripted.address}/token", "service": "images", "issuer": "test"}

@@ -42,7 +42,7 @@ class Withdrawal:
 
     zone: Controller
     key: Key
-    iter_body: Any
+    body: Any
     #: The peers that were in sync with the victim at a time when it knew this decision.
     witnesses: set[Controller] = field(default_factory=set)
 
@@ -52,7 +52,7 @@ class Withdrawal:
             return self.zone.domain in state.authority.retired
         if self.key.aspect == STREAM_SEALED:
             sealed = state.validity.restrictions.revoked_incarnation(self.zone.name)
-            return bool(sealed >= self.iter_body.incarnation)
+            return bool(sealed >= self.body.incarnation)
         return bool(state.siblings(self.key))
 
     def is_undone(self, state: FederationState) -> bool:

@@ -328,5 +328,5 @@ def _commands_for(state: FederationState, node: Node) -> set[str]:
         step.command_id
         for domain in state.domains_of_subject.get(node.subject, ())
         for write in state.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
-        for step in write.iter_body().steps
+        for step in write.body().steps
     }

@@ -85,7 +85,7 @@ class Directory:
 
 
 def link_state(controller: Controller, node: str) -> Any:
-    return controller.iter_body(ROOT, f"nodes/{node}", LINK_STATE)
+    return controller.body(ROOT, f"nodes/{node}", LINK_STATE)
 
 
 async def recorded_of(controller: Controller, node: str) -> Any:

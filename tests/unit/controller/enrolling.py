@@ -68,15 +68,15 @@ class Enrolling:
         return reply
 
     def audited(self, action: str) -> list[audit_pb2.AuditRecord]:
-        records = [item.write.iter_body() for item in self.replica.state.audits]
+        records = [item.write.body() for item in self.replica.state.audits]
         return [record for record in records if record.action == action]
 
     def refused(self) -> list[str]:
         """Returns the reasons of refused enrollments in the audit log."""
         return [
-            item.write.iter_body().reason
+            item.write.body().reason
             for item in self.replica.state.audits
-            if "JoinService" in item.write.iter_body().action
+            if "JoinService" in item.write.body().action
         ]
 
 

@@ -342,14 +342,14 @@ class Controller:
 
     # Its state.
 
-    def iter_body(self, domain: str, subject: str, aspect: Aspect) -> Any:
+    def body(self, domain: str, subject: str, aspect: Aspect) -> Any:
         """Returns the value of a fact, or None."""
         winner = self.state.winner(Key(domain, subject, aspect))
-        return winner.iter_body() if winner is not None else None
+        return winner.body() if winner is not None else None
 
     def audited(self, action: str) -> list[Any]:
         """Returns the audit records of one action that are known here."""
-        records = [item.write.iter_body() for item in self.state.audits]
+        records = [item.write.body() for item in self.state.audits]
         return [record for record in records if record.action == action]
 
     def knows(self, domain: str, policy: str) -> bool:

@@ -35,7 +35,7 @@ class Tree:
 
 def version(state: FederationState, key: Key = POLICY) -> str:
     winner = state.winner(key)
-    return winner.iter_body().version if winner is not None else ""
+    return winner.body().version if winner is not None else ""
 
 
 def stream_of(controller: MemoryController, lane: Lane = Lane.CONTROL) -> StreamId:

@@ -234,6 +234,4 @@ def write_node(controller: MemoryController, domain: str, size: int = 1) -> None
 
 def versions(controller: MemoryController, domain: str) -> set[str]:
     """Returns the versions of a domain's policy at a controller, including concurrent ones."""
-    return {
-        w.iter_body().version for w in controller.state.siblings(Key(domain, "policies/p1", POLICY))
-    }
+    return {w.body().version for w in controller.state.siblings(Key(domain, "policies/p1", POLICY))}

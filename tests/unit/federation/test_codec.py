@@ -76,7 +76,7 @@ def test_decoded_write_has_the_event_fields_and_original_bytes() -> None:
     assert (write.context, write.resolves, write.term) == ((dot,), (dot,), (1, 2))
     assert (write.request_id, write.principal, write.unconfirmed) == ("r1", "user:alice", True)
     assert write.raw is raw
-    assert write.iter_body().version == "v1"
+    assert write.body().version == "v1"
 
 
 @pytest.mark.parametrize(
@@ -122,7 +122,7 @@ def test_event_round_trips(context: CausalContext) -> None:
         context,
         raw,
     )
-    assert write.iter_body() == body
+    assert write.body() == body
     assert write.event().moved_from == moved_from
     assert (write.event().report_source, write.event().report_sequence) == ("source", 12)
 

@@ -34,7 +34,7 @@ def observe(controller: MemoryController, firmware: str) -> None:
 
 
 def firmware_at(controller: MemoryController) -> set[str]:
-    return {write.iter_body().firmware_version for write in controller.state.siblings(INVENTORY)}
+    return {write.body().firmware_version for write in controller.state.siblings(INVENTORY)}
 
 
 @pytest.fixture

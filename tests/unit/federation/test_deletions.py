@@ -90,7 +90,7 @@ def test_masters_write_wins_and_the_other_can_be_restored(pair: Pair, deleted_by
     for controller in pair:
         winner = controller.state.winner(EXISTENCE)
         assert winner is not None
-        assert winner.iter_body().exists == (deleted_by == "other")
+        assert winner.body().exists == (deleted_by == "other")
         assert EXISTENCE in controller.state.conflicts.open_keys
 
     put(zone, exists=deleted_by == "master")
@@ -98,7 +98,7 @@ def test_masters_write_wins_and_the_other_can_be_restored(pair: Pair, deleted_by
     assert not root.state.conflicts.open_keys
     winner = root.state.winner(EXISTENCE)
     assert winner is not None
-    assert winner.iter_body().exists == (deleted_by == "master")
+    assert winner.body().exists == (deleted_by == "master")
 
 
 @pytest.mark.parametrize("deleted_by", ["former master", "new master"])
@@ -130,7 +130,7 @@ def test_deleting_an_observed_change_causes_no_conflict(pair: Pair) -> None:
     assert not zone.state.conflicts.open_keys
     winner = zone.state.winner(EXISTENCE)
     assert winner is not None
-    assert not winner.iter_body().exists
+    assert not winner.body().exists
 
 
 def test_several_lost_changes_of_a_subject_are_one_conflict(pair: Pair) -> None:
@@ -146,7 +146,7 @@ def change(controller: MemoryController, key: Key, principal: str = "user:a") ->
     """Writes a value, a second after everything before."""
     body = getattr(event_pb2.Event(), key.aspect)
     if key.aspect == "domain_spec":
-        body = controller.state.siblings(key)[0].iter_body()
+        body = controller.state.siblings(key)[0].body()
     write(controller, key, body, principal)
 
 
@@ -207,7 +207,7 @@ def test_a_deletion_and_a_concurrent_change_of_any_resource_are_a_conflict(
         assert list(controller.state.conflicts.open_keys) == [existence]
         winner = controller.state.winner(existence)
         assert winner is not None
-        assert winner.iter_body().exists == (
+        assert winner.body().exists == (
             change_wins
             and key.aspect not in ("role_binding", "endorsement_key", "tpm_manufacturer")
         )

@@ -43,7 +43,7 @@ def test_domain_declared_by_its_parent_takes_effect_at_child_and_ancestor() -> N
     for controller in (root, zone):
         winner = controller.state.winner(Key("edge-a1", "domains/edge-a1", EXISTENCE))
         assert winner is not None
-        assert winner.iter_body().exists
+        assert winner.body().exists
         assert controller.state.keys.has_key("edge-a1-control", zone.signer.key_id)
         assert not any(s.quarantine_reason for s in controller.state.streams.values())
 

@@ -45,7 +45,7 @@ def region(root: MemoryController) -> MemoryController:
 
 def version(controller: MemoryController, key: Key = POLICY) -> str:
     winner = controller.state.winner(key)
-    return winner.iter_body().version if winner is not None else ""
+    return winner.body().version if winner is not None else ""
 
 
 def own_runs(controller: MemoryController, lane: Lane = Lane.CONTROL) -> list[event_pb2.Run]:
@@ -222,7 +222,7 @@ def test_succession_written_by_another_origin_has_no_effect(
         before = proposal.mark()
         changed: facts_pb2.KeySuccession = proposal.rotate_signing_key(
             fresh.public_key, principal="x"
-        ).iter_body()
+        ).body()
         proposal.revert(before)
         for name, value in change.items():
             setattr(changed, name, value)

@@ -188,7 +188,7 @@ def test_a_zone_cannot_keep_a_lost_revocation_from_being_reinstated(
 
     reconcile(root)
 
-    assert lost.iter_body() in [each.iter_body() for each in root.state.siblings(key)]
+    assert lost.body() in [each.body() for each in root.state.siblings(key)]
 
 
 def test_the_writes_of_a_child_cause_no_work(

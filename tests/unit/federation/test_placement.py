@@ -72,7 +72,7 @@ def set_version(controller: MemoryController, version: str, domain: str = OLD) -
 
 def versions(controller: MemoryController, domain: str) -> set[str]:
     siblings = controller.state.siblings(Key(domain, NODE, DESIRED_STATE))
-    return {write.iter_body().components["app"].target_version for write in siblings}
+    return {write.body().components["app"].target_version for write in siblings}
 
 
 def test_common_ancestor_is_the_nearest_domain_containing_both() -> None:
@@ -98,7 +98,7 @@ def test_move_writes_the_next_epoch_into_both_domains() -> None:
     for domain in (OLD, NEW):
         winner = fleet.root.state.winner(Key(domain, NODE, PLACEMENT))
         assert winner is not None
-        assert winner.iter_body() == placement
+        assert winner.body() == placement
 
 
 def test_moved_event_keeps_timestamp_request_and_writer_but_not_its_old_context() -> None:
@@ -109,7 +109,7 @@ def test_moved_event_keeps_timestamp_request_and_writer_but_not_its_old_context(
     assert before is not None
     assert after is not None
 
-    assert after.iter_body() == before.iter_body()
+    assert after.body() == before.body()
     assert (after.stamp, after.request_id, after.principal) == (
         before.stamp,
         before.request_id,
@@ -175,7 +175,7 @@ def test_node_moved_back_supersedes_its_old_values() -> None:
     assert versions(fleet.root, OLD) == {"v9"}
     winner = fleet.root.state.winner(Key(OLD, NODE, PLACEMENT))
     assert winner is not None
-    assert (winner.iter_body().domain, winner.iter_body().epoch) == (OLD, 3)
+    assert (winner.body().domain, winner.body().epoch) == (OLD, 3)
 
 
 def test_move_takes_effect_in_both_zones() -> None:
@@ -187,7 +187,7 @@ def test_move_takes_effect_in_both_zones() -> None:
     assert versions(fleet.new, NEW) == {"v1"}
     winner = fleet.old.state.winner(Key(OLD, NODE, PLACEMENT))
     assert winner is not None
-    assert winner.iter_body().domain == NEW
+    assert winner.body().domain == NEW
     assert not any(s.quarantine_reason for s in fleet.new.state.streams.values())
 
 
@@ -251,7 +251,7 @@ def test_late_deletion_reaches_the_node_in_its_new_domain() -> None:
 
     winner = fleet.root.state.winner(Key(NEW, NODE, EXISTENCE))
     assert winner is not None
-    assert not winner.iter_body().exists
+    assert not winner.body().exists
 
 
 def test_only_the_controller_that_moved_the_node_copies_late_writes() -> None:

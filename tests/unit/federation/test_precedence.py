@@ -49,7 +49,7 @@ class Fleet:
     def winners(self) -> set[str]:
         """The policy's value at the root and at the zone."""
         found = [place.state.winner(POLICY) for place in (self.root, self.zone)]
-        return {write.iter_body().version for write in found if write is not None}
+        return {write.body().version for write in found if write is not None}
 
     def transfer(self, to: MemoryController) -> None:
         """Has the root move the authority over the zone's domain."""
@@ -140,7 +140,7 @@ def test_restored_checkpoint_has_the_same_winner(fleet: Fleet) -> None:
     store.store(lambda: True)
     winner = store.restored(fresh()).winner(POLICY)
     assert winner is not None
-    assert winner.iter_body().version == "the master's"
+    assert winner.body().version == "the master's"
 
 
 def set_version(place: MemoryController, domain: str, version: str, **claims: Any) -> None:
@@ -181,7 +181,7 @@ def version_at(place: MemoryController, domain: str) -> str:
     """The target version that counts."""
     winner = place.state.winner(Key(domain, NODE, DESIRED_STATE))
     assert winner is not None
-    return str(winner.iter_body().components["app"].target_version)
+    return str(winner.body().components["app"].target_version)
 
 
 @pytest.mark.parametrize("transferred", [False, True])

@@ -195,7 +195,7 @@ def test_drafts_left_after_reverting_form_a_valid_commit(
     root.receive_from(region)
     winner = root.state.winner(POLICY)
     assert winner is not None
-    assert (winner.iter_body().version, winner.sequence) == ("v2", 2)
+    assert (winner.body().version, winner.sequence) == ("v2", 2)
 
 
 def test_reverting_also_drops_received_and_rejected_runs(
@@ -286,7 +286,7 @@ def test_upstream_controller_caps_future_timestamps(
     [key] = [key for key, _ in root.state.table.items() if key.aspect == "admission"]
     winner = root.state.winner(key)
     assert winner is not None
-    record = winner.iter_body()
+    record = winner.body()
     assert key.domain == "region-a"
     assert (record.controller, record.first_sequence, record.last_sequence) == (region.name, 2, 2)
     assert record.received_stamp <= ms_to_hlc(root.now_ms + MAX_AHEAD_MS)

@@ -78,7 +78,7 @@ def test_runs_of_one_stream_may_share_a_commit(
     assert receipts == [Receipt.ACCEPTED, Receipt.ACCEPTED]
     winner = root.state.winner(POLICY)
     assert winner is not None
-    assert winner.iter_body().version == "v2"
+    assert winner.body().version == "v2"
 
 
 def test_already_stored_part_of_a_run_is_skipped(

@@ -37,7 +37,7 @@ def test_accepted_run_applies_everywhere_even_if_its_key_was_retired(tree: Tree)
     for state in (tree.region.state, observer.state):
         winner = state.winner(DESIRED)
         assert winner is not None
-        assert winner.iter_body().components["app"].target_version == "late"
+        assert winner.body().components["app"].target_version == "late"
         assert not state.blocked
     assert contents(observer.replayed()) == contents(observer.state)
 

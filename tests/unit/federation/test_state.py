@@ -140,7 +140,7 @@ def test_stream_waits_for_its_dependencies_and_then_applies_automatically(
     assert (held.applied, len(held.waiting), held.waiting_reason) == (1, 0, "")
     winner = stranger.state.winner(key)
     assert winner is not None
-    assert winner.iter_body().version == "v1"
+    assert winner.body().version == "v1"
 
 
 def test_table_is_independent_of_record_order(
@@ -210,14 +210,14 @@ def test_run_stops_at_a_blocked_event_and_resumes_from_there(
     assert (held.received, held.applied, held.waiting_reason) == (2, 1, "TERM_UNKNOWN")
     winner = observer.state.winner(POLICY)
     assert winner is not None
-    assert winner.iter_body().version == "v1"
+    assert winner.body().version == "v1"
 
     observer.receive_from(root)
 
     assert (held.applied, len(held.waiting)) == (2, 0)
     winner = observer.state.winner(POLICY)
     assert winner is not None
-    assert winner.iter_body().version == "v2"
+    assert winner.body().version == "v2"
     assert facts(observer.replayed()) == facts(observer.state)
 
 
@@ -334,7 +334,7 @@ def test_only_late_writes_of_a_superseded_master_are_reported(
 ) -> None:
     def told(controller: MemoryController) -> list[str]:
         assert controller.last_applied is not None
-        return [write.iter_body().version for _, write in controller.last_applied.superseded]
+        return [write.body().version for _, write in controller.last_applied.superseded]
 
     region.write_policy("region-a", "in time")
     early = runs_of(region)[-1]
@@ -355,12 +355,12 @@ def test_only_late_writes_of_a_superseded_master_are_reported(
     assert told(root) == ["late"]
     winner = root.state.winner(POLICY)
     assert winner is not None
-    assert winner.iter_body().version == "late"
+    assert winner.body().version == "late"
 
     root.write_policy("region-a", "of the new master", context=())
     winner = root.state.winner(POLICY)
     assert winner is not None
-    assert winner.iter_body().version == "of the new master"
+    assert winner.body().version == "of the new master"
 
 
 def test_local_incarnation_is_the_highest_one_written(region: MemoryController) -> None:
@@ -374,4 +374,4 @@ def test_sibling_dots_match_their_streams(region: MemoryController) -> None:
     write = region.write_policy("region-a", "v1")
     assert write.dot == Dot(Origin("region-a-control", 1), 1)
     assert region.state.siblings(POLICY) == (write,)
-    assert isinstance(write.iter_body(), policy_pb2.PolicySpec)
+    assert isinstance(write.body(), policy_pb2.PolicySpec)

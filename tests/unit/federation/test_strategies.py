@@ -73,7 +73,7 @@ class Fleet:
             assert winner is not None
             reason = recorded_win_reason(conflict_values(key, state.siblings(key), state.rank))
             why = conflict_pb2.WinReason.Name(reason).removeprefix("WIN_REASON_")
-            found.add((winner.iter_body().components["app"].target_version, why))
+            found.add((winner.body().components["app"].target_version, why))
         [agreed] = found
         return agreed
 

@@ -158,12 +158,12 @@ def test_scan_reads_cold_subjects_once_and_hot_subjects_from_memory() -> None:
     for _ in range(2):
         winner = scan.winner(key)
         assert winner is not None
-        assert winner.iter_body().version == "v1"
+        assert winner.body().version == "v1"
     assert scan.siblings(key) == (winner,)
     assert scan.winner(Key(*key[:2], NODE_SPEC)) is None
     hot = scan.winner(key._replace(subject="policies/p2"))
     assert hot is not None
-    assert hot.iter_body().version == "v2"
+    assert hot.body().version == "v2"
     assert (shelf.loads, shelf.glances) == (0, 1)
     ahead = StateScan(root.state, ["policies/p1", "policies/p2", "policies/unknown"])
     assert ahead.winner(key) == scan.winner(key)

@@ -77,15 +77,13 @@ class LiveSuppressions:
             if declared != self._declarations or _has_passed(self._current.expire_ms):
                 verdicts = []
                 for source, domain, write, _ in documents:
-                    verified = await self._verify(source.name, domain, write.iter_body())
+                    verified = await self._verify(source.name, domain, write.body())
                     self._verdict_cache[source.name] = verified  # Keep progress if cancelled.
                     verdicts.append((source, verified.verdict))
                 self._verdict_cache = {
                     source.name: self._verdict_cache[source.name] for source, _ in verdicts
                 }
-                specs = [
-                    (exemption.source, exemption.write.iter_body()) for exemption in exemptions
-                ]
+                specs = [(exemption.source, exemption.write.body()) for exemption in exemptions]
                 self._current = await asyncio.to_thread(
                     Suppressions, verdicts, specs, wall_clock_ms()
                 )

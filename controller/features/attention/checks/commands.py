@@ -126,7 +126,7 @@ class CommandFailureTracker(Tracker):
         write = delivery_record(self.facts, Key(domain, subject, DELIVERY))
         if write is None:
             return
-        node, delivery = source.removeprefix(f"{command}/"), write.iter_body()
+        node, delivery = source.removeprefix(f"{command}/"), write.body()
         if delivery.state in SEVERITIES:
             ended_ms = optional_ms(delivery, "update_time") or hlc_to_ms(write.stamp)
             failures = self._failures.setdefault(command, _FailedDeliveries(ended_ms, ended_ms))

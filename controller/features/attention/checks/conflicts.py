@@ -164,7 +164,7 @@ def check_late_write(context: CheckContext, domain: str, write: Write) -> CheckR
 
     The resulting item expires after a fixed time.
     """
-    record: audit_pb2.AuditRecord = write.iter_body()
+    record: audit_pb2.AuditRecord = write.body()
     since_ms = hlc_to_ms(write.stamp)
     end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
     controller = record.details["controller"]
@@ -214,7 +214,7 @@ class LateWriteTracker(Tracker):
     def _record_entries(self, entries: Iterable[AuditItem]) -> Iterator[str]:
         for entry in entries:
             if _SUPERSEDED in entry.raw:
-                details = entry.write.iter_body().details
+                details = entry.write.body().details
                 source = f"{details['domain'] or entry.stream.domain}/{details['controller']}"
                 if source in self._entries or len(self._entries) < MAX_LATE_WRITERS:
                     self._entries[source] = entry

@@ -136,7 +136,7 @@ def check_flapping(node: CheckedNode) -> Iterator[Condition]:
     times_ms = (
         effective_ms(node.facts, node.key(LINK_STATE), write)
         for write in changes
-        if not is_scheduled_connection(write.iter_body())
+        if not is_scheduled_connection(write.body())
     )
     recent_ms = [time_ms for time_ms in times_ms if time_ms > node.now_ms - window_ms]
     if len(recent_ms) >= flap_threshold:

@@ -121,7 +121,7 @@ def check_log_rollback(context: CheckContext, domain: str) -> CheckResult:
     write = context.facts.winner(rollback_record_key(domain, controller))
     if write is None:
         return CheckResult()
-    rollback = write.iter_body()
+    rollback = write.body()
     since_ms = rollback.time.ToMilliseconds()
     end_ms = since_ms + int(context.limits.outcome_shown_for_s * 1000)
     if context.now_ms >= end_ms:
@@ -194,7 +194,7 @@ MAX_LISTED_DROPS = 3
 def check_dropped_events(context: CheckContext, domain: str, subject: str) -> CheckResult:
     """Checks a controller's record of dropped events. The item ends when they are recovered, or after 30 days."""
     write = context.facts.winner(Key(domain, subject, aspects.DROPPED_EVENTS))
-    if write is None or not (dropped := write.iter_body()).events:
+    if write is None or not (dropped := write.body()).events:
         return CheckResult()
     since_ms = hlc_to_ms(write.stamp)
     if context.now_ms >= (end_ms := since_ms + DROPS_SHOWN_FOR_MS):

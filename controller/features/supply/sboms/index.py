@@ -227,7 +227,7 @@ class LiveSboms:
         home = find_node_home(facts, subject)
         winner = facts.winner(Key(home.domain, subject, INVENTORY)) if home else None
         return (
-            (home.domain, find_sbom_claim(winner.iter_body()))
+            (home.domain, find_sbom_claim(winner.body()))
             if home and winner is not None
             else ("", None)
         )

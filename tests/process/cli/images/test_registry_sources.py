@@ -211,7 +211,7 @@ def test_refresh_token_is_exchanged_and_credentials_are_not_sent_on_redirect(
         store.blobs = scripted.blobs
         scripted.answers["/token"] = lambda request: (
             Answer(200, b'{"access_token":"t"}')
-            if b"refresh_token=refresh" in request.iter_body
+            if b"refresh_token=refresh" in request.body
             else Answer(401)
         )
         scripted.answers[f"/v2/app/blobs/{digest}"] = lambda request: (

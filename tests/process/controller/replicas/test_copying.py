@@ -164,7 +164,7 @@ async def test_a_new_replica_fetches_the_archive_of_a_compacted_log(
     await until(is_complete, "a complete copy of the archive")
     await replicas.lose("r1")
     await until(lambda: second.is_leader, "the fail-over")
-    assert sum(len(each.write.iter_body().message) == 2000 for each in second.state.audits) == 30
+    assert sum(len(each.write.body().message) == 2000 for each in second.state.audits) == 30
     assert (await second.log.read(0, 1))[0][0] == 0
 
 

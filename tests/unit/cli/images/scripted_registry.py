@@ -16,14 +16,14 @@ from tests.images import Blobs
 
 class Answer(NamedTuple):
     status: int = 200
-    iter_body: bytes | Iterable[bytes] = b""
+    body: bytes | Iterable[bytes] = b""
     headers: Mapping[str, str] = {}
 
 
 class Request(NamedTuple):
     target: str
     headers: Message
-    iter_body: bytes
+    body: bytes
 
 
 class ScriptedRegistry(ThreadingHTTPServer):
@@ -45,7 +45,7 @@ class ScriptedRegistry(ThreadingHTTPServer):
 
     def tag(self, name: str, digest: str) -> None:
         """Lets a tag name a manifest."""
-        self.answers[f"/v2/app/manifests/{name}"] = Answer(iter_body=self.blobs[digest])
+        self.answers[f"/v2/app/manifests/{name}"] = Answer(body=self.blobs[digest])
 
     def answer(self, request: Request) -> Answer:
         path = urlsplit(request.target).path
@@ -53,7 +53,7 @@ class ScriptedRegistry(ThreadingHTTPServer):
         if answer := self.answers.get(path):
             return answer(request) if callable(answer) else answer
         data = None if "/referrers/" in path else self.blobs.get(path.rpartition("/")[2])
-        return Answer(404) if data is None else Answer(iter_body=data)
+        return Answer(404) if data is None else Answer(body=data)
 
 
 @contextlib.contextmanager

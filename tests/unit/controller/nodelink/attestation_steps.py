@@ -69,7 +69,7 @@ def said_by(agent: ScriptedAgent, nonce: bytes, **fields: Any) -> nodelink_pb2.A
 
 
 def recorded(controller: Controller, node: str = "n1") -> Any:
-    return controller.iter_body(ROOT, f"nodes/{node}", ATTESTATION)
+    return controller.body(ROOT, f"nodes/{node}", ATTESTATION)
 
 
 def state_of(controller: Controller, node: str = "n1") -> int:

@@ -13,7 +13,7 @@ from tools.lab.waiting import until
 
 
 def fact(controller: Controller, aspect: str) -> Any:
-    return controller.iter_body(ROOT, f"nodes/{NODE}", ASPECTS[aspect])
+    return controller.body(ROOT, f"nodes/{NODE}", ASPECTS[aspect])
 
 
 async def give_way(first: Controller, second: Controller) -> None:

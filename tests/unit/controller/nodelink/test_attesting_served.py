@@ -51,7 +51,7 @@ def refusals(controller: Controller) -> list[audit_pb2.AuditRecord]:
     return [
         record
         for item in controller.replica.state.audits
-        if (record := item.write.iter_body()).action == "node.attest"
+        if (record := item.write.body()).action == "node.attest"
         and record.outcome == audit_pb2.AUDIT_OUTCOME_DENIED
     ]
 
@@ -64,7 +64,7 @@ async def test_node_is_challenged_on_connect_and_its_first_values_are_trusted(
     entry = recorded(served)
     assert (entry.state, entry.reason, entry.run) == (VERIFIED, "AS_EXPECTED", agent.run)
     assert entry.expire_time.seconds - entry.last_verified_time.seconds == 3 * 3600
-    baseline = served.iter_body(ROOT, "nodes/n1", ASPECTS[ATTESTATION_BASELINE])
+    baseline = served.body(ROOT, "nodes/n1", ASPECTS[ATTESTATION_BASELINE])
     assert baseline.public_key == ATTESTER.public_key
     assert [each.register for each in baseline.registers] == ["program"]
 
@@ -115,7 +115,7 @@ async def test_a_changed_register_fails_and_quarantines_with_evidence(served: Co
     )
     assert finding.parts[0].name == "main.py"
     assert finding.parts[0].digest == f"sha256:{CHANGED.hex()}"
-    lived = served.iter_body(ROOT, "nodes/n1", ASPECTS[LIFECYCLE])
+    lived = served.body(ROOT, "nodes/n1", ASPECTS[LIFECYCLE])
     assert (lived.phase, lived.requires_attestation) == (QUARANTINED, True)
     assert lived.reason == "attestation failed: program BASELINE_MISMATCH"
     assert "; the node is quarantined" in refusals(served)[-1].message

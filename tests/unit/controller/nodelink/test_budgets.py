@@ -45,7 +45,7 @@ def events(count: int, first: int = 1, text: str = "x" * 500) -> list[Report]:
 
 
 def counts(served: Controller) -> Any:
-    return served.iter_body(ROOT, "nodes/n1", DROPPED_REPORTS)
+    return served.body(ROOT, "nodes/n1", DROPPED_REPORTS)
 
 
 async def live(served: Controller, reports: list[Report], source: str = "s1") -> None:
@@ -223,7 +223,7 @@ async def test_the_newest_state_waits_for_the_budget_and_is_not_dropped(tmp_path
             for version in "123"
         ]
         await replayed(served, [Report(sequence=1, actual_state=each) for each in states])
-        assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "3"
+        assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "3"
         assert counts(served).over_budget == 1
 
 
@@ -264,7 +264,7 @@ async def test_extreme_numbers_in_hello_and_heartbeat_are_tolerated(served: Cont
     await leave(served, agent)
     await served.clock.advance(seconds=MAX_CONNECT_S)
     await until(
-        lambda: (state := served.iter_body(ROOT, "nodes/n1", LINK_STATE)) and "lost" in state.reason
+        lambda: (state := served.body(ROOT, "nodes/n1", LINK_STATE)) and "lost" in state.reason
     )
     reply = await served.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n1"))
     assert reply.node.connectivity.quality.rtt.seconds <= 3600

@@ -64,9 +64,7 @@ async def test_queued_commands_survive_failover(directory: Directory) -> None:
     async with directory.served() as first:
         await first.create_node("n1")
         command = await issue(first, "n1", semantics=AT_MOST_ONCE)
-        await until(
-            lambda: first.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None
-        )
+        await until(lambda: first.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
     async with directory.served() as second:
         agent = ScriptedAgent(second)
         await agent.greet()
@@ -108,7 +106,7 @@ async def known_key(served: Controller) -> None:
 async def test_nothing_is_sent_before_its_commit_is_durable(served: Controller) -> None:
     await known_key(served)
     command = await issue(served, "n1", semantics=AT_MOST_ONCE)
-    await until(lambda: served.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
+    await until(lambda: served.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
     log, durable, append = served.replica.log, asyncio.Event(), served.replica.log.append
 
     async def held_append(*given: Any) -> Any:
@@ -123,11 +121,11 @@ async def test_nothing_is_sent_before_its_commit_is_durable(served: Controller) 
         await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=ping_ms))
         assert (await agent.hear()).WhichOneof("kind") == "heartbeat_ack"
         await served.clock.advance(seconds=0.02)
-    assert served.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == PENDING
+    assert served.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == PENDING
     durable.set()
     kinds = {(await agent.hear()).WhichOneof("kind") for _ in range(2)}
     assert kinds == {"command", "report_ack"}
-    assert served.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == DISPATCHED
+    assert served.body(ROOT, f"commands/{command.id}/n1", DELIVERY).state == DISPATCHED
 
 
 async def test_log_outage_delays_reports_and_commands_without_losing_any(

@@ -58,4 +58,4 @@ async def test_node_cannot_send_results_for_another_node(served: Controller) -> 
     await other.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     assert (await other.hear()).WhichOneof("kind") == "heartbeat_ack"
     assert (await deliveries(served, command.name))[0].state == DISPATCHED
-    assert served.iter_body(ROOT, f"commands/{command.id}/n2", DELIVERY) is None
+    assert served.body(ROOT, f"commands/{command.id}/n2", DELIVERY) is None

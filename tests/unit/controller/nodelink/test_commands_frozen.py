@@ -53,7 +53,7 @@ async def test_mutating_actions_wait_until_the_freeze_ends(
     ping = await issue(served, "n1")
     assert (await agent.hear("command")).command.command_id == ping.id
     for command_id in (waiting.id, "local"):
-        delivery = served.iter_body(ROOT, f"commands/{command_id}/n1", DELIVERY)
+        delivery = served.body(ROOT, f"commands/{command_id}/n1", DELIVERY)
         assert (delivery.state, delivery.reason) == (PENDING, "NODE_MUST_NOT_CHANGE")
 
 
@@ -71,7 +71,7 @@ async def test_restart_does_not_wait_for_a_maintenance_window(served: Controller
     apply = await issue(served, "n1", action=command_pb2.Action(apply_desired_state={}))
     restart = await issue(served, "n1", action=command_pb2.Action(restart={}))
     assert (await agent.hear("command")).command.command_id == restart.id
-    assert served.iter_body(ROOT, f"commands/{apply.id}/n1", DELIVERY).state == PENDING
+    assert served.body(ROOT, f"commands/{apply.id}/n1", DELIVERY).state == PENDING
 
 
 async def test_decommissioning_step_continues_when_the_freeze_ends(
@@ -88,6 +88,6 @@ async def test_decommissioning_step_continues_when_the_freeze_ends(
     await served.submit(lambda p: p.write(ROOT, subject, COMMAND, step, principal="user:alice"))
     ping = await issue(served, "n1")
     assert (await agent.hear("command")).command.command_id == ping.id
-    assert served.iter_body(ROOT, f"{subject}/n1", DELIVERY).reason == "NODE_MUST_NOT_CHANGE"
+    assert served.body(ROOT, f"{subject}/n1", DELIVERY).reason == "NODE_MUST_NOT_CHANGE"
     await set_root(served, constraints=closed)
     assert (await agent.hear("command")).command.command_id == step.command_id

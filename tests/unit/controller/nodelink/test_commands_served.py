@@ -56,7 +56,7 @@ async def test_a_command_reaches_the_node_and_its_result_comes_back(served: Cont
     assert (frame.command.command_id, frame.command.attempt) == (command.id, 1)
     assert frame.command.action.ping.payload == "hello"
     assert frame.fence.fencing_token == served.replica.journal().fencing_token
-    recorded = served.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY)
+    recorded = served.body(ROOT, f"commands/{command.id}/n1", DELIVERY)
     assert recorded.state == DISPATCHED
     await agent.say(result=result(command.id, pong="hello"))
     assert (await agent.hear("result_ack")).result_ack.command_id == command.id
@@ -98,7 +98,7 @@ async def test_a_client_cannot_send_fields_that_the_controller_resolves(served: 
 async def test_a_command_waits_for_its_node(served: Controller) -> None:
     command = await issue(served, "n1")
     delivery = await reached(served, command.name, PENDING)
-    await until(lambda: served.iter_body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
+    await until(lambda: served.body(ROOT, f"commands/{command.id}/n1", DELIVERY) is not None)
     delivery = (await deliveries(served, command.name))[0]
     assert delivery.reason == "NODE_NOT_LINKED"
     agent = ScriptedAgent(served)
@@ -123,12 +123,12 @@ async def test_a_frozen_node_gets_only_the_change_that_overrides_the_freeze(
     )
     action = command_pb2.Action(apply_config=apply)
     waiting = await issue(served, "n1", action=action)
-    await until(lambda: served.iter_body(ROOT, f"commands/{waiting.id}/n1", DELIVERY) is not None)
+    await until(lambda: served.body(ROOT, f"commands/{waiting.id}/n1", DELIVERY) is not None)
     [delivery] = await deliveries(served, waiting.name)
     assert (delivery.state, delivery.reason) == (PENDING, "NODE_MUST_NOT_CHANGE")
     urgent = await issue(served, "n1", action=action, override_constraints="CVE-2026-1")
     assert (await agent.hear("command")).command.command_id == urgent.id
-    records = [item.write.iter_body() for item in served.replica.state.audits]
+    records = [item.write.body() for item in served.replica.state.audits]
     noted = [each for each in records if each.action == "constraints.overridden"]
     assert [(each.resource, each.message) for each in noted] == [(urgent.name, "CVE-2026-1")]
 
@@ -290,7 +290,7 @@ async def test_command_has_one_record_per_domain_and_waits_for_remote_controller
     assert view.deliveries == command_pb2.DeliveryCounts(succeeded=1, pending=2)
     assert (view.finished_target_count, view.done) == (1, False)
     for domain in ("edge-a1", "cluster-1"):
-        fact = served.iter_body(domain, f"commands/{command.id}", COMMAND)
+        fact = served.body(domain, f"commands/{command.id}", COMMAND)
         assert (len(fact.nodes), fact.target_count) == (1, 3)
     alone = await issue(served, targets=command_pb2.Targets(domain=ROOT))
     assert alone.target_count == 1
@@ -450,7 +450,7 @@ async def test_dry_run_reports_which_filtered_nodes_would_get_the_command(
             proposal.write(ROOT, f"nodes/{node}", LIFECYCLE, body, principal="user:test")
 
     await served.submit(decide)
-    await until(lambda: served.iter_body(ROOT, "nodes/n1", LINK_STATE) is not None)
+    await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE) is not None)
     request = asking(
         targets=command_pb2.Targets(filter="id:n*"),
         action=command_pb2.Action(run_script=command_pb2.RunScript(script="clean")),

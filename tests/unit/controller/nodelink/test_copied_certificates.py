@@ -47,7 +47,7 @@ async def relay(served: Controller) -> ScriptedRelay:
 
 
 def incident(served: Controller, domain: str = ROOT) -> Any:
-    return served.iter_body(domain, "nodes/n1", RECONNECT_INCIDENT)
+    return served.body(domain, "nodes/n1", RECONNECT_INCIDENT)
 
 
 async def test_second_key_with_the_same_certificate_is_reported_while_the_first_is_connected(

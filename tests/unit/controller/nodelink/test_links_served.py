@@ -32,7 +32,7 @@ REPLAYING = connectivity_pb2.CONNECTIVITY_MODE_REPLAYING
 
 
 def mode_of(controller: Controller, node: str = "n1") -> int:
-    body = controller.iter_body(ROOT, f"nodes/{node}", LINK_STATE)
+    body = controller.body(ROOT, f"nodes/{node}", LINK_STATE)
     return int(body.mode) if body is not None else 0
 
 
@@ -78,12 +78,12 @@ async def test_connects_and_disconnects_are_recorded_with_reasons(served: Contro
     agent = ScriptedAgent(served)
     await agent.greet(backlog_reports=2)
     await until(lambda: mode_of(served) == LIVE)
-    live = served.iter_body(ROOT, "nodes/n1", LINK_STATE)
+    live = served.body(ROOT, "nodes/n1", LINK_STATE)
     assert (live.reason, live.backlog_messages) == ("first_contact", 2)
     assert live.evidence == "connected; 2 reports buffered on the node"
     await agent.say(goodbye=nodelink_pb2.AgentGoodbye(reason="the agent stops"))
     await until(lambda: mode_of(served) == DISCONNECTED)
-    gone = served.iter_body(ROOT, "nodes/n1", LINK_STATE)
+    gone = served.body(ROOT, "nodes/n1", LINK_STATE)
     assert (gone.reason, gone.evidence) == ("agent_stopped", "the agent stops")
     assert gone.previous_mode == LIVE
 
@@ -112,11 +112,11 @@ async def test_broken_stream_frees_its_slot_immediately(served: Controller) -> N
     await agent.greet()
     agent.vanish()
     await until(lambda: mode_of(served) == AUTONOMOUS)
-    assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).reason == "connection_lost"
+    assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "connection_lost"
     again = await ScriptedAgent(served).greet()
     assert again.WhichOneof("kind") == "welcome"
     await until(lambda: mode_of(served) == LIVE)
-    assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).previous_mode == AUTONOMOUS
+    assert served.body(ROOT, "nodes/n1", LINK_STATE).previous_mode == AUTONOMOUS
 
 
 async def test_reports_with_a_lost_acknowledgement_are_not_a_backlog(served: Controller) -> None:
@@ -130,7 +130,7 @@ async def test_reports_with_a_lost_acknowledgement_are_not_a_backlog(served: Con
     await until(lambda: mode_of(served) == AUTONOMOUS)
     await ScriptedAgent(served).greet(backlog_reports=6, oldest_report=1)
     await until(lambda: mode_of(served) == LIVE)
-    assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).reason == "connection_detected"
+    assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "connection_detected"
 
 
 async def test_silent_agent_is_disconnected(tmp_path: Path) -> None:
@@ -141,7 +141,7 @@ async def test_silent_agent_is_disconnected(tmp_path: Path) -> None:
         end = await agent.hear("goodbye")
         assert "heartbeat timed out" in end.goodbye.message
         await until(lambda: mode_of(served) == AUTONOMOUS)
-        assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).reason == "heartbeats_missed"
+        assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "heartbeats_missed"
 
 
 async def test_second_agent_is_rejected_while_the_first_is_connected(
@@ -160,7 +160,7 @@ async def test_unknown_node_is_rejected_with_a_remedy(served: Controller) -> Non
     refused = await ScriptedAgent(served, "stranger").greet()
     assert refused.goodbye.reason == nodelink_pb2.LINK_END_UNKNOWN_NODE
     assert "enrollment is not open" in refused.goodbye.message
-    assert served.iter_body(ROOT, "nodes/stranger", EXISTENCE) is None
+    assert served.body(ROOT, "nodes/stranger", EXISTENCE) is None
 
 
 async def test_open_enrollment_creates_a_node_without_attributes(tmp_path: Path) -> None:
@@ -169,12 +169,12 @@ async def test_open_enrollment_creates_a_node_without_attributes(tmp_path: Path)
         spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_EDGE)
         welcome = await ScriptedAgent(served, "newcomer").greet()
         assert welcome.welcome.domain == ROOT
-        assert served.iter_body(ROOT, "nodes/newcomer", EXISTENCE).exists
-        assert served.iter_body(ROOT, "nodes/newcomer", PLACEMENT).epoch == 1
-        assert served.iter_body(ROOT, "nodes/newcomer", NODE_SPEC) == spec
-        audit = served.replica.state.audits[-1].write.iter_body()
+        assert served.body(ROOT, "nodes/newcomer", EXISTENCE).exists
+        assert served.body(ROOT, "nodes/newcomer", PLACEMENT).epoch == 1
+        assert served.body(ROOT, "nodes/newcomer", NODE_SPEC) == spec
+        audit = served.replica.state.audits[-1].write.body()
         assert (audit.action, audit.principal) == ("node.enrolled", "node:newcomer")
-        pinning = served.replica.state.audits[-2].write.iter_body()
+        pinning = served.replica.state.audits[-2].write.body()
         assert [each.field for each in pinning.changes] == ["agent_key.key_id"]
 
 
@@ -274,7 +274,7 @@ async def test_agent_that_does_not_read_is_dropped_and_its_slot_freed(
     assert sent <= MAX_OUTBOX_FRAMES
     await until(lambda: served.host.node_links.links.get("n1") is None)
     await until(lambda: mode_of(served) == AUTONOMOUS)
-    assert served.iter_body(ROOT, "nodes/n1", LINK_STATE).reason == "too_slow"
+    assert served.body(ROOT, "nodes/n1", LINK_STATE).reason == "too_slow"
 
 
 async def test_shutdown_sends_goodbye_and_records_no_transition(served: Controller) -> None:
@@ -347,4 +347,4 @@ async def test_transitions_of_many_nodes_share_commits(served: Controller) -> No
     took_s = time.monotonic() - began_s
     assert len(commits) <= COMMITS_BURST + 1 + COMMITS_PER_S * took_s
     for node in nodes:
-        assert served.iter_body(ROOT, f"nodes/{node}", LINK_STATE).mode == LIVE
+        assert served.body(ROOT, f"nodes/{node}", LINK_STATE).mode == LIVE

@@ -45,7 +45,7 @@ async def declare_artifact(
 
 
 def baseline(controller: Controller) -> attestation_pb2.AttestationBaseline:
-    held: Any = controller.iter_body(ROOT, "nodes/n1", ATTESTATION_BASELINE)
+    held: Any = controller.body(ROOT, "nodes/n1", ATTESTATION_BASELINE)
     return held or attestation_pb2.AttestationBaseline()
 
 
@@ -73,13 +73,13 @@ async def test_update_is_recorded_before_sending_and_its_changes_are_accepted(
     await attest(served, agent, CHANGED)
     assert (state_of(served), recorded(served).reason) == (VERIFIED, "AS_EXPECTED")
     await agent.say(report=report(1, "2.0"))
-    await until(lambda: served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE) is not None)
+    await until(lambda: served.body(ROOT, "nodes/n1", ACTUAL_STATE) is not None)
     await attest(served, agent, CHANGED)
     assert (state_of(served), recorded(served).reason) == (VERIFIED, "UPDATED")
     (message,) = [
         record.message
         for item in served.replica.state.audits
-        if (record := item.write.iter_body()).action == "node.attest"
+        if (record := item.write.body()).action == "node.attest"
     ]
     assert "the update of app to version 2.0 changed program, as declared by domains/" in message
     await attest(served, agent, SOUND)

@@ -26,11 +26,11 @@ async def test_deposit_is_committed_while_its_node_is_offline(
     for _ in range(2):
         ack = await answered(relay, deposit(report(1, "v1"), report(2, "v2")))
         assert (ack.node, ack.source, ack.sequence, ack.problem) == ("n1", "s-n1", 2, "")
-    assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
     assert len(served.host.node_links.links) == 0
     ack = await answered(relay, deposit(report(2, "v2"), report(3, "v3")))
     assert (ack.sequence, ack.problem) == (3, "")
-    assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
     assert (await relay.bring(0, "n1")).welcome.reports_acknowledged == 3
 
 
@@ -55,7 +55,7 @@ async def test_rejected_deposit_gets_a_reason(
     ack = await answered(relay, deposit(*reports, node=node, source="s"))
     assert problem in ack.problem
     assert ack.sequence == 0
-    assert served.iter_body(ROOT, "nodes/n1", RECONNECT_INCIDENT) is None
+    assert served.body(ROOT, "nodes/n1", RECONNECT_INCIDENT) is None
 
 
 def flip(said: relay_pb2.Deposit) -> None:
@@ -129,8 +129,8 @@ async def test_a_relay_cannot_forge_a_deposit(
     ack = await answered(relay, said)
     assert ack.sequence == 0
     assert ack.problem.startswith(reason)
-    assert served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE) is None
-    found = served.iter_body(ROOT, "nodes/n1", RECONNECT_INCIDENT)
+    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
+    found = served.body(ROOT, "nodes/n1", RECONNECT_INCIDENT)
     assert (found.kind, found.reason, found.relay) == (
         reconnect_pb2.INCIDENT_KIND_DEPOSIT_REJECTED,
         reason,

@@ -84,7 +84,7 @@ async def test_relayed_reports_are_committed_once(served: Controller, relay: Scr
     acknowledged = 0
     while acknowledged < 3:
         acknowledged = (await relay.hear_node(0)).response.report_ack.sequence
-    assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v3"
     await relay.close(0)
     assert (await relay.hear_node(0)).HasField("closed")
     again = await relay.bring(0, "n1")

@@ -36,7 +36,7 @@ CHUNKS = (b"debian packages", b"python packages")
 
 
 def version_of(controller: Controller) -> str:
-    body = controller.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)
+    body = controller.body(ROOT, "nodes/n1", ACTUAL_STATE)
     return str(app_state(body).version) if body is not None else ""
 
 
@@ -52,10 +52,10 @@ async def test_reports_are_acknowledged_after_they_become_events(served: Control
     acknowledged = 0
     while acknowledged < 2:
         acknowledged = (await agent.hear("report_ack")).report_ack.sequence
-    state = served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)
+    state = served.body(ROOT, "nodes/n1", ACTUAL_STATE)
     assert app_state(state).version == "1.0"
     assert state.runtime.HasField("last_heartbeat_time")
-    assert served.iter_body(ROOT, "nodes/n1", INVENTORY).hostname == "edge-7"
+    assert served.body(ROOT, "nodes/n1", INVENTORY).hostname == "edge-7"
     assert last_report_sequence(served.replica.state, ROOT, "n1", "s1") == 2
 
 
@@ -68,7 +68,7 @@ async def test_each_event_of_a_node_is_written_once(served: Controller) -> None:
     while (await agent.hear("report_ack")).report_ack.sequence < 3:
         pass
     assert reports_written(served) == before + 3
-    assert served.iter_body(ROOT, "nodes/n1", LOCAL_EVENT).text == "3"
+    assert served.body(ROOT, "nodes/n1", LOCAL_EVENT).text == "3"
     agent.vanish()
     await until(lambda: len(served.host.node_links.links) == 0)
     _, welcome = await linked(served)
@@ -198,7 +198,7 @@ async def test_inventory_and_later_reports_wait_for_its_chunks(
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[0]), data=CHUNKS[0]))
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     assert (await agent.hear()).WhichOneof("kind") == "heartbeat_ack"
-    assert served.iter_body(ROOT, "nodes/n1", INVENTORY) is None
+    assert served.body(ROOT, "nodes/n1", INVENTORY) is None
     assert version_of(served) == ""
     await agent.say(chunk=nodelink_pb2.ValueChunk(digest=sha256_digest(CHUNKS[1]), data=CHUNKS[1]))
     assert (await agent.hear("report_ack")).report_ack.sequence == 2
@@ -220,7 +220,7 @@ async def test_an_inventory_waits_until_another_replica_has_its_chunks(
     await agent.say(heartbeat=nodelink_pb2.AgentHeartbeat(ping_ms=1))
     await agent.hear("heartbeat_ack")
     await served.idle()
-    assert served.iter_body(ROOT, "nodes/n1", INVENTORY) is None
+    assert served.body(ROOT, "nodes/n1", INVENTORY) is None
     await other.copy_all()
     assert (await agent.hear("report_ack")).report_ack.sequence == 2
 

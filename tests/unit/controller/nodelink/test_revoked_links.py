@@ -52,7 +52,7 @@ class Guarded:
 
     def audited(self) -> set[tuple[str, str]]:
         return {
-            (item.write.iter_body().principal, item.write.iter_body().reason)
+            (item.write.body().principal, item.write.body().reason)
             for item in self.served.replica.state.audits
         }
 

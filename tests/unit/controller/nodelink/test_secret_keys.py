@@ -25,7 +25,7 @@ def directory(tmp_path: Path, certificate_tree: CertificateTree) -> Directory:
 
 
 def pinned(served: Controller) -> Any:
-    return served.iter_body(ROOT, "nodes/n1", AGENT_KEY)
+    return served.body(ROOT, "nodes/n1", AGENT_KEY)
 
 
 class AgentWithSecrets(ScriptedAgent):

@@ -56,7 +56,7 @@ async def test_relayed_frame_takes_effect_if_the_agent_signed_it(
     assert welcome.signed
     await relay.request(0, signed=signed(report_of("v1"), welcome.session_token))
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1
-    assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_relayed_attestation_statement_is_not_a_protocol_error(
@@ -77,7 +77,7 @@ async def test_duplicate_signed_frame_is_ignored(
         await relay.request(0, signed=signed(frame, token))
     await relay.request(0, signed=signed(report_of("v1"), token, number=2))
     assert (await relay.hear_node(0)).response.report_ack.sequence == 1
-    assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_a_relay_that_opens_a_stream_for_a_node_cannot_report_for_it(
@@ -209,5 +209,5 @@ async def test_relay_cannot_modify_or_forge_node_frames(
     await relay.requests((0, say(welcome.session_token)))
     end = (await relay.hear_node(0)).response.goodbye
     assert end.reason == nodelink_pb2.LINK_END_PROTOCOL_ERROR
-    assert served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE) is None
+    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
     assert len(served.host.relay_links.streams) == 1

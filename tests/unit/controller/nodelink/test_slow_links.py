@@ -140,11 +140,11 @@ class Site:
 
     def reported_text(self, node: str) -> Any:
         return dict(
-            app_state(self.served.iter_body(ROOT, f"nodes/{node}", ACTUAL_STATE)).configuration
+            app_state(self.served.body(ROOT, f"nodes/{node}", ACTUAL_STATE)).configuration
         ).get("text")
 
     def inventory(self, node: str) -> Any:
-        return self.served.iter_body(ROOT, f"nodes/{node}", INVENTORY)
+        return self.served.body(ROOT, f"nodes/{node}", INVENTORY)
 
 
 @pytest.fixture(autouse=True)

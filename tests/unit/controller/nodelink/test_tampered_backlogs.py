@@ -47,7 +47,7 @@ async def served(tmp_path: Path, certificate_tree: CertificateTree) -> AsyncIter
 
 
 def fact(served: Controller, aspect: Aspect) -> Any:
-    return served.iter_body(ROOT, "nodes/n1", aspect)
+    return served.body(ROOT, "nodes/n1", aspect)
 
 
 def backlog(first: int = 1) -> list[nodelink_pb2.Report]:

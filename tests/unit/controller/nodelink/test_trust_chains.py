@@ -57,7 +57,7 @@ async def test_chain_validation_and_each_rotation_create_node_events(
 async def test_the_node_shows_its_chain_from_the_leaf_to_the_root(served: Controller) -> None:
     own = served.leaf(Kind.NODE, "n1")
     await greet(served, own)
-    chain = served.iter_body(ROOT, "nodes/n1", TRUST_CHAIN).certificates
+    chain = served.body(ROOT, "nodes/n1", TRUST_CHAIN).certificates
 
     assert chain[0].valid_until_time.ToDatetime() == own.leaf.not_valid_after_utc.replace(
         tzinfo=None

@@ -57,16 +57,16 @@ async def relay(served: Controller) -> ScriptedRelay:
 
 
 def pinned(served: Controller, node: str = "n1") -> Any:
-    return served.iter_body(ROOT, f"nodes/{node}", AGENT_KEY)
+    return served.body(ROOT, f"nodes/{node}", AGENT_KEY)
 
 
 def audited(served: Controller, action: str) -> list[Any]:
-    records = [item.write.iter_body() for item in served.replica.state.audits]
+    records = [item.write.body() for item in served.replica.state.audits]
     return [record for record in records if record.action == action]
 
 
 def incident(served: Controller, node: str = "n1") -> Any:
-    return served.iter_body(ROOT, f"nodes/{node}", RECONNECT_INCIDENT)
+    return served.body(ROOT, f"nodes/{node}", RECONNECT_INCIDENT)
 
 
 async def refused(served: Controller, answer: Any, word: str, of: str = "n1") -> Any:
@@ -216,7 +216,7 @@ async def test_renewed_certificate_endorses_the_same_key(
     report = nodelink_pb2.Report(actual_state=node_pb2.ActualState(components=running_app("v1")))
     await renewed.replay(1, report)
     assert (await renewed.hear("lock_released")) is not None
-    assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
     assert pinned(served) == before
 
 
@@ -237,7 +237,7 @@ async def test_a_backlog_waits_for_a_renewed_certificate_and_loses_nothing(
     )
     await renewed.replay(1, *reports)
     assert (await renewed.hear("lock_released")) is not None
-    assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v2"
     assert incident(served).HasField("resolve_time") or await until(
         lambda: incident(served).HasField("resolve_time")
     )
@@ -253,7 +253,7 @@ async def test_deposit_signed_with_an_endorsed_key_is_accepted(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
-    await until(lambda: served.iter_body(ROOT, "nodes/n1", LINK_STATE))
+    await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
     await relay.close(0)
     await relay.say(deposit=deposit("v1"))
     ack = await relay.hear_kind("deposit")
@@ -271,7 +271,7 @@ async def test_deposit_is_rejected_once_the_nodes_certificates_are_revoked(
     served: Controller, relay: ScriptedRelay, own: Credentials
 ) -> None:
     assert (await relay.bring(0, "n1", vouching=own)).HasField("welcome")
-    await until(lambda: served.iter_body(ROOT, "nodes/n1", LINK_STATE))
+    await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
     await relay.close(0)
     spec = revocation_pb2.RevocationSpec(reason="stolen")
     spec.certificates.identity.principal = "node:n1"
@@ -284,7 +284,7 @@ async def test_deposit_is_rejected_once_the_nodes_certificates_are_revoked(
     await relay.say(deposit=deposit("v1"))
     ack = await relay.hear_kind("deposit")
     assert (ack.sequence, "was revoked" in ack.problem) == (0, True)
-    assert served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE) is None
+    assert served.body(ROOT, "nodes/n1", ACTUAL_STATE) is None
     later = served.leaf(Kind.NODE, "n1", at=utc_now() + timedelta(seconds=10))
     assert (await relay.bring(1, "n1", vouching=later)).HasField("welcome")
     assert pinned(served).certificate == fingerprint(later.leaf)
@@ -310,7 +310,7 @@ async def test_deposit_is_checked_against_all_past_certificates_of_its_node(
 
     later = served.leaf(Kind.NODE, "n1", renewed_from=own.leaf)
     assert (await relay.bring(0, "n1", vouching=later)).HasField("welcome")
-    await until(lambda: served.iter_body(ROOT, "nodes/n1", LINK_STATE))
+    await until(lambda: served.body(ROOT, "nodes/n1", LINK_STATE))
     await relay.close(0)
     await revoke(own)
     assert "was revoked" in await problem()
@@ -326,7 +326,7 @@ async def test_deposit_is_checked_against_all_past_certificates_of_its_node(
     assert (await relay.bring(2, "n1", vouching=other)).HasField("welcome")
     await relay.close(2)
     assert await problem() == ""
-    assert app_state(served.iter_body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
+    assert app_state(served.body(ROOT, "nodes/n1", ACTUAL_STATE)).version == "v1"
 
 
 async def test_key_pinned_in_plaintext_is_endorsed_once_tls_is_enabled(

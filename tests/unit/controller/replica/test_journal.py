@@ -85,7 +85,7 @@ class Bench:
 
     def version(self, number: int) -> str | None:
         held = self.state.winner(policy_key(number))
-        return str(held.iter_body().version) if held is not None else None
+        return str(held.body().version) if held is not None else None
 
     async def holding(self) -> None:
         """From now on appends wait; one is under way when this returns."""
@@ -237,7 +237,7 @@ async def test_request_sees_earlier_drafts(bench: Bench) -> None:
 
     def see(proposal: Proposal) -> str:
         held = proposal.winner(policy_key(1))
-        return str(held.iter_body().version) if held else "nothing"
+        return str(held.body().version) if held else "nothing"
 
     seen = asyncio.ensure_future(bench.journal.submit(see))
     await asyncio.sleep(0)

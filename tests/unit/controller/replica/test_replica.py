@@ -90,7 +90,7 @@ class Running:
 
     def version(self) -> str | None:
         held = self.replica.state.winner(Key("edge-a1", "policies/p1", POLICY))
-        return str(held.iter_body().version) if held is not None else None
+        return str(held.body().version) if held is not None else None
 
 
 Make = Callable[[str], Running]

@@ -151,10 +151,10 @@ class Bench:
 
     def versions(self, domain: str = "region-a", policy: str = "p1") -> list[str]:
         key = Key(domain, f"policies/{policy}", POLICY)
-        return [write.iter_body().version for write in self.state.siblings(key)]
+        return [write.body().version for write in self.state.siblings(key)]
 
     def audited(self) -> list[audit_pb2.AuditRecord]:
-        return [item.write.iter_body() for item in self.state.audits]
+        return [item.write.body() for item in self.state.audits]
 
 
 @pytest.fixture

@@ -72,7 +72,7 @@ class CutOffZone:
 
     def value(self, key: Key) -> Any:
         winner = self.here.state.winner(key)
-        return winner.iter_body() if winner is not None else None
+        return winner.body() if winner is not None else None
 
 
 @contextlib.asynccontextmanager

@@ -93,7 +93,7 @@ class Calling:
         return call(REQUEST.SerializeToString(), timeout=DEADLINE_S)
 
     def audited(self) -> list[audit_pb2.AuditRecord]:
-        records = [item.write.iter_body() for item in self.served.replica.state.audits]
+        records = [item.write.body() for item in self.served.replica.state.audits]
         return [record for record in records if record.action.startswith("test.Service/")]
 
 

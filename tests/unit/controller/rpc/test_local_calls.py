@@ -46,9 +46,7 @@ async def test_forwarded_write_runs_the_same_handler_as_the_original_user(
     response = policy_pb2.CreatePolicyResponse.FromString(data)
     assert response.policy.id == "p"
     [record] = [
-        r
-        for item in root.replica.state.audits
-        if (r := item.write.iter_body()).resource.endswith("/p")
+        r for item in root.replica.state.audits if (r := item.write.body()).resource.endswith("/p")
     ]
     assert (record.principal, record.source) == ("user:alice", "controller:region-control")
 
@@ -83,6 +81,6 @@ async def test_rejection_propagates_unchanged_and_is_audited_where_it_was_decide
     )
     with pytest.raises(EtagMismatch):
         await calls.execute(f"{METHOD}/UpdatePolicy", request.SerializeToString(), CALLER)
-    records = [item.write.iter_body() for item in root.replica.state.audits]
+    records = [item.write.body() for item in root.replica.state.audits]
     [refusal] = [r for r in records if r.reason == "ETAG_MISMATCH"]
     assert refusal.principal == "user:alice"

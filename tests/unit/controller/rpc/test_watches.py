@@ -36,7 +36,7 @@ class Specs:
 
     def show(self, item: str) -> str | None:
         winner = self._state.winner(Key("global", item, NODE_SPEC))
-        region = winner.iter_body().region if winner is not None else "hidden"
+        region = winner.body().region if winner is not None else "hidden"
         return None if region == "hidden" else region
 
 

@@ -86,7 +86,7 @@ async def test_command_forwarded_write_or_sync_now_flushes_the_batch(
 async def test_trust_changes_are_not_delayed(tree: Tree, key: Key, body: Any) -> None:
     top, zone = await started(tree, DownstreamSection("batch", 300.0))
     await top.write(key, body)
-    await until(lambda: zone.iter_body(*key) is not None, "the change")
+    await until(lambda: zone.body(*key) is not None, "the change")
 
 
 async def test_child_writes_do_not_flush_the_batch(tree: Tree) -> None:
@@ -94,7 +94,7 @@ async def test_child_writes_do_not_flush_the_batch(tree: Tree) -> None:
     await top.create_policy("global", "p")
     key = Key("zone", "nodes/n1", LIFECYCLE)
     await zone.write(key, lifecycle_pb2.LifecycleState(phase="LIFECYCLE_PHASE_ACTIVE"))
-    await until(lambda: top.iter_body(*key), "the child's write")
+    await until(lambda: top.body(*key), "the child's write")
     await child_of(top)
     assert not zone.knows("global", "p")
 
@@ -124,9 +124,9 @@ async def test_push_mode_sends_policies_immediately_and_batches_other_changes(tr
     key = Key("zone", "nodes/n1", DESIRED_STATE)
     await top.write(key, node_pb2.DesiredState(components=app("2")))
     assert (await child_of(top)).HasField("next_sync_time")
-    assert zone.iter_body(*key) is None
+    assert zone.body(*key) is None
     await top.create_policy("global", "p")
-    await until(lambda: zone.knows("global", "p") and zone.iter_body(*key), "both changes")
+    await until(lambda: zone.knows("global", "p") and zone.body(*key), "both changes")
 
 
 async def test_the_batch_size_of_a_child_limits_its_runs(tree: Tree) -> None:

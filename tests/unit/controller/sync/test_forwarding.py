@@ -166,7 +166,7 @@ async def test_child_cannot_forward_for_users_of_other_domains(
     refused = [
         record
         for item in top.replica.state.audits
-        if (record := item.write.iter_body()).reason == "FORWARD_UNAUTHORIZED"
+        if (record := item.write.body()).reason == "FORWARD_UNAUTHORIZED"
     ]
     assert bool(refused) is not good
     for record in refused:

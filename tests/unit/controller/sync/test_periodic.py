@@ -181,7 +181,7 @@ async def test_extreme_child_schedule_does_not_break_commands(
         sync_interval={"seconds": interval_s},
     )
     await area.write(key, link, f"controller:{area.name}")
-    await until(lambda: top.iter_body(*key) == link, "the record")
+    await until(lambda: top.body(*key) == link, "the record")
     (wait,) = (await issue(top)).waits
     assert 0 < wait.delivery_time.ToMilliseconds() <= wait.result_time.ToMilliseconds()
 
@@ -201,7 +201,7 @@ async def test_a_long_interval_gives_a_warning_instead_of_a_long_default_ttl(
         sync_interval={"seconds": hours * 3600},
     )
     await area.write(key, link, f"controller:{area.name}")
-    await until(lambda: top.iter_body(*key) == link, "the record")
+    await until(lambda: top.body(*key) == link, "the record")
     command = await issue(top, semantics=f"DELIVERY_SEMANTICS_{semantics}")
     assert [wait.expires_first for wait in command.waits] == [not is_reached]
     assert (command.expire_time.seconds - command.issue_time.seconds > 300) == is_reached

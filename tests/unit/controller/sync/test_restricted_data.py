@@ -49,7 +49,7 @@ async def keep(pair: Tree, kind: data_policy_pb2.DataKind) -> None:
 
 def refusals(place: Controller) -> list[str]:
     """The reasons of all refusals in the controller's audit log."""
-    records = [item.write.iter_body() for item in place.replica.state.audits]
+    records = [item.write.body() for item in place.replica.state.audits]
     return [r.reason for r in records if r.outcome == audit_pb2.AUDIT_OUTCOME_DENIED]
 
 

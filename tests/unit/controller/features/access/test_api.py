@@ -184,7 +184,7 @@ async def test_denials_are_audited_including_reads(enforced: Controller) -> None
     await refusal(
         enforced.stub.ListPolicies(policy_pb2.ListPoliciesRequest(domain="region-a"), **ALICE)
     )
-    record = [item.write.iter_body() for item in enforced.replica.state.audits][-1]
+    record = [item.write.body() for item in enforced.replica.state.audits][-1]
     assert (record.principal, record.reason) == ("user:alice", "ACCESS_DENIED")
     assert record.action == "souverix.v1.PolicyService/ListPolicies"
 

@@ -308,9 +308,9 @@ async def test_decommissioning_first_revokes_the_nodes_certificates(
         lifecycle_pb2.DECOMMISSION_STEP_CERTIFICATES_REVOKED in done.node.lifecycle.completed_steps
     )
     audited = [
-        item.write.iter_body()
+        item.write.body()
         for item in controller.replica.state.audits
-        if item.write.iter_body().action.endswith("RevokeCertificate")
+        if item.write.body().action.endswith("RevokeCertificate")
     ]
     assert [record.principal for record in audited] == ["user:admin"] * 2
     assert (

@@ -60,7 +60,7 @@ class Top:
         return [f"{certificate.serial_number:x}" for certificate in stated]
 
     def statements(self) -> int:
-        actions = [item.write.iter_body().action for item in self.replica.state.audits]
+        actions = [item.write.body().action for item in self.replica.state.audits]
         return actions.count("certificate_authority.published")
 
 

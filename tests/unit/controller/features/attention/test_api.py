@@ -215,7 +215,7 @@ async def test_mark_is_withdrawn_when_its_item_is_resolved(root: Controller) -> 
 
     def taken_back() -> bool:
         held = root.replica.state.winner(key)
-        return held is not None and held.iter_body().state == attention_pb2.ATTENTION_STATE_OPEN
+        return held is not None and held.body().state == attention_pb2.ATTENTION_STATE_OPEN
 
     await items_when(root, lambda _: taken_back())
     await report(root, "n1", "actual_state", node_pb2.ActualState(components=running_app("1.0.0")))
@@ -236,7 +236,7 @@ async def test_marks_are_checked_like_other_writes(root: Controller) -> None:
     await root.stub.MarkAttentionItem(acknowledging(item, request_id="r1"))
     again = await root.stub.MarkAttentionItem(acknowledging(item, request_id="r1"))
     assert again.receipt.repeated_request
-    audited = [each.write.iter_body() for each in root.replica.state.audits]
+    audited = [each.write.body() for each in root.replica.state.audits]
     made = [r for r in audited if r.outcome == audit_pb2.AUDIT_OUTCOME_ALLOWED]
     assert (made[-1].action, made[-1].resource) == (
         "souverix.v1.AttentionService/MarkAttentionItem",

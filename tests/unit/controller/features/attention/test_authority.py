@@ -122,7 +122,7 @@ def test_planned_transfer_is_reported_as_stuck_after_a_timeout() -> None:
     winner = root.state.winner(key)
     assert winner is not None
     assert check_transfer.evaluate(context(root, root.now_ms), ZONE) == CheckResult()
-    record = winner.iter_body()
+    record = winner.body()
     record.next_master = root.name
     root.submit(lambda p: p.write(*key, record, principal="user:x"))
     due_ms = root.now_ms + int(LIMITS.transfer_pending_after_s * 1000)

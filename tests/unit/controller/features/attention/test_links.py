@@ -102,7 +102,7 @@ def test_periodic_peer_is_reported_after_two_intervals_and_manual_peer_never() -
     key = Key(ZONE, f"domains/{ZONE}", AUTHORITY)
     winner = region.state.winner(key)
     assert winner is not None
-    record: Any = winner.iter_body()
+    record: Any = winner.body()
     record.sync.mode = authority_pb2.SYNC_MODE_PERIODIC
     record.sync.frequency.FromSeconds(60)
     region.submit(lambda p: p.write(*key, record, principal="user:x"))

@@ -215,7 +215,7 @@ async def enforced(tmp_path: Path) -> AsyncIterator[Controller]:
 
 
 def entries(controller: Controller, since: int) -> list[audit_pb2.AuditRecord]:
-    return [item.write.iter_body() for item in list(controller.replica.state.audits)[since:]]
+    return [item.write.body() for item in list(controller.replica.state.audits)[since:]]
 
 
 @pytest.mark.parametrize("name", DECISIONS)

@@ -67,7 +67,7 @@ async def test_restoring_a_losing_value_supersedes_all_values_and_resolves_the_c
     assert reply.receipt.domain == "edge-zone-a1"
     winner = pair.zone.state.winner(POLICY)
     assert winner is not None
-    assert winner.iter_body().version == "from-above"
+    assert winner.body().version == "from-above"
     assert winner.principal == "user:alice"
     assert len(winner.resolves) == 2
     await pair.top.receive_from(pair.zone)
@@ -88,7 +88,7 @@ async def test_a_restoration_is_forwarded_to_the_master_of_record(
     pair.top.scripted.up.add(pair.zone.name)
     reply = await pair.top.api.restore_conflict_value(restore(conflict, pair.top.name), as_caller())
     assert reply.receipt.controller == pair.zone.name
-    assert pair.zone.state.winner(POLICY).iter_body().version == "from-above"  # type: ignore[union-attr]
+    assert pair.zone.state.winner(POLICY).body().version == "from-above"  # type: ignore[union-attr]
 
 
 async def test_restoring_on_behalf_of_the_master_requires_autonomy(pair: Pair) -> None:
@@ -134,7 +134,7 @@ async def test_restored_placement_gets_the_next_epoch(pair: Pair) -> None:
         facts_pb2.Placement(domain="edge-zone-a1", epoch=2),
     )
     await pair.zone.api.restore_conflict_value(restore(conflict, pair.zone.name), as_caller())
-    assert pair.zone.state.winner(key).iter_body().epoch == 5  # type: ignore[union-attr]
+    assert pair.zone.state.winner(key).body().epoch == 5  # type: ignore[union-attr]
 
 
 async def test_conflicts_are_listed_newest_first_in_pages_and_filtered(pair: Pair) -> None:

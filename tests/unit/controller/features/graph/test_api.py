@@ -177,9 +177,9 @@ async def test_every_write_is_audited(root: Controller) -> None:
     made = await create(root, between("n1", "n2"))
     await root.stub.DeleteRelationship(graph_pb2.DeleteRelationshipRequest(name=made.name))
     actions = [
-        item.write.iter_body().action
+        item.write.body().action
         for item in root.replica.state.audits
-        if item.write.iter_body().resource == made.name
+        if item.write.body().resource == made.name
     ]
     assert actions == [
         "souverix.v1.GraphService/CreateRelationship",

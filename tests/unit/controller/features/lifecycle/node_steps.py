@@ -60,10 +60,10 @@ def move(proposal: Proposal, node: str, transition: LifecycleTrigger, **brought:
     key = Key(ROOT, f"nodes/{node}", LIFECYCLE)
     winner = proposal.winner(key)
     asked = TransitionRequest(transition, "by hand", decided_by="user:alice", **brought)
-    entered = apply_transition(winner.iter_body() if winner else None, asked, proposal.wall_ms)
+    entered = apply_transition(winner.body() if winner else None, asked, proposal.wall_ms)
     proposal.write(*key, entered, principal="user:alice")
 
 
 def stage(controller: Controller, node: str = "n1") -> LifecycleStage:
     winner = controller.replica.state.winner(Key(ROOT, f"nodes/{node}", LIFECYCLE))
-    return get_lifecycle_stage(winner.iter_body() if winner is not None else None)
+    return get_lifecycle_stage(winner.body() if winner is not None else None)

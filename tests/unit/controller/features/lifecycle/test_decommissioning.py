@@ -50,7 +50,7 @@ def commands(controller: Controller) -> list[facts_pb2.CommandFact]:
     state = controller.replica.state
     keys = (Key(ROOT, subject, COMMAND) for subject in state.subjects_of(ROOT, "commands"))
     found = [write for key in keys if (write := state.winner(key))]
-    return [write.iter_body() for write in sorted(found, key=lambda write: write.stamp)]
+    return [write.body() for write in sorted(found, key=lambda write: write.stamp)]
 
 
 async def answer(controller: Controller, number: int, state: str, **output: str) -> None:
@@ -77,11 +77,11 @@ async def test_node_runs_its_steps_in_order_and_is_retired(controller: Controlle
     assert [each.action.complete_step.step for each in commands(controller)] == [MOVED, EXPORTED]
     await until(lambda: stage(controller) is LifecycleStage.RETIRED)
     reasons = [
-        write.iter_body().reason
+        write.body().reason
         for write in controller.replica.histories.get_transitions("nodes/n1", aspects.LIFECYCLE)
     ]
     assert any("digest sha256:12" in reason for reason in reasons)
-    audited = [item.write.iter_body() for item in controller.replica.state.audits]
+    audited = [item.write.body() for item in controller.replica.state.audits]
     assert [each.reason for each in audited if each.action == "node.decommission_step"] == [
         lifecycle_pb2.DecommissionStep.Name(step) for step in (1, 2, 3, 4)
     ]

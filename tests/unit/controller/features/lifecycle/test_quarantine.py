@@ -78,7 +78,7 @@ async def test_a_node_that_stays_failed_is_quarantined(controller: Controller) -
     assert entered.reason == "health FAILED for 0.1 s"
     assert entered.exit_condition == "the node's health is OK"
     assert entered.decided_by == "controller:global-control"
-    audited = [item.write.iter_body() for item in controller.replica.state.audits]
+    audited = [item.write.body() for item in controller.replica.state.audits]
     told = [(r.resource, r.reason) for r in audited if r.action == "node.quarantined"]
     assert told == [(f"domains/{ROOT}/nodes/n1", "HEALTH_FAILED")]
     [ruled] = controller.audited("node.quarantined")

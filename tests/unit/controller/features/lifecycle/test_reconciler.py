@@ -62,7 +62,7 @@ async def moving(controller: Controller, section: LifecycleSection) -> AsyncIter
 
 def went(controller: Controller, node: str = "n1") -> list[LifecycleStage]:
     writes = controller.replica.histories.get_transitions(f"nodes/{node}", LIFECYCLE)
-    return [get_lifecycle_stage(write.iter_body()) for write in writes]
+    return [get_lifecycle_stage(write.body()) for write in writes]
 
 
 async def passed(controller: Controller) -> None:
@@ -87,8 +87,8 @@ async def test_new_node_is_enrolled_on_admission_and_activated_by_its_first_repo
         await submit(controller, lambda p: report(p, "n1"))
         await until(lambda: stage(controller) is LifecycleStage.ACTIVE)
     last = controller.replica.histories.get_transitions("nodes/n1", LIFECYCLE)[-1]
-    assert last.principal == last.iter_body().decided_by == "controller:global-control"
-    assert last.iter_body().reason == "agent reported health OK"
+    assert last.principal == last.body().decided_by == "controller:global-control"
+    assert last.body().reason == "agent reported health OK"
 
 
 async def test_a_thousand_node_transitions_are_batched_into_few_commits(

@@ -54,8 +54,8 @@ async def write_versions(region: Controller, version: str) -> None:
 def is_copied(root: Controller, version: str) -> list[bool]:
     policies, desired = (root.state.siblings(k._replace(domain="zone-b")) for k in (OWN, DESIRED))
     return [
-        any(each.iter_body().version == version for each in policies),
-        any(each.iter_body().components["app"].target_version == version for each in desired),
+        any(each.body().version == version for each in policies),
+        any(each.body().components["app"].target_version == version for each in desired),
         f"nodes/{version}" in root.state.subjects_of("zone-b", "nodes"),
     ]
 
@@ -73,14 +73,14 @@ async def causes(root: Controller, kind: attention_pb2.AttentionKind, *, shown: 
 async def assert_shut_out(tree: Tree) -> None:
     root = tree["global"]
     await write_versions(tree["a"], "forged")
-    await until(lambda: root.iter_body(*OWN).version == "forged", "the writes at the root")
+    await until(lambda: root.body(*OWN).version == "forged", "the writes at the root")
     await root.clock.advance(seconds=1)
     assert is_copied(root, "forged") == [False] * 3
     assert "a-control wrote to" in await causes(root, attention_pb2.ATTENTION_KIND_WRITES_NOT_MOVED)
 
 
 def writers_in(root: Controller, action: str) -> set[str]:
-    records = (each.write.iter_body() for each in root.state.audits)
+    records = (each.write.body() for each in root.state.audits)
     return {each.details["writers"] for each in records if each.action == action}
 
 

@@ -45,7 +45,7 @@ async def test_batch_is_one_commit_with_one_audit_event_that_counts_its_items(
     assert [r.status.code for r in reply.results] == [0] * 200
     assert {r.receipt.commit_offset for r in reply.results} == {before}
     assert root.replica.state.next_offset == before + 1
-    audit = root.replica.state.audits[-1].write.iter_body()
+    audit = root.replica.state.audits[-1].write.body()
     assert audit.action == "souverix.v1.NodeService/BatchCreateNodes"
     assert "200 items" in audit.resource
     node = (await root.stub.GetNode(node_pb2.GetNodeRequest(name="nodes/n199"))).node
@@ -76,7 +76,7 @@ async def test_items_succeed_and_fail_independently(root: Controller) -> None:
     assert state.winner(Key("global", "nodes/n1", DESIRED_STATE)) is None
     winner = state.winner(Key("global", "nodes/n2", DESIRED_STATE))
     assert winner is not None
-    assert winner.iter_body().components["app"].target_version == "v1"
+    assert winner.body().components["app"].target_version == "v1"
 
 
 async def test_retried_batch_writes_nothing_and_returns_the_same_response(root: Controller) -> None:

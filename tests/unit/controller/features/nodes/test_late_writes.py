@@ -83,7 +83,7 @@ async def test_late_write_from_a_disconnected_zone_is_copied_once_and_audited(
                         break
 
         [carried] = root.replica.state.siblings(Key(ROOT, NODE, NODE_SPEC))
-        assert carried.iter_body().region == "late"
+        assert carried.body().region == "late"
         assert carried.principal == "user:bob"
-        actions = [item.write.iter_body().action for item in root.replica.state.audits]
+        actions = [item.write.body().action for item in root.replica.state.audits]
         assert actions.count("node.late_writes_copied") == 1

@@ -74,7 +74,7 @@ async def test_seal_covers_all_applied_events_and_the_next_key_is_for_the_next_i
     )
 
     key = Key(ZONE, f"controllers/{ZONE_CONTROL}", STREAM_SEALED)
-    sealed = tree.region.state.winner(key).iter_body()  # type: ignore[union-attr]
+    sealed = tree.region.state.winner(key).body()  # type: ignore[union-attr]
     [end] = sealed.streams
     assert (end.domain, end.lane, end.last_sequence) == (ZONE, int(Lane.STATE), 3)
     assert (sealed.incarnation, reply.stream_count, reply.voided_event_count) == (1000, 1, 0)

@@ -119,7 +119,7 @@ async def test_emergency_overrides_constraints_and_its_reason_is_audited(
     await start(controller)
     await control(controller, rollout_pb2.ROLLOUT_ACTION_OVERRIDE, reason="CVE-2026-1")
     await until(lambda: step_state(controller, "n1") is StepPhase.UPDATING)
-    records = [item.write.iter_body() for item in controller.replica.state.audits]
+    records = [item.write.body() for item in controller.replica.state.audits]
     noted = [
         (each.resource, each.message) for each in records if each.action == "constraints.overridden"
     ]

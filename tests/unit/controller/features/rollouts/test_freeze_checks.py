@@ -91,7 +91,7 @@ async def test_a_freeze_can_allow_local_emergencies_which_are_audited(served: Co
     await start(served)
     await override(served, ALICE, "CVE-2026-1")
     await until(lambda: version_of(served, "n1") == "2.0")
-    records = (item.write.iter_body() for item in served.replica.state.audits)
+    records = (item.write.body() for item in served.replica.state.audits)
     noted = [(r.principal, r.message) for r in records if r.action == "constraints.overridden"]
     assert noted == [("user:alice", "it hangs"), ("user:alice", "CVE-2026-1")]
 

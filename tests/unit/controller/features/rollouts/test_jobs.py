@@ -53,10 +53,7 @@ def deliveries(controller: Controller) -> list[tuple[str, str]]:
     for subject in state.subjects_of(ROOT, "commands"):
         write = state.winner(Key(ROOT, subject, COMMAND))
         if write is not None:
-            found += [
-                (write.stamp, write.iter_body().command_id, node)
-                for node in write.iter_body().nodes
-            ]
+            found += [(write.stamp, write.body().command_id, node) for node in write.body().nodes]
     return [(command, node) for _, command, node in sorted(found)]
 
 
@@ -188,7 +185,7 @@ async def test_scheduled_node_gets_extra_time_and_soaks_until_its_second_connect
     await submit(controller, partial(visit, node="n1"))
     await start_job(controller, node_timeout={"seconds": 1})
     ((command, _),) = await until(lambda: deliveries(controller))
-    fact = controller.iter_body(ROOT, f"commands/{command}", COMMAND)
+    fact = controller.body(ROOT, f"commands/{command}", COMMAND)
     assert fact.expire_time.seconds - fact.issue_time.seconds > 6 * 3600
     await controller.clock.advance(seconds=30)
     assert step_state(controller, "n1") is StepPhase.UPDATING

@@ -164,7 +164,7 @@ async def test_the_next_wave_opens_when_the_canary_has_soaked(controller: Contro
     ).reason == "canary: waiting for the first node to update and soak"
     await update(controller, "canary")
     await until(lambda: len(updating(controller)) == 3)
-    records = [item.write.iter_body() for item in controller.replica.state.audits]
+    records = [item.write.body() for item in controller.replica.state.audits]
     progress = [each for each in records if each.action == "rollout.progressed"]
     assert [each.details["released_waves"] for each in progress] == ["1", "2"]
     assert progress[1].origin == audit_pb2.AUDIT_ORIGIN_ROLLOUT

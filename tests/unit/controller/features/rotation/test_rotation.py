@@ -143,7 +143,7 @@ async def test_status_shows_a_disconnected_zone_as_unknown_and_lists_agents_that
     only = (operator.root.certificate,)
     for domain in (ROOT, REGION, ZONE):
         await until(lambda d=domain: tree.credentials(d).roots == only, "the old root gone")  # type: ignore[misc]
-    audits = [item.write.iter_body() for item in tree.hosts[ROOT].replica.state.audits]
+    audits = [item.write.body() for item in tree.hosts[ROOT].replica.state.audits]
     assert any("node:earlier" in each.details["left_behind"] for each in audits)
 
     assert (await recovered(tree, away, agent_key)).roots == only

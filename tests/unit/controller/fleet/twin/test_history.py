@@ -32,7 +32,5 @@ def test_future_dated_transition_is_ordered_correctly() -> None:
     root.now_ms -= DAY_MS - 1_000
     enter("right again")
     root.submit(admit)
-    entered = [
-        write.iter_body().state for write in histories.get_transitions("nodes/n1", LIFECYCLE)
-    ]
+    entered = [write.body().state for write in histories.get_transitions("nodes/n1", LIFECYCLE)]
     assert entered == ["first", "ahead", "right again"]

@@ -187,14 +187,12 @@ async def test_transitions_survive_a_restart_up_to_their_limit(path: Path, log: 
     await again.open()
     log.write("nodes/n0", LINK_STATE, connectivity_pb2.LinkState(reason="last"))
     again.follow()
-    held = [w.iter_body().reason for w in again.histories.get_transitions("nodes/n0", LINK_STATE)]
+    held = [w.body().reason for w in again.histories.get_transitions("nodes/n0", LINK_STATE)]
     assert held == [*(f"t{n}" for n in range(11, MAX_TRANSITIONS + 10)), "last"]
     await again.store.close()
     last = Opened(path, log)
     await last.open()
-    assert [
-        w.iter_body().reason for w in last.histories.get_transitions("nodes/n0", LINK_STATE)
-    ] == held
+    assert [w.body().reason for w in last.histories.get_transitions("nodes/n0", LINK_STATE)] == held
     assert last.histories.get_transitions("nodes/n0", LIFECYCLE) == []
     await last.store.close()
 
