@@ -1,5 +1,6 @@
-"""Each scenario must have the output in its file. After an intended change of behaviour, `pytest tests/scenarios
---rewrite` updates the files.
+"""Each scenario must produce the output recorded in its file.
+
+After an intended change of behaviour, run `pytest tests/scenarios --rewrite` to update the files.
 """
 
 from __future__ import annotations

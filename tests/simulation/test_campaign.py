@@ -1,4 +1,4 @@
-"""Simulated fleets hold every invariant."""
+"""All invariants hold in simulated fleets."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ INVARIANTS = {f"I{number}" for number in (*range(1, 8), *range(9, 13), *range(15
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_some_fleets_hold_every_invariant(scenario: str) -> None:
+def test_invariants_hold_for_sample_fleets(scenario: str) -> None:
     summary = run_range(0, FLEETS, scenario=scenario)
     assert not summary.failures, "\n".join(map(str, summary.failures))
     assert summary.seeds == FLEETS
@@ -31,9 +31,7 @@ def test_some_fleets_hold_every_invariant(scenario: str) -> None:
         pytest.param(315992, id="a parent's clock is corrected before its child's"),
     ],
 )
-def test_a_rare_fleet_that_failed_once_holds_every_invariant(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_invariants_hold_for_regression_fleets(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.simulation.run.RESTORED_AND_ROTATED", 0)
     simulate(seed)
 
@@ -45,14 +43,14 @@ def test_a_rare_fleet_that_failed_once_holds_every_invariant(
         pytest.param(1194, id="a root and its region lose the same transfer"),
     ],
 )
-def test_a_rare_disaster_that_failed_once_holds_every_invariant(
+def test_invariants_hold_for_regression_disasters(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.simulation.disasters.play.ROTATED", 0)
     play_disaster(seed)
 
 
-def test_a_voided_transfer_in_a_retired_domain_affects_no_other_domain() -> None:
+def test_invalidated_transfer_in_a_retired_domain_affects_no_other_domain() -> None:
     play_disaster(900004)
 
 

@@ -1,4 +1,6 @@
-"""A second restore can lose a write that was durable at the region. The checks accept this only if it was told."""
+"""A second restore can lose a write that was durable at the region. The checks allow this only if the loss is
+reported.
+"""
 
 from __future__ import annotations
 
@@ -69,13 +71,13 @@ def told_at_root(fleet: Fleet) -> list[tuple[str, str]]:
     return [(each.subject, each.aspect) for each in record.events]
 
 
-def test_the_loss_is_told() -> None:
+def test_loss_is_reported() -> None:
     fleet = restore_twice()
     assert fleet.history.figures.dropped
     assert ("nodes/n0", "actual_state") in told_at_root(fleet)
 
 
-def test_a_loss_that_nobody_tells_of_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreported_loss_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DroppedEvents, "add", lambda *_: None)
     with pytest.raises(InvariantViolated, match=r"I16: .* nobody was told"):
         restore_twice()

@@ -111,7 +111,7 @@ def story() -> Story:
     return story
 
 
-def test_a_bad_version_that_a_deleted_trial_uncovers_stops_at_the_canary(story: Story) -> None:
+def test_bad_version_exposed_by_deleting_a_trial_policy_stops_at_the_canary(story: Story) -> None:
     """A revision that changes no node is stable at once."""
     story.roll_out(TRIAL, {"sip.version": 1}, priority=1)
     story.users.delete(TRIAL)
@@ -120,7 +120,7 @@ def test_a_bad_version_that_a_deleted_trial_uncovers_stops_at_the_canary(story: 
     assert any(each.stable is not each.latest for each in map(story.history, (SIP, TRIAL)))
 
 
-def test_a_hidden_revision_waits_for_its_wave(story: Story) -> None:
+def test_shadowed_revision_waits_for_its_wave(story: Story) -> None:
     """A step that changes nothing never needs a wave."""
     story.users.override(story.b, {"sip.version": 3})
     story.roll_out(SIP, {"sip.version": CRASHES})
@@ -242,7 +242,7 @@ def test_an_unstaged_rename_that_awaits_approval_keeps_the_password(story: Story
     assert story.running("password") == [2, 2, 2]
 
 
-def test_a_renamed_policy_is_pruned_only_when_all_nodes_hold_the_new_one(story: Story) -> None:
+def test_renamed_policy_is_pruned_only_after_all_nodes_have_the_new_policy(story: Story) -> None:
     """`apply` prunes as soon as the new policy is stable."""
     story.roll_out(DEFAULTS, {"sip.version": 1, "sip.password": 1})
     story.b.set_online(False)
@@ -260,7 +260,7 @@ def test_a_renamed_policy_is_pruned_only_when_all_nodes_hold_the_new_one(story: 
     assert restarts(story.b, "password") == [2, 2]
 
 
-def test_a_node_that_joins_during_a_pause_and_a_rename_gets_stable(story: Story) -> None:
+def test_node_that_joins_during_a_pause_and_a_rename_gets_the_stable_revision(story: Story) -> None:
     """New nodes wait for paused or unfinished policies."""
     story.control(SIP, "pause")
     story.partition(A)
@@ -284,7 +284,7 @@ def test_any_policy_can_lower_a_version(story: Story) -> None:
     assert story.running() == [1, 1, 1]
 
 
-def test_a_guarded_component_does_not_hold_back_another(story: Story) -> None:
+def test_blocked_downgrade_does_not_block_another_component(story: Story) -> None:
     """A guarded component holds back those that change with it."""
     story.users.publish_irreversible_releases()
     story.settle()
@@ -315,7 +315,7 @@ def test_nodes_leave_an_aborted_revision_although_the_fix_is_paused(story: Story
     assert restarts(story.a) == [1, CRASHES, 1]
 
 
-def test_a_new_tag_does_not_bring_a_paused_revision(story: Story) -> None:
+def test_new_tag_does_not_assign_a_paused_revision(story: Story) -> None:
     """A retagged node keeps its pins."""
     story.roll_out(DEFAULTS, {"sip.version": 3})
     story.users.retag(story.b, "trial")
@@ -344,7 +344,7 @@ def test_a_moved_node_does_not_return_to_an_older_revision(story: Story) -> None
     assert restarts(story.a) == [1, 2, 3]
 
 
-def test_an_updating_node_waits_for_the_wave_of_a_revision_that_changes_no_other(
+def test_updating_node_waits_for_its_wave_when_a_revert_affects_no_other_node(
     story: Story,
 ) -> None:
     """A node's last report shows that a revert changes nothing, although the node is installing another version."""
@@ -375,7 +375,7 @@ def test_an_expired_job_stays_expired_when_the_clock_is_set_back(story: Story) -
     assert not story.b.commands
 
 
-def test_a_silent_node_that_returns_healthy_waits_for_its_wave(story: Story) -> None:
+def test_unresponsive_node_that_returns_healthy_waits_for_its_wave(story: Story) -> None:
     """The engine starts a repair without checking that the node still needs one."""
     story.a.set_online(False)
     story.c.set_online(False)
@@ -390,7 +390,7 @@ def test_a_silent_node_that_returns_healthy_waits_for_its_wave(story: Story) -> 
     assert story.running() == [CRASHES, 2, 1]
 
 
-def test_a_rollout_that_exceeds_its_reduced_budget_says_why_it_waits(story: Story) -> None:
+def test_rollout_over_its_reduced_budget_reports_why_it_is_waiting(story: Story) -> None:
     """Zones ask for no slots while the budget is exceeded, so the root sees no shortage."""
     story.users.strategies[TRIAL.name] = strategy(budget=2, max_failures=3)
     story.roll_out(TRIAL, {"sip.version": CRASHES})
@@ -416,7 +416,7 @@ def test_a_zone_rolls_back_without_its_master_of_record(story: Story) -> None:
 
 
 @pytest.mark.parametrize(("version", "is_pinned"), [(1, True), (2, False)])
-def test_a_zone_without_its_master_of_record_takes_only_steps_without_a_slot(
+def test_zone_without_its_master_of_record_runs_only_steps_that_need_no_slot(
     story: Story, version: int, is_pinned: bool
 ) -> None:
     """Only a master-of-record takes steps, and it spends slots on nodes that it cannot reach."""
@@ -466,7 +466,7 @@ def test_a_rollback_counts_a_domain_that_has_not_approved_the_stable_revision(st
     AtRest(story).check()
 
 
-def test_a_repair_by_another_policy_delivers_what_fell_back_with_the_broken_component(
+def test_repair_by_another_policy_redelivers_the_rolled_back_components(
     story: Story,
 ) -> None:
     """Only the policy of a failed step delivers its other components again."""

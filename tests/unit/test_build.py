@@ -1,4 +1,4 @@
-"""The build: pins that belong together, and generated packages that follow proto/."""
+"""Dependency pins are consistent, and generated packages match proto/."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def write_proto(root: Path, path: str, name: str) -> None:
     target.write_text(MESSAGE.format(package=package, name=name))
 
 
-def test_oldest_allowed_runtime_is_not_older_than_what_the_compiler_generates_for() -> None:
+def test_minimum_runtime_version_supports_the_generated_code() -> None:
     marker = "# Protobuf Python Version: "
     generated = (ROOT / "souverix" / "etcdrpc" / "etcdrpc_pb2.py").read_text().splitlines()
     compiler = Version(next(line for line in generated if line.startswith(marker))[len(marker) :])
@@ -50,7 +50,7 @@ def test_a_build_and_make_proto_run_the_same_compiler() -> None:
     assert build == development
 
 
-def test_the_lock_file_pins_every_dependency_by_hash_and_names_no_host() -> None:
+def test_lock_file_pins_every_dependency_by_hash_and_contains_no_hosts() -> None:
     text = (ROOT / "requirements.lock").read_text()
     assert "://" not in text
     locked = re.findall(r"^(\S+)==(\S+).*\n +--hash=sha256:", text, re.MULTILINE)
@@ -84,7 +84,7 @@ def test_the_commands_are_installed() -> None:
     assert commands["souverix-console"] == "souverix.console.main:main"
 
 
-def test_generation_makes_importable_packages(tmp_path: Path) -> None:
+def test_generated_packages_are_importable(tmp_path: Path) -> None:
     write_proto(tmp_path, "souverix/agent/v1/a.proto", "First")
     write_proto(tmp_path, "souverix/etcdrpc/b.proto", "Second")
     assert hatch_build.generate(tmp_path) == 2
@@ -102,7 +102,7 @@ def test_generation_makes_importable_packages(tmp_path: Path) -> None:
     assert tmp_path.joinpath("souverix", "etcdrpc", "b_pb2.py").exists()
 
 
-def test_generation_drops_modules_whose_proto_is_gone_and_leaves_the_others_alone(
+def test_generation_removes_only_modules_whose_proto_was_deleted(
     tmp_path: Path,
 ) -> None:
     write_proto(tmp_path, "souverix/agent/v1/a.proto", "First")
@@ -116,7 +116,7 @@ def test_generation_drops_modules_whose_proto_is_gone_and_leaves_the_others_alon
     assert kept.stat().st_mtime_ns == written_at
 
 
-def test_a_proto_that_does_not_compile_leaves_the_packages_as_they_were(tmp_path: Path) -> None:
+def test_compile_error_leaves_the_packages_unchanged(tmp_path: Path) -> None:
     write_proto(tmp_path, "souverix/agent/v1/a.proto", "First")
     hatch_build.generate(tmp_path)
     before = tmp_path.joinpath("souverix/agent/v1/a_pb2.py").read_bytes()

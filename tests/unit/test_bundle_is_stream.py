@@ -1,8 +1,8 @@
-"""I14: what came by bundles is what came by link, on the histories of simulated fleets.
+"""I14: bundle sync and network sync produce the same state for simulated fleet histories.
 
-Two observers without any history of their own stand where a child stands. One takes the runs of its parent's log as a
-link brings them, the other the files of several exports: cut into small segments, carried in any order, some of them
-more than once, each taken in only where nothing before it is missing.
+Two empty observers take the place of a child. The first receives the parent's event runs as it would over a link. The
+second receives several exports, split into small segments, reordered and sometimes duplicated. It imports each file
+only when all preceding events are present.
 """
 
 from __future__ import annotations
@@ -198,7 +198,7 @@ def compared(fleet: Fleet, chance: random.Random, directory: Path) -> int:
 
 
 @seeds(5, thorough=20)
-def test_bundles_leave_behind_what_a_link_does(
+def test_bundles_and_links_produce_the_same_state(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Of a log that was set back, files made before and after hold different versions.

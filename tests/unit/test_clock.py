@@ -1,4 +1,4 @@
-"""The clock of tests: it stands still during work, jumps when all wait, and fires timers in their order."""
+"""The virtual clock stops while work is running, advances when all tasks are idle, and fires timers in order."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_idle_waits_for_threads_and_not_for_timers(clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("runs_in_real_time", [False, True])
-async def test_what_a_timer_starts_is_done_before_the_next_one_fires(
+async def test_work_started_by_a_timer_finishes_before_the_next_timer_fires(
     runs_in_real_time: bool,
 ) -> None:
     done = list[int]()
@@ -85,7 +85,7 @@ async def test_time_passes_while_a_thread_waits_for_the_loop(clock: Clock) -> No
     assert await asyncio.to_thread(clock.run, asyncio.sleep(DAY_S, "tomorrow")) == "tomorrow"
 
 
-async def test_a_wrong_wall_clock_moves_no_other(clock: Clock) -> None:
+async def test_wall_clock_skew_does_not_affect_other_clocks(clock: Clock) -> None:
     before = readings_s()
     clock.set_wall_clock(ahead_s=DAY_S)
     moved = [round(now - then) for now, then in zip(readings_s(), before, strict=True)]

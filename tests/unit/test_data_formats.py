@@ -1,4 +1,4 @@
-"""Data of another format is refused with a message that says what to do, and stays as it is."""
+"""Data in an unsupported format is left unchanged and rejected with instructions."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def config_file(data_dir: Path) -> Path:
 
 
 @pytest.mark.parametrize("entry", ["log.sqlite", "etcd", "witness.json", "store.sqlite"])
-async def test_a_controller_refuses_a_pre_release_directory(
+async def test_controller_rejects_a_pre_release_directory(
     data_dir: Path, config_file: Path, entry: str
 ) -> None:
     (data_dir / entry).write_bytes(b"old")
@@ -77,7 +77,7 @@ async def test_a_controller_refuses_a_pre_release_directory(
 
 
 @pytest.mark.parametrize("command", [["check"], ["issue-user", "alice", "--out", "alice"]])
-def test_controller_commands_refuse_a_pre_release_directory(
+def test_controller_commands_reject_a_pre_release_directory(
     data_dir: Path, config_file: Path, command: list[str]
 ) -> None:
     (data_dir / "witness.json").write_bytes(b"old")
@@ -99,7 +99,7 @@ async def test_a_controller_starts_with_only_its_keys_and_reopens_its_own_data(
 
 @pytest.mark.parametrize("open_state", [StateDir.open, open_read_only])
 @pytest.mark.parametrize(("version", "message"), [(None, PRE_RELEASE), ("2", "has format 2, but")])
-def test_agents_and_relays_refuse_another_format(
+def test_agents_and_relays_reject_an_unsupported_format(
     data_dir: Path, open_state: Callable[[Path], object], version: str | None, message: str
 ) -> None:
     (data_dir / "agent.db").write_bytes(b"old")
@@ -111,7 +111,7 @@ def test_agents_and_relays_refuse_another_format(
     assert snapshot(data_dir) == before
 
 
-def test_a_format_file_is_neither_waited_for_nor_followed(data_dir: Path, tmp_path: Path) -> None:
+def test_format_file_cannot_be_a_fifo_or_a_symlink(data_dir: Path, tmp_path: Path) -> None:
     """The updater service reads the file as root, and does not trust the agent that owns it."""
     os.mkfifo(data_dir / FORMAT_FILE)
     with pytest.raises(StateDirUnusable, match="an unknown format"):

@@ -33,7 +33,7 @@ def test_a_reason_without_an_explanation_fails_the_build(monkeypatch: pytest.Mon
         errors.page()
 
 
-def test_advice_for_a_line_that_nothing_logs_fails_the_build(
+def test_explanation_for_an_unknown_log_message_fails_the_build(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     advice = {"Controller": {"no such line": "do nothing"}}
@@ -50,7 +50,7 @@ def test_every_guide_is_in_the_navigation() -> None:
     assert not set(GUIDES) - {DOCS / name for name in listed}
 
 
-def test_modules_that_are_named_exist() -> None:
+def test_referenced_modules_exist() -> None:
     folders = ("controller", "federation", "souverix", "tests", "tools")
     paths = [
         *ROOT.glob("*.py"),
@@ -78,7 +78,7 @@ def words_of(line: str) -> list[str]:
     return words[: next((i for i, word in enumerate(words) if word in "|>&;"), len(words))]
 
 
-def test_units_start_programs_with_options_they_have() -> None:
+def test_systemd_units_use_valid_options() -> None:
     texts = "\n".join(path.read_text() for path in UNITS)
     for line in re.findall(r"^ExecStart(?:Pre)?=(.*)$", texts, re.MULTILINE):
         program, *arguments = shlex.split(line.rstrip("\\"))
@@ -86,7 +86,7 @@ def test_units_start_programs_with_options_they_have() -> None:
         assert command is None or misused(command, arguments) is None, line
 
 
-def test_commands_shown_exist() -> None:
+def test_documented_commands_exist() -> None:
     targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
     for line in itertools.chain.from_iterable(map(shell_lines, WRITTEN)):
         words = words_of(line)

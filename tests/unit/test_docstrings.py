@@ -1,4 +1,4 @@
-"""The docstring of a public function of shipped code names each error that the function raises."""
+"""Public functions in shipped code document every exception that they raise."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def sources() -> dict[Path, str]:
     return {path.relative_to(ROOT): path.read_text() for path in paths if "_pb2" not in path.name}
 
 
-def test_errors_that_docstrings_name_exist(sources: dict[Path, str]) -> None:
+def test_documented_exceptions_exist(sources: dict[Path, str]) -> None:
     """A renamed error must be renamed in docstrings, too."""
     declarations = re.findall(
         r"^ *(?:class|except|from|import|raise) .*", "\n".join(sources.values()), re.MULTILINE
@@ -98,7 +98,7 @@ def test_errors_that_docstrings_name_exist(sources: dict[Path, str]) -> None:
     assert not unknown, "\n".join(unknown)
 
 
-def test_public_functions_name_the_errors_that_they_raise(sources: dict[Path, str]) -> None:
+def test_public_functions_document_their_exceptions(sources: dict[Path, str]) -> None:
     bases = dict(re.findall(r"^class (\w+)\((\w+)", "\n".join(sources.values()), re.MULTILINE))
     unnamed = [
         f"{path}:{function.lineno}: {function.name} raises {name}"
@@ -109,7 +109,7 @@ def test_public_functions_name_the_errors_that_they_raise(sources: dict[Path, st
     assert not unnamed, "\n".join(unnamed)
 
 
-def test_an_unnamed_error_is_found_also_behind_a_factory() -> None:
+def test_undocumented_exception_is_detected_even_when_raised_through_a_factory() -> None:
     source = '''
 def _refused() -> Refused: ...
 

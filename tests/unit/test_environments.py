@@ -1,4 +1,4 @@
-"""The Python environments of the Debian packages have what their programs import, and nothing else."""
+"""Each Debian package's Python environment contains exactly the libraries that its commands import."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def graph() -> grimp.ImportGraph:
 
 
 @pytest.mark.parametrize("environment", ENVIRONMENTS.values(), ids=ENVIRONMENTS)
-def test_an_environment_has_what_its_programs_import(
+def test_environment_contains_all_imported_libraries(
     graph: grimp.ImportGraph, environment: dict[str, Any]
 ) -> None:
     scripts = PROJECT["project"]["scripts"]

@@ -1,4 +1,4 @@
-"""Durations, sizes and enums as all programs write and read them."""
+"""Shared parsing and formatting of durations, sizes and enums."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_a_configured_duration_is_not_rounded(seconds: float, text: str) -> None
         ("1TB", None),
     ],
 )
-def test_sizes_are_read(text: str, size: int | None) -> None:
+def test_sizes_are_parsed(text: str, size: int | None) -> None:
     assert size_bytes(text) == size
 
 
@@ -45,7 +45,7 @@ def test_sizes_are_written_in_binary_units() -> None:
     ]
 
 
-def test_an_enum_value_is_named_without_its_prefix() -> None:
+def test_enum_value_is_formatted_without_its_prefix() -> None:
     numbers = (CONNECTIVITY_MODE_EDGE_CACHED, 0, 99)
     assert [enum_name(ConnectivityMode.DESCRIPTOR, each) for each in numbers] == [
         "EDGE_CACHED",

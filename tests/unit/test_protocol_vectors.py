@@ -181,10 +181,10 @@ def shown_example() -> dict[str, str]:
     return dict(rows)
 
 
-def test_document_shows_what_the_code_makes() -> None:
+def test_documented_vectors_match_the_code() -> None:
     shown, made = shown_example(), worked_example()
     assert {label: shown.get(label) for label in made} == made
 
 
-def test_document_shows_nothing_else() -> None:
+def test_document_has_no_extra_vectors() -> None:
     assert set(shown_example()) == set(worked_example())

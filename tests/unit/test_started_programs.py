@@ -1,4 +1,4 @@
-"""However a program is started, it runs nothing of its working directory, and its state is private."""
+"""Souverix processes never load code from the working directory, and keep their state private."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_an_agent_makes_an_existing_state_directory_private(tmp_path: Path) -> N
     assert stat.S_IMODE(tmp_path.stat().st_mode) == 0o700
 
 
-def test_an_agent_does_not_take_a_directory_that_all_users_share(tmp_path: Path) -> None:
+def test_agent_rejects_a_directory_shared_by_all_users(tmp_path: Path) -> None:
     tmp_path.chmod(0o1777)
     with pytest.raises(StateDirUnusable, match="shared by all users"):
         StateDir.open(tmp_path)

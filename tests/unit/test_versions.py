@@ -41,7 +41,7 @@ versions = st.builds(
         ("nightly", "nightly"),
     ],
 )
-def test_spellings_of_one_version_do_not_drift(desired: str, actual: str) -> None:
+def test_equivalent_version_spellings_are_not_drift(desired: str, actual: str) -> None:
     assert version_difference(desired, actual) is None
 
 
@@ -64,7 +64,7 @@ def test_spellings_of_one_version_do_not_drift(desired: str, actual: str) -> Non
         (f"1.{'9' * 40}", "1.1", MEDIUM, "other_version"),
     ],
 )
-def test_severity_and_impact_follow_from_what_is_missing(
+def test_severity_and_impact_depend_on_the_version_difference(
     desired: str, actual: str, severity: int, impact: str
 ) -> None:
     assert version_difference(desired, actual) == (severity, impact)
@@ -77,13 +77,13 @@ def test_a_version_never_differs_from_itself(version: str) -> None:
 
 
 @given(st.text(max_size=30), st.text(max_size=30))
-def test_any_text_is_compared(one: str, other: str) -> None:
+def test_arbitrary_strings_can_be_compared(one: str, other: str) -> None:
     assert version_difference(one, one) is None
     assert (version_difference(one, other) is None) or one != other
 
 
 @given(numbers, numbers, numbers, numbers, numbers, numbers)
-def test_of_two_releases_one_is_behind_and_the_other_ahead(
+def test_version_comparison_is_antisymmetric(
     a: int, b: int, c: int, d: int, e: int, f: int
 ) -> None:
     one, other = (
@@ -133,7 +133,7 @@ def test_only_a_downgrade_across_a_marked_version_is_irreversible(
         ("3.1.0.9", "3.1.0.10"),
     ],
 )
-def test_only_the_way_to_the_earlier_version_is_a_downgrade(earlier: str, later: str) -> None:
+def test_only_a_change_to_an_earlier_version_is_a_downgrade(earlier: str, later: str) -> None:
     assert is_downgrade(later, earlier)
     assert not is_downgrade(earlier, later)
 
@@ -149,6 +149,6 @@ def test_only_the_way_to_the_earlier_version_is_a_downgrade(earlier: str, later:
         ("9f3abc1", "1.2.3.4"),
     ],
 )
-def test_versions_without_an_order_are_no_downgrade(one: str, other: str) -> None:
+def test_change_between_unordered_versions_is_not_a_downgrade(one: str, other: str) -> None:
     assert not is_downgrade(one, other)
     assert not is_downgrade(other, one)

@@ -65,7 +65,7 @@ async def test_the_server_sees_the_client_chain(
 @pytest.mark.parametrize(
     "case", ["plaintext", "anonymous", "expired", "foreign client", "foreign server", "wrong name"]
 )
-async def test_the_handshake_fails(
+async def test_handshake_fails_with_invalid_credentials(
     case: str, presented_chain: Call, certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     valid, foreign = client_of(certificate_tree), client_of(CertificateTree(tmp_path))

@@ -89,7 +89,9 @@ def command_on(page: httpx.Response) -> list[str]:
 @pytest.mark.parametrize(
     ("user", "zone", "at"), [(HARBOUR_ADMIN, HARBOUR, TOP), (MINE_ADMIN, MINE, MINE)]
 )
-def test_a_zone_sees_its_share_and_who_decides(stage: Stage, user: str, zone: str, at: str) -> None:
+def test_zone_sees_its_part_of_a_rollout_and_who_can_control_it(
+    stage: Stage, user: str, zone: str, at: str
+) -> None:
     person = stage.person(user, at)
     assert "codecs" in person.read(f"/domains/{zone}/rollouts")
     share = person.read(f"/domains/{zone}/rollouts/{REGION}.codecs")

@@ -1,4 +1,4 @@
-"""The packages on machines with a real dpkg, rpm and systemd: installed, run, upgraded, taken back and removed."""
+"""Package installation, upgrade, rollback and removal with a real dpkg, rpm and systemd."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ def change_version(machine: Machine, packages: list[Path]) -> None:
     assert written in ctl(machine, "get", "domain", "zone", "-o", "json")
 
 
-def test_packages_are_installed_upgraded_taken_back_and_purged(
+def test_packages_are_installed_upgraded_rolled_back_and_purged(
     machine: Machine, shared: Path
 ) -> None:
     older = [shared / f"old-{name}.deb" for name in NAMES]
@@ -251,7 +251,7 @@ def dependencies(packages: list[Path]) -> set[str]:
 
 
 @pytest.mark.parametrize(("release", "suite"), [("12", "bookworm"), ("13", "trixie")])
-def test_packages_run_in_a_debian_that_has_only_what_they_depend_on(
+def test_packages_run_on_minimal_debian_with_only_their_dependencies(
     shared: Path, tmp_path: Path, release: str, suite: str
 ) -> None:
     packages = [shared / f"{name}.deb" for name in NAMES]
@@ -337,7 +337,7 @@ def test_lintian_finds_nothing(shared: Path) -> None:
     assert ran.returncode == 0, ran.stdout + ran.stderr
 
 
-def test_the_units_reach_an_hsm_and_a_tpm_and_keep_secrets_in_memory(
+def test_units_can_access_an_hsm_and_a_tpm_and_keep_secrets_in_memory(
     machine: Machine, shared: Path
 ) -> None:
     for program in ("softhsm2-util", "swtpm_setup"):

@@ -1,4 +1,4 @@
-"""Python's installers turn a fresh clone into programs that work without the clone."""
+"""pip and uv install commands from a fresh clone that work without the clone."""
 
 from __future__ import annotations
 

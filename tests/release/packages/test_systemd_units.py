@@ -1,4 +1,4 @@
-"""The units let processes write what they write, and nothing else below /etc: tried in a sandbox of the same make."""
+"""The systemd units allow only the required writes under /etc, as tested in an equivalent sandbox."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def configured(tmp_path: Path) -> ControllerConfig:
     return load_config(file)
 
 
-def test_a_controllers_unit_lets_it_write_what_it_writes(tmp_path: Path) -> None:
+def test_controller_unit_allows_the_required_writes(tmp_path: Path) -> None:
     config = configured(tmp_path)
     data_dir = config.controller.data_dir
     written = [
@@ -106,7 +106,7 @@ def test_a_controllers_unit_lets_it_write_what_it_writes(tmp_path: Path) -> None
     assert ran.returncode == 0, ran.stderr
 
 
-def test_a_controllers_unit_protects_its_keys_and_settings(tmp_path: Path) -> None:
+def test_controller_unit_protects_keys_and_configuration(tmp_path: Path) -> None:
     config = configured(tmp_path)
     assert config.ca is not None
     assert config.tls is not None
@@ -118,9 +118,7 @@ def test_a_controllers_unit_protects_its_keys_and_settings(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("unit", AGENTS, ids=lambda unit: unit.stem)
-def test_an_agents_unit_lets_it_write_its_state_and_its_certificate(
-    unit: Path, tmp_path: Path
-) -> None:
+def test_agent_unit_allows_writing_state_and_certificate(unit: Path, tmp_path: Path) -> None:
     settings = unit.stem.replace("souverix-", "") + ".toml"
     packaged = ROOT / "deploy" / "debian" / "conf" / settings
     files = parse_settings(**tomllib.loads(packaged.read_text())).tls
@@ -146,14 +144,14 @@ def test_the_agent_and_its_enrollment_can_open_the_tpm(tmp_path: Path) -> None:
             machine.run("systemctl", "start", name)
 
 
-def test_the_agent_cannot_write_where_the_updaters_work(tmp_path: Path) -> None:
+def test_agent_cannot_write_to_updater_directories(tmp_path: Path) -> None:
     (work,) = writable_by(UNITS / "souverix-updates.service")
     assert work == f"{writable_by(AGENTS[0])[0]}-updates"
     assert "Read-only file system" in write_in_sandbox(AGENTS[0], tmp_path, Path(work)).stderr
 
 
 @pytest.mark.parametrize("unit", RESTRICTED, ids=lambda unit: unit.stem)
-def test_units_permit_little_more_than_needed(unit: Path) -> None:
+def test_units_have_minimal_privileges(unit: Path) -> None:
     """The agent runs as root, and starts programs of the node's owner. The others need less."""
     threshold = 35 if unit.stem == "souverix-node" else 20
     rated = subprocess.run(

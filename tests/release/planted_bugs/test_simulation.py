@@ -88,7 +88,7 @@ AFTER_A_RESTORE = {"not-reappended", "old-versions-return", "versions-refused"}
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", PLANTED)
-def test_a_planted_bug_is_found_by_the_check_of_its_invariant(
+def test_planted_bug_is_detected_by_its_invariant(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if name in AFTER_A_RESTORE:

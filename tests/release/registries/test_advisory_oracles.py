@@ -1,4 +1,4 @@
-"""Generated records give the same answers as the real dpkg for Debian, and as the real osv-scanner for PyPI and Go."""
+"""Advisory matching on generated records agrees with dpkg for Debian, and with osv-scanner for PyPI and Go."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Both kinds of signature, as the real cosign makes them."""
+"""Both signature formats, as produced by the real cosign."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def key(cosign: Cosign) -> Any:
 
 
 @pytest.mark.parametrize("major", [2, 3])
-def test_a_signature_proves_one_digest_by_one_key(
+def test_signature_is_valid_only_for_its_digest_and_key(
     signed_images: dict[int, SignedImage], key: Any, major: int
 ) -> None:
     image = signed_images[major]
@@ -47,7 +47,7 @@ def test_a_signature_proves_one_digest_by_one_key(
     assert read_statement(read_envelope(signature)).predicate == {}
 
 
-def test_a_signature_of_cosign_2_fails_for_a_changed_payload(
+def test_cosign_2_signature_fails_for_a_modified_payload(
     signed_images: dict[int, SignedImage], key: Any
 ) -> None:
     image = signed_images[2]
@@ -59,7 +59,7 @@ def test_a_signature_of_cosign_2_fails_for_a_changed_payload(
     assert not is_cosign_signed_by(simple_signing_document(changed, signature), OTHER, key)
 
 
-def test_an_attestation_is_no_signature(
+def test_attestation_is_not_accepted_as_a_signature(
     registry: Registry, cosign: Cosign, key: Any, tmp_path: Path
 ) -> None:
     blobs, findings = Blobs(), tmp_path / "findings.json"

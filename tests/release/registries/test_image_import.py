@@ -68,7 +68,7 @@ def sbom_file(path: Path, count: int, time: str = "2026-01-01T00:00:00Z") -> Pat
     return path
 
 
-def test_images_of_cosign_2_and_3_are_verified_with_their_sboms_and_share_layers(
+def test_cosign_2_and_3_images_are_verified_with_their_sboms_and_share_layers(
     top: Ctl, signed_images: dict[int, SignedImage]
 ) -> None:
     for major, had in ((2, 0), (3, 2)):
@@ -115,7 +115,9 @@ def test_a_moved_tag_changes_nothing_and_is_not_signed(
     assert printed.json["artifact"]["verdict"]["state"] == "VERIFICATION_STATE_UNSIGNED"
 
 
-def test_a_swapped_blob_stops_the_import_which_then_continues(top: Ctl, registry: Registry) -> None:
+def test_tampered_blob_stops_the_import_and_a_retry_resumes_it(
+    top: Ctl, registry: Registry
+) -> None:
     blobs = Blobs()
     digest = blobs.index(
         *(blobs.manifest(each, layer({"a": os.urandom(9)})) for each in ("amd64", "arm64"))
@@ -138,7 +140,7 @@ def test_a_swapped_blob_stops_the_import_which_then_continues(top: Ctl, registry
     assert len(top(*command[:-2]).json["artifact"]["spec"]["platforms"]) == 2
 
 
-def test_a_second_import_adds_what_is_new_and_takes_the_newest_sbom_of_6_mb(
+def test_second_import_is_incremental_and_uses_the_latest_6_mb_sbom(
     top: Ctl, registry: Registry, cosign: Cosign, tmp_path: Path
 ) -> None:
     blobs = Blobs()
@@ -159,7 +161,7 @@ def test_a_second_import_adds_what_is_new_and_takes_the_newest_sbom_of_6_mb(
     assert int(artifact["spec"]["sbom"]["sizeBytes"]) > 6_000_000
 
 
-def test_sboms_that_no_trusted_signer_has_attested_displace_nothing(
+def test_untrusted_sboms_do_not_replace_existing_ones(
     top: Ctl, registry: Registry, cosign: Cosign, tmp_path: Path
 ) -> None:
     blobs = Blobs()
@@ -186,7 +188,7 @@ def test_sboms_that_no_trusted_signer_has_attested_displace_nothing(
     assert "sbom" not in printed.json["artifact"]["spec"]["platforms"][0]
 
 
-def test_the_certificates_of_a_signature_of_cosign_2_lead_to_a_trusted_root(
+def test_cosign_2_signature_certificates_chain_to_a_trusted_root(
     top: Ctl, registry: Registry, cosign: Cosign, tmp_path: Path
 ) -> None:
     now_ms, blobs = wall_clock_ms(), Blobs()
@@ -207,7 +209,7 @@ def test_the_certificates_of_a_signature_of_cosign_2_lead_to_a_trusted_root(
 
 
 @pytest.mark.parametrize("major", [2, 3])
-def test_a_layout_that_cosign_saved_has_its_signature(
+def test_layout_saved_by_cosign_includes_its_signature(
     top: Ctl, registry: Registry, cosign: Cosign, tmp_path: Path, major: int
 ) -> None:
     blobs, directory = Blobs(), tmp_path / f"saved{major}"

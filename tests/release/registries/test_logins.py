@@ -32,7 +32,7 @@ from tests.unit.controller.features.supply.signers import DAY_MS, Authority, der
 HTPASSWD = "alice:$2b$04$csbNBSHTc301uhvAvv0eh.c46LsMjPZ7z4.PP5OxdVyHDZz0oiOCW\n"
 
 
-def test_a_real_registry_with_a_private_authority_and_passwords(
+def test_login_with_a_private_ca_and_password(
     registry: Registry,
     signed_images: dict[int, SignedImage],
     scripted: ScriptedRegistry,
@@ -69,7 +69,7 @@ def test_a_real_registry_with_a_private_authority_and_passwords(
 
 
 @pytest.mark.parametrize("login", [ALICE, None], ids=["password", "anonymous"])
-def test_a_real_registry_with_tokens(
+def test_login_with_token_authentication(
     registry: Registry,
     signed_images: dict[int, SignedImage],
     scripted: ScriptedRegistry,
@@ -113,7 +113,7 @@ def test_a_real_registry_with_tokens(
     assert len(scripted.requests) == 1
 
 
-def test_distribution_has_no_referrers_api_and_needs_the_types_of_oci(
+def test_distribution_has_no_referrers_api_and_requires_oci_media_types(
     registry: Registry, signed_images: dict[int, SignedImage]
 ) -> None:
     url, digest = f"http://{registry.address}/v2/signed/gateway/", signed_images[3].digest

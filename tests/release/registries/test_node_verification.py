@@ -17,7 +17,7 @@ from tests.unit.node.updates.verifier_steps import (
 
 
 @pytest.mark.parametrize("major", [2, 3])
-def test_cosigns_signature_proves_the_digest_of_an_image(
+def test_cosign_signature_verifies_the_image_digest(
     major: int, signed_images: Any, cosign: Any
 ) -> None:
     image, text = signed_images[major], pins(pinned("ci", cosign.public_key.read_text(), "app"))

@@ -1,4 +1,4 @@
-"""What the real syft writes is read, and gives the same answers in both formats."""
+"""SBOMs produced by the real syft give the same results in both formats."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files that belong to an artifact: signatures as tools write them, and what agents will measure."""
+"""Artifact input files: signatures from other tools, and expected attestation measurements."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ SIGNATURE = bytes(range(256)) * 2
     ],
     ids=["raw", "one line", "lines, as base64 wraps them", "lines of Windows", "bundle of cosign"],
 )
-def test_signature_is_read_however_it_is_written(written: bytes) -> None:
+def test_signature_is_read_in_every_supported_encoding(written: bytes) -> None:
     assert extract_signature(written) == SIGNATURE
 
 
-def test_what_is_expected_is_what_agents_measure(tmp_path: Path) -> None:
+def test_expected_measurements_match_agent_measurements(tmp_path: Path) -> None:
     (tmp_path / "gateway").write_text("2.0")
     root = Path(measurements.__file__).parents[3]
     value = "sha256:" + "ab" * 32
@@ -63,7 +63,7 @@ def test_what_is_expected_is_what_agents_measure(tmp_path: Path) -> None:
         ([], False, ["kernel"], "'kernel': expected REGISTER=DIGEST"),
     ],
 )
-def test_what_cannot_be_expected_is_refused(
+def test_invalid_expected_measurements_are_rejected(
     tmp_path: Path, files: list[str], has_agent: bool, registers: list[str], told: str
 ) -> None:
     with pytest.raises(BadInput, match=told):

@@ -1,4 +1,4 @@
-"""The attention queue: what is asked, how items are shown, and how marks are sent."""
+"""Attention queue commands: listing, watching, acknowledging and snoozing items."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_items_are_listed_with_cause_age_and_next_step(
     assert (asked.domain, asked.include_subtree, asked.page_size) == ("", True, 20)
 
 
-async def test_what_is_asked_is_sent_and_programs_get_the_reply(
+async def test_options_are_sent_and_structured_output_contains_the_response(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(
@@ -79,7 +79,9 @@ async def test_what_is_asked_is_sent_and_programs_get_the_reply(
     assert list(asked.states) == [attention_pb2.ATTENTION_STATE_SNOOZED]
 
 
-async def test_marks_and_doubts_are_shown(serve: Serve, controller: ScriptedController) -> None:
+async def test_acknowledgements_and_staleness_are_shown(
+    serve: Serve, controller: ScriptedController
+) -> None:
     marked = item(
         mark_principal="user:alice",
         unreachable_since_time=Timestamp(seconds=1),
@@ -105,7 +107,7 @@ async def test_an_item_is_shown_in_full(serve: Serve, controller: ScriptedContro
     assert controller.requests(attention_pb2.GetAttentionItemRequest)[0].name == f"attention/{ID}"
 
 
-async def test_a_watch_shows_items_as_they_come_and_end(
+async def test_watch_shows_items_as_they_start_and_end(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(
@@ -126,7 +128,7 @@ async def test_a_watch_shows_items_as_they_come_and_end(
     assert controller.requests(attention_pb2.WatchAttentionItemsRequest)[0].domain == "a1"
 
 
-async def test_marks_are_sent(serve: Serve, controller: ScriptedController) -> None:
+async def test_mark_requests_are_sent(serve: Serve, controller: ScriptedController) -> None:
     snoozed = item(mark=attention_pb2.AttentionMark(snooze_until=Timestamp(seconds=1_800_000_000)))
     controller.on(
         attention_pb2.MarkAttentionItemRequest,
@@ -185,6 +187,6 @@ async def test_marks_are_sent(serve: Serve, controller: ScriptedController) -> N
         ("get", "attention", ID, "--state", "open"),
     ],
 )
-async def test_what_cannot_be_meant_is_not_sent(arguments: tuple[str, ...]) -> None:
+async def test_invalid_arguments_are_rejected_before_sending(arguments: tuple[str, ...]) -> None:
     ran = await ctl(*arguments, "--server", "127.0.0.1:1")
     assert ran.exit_code == ExitCode.USAGE

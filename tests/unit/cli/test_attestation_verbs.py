@@ -1,4 +1,4 @@
-"""`attestation …`: what is asked for and shown."""
+"""Requests and output of the attestation commands."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def standing(
     return attestation_pb2.GetAttestationResponse(attestation=attestation)
 
 
-async def test_a_failed_node_is_shown_with_what_it_measured(
+async def test_failed_node_is_shown_with_its_measurements(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(
@@ -52,7 +52,7 @@ async def test_a_failed_node_is_shown_with_what_it_measured(
         assert told in ran.out
 
 
-async def test_updates_are_shown_with_what_they_change(
+async def test_updates_are_shown_with_their_changes(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = standing(supply_chain_pb2.INTEGRITY_STATE_VERIFIED)
@@ -73,7 +73,7 @@ async def test_updates_are_shown_with_what_they_change(
         (supply_chain_pb2.INTEGRITY_STATE_VERIFIED, DEMANDED_S - 1, ExitCode.TIMEOUT),
     ],
 )
-async def test_a_demand_waits_for_the_verdict_that_answers_it(
+async def test_attestation_request_waits_for_the_matching_verdict(
     serve: Serve,
     controller: ScriptedController,
     state: supply_chain_pb2.IntegrityState,
@@ -107,9 +107,7 @@ async def test_the_last_measurements_are_accepted_by_their_digest(
     assert (request.measurements_digest, request.reason) == (DIGEST, "new release")
 
 
-async def test_a_policy_is_put_together_from_options(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_policy_is_built_from_options(serve: Serve, controller: ScriptedController) -> None:
     controller.on(
         attestation_pb2.UpdateAttestationPolicyRequest,
         attestation_pb2.UpdateAttestationPolicyResponse(receipt=RECEIPT),
@@ -131,7 +129,7 @@ async def test_a_policy_is_put_together_from_options(
 
 
 @pytest.mark.parametrize("given", [(), ("--pin", "r", "--empty-policy"), ("--allow", "kernel")])
-async def test_a_policy_that_says_nothing_clear_is_not_sent(
+async def test_ambiguous_policy_is_rejected_before_sending(
     serve: Serve, controller: ScriptedController, given: tuple[str, ...]
 ) -> None:
     server = await serve(controller)
@@ -141,7 +139,7 @@ async def test_a_policy_that_says_nothing_clear_is_not_sent(
 
 
 @pytest.mark.parametrize("given", [("--pin", "agent"), ("--allow", f"agent={DIGEST}")])
-async def test_a_register_that_no_agent_measures_is_refused_with_those_that_exist(
+async def test_unknown_register_is_rejected_with_the_valid_choices(
     given: tuple[str, ...],
 ) -> None:
     ran = await ctl("set", "attestation-policy", "z", *given, "--server", "127.0.0.1:1")
@@ -150,12 +148,14 @@ async def test_a_register_that_no_agent_measures_is_refused_with_those_that_exis
     assert "use one of: agent.program, agent.runtime, boot.id," in ran.err
 
 
-def test_the_registers_are_those_of_agents(tmp_path: Path) -> None:
+def test_register_names_match_the_agent(tmp_path: Path) -> None:
     of_the_host = {each.name for each in LinuxHost(tmp_path).registers()}
     assert of_the_host | {"configuration", "files", "packages"} == set(REGISTERS)
 
 
-async def test_history_is_a_row_a_state(serve: Serve, controller: ScriptedController) -> None:
+async def test_history_shows_one_row_per_state(
+    serve: Serve, controller: ScriptedController
+) -> None:
     reply = node_pb2.ListNodeEventsResponse()
     for state, renewal in (("FAILED", False), ("EXPIRED", True), ("VERIFIED", False)):
         event = reply.events.add(aspect="attestation")
@@ -169,7 +169,9 @@ async def test_history_is_a_row_a_state(serve: Serve, controller: ScriptedContro
     assert "EXPIRED" not in ran.out
 
 
-async def test_a_release_may_override(serve: Serve, controller: ScriptedController) -> None:
+async def test_release_from_quarantine_can_override_attestation(
+    serve: Serve, controller: ScriptedController
+) -> None:
     reply = node_pb2.TransitionNodeResponse(receipt=RECEIPT)
     reply.node.lifecycle.phase = lifecycle_pb2.LIFECYCLE_PHASE_ACTIVE
     controller.on(node_pb2.TransitionNodeRequest, reply)

@@ -1,4 +1,4 @@
-"""`pki revoke` and `get revocations`: what is asked for and shown."""
+"""Requests and output of `pki revoke` and `get revocations`."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def revokes(controller: ScriptedController) -> ScriptedController:
     return controller
 
 
-async def test_an_identity_is_revoked_and_the_time_is_said(
+async def test_identity_is_revoked_and_the_time_is_printed(
     serve: Serve, revokes: ScriptedController
 ) -> None:
     ran = await ctl(
@@ -57,7 +57,7 @@ async def test_an_identity_is_revoked_and_the_time_is_said(
     assert request.request_id
 
 
-async def test_a_certificate_says_itself_which_domain_it_is_of(
+async def test_domain_is_derived_from_the_certificate(
     serve: Serve, revokes: ScriptedController, certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     files = certificate_tree.leaf("region-a", Kind.USER, "bob", into=tmp_path / "bob")
@@ -71,7 +71,7 @@ async def test_a_certificate_says_itself_which_domain_it_is_of(
         assert (request.certificate, request.domain) == (der, "region-a")
 
 
-async def test_of_an_authority_the_domain_above_is_the_controllers_to_tell(
+async def test_revoking_a_ca_lets_the_controller_determine_the_parent_domain(
     serve: Serve, revokes: ScriptedController, certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     authority = certificate_tree.authorities["region-a"]
@@ -84,7 +84,7 @@ async def test_of_an_authority_the_domain_above_is_the_controllers_to_tell(
     assert request.domain == ""
 
 
-async def test_one_certificate_goes_by_its_fingerprint_or_number(
+async def test_certificate_is_selected_by_fingerprint_or_serial_number(
     serve: Serve, revokes: ScriptedController
 ) -> None:
     address = await serve(revokes)
@@ -107,7 +107,7 @@ async def test_one_certificate_goes_by_its_fingerprint_or_number(
         ({"identity": identity("node:edge-7")}, "", ""),
     ],
 )
-async def test_what_may_be_good_still_is_said_with_the_next_step(
+async def test_warning_is_printed_if_renewed_certificates_may_remain_valid(
     serve: Serve,
     controller: ScriptedController,
     revoked: dict[str, object],
@@ -137,7 +137,7 @@ async def test_what_may_be_good_still_is_said_with_the_next_step(
         ("--certificate", "nowhere"),
     ],
 )
-async def test_what_cannot_be_meant_is_not_sent(
+async def test_invalid_arguments_are_rejected_before_sending(
     serve: Serve, revokes: ScriptedController, given: tuple[str, ...]
 ) -> None:
     ran = await ctl("pki", "revoke", *given, *WHY, "--server", await serve(revokes))
@@ -145,7 +145,7 @@ async def test_what_cannot_be_meant_is_not_sent(
     assert not revokes.requests(revocation_pb2.RevokeCertificateRequest)
 
 
-async def test_revocations_are_listed_by_what_they_are_of(
+async def test_revocations_are_listed_by_target(
     serve: Serve, controller: ScriptedController
 ) -> None:
     listed = [

@@ -1,4 +1,4 @@
-"""The command lines in messages, docs, deployments, tools and slow tests name commands and options that exist."""
+"""Command lines in messages, docs, deployments, tools and slow tests use only existing commands and options."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def lines_in(path: Path) -> Iterator[list[str]]:
     "place",
     ["controller", "federation", "souverix", "proto", "deploy", "tools", "docs", "README.md"],
 )
-def test_lines_in_texts(place: str) -> None:
+def test_command_lines_in_text_are_valid(place: str) -> None:
     paths = [ROOT / place, *(ROOT / place).rglob("*")]
     files = [path for path in paths if path.is_file() and path.suffix in SUFFIXES]
     wrong = [
@@ -74,7 +74,7 @@ def argument_lists(path: Path) -> Iterator[tuple[int, list[str]]]:
                 yield node.lineno, words
 
 
-def test_arguments_in_slow_tests() -> None:
+def test_arguments_in_slow_tests_are_valid() -> None:
     files = [
         path
         for path in [

@@ -1,4 +1,4 @@
-"""`command` and `get command -w`: what is sent, and what is shown while answers come."""
+"""Requests and progress output of `command` and `get command -w`."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def test_a_command_carries_targets_semantics_and_ttl(
         ("apply-config", "n1"),
     ],
 )
-async def test_commands_that_make_no_sense_are_not_sent(
+async def test_invalid_commands_are_not_sent(
     serve: Serve, controller: ScriptedController, arguments: tuple[str, ...]
 ) -> None:
     script_issue(controller)
@@ -116,7 +116,7 @@ async def test_a_dry_run_shows_how_many_nodes_would_get_the_command(
     assert (sent.targets.filter, sent.validate_only) == ("version < 2.0", True)
 
 
-async def test_on_a_terminal_it_asks_before_a_command_for_many_nodes(
+async def test_bulk_command_prompts_for_confirmation_on_a_terminal(
     serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script_issue(controller)
@@ -139,7 +139,7 @@ async def test_on_a_terminal_it_asks_before_a_command_for_many_nodes(
         assert [each.validate_only for each in sent] == dry_runs
 
 
-async def test_after_a_command_for_many_nodes_only_the_failed_are_shown(
+async def test_bulk_command_lists_only_failed_nodes(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = command_pb2.IssueCommandResponse(command=issued(12), receipt=RECEIPT)
@@ -165,7 +165,7 @@ async def test_after_a_command_for_many_nodes_only_the_failed_are_shown(
     assert command_pb2.DELIVERY_STATE_FAILED in asked.states
 
 
-async def test_wait_shows_each_answer(serve: Serve, controller: ScriptedController) -> None:
+async def test_wait_shows_each_result(serve: Serve, controller: ScriptedController) -> None:
     script_issue(controller)
     steps = [step(1, "PENDING"), step(2, "SUCCEEDED"), step(1, "SUCCEEDED")]
     controller.on(command_pb2.WatchDeliveriesRequest, steps)
@@ -178,7 +178,7 @@ async def test_wait_shows_each_answer(serve: Serve, controller: ScriptedControll
     ]
 
 
-async def test_wait_goes_on_across_a_broken_stream(
+async def test_wait_resumes_after_a_broken_stream(
     serve: Serve, controller: ScriptedController
 ) -> None:
     script_issue(controller)
@@ -199,7 +199,7 @@ async def test_wait_goes_on_across_a_broken_stream(
     assert [each.resume_token for each in watches] == ["", "t1"]
 
 
-async def test_a_target_that_did_not_succeed_fails_the_run(
+async def test_unsuccessful_target_causes_a_nonzero_exit(
     serve: Serve, controller: ScriptedController
 ) -> None:
     script_issue(controller)
@@ -210,7 +210,7 @@ async def test_a_target_that_did_not_succeed_fails_the_run(
     assert "EXPIRED" in ran.out
 
 
-async def test_a_wait_ends_in_time(serve: Serve, controller: ScriptedController) -> None:
+async def test_wait_times_out(serve: Serve, controller: ScriptedController) -> None:
     script_issue(controller)
     controller.on(command_pb2.WatchDeliveriesRequest, [step(1, "DISPATCHED"), Silence()])
     script_end(controller, "DISPATCHED", "PENDING", done=False)
@@ -237,7 +237,7 @@ async def test_a_command_is_cancelled(serve: Serve, controller: ScriptedControll
     assert (sent.name, sent.reason) == ("commands/c1", "oops")
 
 
-async def test_a_cancelled_command_says_why_by_whom_and_when(
+async def test_cancelled_command_shows_reason_user_and_time(
     serve: Serve, controller: ScriptedController
 ) -> None:
     script_end(controller, "CANCELLED")
@@ -260,7 +260,7 @@ async def test_a_cancelled_command_says_why_by_whom_and_when(
     assert "cancelPrincipal: user:bob" in people.out
 
 
-async def test_a_command_nobody_cancelled_says_nothing_of_a_cancel(
+async def test_uncancelled_command_shows_no_cancellation_details(
     serve: Serve, controller: ScriptedController
 ) -> None:
     script_end(controller, "SUCCEEDED")
@@ -269,7 +269,7 @@ async def test_a_command_nobody_cancelled_says_nothing_of_a_cancel(
         assert "cancel" not in (await ctl(*shown, "--server", address)).out
 
 
-async def test_watch_command_ends_when_it_is_done(
+async def test_watch_exits_when_the_command_finishes(
     serve: Serve, controller: ScriptedController
 ) -> None:
     steps = [step(1, "PENDING"), step(2, "SUCCEEDED"), step(1, "SUCCEEDED")]
@@ -284,7 +284,7 @@ async def test_watch_command_ends_when_it_is_done(
     ]
 
 
-async def test_a_watch_resumes_by_its_token(serve: Serve, controller: ScriptedController) -> None:
+async def test_watch_resumes_from_its_token(serve: Serve, controller: ScriptedController) -> None:
     controller.on(
         node_pb2.WatchNodesRequest,
         [
@@ -311,7 +311,7 @@ async def test_a_watch_resumes_by_its_token(serve: Serve, controller: ScriptedCo
     ]
 
 
-async def test_a_watch_prints_one_json_object_a_line(
+async def test_watch_prints_one_json_object_per_line(
     serve: Serve, controller: ScriptedController
 ) -> None:
     first = policy_pb2.WatchPoliciesResponse(changed=policy_pb2.Policy(id="p1"), resume_token="t1")
@@ -323,7 +323,7 @@ async def test_a_watch_prints_one_json_object_a_line(
     assert controller.requests(policy_pb2.WatchPoliciesRequest)[1].resume_token == "t2"
 
 
-async def test_a_watch_that_only_ends_is_given_up(
+async def test_watch_stops_retrying_if_the_stream_keeps_closing(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(audit_pb2.WatchAuditEntriesRequest, [])

@@ -8,7 +8,7 @@ from souverix.cli.commands.fleet.commands import print_delivery_delays
 from souverix.v1 import command_pb2
 
 
-def test_the_warning_names_a_ttl_that_is_over_at_once() -> None:
+def test_warning_shows_a_very_short_ttl_and_suggests_a_longer_one() -> None:
     command, session = command_pb2.Command(), Mock()
     command.issue_time.GetCurrentTime()
     now_ms = command.issue_time.ToMilliseconds()

@@ -1,4 +1,4 @@
-"""Who runs a component, as the command line tells it: also what it leaves open."""
+"""CLI output for package queries, including incomplete results."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.unit.cli.scripted import ScriptedController, ctl
 LOG4J = "pkg:maven/org.apache.logging.log4j/log4j-core"
 
 
-async def test_who_runs_names_a_few_of_what_was_built_from_a_source(
+async def test_source_package_query_abbreviates_the_binary_package_list(
     serve: Serve, controller: ScriptedController
 ) -> None:
     node = artifact_pb2.NodeExposure(
@@ -25,7 +25,7 @@ async def test_who_runs_names_a_few_of_what_was_built_from_a_source(
     assert "lib3" not in ran.out
 
 
-async def test_who_runs_says_of_how_many_it_cannot_be_told_and_why(
+async def test_package_query_reports_unknown_nodes_and_the_reason(
     serve: Serve, controller: ScriptedController
 ) -> None:
     counts = artifact_pb2.ExposureCounts(nodes=4, not_affected=1, unknown_not_covered=3)
@@ -50,7 +50,7 @@ async def test_who_runs_says_of_how_many_it_cannot_be_told_and_why(
     assert (first.version_range, second.include_unknown) == ("[2.0,2.17.1)", True)
 
 
-async def test_who_runs_names_the_component_that_has_the_package(
+async def test_package_query_shows_the_component_that_contains_the_package(
     serve: Serve, controller: ScriptedController
 ) -> None:
     node = artifact_pb2.NodeExposure(node="n1", exposure="EXPOSURE_AFFECTED")
@@ -67,7 +67,7 @@ async def test_who_runs_names_the_component_that_has_the_package(
     assert "use a package URL to also identify" in ran.err
 
 
-async def test_the_lineage_shows_host_and_releases_and_what_it_lacks(
+async def test_lineage_shows_host_releases_and_missing_data(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = artifact_pb2.GetSbomLineageResponse(

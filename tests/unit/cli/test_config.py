@@ -1,4 +1,4 @@
-"""`config` changes the file of contexts, which the Python client reads, too."""
+"""`config` edits the contexts file, which is shared with the Python client."""
 
 from __future__ import annotations
 
@@ -54,13 +54,13 @@ async def test_use_context_changes_only_the_default(file: Path) -> None:
         "set-context global",
     ],
 )
-async def test_a_mistake_changes_nothing(file: Path, arguments: str) -> None:
+async def test_invalid_input_changes_nothing(file: Path, arguments: str) -> None:
     assert (await ctl("config", *arguments.split())).exit_code == ExitCode.USAGE
     assert await asyncio.to_thread(file.read_text) == TWO
 
 
 @pytest.mark.usefixtures("file")
-async def test_a_variable_that_overrides_the_default_is_named(
+async def test_environment_override_of_the_default_context_is_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("SOUVERIX_SERVER", "127.0.0.1:3")
@@ -99,14 +99,14 @@ async def test_set_context_keeps_the_other_fields() -> None:
 
 
 @pytest.mark.usefixtures("file")
-async def test_deleting_the_default_leaves_none() -> None:
+async def test_deleting_the_default_context_unsets_the_default() -> None:
     assert "deleted the default context" in (await ctl("config", "delete-context", "global")).err
     assert (await ctl("config", "current-context")).exit_code == ExitCode.USAGE
     assert await completions("config use-context", "") == ["region-a"]
     assert await completions("get nodes --context", "re") == ["region-a"]
 
 
-async def test_a_contexts_file_that_does_not_exist_is_called_missing(
+async def test_missing_contexts_file_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SOUVERIX_CONTEXTS", str(tmp_path / "absent.toml"))

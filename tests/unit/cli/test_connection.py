@@ -1,4 +1,4 @@
-"""The way to a controller: addresses, fail-over, retries with one request id, exit codes."""
+"""Controller connections: addresses, failover, idempotent retries and exit codes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ CREATE = ("create", "policy", "a1/p1", "--version", "app=2.1.0")
 UNUSED_ADDRESS = "127.0.0.1:1"
 
 
-async def test_next_address_is_tried_when_nobody_listens(
+async def test_next_address_is_tried_when_the_connection_is_refused(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, CREATED)
@@ -40,7 +40,7 @@ async def test_next_address_is_tried_when_nobody_listens(
     assert len(controller.calls) == 1
 
 
-async def test_next_address_is_tried_when_the_replica_is_no_leader(serve: Serve) -> None:
+async def test_next_address_is_tried_when_the_replica_is_not_the_leader(serve: Serve) -> None:
     standby, leader = ScriptedController(), ScriptedController()
     standby.on(
         policy_pb2.CreatePolicyRequest,
@@ -78,7 +78,7 @@ async def test_two_invocations_have_two_request_ids(
     assert first.request_id != second.request_id
 
 
-async def test_a_write_that_times_out_is_repeated_once_with_its_request_id(
+async def test_timed_out_write_is_retried_once_with_the_same_request_id(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, Silence())
@@ -89,9 +89,7 @@ async def test_a_write_that_times_out_is_repeated_once_with_its_request_id(
     assert f"--request-id {first.request_id}" in ran.err
 
 
-async def test_a_read_that_times_out_is_not_repeated(
-    serve: Serve, controller: ScriptedController
-) -> None:
+async def test_timed_out_read_is_not_retried(serve: Serve, controller: ScriptedController) -> None:
     controller.on(policy_pb2.GetPolicyRequest, Silence())
     address = await serve(controller)
     ran = await ctl("get", "policy", "a1/p1", "--server", address, "--timeout", "200ms")
@@ -122,7 +120,7 @@ def one_round(monkeypatch: pytest.MonkeyPatch) -> None:
     ("reason", "known"),
     [("LINK_DOWN", True), ("LOG_UNAVAILABLE", True), ("OUTCOME_UNKNOWN", False)],
 )
-async def test_an_outcome_is_called_unknown_only_where_it_is(
+async def test_only_uncertain_outcomes_are_reported_as_unknown(
     serve: Serve, controller: ScriptedController, reason: str, known: bool
 ) -> None:
     fail = Fail(grpc.StatusCode.UNAVAILABLE, "as scripted", reason=reason)
@@ -142,7 +140,7 @@ async def test_an_outcome_is_called_unknown_only_where_it_is(
         (grpc.StatusCode.PERMISSION_DENIED, "DOMAIN_OUT_OF_SCOPE", "that domain's controller"),
     ],
 )
-async def test_who_was_answered_is_not_sent_to_look_for_a_controller(
+async def test_server_error_does_not_suggest_checking_connectivity(
     serve: Serve, controller: ScriptedController, code: grpc.StatusCode, reason: str, advice: str
 ) -> None:
     controller.on(controller_pb2.ListPeersRequest, Fail(code, "as scripted", reason=reason))
@@ -179,7 +177,7 @@ async def test_a_rejected_retry_does_not_hide_an_unknown_outcome(
     assert "--request-id mine" in ran.err
 
 
-async def test_an_old_replica_is_told_of_once_and_current_answers_can_be_demanded(
+async def test_stale_replica_warns_once_and_current_reads_can_be_required(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse())
@@ -192,7 +190,7 @@ async def test_an_old_replica_is_told_of_once_and_current_answers_can_be_demande
     assert demands == [None, "current"]
 
 
-async def test_a_link_that_is_closed_on_purpose_is_not_called_down(
+async def test_intentionally_closed_link_is_not_reported_as_down(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse())
@@ -203,7 +201,7 @@ async def test_a_link_that_is_closed_on_purpose_is_not_called_down(
     assert "is down" not in ran.err
 
 
-async def test_a_refusal_is_not_retried(serve: Serve, controller: ScriptedController) -> None:
+async def test_rejection_is_not_retried(serve: Serve, controller: ScriptedController) -> None:
     controller.on(
         policy_pb2.CreatePolicyRequest, Fail(grpc.StatusCode.ALREADY_EXISTS, "p1 is taken")
     )
@@ -242,7 +240,7 @@ async def test_each_status_has_its_exit_code_and_a_next_step(
     assert "Traceback" not in ran.err
 
 
-async def test_an_error_shows_reason_facts_violations_and_the_servers_next_step(
+async def test_error_shows_reason_metadata_violations_and_server_hint(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(
@@ -267,7 +265,7 @@ async def test_an_error_shows_reason_facts_violations_and_the_servers_next_step(
         assert part in ran.err
 
 
-async def test_a_refused_field_is_told_once_and_by_its_option(
+async def test_rejected_field_is_reported_once_by_its_option_name(
     serve: Serve, controller: ScriptedController
 ) -> None:
     message = "durable_at 'mars' is not on the path"
@@ -297,7 +295,7 @@ async def test_a_refused_field_is_told_once_and_by_its_option(
     assert "next step: correct the value of --wait-durable" in ran.err
 
 
-async def test_the_principal_travels_with_every_call(
+async def test_principal_is_sent_with_every_request(
     serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     controller.on(controller_pb2.ListPeersRequest, controller_pb2.ListPeersResponse())
@@ -314,7 +312,7 @@ async def test_the_principal_travels_with_every_call(
     assert said[3].startswith("user:")
 
 
-async def test_a_named_context_counts_more_than_the_environment_and_less_than_an_option(
+async def test_named_context_overrides_the_environment_but_not_options(
     serve: Serve,
     controller: ScriptedController,
     monkeypatch: pytest.MonkeyPatch,
@@ -336,12 +334,14 @@ async def test_a_named_context_counts_more_than_the_environment_and_less_than_an
 
 
 @pytest.mark.parametrize("principal", ["user:ä", "user:a b", "alice", "user:", "user:" + "x" * 129])
-async def test_a_principal_no_controller_believes_is_refused(principal: str) -> None:
+async def test_invalid_principal_is_rejected(principal: str) -> None:
     ran = await ctl("get", "peers", "--server", UNUSED_ADDRESS, "--principal", principal)
     assert ran.exit_code == ExitCode.USAGE
 
 
-async def test_a_user_without_a_name_is_told_to_say_one(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_user_name_asks_for_an_explicit_principal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def unknown() -> str:
         raise OSError("no entry for uid")
 
@@ -351,7 +351,7 @@ async def test_a_user_without_a_name_is_told_to_say_one(monkeypatch: pytest.Monk
     assert "--principal" in ran.err
 
 
-async def test_without_a_server_the_run_says_how_to_name_one() -> None:
+async def test_missing_server_explains_how_to_configure_one() -> None:
     ran = await ctl("get", "peers")
     assert ran.exit_code == ExitCode.USAGE
     assert "SOUVERIX_SERVER" in ran.err
@@ -372,7 +372,7 @@ async def listening(credentials: grpc.ServerCredentials | None) -> AsyncIterator
     await server.stop(0)
 
 
-async def test_who_forgets_the_certificate_is_told_so(
+async def test_missing_client_certificate_is_reported(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     held = ReloadedCredentials(certificate_tree.controller("region-a"))
@@ -389,7 +389,7 @@ async def test_who_forgets_the_certificate_is_told_so(
     assert "may or may not have been applied" not in disbelieved.err
 
 
-async def test_who_speaks_tls_to_a_server_in_clear_is_told_so(
+async def test_tls_connection_to_a_plaintext_server_is_diagnosed(
     certificate_tree: CertificateTree,
 ) -> None:
     files = certificate_tree.leaf("region-a", Kind.USER, "alice")
@@ -399,6 +399,6 @@ async def test_who_speaks_tls_to_a_server_in_clear_is_told_so(
     assert "does not use TLS: remove --tls" in ran.err
 
 
-async def test_where_nobody_listens_that_is_said() -> None:
+async def test_refused_connection_is_reported() -> None:
     ran = await ctl(*CREATE, "--server", UNUSED_ADDRESS)
     assert "check that a controller is listening on this address" in ran.err

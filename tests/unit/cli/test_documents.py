@@ -1,4 +1,4 @@
-"""Documents the operator writes: files, assignments, and input that is not valid."""
+"""Parsing of user-supplied documents from files and assignments, including invalid input."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_assignments_build_a_nested_document() -> None:
     }
 
 
-def test_assignments_change_the_present_document_and_keep_the_rest() -> None:
+def test_assignments_preserve_other_fields_of_the_existing_document() -> None:
     present = Struct()
     present.update({"stir": {"mode": "observe", "level": 3}})
     document = edited(["stir.mode=enforce"], present)
@@ -57,7 +57,7 @@ def test_a_date_in_a_file_stays_a_string(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("assignment", ["novalue", "=1", " =1", "a=[1", "a.b=1"])
-def test_assignments_that_make_no_sense_are_refused(assignment: str) -> None:
+def test_invalid_assignments_are_rejected(assignment: str) -> None:
     present = Struct()
     present.update({"a": 5})
     with pytest.raises(BadInput):
@@ -76,12 +76,12 @@ def test_assignments_that_make_no_sense_are_refused(assignment: str) -> None:
         ("[" * 2000, "not valid YAML"),
     ],
 )
-def test_files_that_are_no_documents_are_refused(tmp_path: Path, text: str, cause: str) -> None:
+def test_invalid_document_files_are_rejected(tmp_path: Path, text: str, cause: str) -> None:
     with pytest.raises(BadInput, match=cause):
         read_document(written(tmp_path / "bad.yaml", text))
 
 
-def test_a_file_that_is_missing_too_large_or_binary_is_refused(tmp_path: Path) -> None:
+def test_missing_oversized_or_binary_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(FilesUnusable, match="failed to read"):
         read_document(str(tmp_path / "none.yaml"))
     with pytest.raises(FilesUnusable, match="exceeds the size limit"):
@@ -100,12 +100,12 @@ def test_a_file_that_is_missing_too_large_or_binary_is_refused(tmp_path: Path) -
         '{"policy": {"spec": {"version": "v1"}}}',
     ],
 )
-def test_a_spec_a_resource_and_a_printed_reply_are_all_read(tmp_path: Path, text: str) -> None:
+def test_input_can_be_a_spec_a_resource_or_a_printed_response(tmp_path: Path, text: str) -> None:
     resource = read_resource(written(tmp_path / "p.yaml", text), "policy", Policy)
     assert resource.spec == PolicySpec(version="v1")
 
 
-def test_an_unknown_field_beside_the_spec_is_refused(tmp_path: Path) -> None:
+def test_unknown_field_outside_the_spec_is_rejected(tmp_path: Path) -> None:
     file = written(tmp_path / "n.yaml", "spec: {zone: north}\ndesiredStat: {targetVersion: v1}\n")
     with pytest.raises(BadInput, match="desiredStat"):
         read_resource(file, "node", Node)
@@ -129,7 +129,7 @@ def test_an_unknown_field_beside_the_spec_is_refused(tmp_path: Path) -> None:
         ("strategy: {waves: [{percent: 5}, 30%]}", "strategy.waves[1] must be a mapping"),
     ],
 )
-def test_an_invalid_field_is_named_with_its_path_and_reason(spec: str, problem: str) -> None:
+def test_invalid_field_is_reported_with_its_path_and_reason(spec: str, problem: str) -> None:
     with pytest.raises(BadInput) as raised:
         parse_into(yaml.safe_load(spec), PolicySpec(), "p.yaml")
     assert str(raised.value).startswith(f"p.yaml: {problem}")
@@ -141,7 +141,7 @@ PLAIN_TEXT = ["off", "no", "Yes", "on", "y", "0755", "0x1F", "02:00", "1_000", "
 
 
 @pytest.mark.parametrize("text", PLAIN_TEXT)
-def test_the_value_of_an_assignment_is_text_unless_it_is_json(text: str) -> None:
+def test_assignment_value_is_a_string_unless_it_is_json(text: str) -> None:
     document = edited([f"a={text}"])
     assert MessageToDict(document) == {"a": text}
 
@@ -151,7 +151,7 @@ def test_the_value_of_an_assignment_is_text_unless_it_is_json(text: str) -> None
     [("false", False), ("null", None), ("-3", -3.0), ("2.5", 2.5), ('"off"', "off"), ("[1, 2]", [1.0, 2.0]),
      ('{"b": {"c": "d"}}', {"b": {"c": "d"}}), ('"1.10"', "1.10")],
 )  # fmt: skip
-def test_the_value_of_an_assignment_may_be_json(text: str, value: object) -> None:
+def test_assignment_value_can_be_json(text: str, value: object) -> None:
     document = edited([f"a={text}"])
     assert MessageToDict(document) == {"a": value}
 
@@ -160,7 +160,7 @@ def test_the_value_of_an_assignment_may_be_json(text: str, value: object) -> Non
     "text", ["1.10", "1.0", "1e3", "12345678901234567890", "9" * 400, "1e999", "{a: 1}", "[::1]:7400", '"a',
              '{"a": 1, "a": 2}', "[" * 5000],
 )  # fmt: skip
-def test_a_value_that_would_not_be_kept_as_written_is_refused_with_its_spelling_as_text(
+def test_lossy_value_is_rejected_with_a_quoting_hint(
     text: str,
 ) -> None:
     with pytest.raises(BadInput) as caught:
@@ -170,7 +170,7 @@ def test_a_value_that_would_not_be_kept_as_written_is_refused_with_its_spelling_
     assert MessageToDict(document) == {"a": text}
 
 
-def test_plain_words_of_a_file_are_text_unless_json_has_them(tmp_path: Path) -> None:
+def test_unquoted_scalars_are_strings_unless_valid_json(tmp_path: Path) -> None:
     file = written(
         tmp_path / "c.yaml",
         "mode: off\nfile: 0755\nat: 02:00\nnone: null\nempty:\non: true\nlevel: 3\nshare: 1e-1\n",
@@ -189,7 +189,7 @@ def test_a_json_file_is_read_as_json(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["a: 9007199254740993\n", '{"a": 9007199254740993}', '{"a": 1, "a": 2}']
 )
-def test_a_file_whose_values_would_be_lost_is_refused(tmp_path: Path, text: str) -> None:
+def test_file_with_lossy_values_is_rejected(tmp_path: Path, text: str) -> None:
     with pytest.raises(BadInput):
         read_document(written(tmp_path / "c", text))
 
@@ -197,7 +197,7 @@ def test_a_file_whose_values_would_be_lost_is_refused(tmp_path: Path, text: str)
 @pytest.mark.parametrize(
     "text", [*PLAIN_TEXT, "true", "null", "3", "1e3", "1.5E7", "1.0", "~", "<<"]
 )
-def test_what_is_printed_as_yaml_is_read_as_the_same_text(tmp_path: Path, text: str) -> None:
+def test_strings_round_trip_through_yaml_output(tmp_path: Path, text: str) -> None:
     printed = write_yaml({"a": text})
     assert read_document(written(tmp_path / "c.yaml", printed)) == {"a": text}
     assert yaml.safe_load(printed) == {"a": text}

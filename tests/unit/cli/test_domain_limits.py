@@ -1,4 +1,4 @@
-"""Limits of child domains, and data that stays in a domain: how they are declared and removed."""
+"""Setting and removing child domain limits and data restrictions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.unit.cli.scripted import ScriptedController, ctl
 RECEIPT = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1", "global"])
 
 
-async def test_domains_get_and_lose_limits_for_children_and_kept_data(
+async def test_child_limits_and_data_restrictions_are_set_and_removed(
     serve: Serve, controller: ScriptedController
 ) -> None:
     changed = domain_pb2.UpdateDomainResponse(domain=domain_pb2.Domain(id="a"), receipt=RECEIPT)

@@ -1,4 +1,4 @@
-"""Secrets are encrypted for a domain, whose key its own controller confirms."""
+"""Secrets are encrypted with a domain key that is certified by the domain's own controller."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ async def test_a_file_with_a_misplaced_secret_is_not_changed(
     assert file.read_text() == text
 
 
-async def test_options_and_files_give_secrets_to_named_components(
+async def test_options_and_files_set_secrets_for_named_components(
     server: tuple[str, str], controller: ScriptedController, tmp_path: Path
 ) -> None:
     (tmp_path / "spec.yaml").write_text("components: {db: {configuration: {a: !secret one}}}")
@@ -111,7 +111,9 @@ async def test_options_and_files_give_secrets_to_named_components(
     assert list(spec.components) == ["db"]
 
 
-def test_a_controller_above_cannot_give_its_own_key(certificate_tree: CertificateTree) -> None:
+def test_upstream_controller_cannot_substitute_its_own_key(
+    certificate_tree: CertificateTree,
+) -> None:
     def encrypt(signer: str, kind: Kind = Kind.CONTROLLER, of: str = ZONE, holder: str = "") -> str:
         key, files = published(of), certificate_tree.leaf(signer, kind, f"{signer}-control")
         key.key.CopyFrom(endorse_key(key.key.public_key, domain_key_message(key), files.read()))

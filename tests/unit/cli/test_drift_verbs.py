@@ -1,4 +1,4 @@
-"""Drift: what is asked, what is shown of domains and nodes, and how waivers are sent."""
+"""Drift commands: domain and node output, watches and waivers."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ async def test_domains_are_shown_with_their_drifting_nodes_worst_first(
     assert nodes.filter == "drift.state = DRIFTING OR drift.state = UNKNOWN"
 
 
-async def test_without_a_target_all_domains_are_shown_and_programs_get_one_document(
+async def test_all_domains_are_shown_by_default_and_structured_output_is_one_document(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(domain_pb2.ListDomainsRequest, HEAT)
@@ -127,7 +127,7 @@ async def test_without_a_target_all_domains_are_shown_and_programs_get_one_docum
     assert controller.requests(domain_pb2.ListDomainsRequest)[0].domain == ""
 
 
-async def test_a_policy_that_is_in_force_and_violated_is_not_shown_as_another_one(
+async def test_violation_of_the_active_policy_is_not_shown_as_a_version_mismatch(
     serve: Serve, controller: ScriptedController
 ) -> None:
     found = detailed()
@@ -163,7 +163,7 @@ async def test_a_node_is_shown_field_by_field(serve: Serve, controller: Scripted
     assert len(controller.requests(domain_pb2.ListDomainsRequest)) == 1
 
 
-async def test_a_domain_named_as_one_is_not_looked_for_among_nodes(
+async def test_explicit_domain_name_is_not_looked_up_as_a_node(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(domain_pb2.ListDomainsRequest, Fail(grpc.StatusCode.NOT_FOUND))
@@ -172,7 +172,7 @@ async def test_a_domain_named_as_one_is_not_looked_for_among_nodes(
     assert controller.requests(domain_pb2.ListDomainsRequest)[0].domain == "gone"
 
 
-async def test_a_watch_shows_drift_as_it_comes_and_heals(
+async def test_watch_shows_drift_appearing_and_clearing(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(domain_pb2.ListDomainsRequest, HEAT)
@@ -205,7 +205,7 @@ async def test_one_node_can_be_watched(serve: Serve, controller: ScriptedControl
     assert controller.requests(node_pb2.WatchNodesRequest)[0].filter == "id = n1"
 
 
-async def test_a_waiver_is_sent_with_its_end(serve: Serve, controller: ScriptedController) -> None:
+async def test_waiver_is_sent_with_its_expiry(serve: Serve, controller: ScriptedController) -> None:
     controller.on(
         node_pb2.WaiveDriftRequest, node_pb2.WaiveDriftResponse(node=twin("n1", 0), receipt=RECEIPT)
     )
@@ -224,7 +224,7 @@ async def test_a_waiver_is_sent_with_its_end(serve: Serve, controller: ScriptedC
 
 
 @pytest.mark.parametrize("given", [("--for", "0s"), ("--for", "soon"), ()])
-async def test_a_waiver_without_a_usable_end_is_not_sent(given: tuple[str, ...]) -> None:
+async def test_waiver_without_a_valid_expiry_is_not_sent(given: tuple[str, ...]) -> None:
     ran = await ctl(
         "create",
         "waiver",

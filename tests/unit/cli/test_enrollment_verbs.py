@@ -1,4 +1,4 @@
-"""`enrollment …`: what is asked for and shown."""
+"""Requests and output of the enrollment commands."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SECRET = f"zone-1.t1.{'5a' * 32}"
 RECEIPT = receipt_pb2.WriteReceipt(controller="c", domain="zone-1")
 
 
-async def test_a_token_is_shown_once_with_the_root_to_believe(
+async def test_token_is_shown_once_with_the_root_to_trust(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = enrollment_pb2.CreateJoinTokenResponse(
@@ -43,7 +43,7 @@ async def test_a_token_is_shown_once_with_the_root_to_believe(
     assert request.request_id
 
 
-async def test_a_token_is_written_for_the_machine_instead(
+async def test_token_can_be_written_to_a_file_instead(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     reply = enrollment_pb2.CreateJoinTokenResponse(
@@ -67,7 +67,7 @@ async def test_a_token_is_written_for_the_machine_instead(
     assert len(controller.requests(enrollment_pb2.CreateJoinTokenRequest)) == 1
 
 
-async def test_who_waits_is_listed_with_its_key(
+async def test_pending_machines_are_listed_with_their_keys(
     serve: Serve, controller: ScriptedController
 ) -> None:
     waiting = enrollment_pb2.Enrollment(
@@ -95,7 +95,7 @@ async def test_who_waits_is_listed_with_its_key(
     assert list(request.stages) == [enrollment_pb2.ENROLLMENT_STAGE_PENDING]
 
 
-async def test_a_decision_names_the_machine_and_says_why(
+async def test_decision_includes_the_machine_and_the_reason(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(
@@ -127,7 +127,7 @@ async def test_a_decision_names_the_machine_and_says_why(
 
 
 @pytest.mark.parametrize("name", ["edge-7", "zone-1/", "a/b/c"])
-async def test_what_names_nothing_is_not_sent(
+async def test_invalid_target_is_rejected_before_sending(
     serve: Serve, controller: ScriptedController, name: str
 ) -> None:
     ran = await ctl("delete", "token", name, "--server", await serve(controller))

@@ -1,4 +1,4 @@
-"""The fleet as files: what is read, what is compared, and which requests follow."""
+"""Declarative fleet files: parsing, diffing and the resulting requests."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ async def test_a_policy_document_replaces_the_whole_spec(
     assert request.update_mask.paths == ["spec"]
 
 
-async def test_a_node_keeps_omitted_fields_and_null_removes_one(
+async def test_omitted_node_fields_are_preserved_and_null_removes_a_field(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     constraints = {"min_battery_pct": 20, "requires_online": True}
@@ -104,7 +104,7 @@ def test_an_older_supply_policy_file_keeps_published_pin_successions(tmp_path: P
     )
 
 
-async def test_what_get_prints_is_a_file_without_a_change(
+async def test_applying_the_output_of_get_changes_nothing(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     node = node_pb2.Node(
@@ -124,7 +124,7 @@ async def test_what_get_prints_is_a_file_without_a_change(
         assert (ran.exit_code, ran.out) == (ExitCode.OK, ""), ran.err
 
 
-async def test_a_refused_resource_does_not_stop_the_others(
+async def test_rejected_resource_does_not_block_the_others(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     controller.on(policy_pb2.GetPolicyRequest, policy("p1"), policy("p2"))
@@ -140,7 +140,7 @@ async def test_a_refused_resource_does_not_stop_the_others(
     assert "1 of 2 changes could not be applied" in ran.err
 
 
-async def test_a_change_with_an_unknown_outcome_is_not_reported_as_not_made(
+async def test_unknown_outcome_is_not_reported_as_unapplied(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     controller.on(policy_pb2.GetPolicyRequest, policy("p1"))
@@ -151,7 +151,7 @@ async def test_a_change_with_an_unknown_outcome_is_not_reported_as_not_made(
     assert "1 of 1 change may not have been applied" in ran.err
 
 
-async def test_domains_are_created_below_their_parents_and_before_their_resources(
+async def test_domains_are_created_under_their_parents_and_before_their_resources(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     for kind, module in (("Domain", domain_pb2), ("Node", node_pb2), ("Policy", policy_pb2)):
@@ -236,7 +236,7 @@ async def test_a_node_in_another_domain_is_not_moved(
     assert "souverixctl set placement n1 --domain a1" in ran.err
 
 
-async def test_on_a_terminal_it_asks_before_the_first_change(
+async def test_terminal_prompts_before_the_first_change(
     serve: Serve,
     controller: ScriptedController,
     tmp_path: Path,
@@ -289,7 +289,7 @@ async def test_on_a_terminal_it_asks_before_the_first_change(
         ("owner: a", "contains no resources"),
     ],
 )
-def test_a_mistake_names_file_document_and_field(tmp_path: Path, text: str, cause: str) -> None:
+def test_error_identifies_file_document_and_field(tmp_path: Path, text: str, cause: str) -> None:
     (tmp_path / ".github").mkdir()
     (tmp_path / ".github" / "ci.yaml").write_text("on: push")
     (tmp_path / "bad.yaml").write_text(text)

@@ -1,4 +1,4 @@
-"""Nodes, domains, desired state, observations: what is sent and what is shown."""
+"""Requests and output of the node, domain, desired state and observation commands."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def test_pages_are_joined_and_filters_are_sent(
     assert (first.domain, first.include_subtree, first.filter) == ("a", True, "mode = LIVE")
 
 
-async def test_a_limit_stops_and_says_that_there_is_more(
+async def test_limit_truncates_the_list_and_indicates_more_results(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1")], next_page_token="t1")
@@ -57,7 +57,7 @@ async def test_a_limit_stops_and_says_that_there_is_more(
     assert controller.calls[0].request.page_size == 1
 
 
-async def test_a_controller_that_repeats_tokens_does_not_trap_the_reader(
+async def test_repeated_page_token_does_not_cause_an_infinite_loop(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(node_pb2.ListNodesRequest, node_pb2.ListNodesResponse(next_page_token="t1"))
@@ -66,7 +66,7 @@ async def test_a_controller_that_repeats_tokens_does_not_trap_the_reader(
     assert "same page token twice" in ran.err
 
 
-async def test_a_node_is_created_from_a_file_with_flags_on_top(
+async def test_flags_override_the_file_when_creating_a_node(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     controller.on(
@@ -93,7 +93,7 @@ async def test_a_node_is_created_from_a_file_with_flags_on_top(
     assert sent.desired_state.components["app"].target_version == "2.1.0"
 
 
-async def test_a_file_that_describes_another_resource_is_refused(
+async def test_file_for_another_resource_is_rejected(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     file = tmp_path / "node.json"
@@ -103,7 +103,7 @@ async def test_a_file_that_describes_another_resource_is_refused(
     assert "describes nodes/other, not nodes/n1" in ran.err
 
 
-async def test_set_node_names_the_fields_it_changes(
+async def test_set_node_lists_changed_fields_in_the_update_mask(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     controller.on(
@@ -152,7 +152,7 @@ async def test_a_printed_node_is_set_with_its_desired_state(
     )
 
 
-async def test_set_domain_names_the_fields_it_changes(
+async def test_set_domain_lists_changed_fields_in_the_update_mask(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     held = domain_pb2.Domain(id="a3")
@@ -200,7 +200,7 @@ async def test_set_domain_names_the_fields_it_changes(
     assert rules.domain.spec.quarantine.failed_after.seconds == 1800
 
 
-async def test_domains_get_and_lose_windows_freezes_and_demands(
+async def test_domain_windows_freezes_and_requirements_are_set_and_removed(
     serve: Serve, controller: ScriptedController
 ) -> None:
     changed = domain_pb2.UpdateDomainResponse(domain=domain_pb2.Domain(id="a3"), receipt=RECEIPT)
@@ -236,7 +236,7 @@ async def test_domains_get_and_lose_windows_freezes_and_demands(
         assert refused.exit_code == ExitCode.USAGE
 
 
-async def test_desired_state_keeps_what_is_not_named_and_guards_it_by_etag(
+async def test_desired_state_update_preserves_other_fields_and_uses_an_etag(
     serve: Serve, controller: ScriptedController
 ) -> None:
     held = node_pb2.Node(id="n1", etag="e1")
@@ -272,7 +272,7 @@ async def test_desired_state_keeps_what_is_not_named_and_guards_it_by_etag(
     assert sent.node.etag == "e1"
 
 
-async def test_versions_of_components_change_only_those_that_are_named(
+async def test_only_the_specified_component_versions_change(
     serve: Serve, controller: ScriptedController
 ) -> None:
     held = node_pb2.Node(id="n1", etag="e1")
@@ -292,7 +292,7 @@ async def test_versions_of_components_change_only_those_that_are_named(
     }
 
 
-async def test_a_change_of_the_document_is_repeated_if_others_write_in_between(
+async def test_document_update_is_retried_after_a_concurrent_write(
     serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(requests, "ATTEMPT_INTERVAL_S", 0)
@@ -346,7 +346,7 @@ async def test_a_retried_write_keeps_the_document_from_stdin(
     assert MessageToDict(retry.node.desired_state.components["app"].configuration) == {"a": 1}
 
 
-async def test_desired_state_replaced_by_nothing_is_declared_no_more(
+async def test_empty_replacement_clears_the_desired_state(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(
@@ -361,7 +361,7 @@ async def test_desired_state_replaced_by_nothing_is_declared_no_more(
     assert not sent.node.desired_state.ListFields()
 
 
-async def test_desired_state_without_anything_to_declare_is_refused(
+async def test_desired_state_update_without_values_is_rejected(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(node_pb2.GetNodeRequest, node_pb2.GetNodeResponse(node=NODE))
@@ -386,7 +386,7 @@ async def test_a_node_is_moved_and_deleted_with_a_reason(
     assert controller.requests(node_pb2.DeleteNodeRequest)[0].name == "nodes/n1"
 
 
-async def test_unconfirmed_and_repeated_writes_are_said_so(
+async def test_unconfirmed_and_duplicate_writes_are_reported(
     serve: Serve, controller: ScriptedController
 ) -> None:
     receipt = WriteReceipt(
@@ -398,7 +398,7 @@ async def test_unconfirmed_and_repeated_writes_are_said_so(
     assert "was already applied" in ran.err
 
 
-async def test_validate_only_says_that_nothing_was_written(
+async def test_validate_only_reports_that_nothing_was_written(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(node_pb2.DeleteNodeRequest, node_pb2.DeleteNodeResponse())
@@ -435,7 +435,7 @@ async def test_a_domain_needs_an_id_and_a_parent(
         ("node", "domains/a1", "domain"),
     ],
 )
-async def test_the_name_of_another_kind_is_recognised(verb: str, name: str, kind: str) -> None:
+async def test_resource_name_of_another_kind_is_detected(verb: str, name: str, kind: str) -> None:
     ran = await ctl("get", verb, name, "--server", "127.0.0.1:1")
     assert ran.exit_code == ExitCode.USAGE
     assert f"'{name}' is the name of a {kind}" in ran.err
@@ -450,7 +450,7 @@ async def test_observations_are_listed(serve: Serve, controller: ScriptedControl
     assert "inventory" in asked.aspects
 
 
-async def test_a_write_that_is_not_durable_in_time_where_it_was_asked_for_ends_with_exit_code_7(
+async def test_durability_timeout_exits_with_code_7(
     serve: Serve, controller: ScriptedController
 ) -> None:
     late = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1"])
@@ -468,7 +468,7 @@ async def test_a_write_that_is_not_durable_in_time_where_it_was_asked_for_ends_w
     assert (await ctl(*write)).exit_code == ExitCode.OK
 
 
-async def test_a_write_that_was_only_validated_is_not_waited_for(
+async def test_validate_only_does_not_wait_for_durability(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(node_pb2.UpdateNodeRequest, node_pb2.UpdateNodeResponse(receipt=WriteReceipt()))
@@ -479,7 +479,7 @@ async def test_a_write_that_was_only_validated_is_not_waited_for(
     assert ran.exit_code == ExitCode.OK, ran.err
 
 
-def test_every_verb_that_waits_for_durability_says_when_it_was_in_vain() -> None:
+def test_every_verb_that_waits_for_durability_reports_a_timeout() -> None:
     def verbs(group: click.Group) -> Iterator[click.Command]:
         for command in verbs_of(group).values():
             if isinstance(command, click.Group):

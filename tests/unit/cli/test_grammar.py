@@ -1,4 +1,4 @@
-"""The rules of the command tree: few commands, one spelling for each, and one meaning for each option."""
+"""Command tree conventions: a small command set, no aliases, and consistent options."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def options_of(command: click.Command) -> dict[str, click.Option]:
     return {name: each for each in options for name in each.opts}
 
 
-def test_there_are_few_commands() -> None:
+def test_command_count_is_limited() -> None:
     assert len(program.commands) <= 26
 
 
-async def test_the_help_begins_with_all_commands_and_their_whole_summaries() -> None:
+async def test_help_starts_with_all_commands_and_untruncated_summaries() -> None:
     commands, _, _ = (await ctl("--help")).out.partition("Examples:")
     text = " ".join(commands.split())
     assert "--server" not in text
@@ -65,7 +65,7 @@ def test_no_option_has_two_long_names() -> None:
             assert sum(name.startswith("--") for name in option.opts) == 1, (path, option.opts)
 
 
-def test_every_kind_has_a_verb_and_every_command_of_a_verb_is_a_kind() -> None:
+def test_every_kind_has_a_verb_and_every_subcommand_is_a_kind() -> None:
     names = {name for verb in verbs.ALL for name in verb.commands}
     assert {KINDS[name][0] for name in names} == {forms[0] for forms in KINDS.values()}
 
@@ -91,7 +91,7 @@ def test_no_command_gives_an_option_of_the_program_another_meaning() -> None:
             assert name not in shared or option.callback is shared[name].callback, (path, name)
 
 
-def test_no_two_options_of_a_command_share_their_value() -> None:
+def test_options_of_a_command_have_distinct_parameter_names() -> None:
     assert not [
         path
         for path, command in COMMANDS.items()
@@ -99,7 +99,7 @@ def test_no_two_options_of_a_command_share_their_value() -> None:
     ]
 
 
-def test_a_domain_that_selects_comes_with_the_subtree() -> None:
+def test_commands_that_filter_by_domain_also_accept_subtree() -> None:
     without = {
         path
         for path, command in COMMANDS.items()
@@ -151,5 +151,5 @@ async def test_an_option_is_suggested_only_where_it_exists() -> None:
         ),
     ],
 )
-async def test_a_habit_from_kubectl_is_answered_with_our_spelling(guess: str, hint: str) -> None:
+async def test_kubectl_syntax_suggests_the_souverixctl_equivalent(guess: str, hint: str) -> None:
     assert hint in (await ctl(*guess.split())).err

@@ -1,4 +1,4 @@
-"""The graph: what is asked, how it is drawn for people and for Graphviz, and how relationships are written."""
+"""Graph commands: queries, text and Graphviz output, and relationship changes."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def test_the_tree_shows_each_vertex_once_and_edges_with_their_health(
     assert request.direction == graph_pb2.EDGE_DIRECTION_OUT
 
 
-async def test_a_bare_name_is_a_domain_first_and_then_a_node(
+async def test_bare_name_resolves_to_a_domain_before_a_node(
     controller: ScriptedController, serve: Serve
 ) -> None:
     missing = Fail(grpc.StatusCode.NOT_FOUND, reason="NOT_FOUND")
@@ -119,7 +119,7 @@ ATTRIBUTES = rf"\[(?:\w+=(?:{QUOTED}|\w+))(?:, \w+=(?:{QUOTED}|\w+))*\]"
 STATEMENT = re.compile(rf"  (?:rankdir=LR|{QUOTED}(?: -> {QUOTED})? {ATTRIBUTES});")
 
 
-def test_dot_is_well_formed_whatever_names_hold() -> None:
+def test_dot_output_is_valid_for_arbitrary_names() -> None:
     lines = list(render_dot(answer()))
     assert lines[0] == "digraph fleet {"
     assert lines[-1] == "}"
@@ -128,7 +128,7 @@ def test_dot_is_well_formed_whatever_names_hold() -> None:
 
 
 @pytest.mark.parametrize("text", [HOSTILE, "\\", '"', "a\nb", "\x1b[31m", "", "\\n"])
-def test_a_quotation_is_ended_by_nothing_in_it(text: str) -> None:
+def test_dot_strings_are_fully_escaped(text: str) -> None:
     assert re.fullmatch(QUOTED, quote_dot_string(text))
     assert all(character.isprintable() for character in quote_dot_string(text))
 
@@ -188,14 +188,14 @@ async def test_a_watch_draws_the_graph_and_then_each_change(
     ]
 
 
-async def test_a_drawing_for_graphviz_is_not_watched(
-    controller: ScriptedController, serve: Serve
-) -> None:
+async def test_dot_output_cannot_be_watched(controller: ScriptedController, serve: Serve) -> None:
     ran = await ctl("get", "graph", "--watch", "--dot", "--server", await serve(controller))
     assert ran.exit_code == ExitCode.USAGE
 
 
-async def test_impact_names_what_is_lost(controller: ScriptedController, serve: Serve) -> None:
+async def test_impact_lists_the_affected_vertices(
+    controller: ScriptedController, serve: Serve
+) -> None:
     impact = graph_impact()
     controller.on(graph_pb2.GetImpactRequest, impact)
     ran = await ctl(
@@ -258,7 +258,7 @@ async def test_a_relationship_is_created_between_nodes_and_domains(
     assert request.request_id
 
 
-async def test_a_change_names_the_fields_it_changes(
+async def test_update_mask_lists_the_changed_fields(
     controller: ScriptedController, serve: Serve
 ) -> None:
     controller.on(

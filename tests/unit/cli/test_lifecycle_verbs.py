@@ -1,4 +1,4 @@
-"""Lifecycle, histories and overview: what is sent and what is shown."""
+"""Requests and output of the lifecycle, history and overview commands."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def moved(phase: str, state: str = "") -> node_pb2.TransitionNodeResponse:
     return node_pb2.TransitionNodeResponse(node=node, receipt=RECEIPT)
 
 
-async def test_maintenance_is_entered_until_a_time(
+async def test_maintenance_is_entered_with_an_end_time(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(node_pb2.TransitionNodeRequest, moved("UPDATING", "MAINTENANCE_SCHEDULED"))
@@ -84,7 +84,7 @@ async def test_a_checklist_step_and_new_hardware_are_sent(
     assert "--duration and --exit-condition" in both.err
 
 
-async def test_all_nodes_that_match_are_moved_and_those_that_refuse_are_listed(
+async def test_bulk_transition_applies_to_matching_nodes_and_lists_rejections(
     serve: Serve, controller: ScriptedController
 ) -> None:
     nodes = [node_pb2.Node(id=f"n{n}", name=f"nodes/n{n}", domain="a1") for n in (1, 2)]
@@ -106,7 +106,7 @@ async def test_all_nodes_that_match_are_moved_and_those_that_refuse_are_listed(
     assert first.request_id != second.request_id
 
 
-async def test_a_refusal_shows_the_legal_transitions(
+async def test_rejection_shows_the_allowed_transitions(
     serve: Serve, controller: ScriptedController
 ) -> None:
     refused = Fail(
@@ -178,7 +178,7 @@ async def test_histories_are_shown_oldest_first(
     assert document["events"][1]["document"]["reason"] == "connection_lost"
 
 
-async def test_events_of_a_node_are_shown_with_the_time_of_the_node(
+async def test_node_events_are_shown_with_node_timestamps(
     serve: Serve, controller: ScriptedController
 ) -> None:
     told = observation_pb2.LocalEvent(
@@ -250,7 +250,7 @@ async def test_the_overview_counts_by_mode_phase_and_drift(
     assert (request.domain, request.include_subtree) == ("region-a", True)
 
 
-async def test_a_node_whose_controller_is_cut_off_is_never_shown_as_live(
+async def test_node_of_a_disconnected_controller_is_never_shown_as_live(
     serve: Serve, controller: ScriptedController
 ) -> None:
     known = connectivity_pb2.Connectivity(

@@ -1,4 +1,4 @@
-"""What all lists share: formats, label selectors, watches, and the completion of names."""
+"""Features common to all lists: output formats, label selectors, watches and name completion."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def address(serve: Serve, controller: ScriptedController) -> str:
 
 
 @pytest.mark.parametrize(("text", "selected"), SELECTIONS.items())
-def test_a_selector_means_what_it_means_to_kubectl(text: str, selected: str) -> None:
+def test_selectors_have_kubectl_semantics(text: str, selected: str) -> None:
     selector = parse_selector(text)
     assert "".join(id for id, labels in LABELS.items() if selector.matches(labels)) == selected
 
@@ -80,12 +80,12 @@ def test_a_selector_means_what_it_means_to_kubectl(text: str, selected: str) -> 
     "text",
     ["", " ", ",", "a,", "=b", "a b", "a in ()", "a in (b", "!a=b", "a=b=c", "a=*", 'a="b"', "a>1"],
 )
-def test_an_invalid_or_empty_selector_is_refused(text: str) -> None:
+def test_invalid_or_empty_selector_is_rejected(text: str) -> None:
     with pytest.raises(BadInput, match="invalid label selector"):
         parse_selector(text)
 
 
-async def test_the_limit_counts_what_the_selector_matches(address: str) -> None:
+async def test_limit_applies_after_the_selector(address: str) -> None:
     ran = await ctl(
         "get", "policies", "-l", "!tier", "--limit", "2", "-o", "name", "--server", address
     )
@@ -95,7 +95,9 @@ async def test_the_limit_counts_what_the_selector_matches(address: str) -> None:
     assert [each["id"] for each in json.loads(ran.out)["policies"]] == ["a"]
 
 
-async def test_the_controller_selects_nodes(address: str, controller: ScriptedController) -> None:
+async def test_node_selectors_are_evaluated_server_side(
+    address: str, controller: ScriptedController
+) -> None:
     selection = ("--filter", "mode = LIVE OR unknown", "-l", "site=harbour")
     ran = await ctl("get", "nodes", *selection, "-o", "name", "--server", address)
     assert ran.out.split() == ["nodes/edge-7", "nodes/edge-8"]
@@ -118,7 +120,7 @@ async def test_wide_and_csv_add_the_labels(address: str) -> None:
     )
 
 
-async def test_a_watch_shows_what_enters_and_leaves_the_selection(address: str) -> None:
+async def test_watch_shows_resources_entering_and_leaving_the_selection(address: str) -> None:
     ran = await ctl("get", "policies", "-w", "-l", "site=harbour", "--server", address)
     assert [line.split()[:2] for line in ran.out.splitlines()] == [
         ["EVENT", "POLICY"],
@@ -141,7 +143,7 @@ async def test_a_watch_shows_what_enters_and_leaves_the_selection(address: str) 
         (("delete", "node", "edge-7", "-o", "csv"), "does not support -o csv"),
     ],
 )
-async def test_what_a_command_cannot_do_is_refused_before_any_call(
+async def test_unsupported_option_is_rejected_before_any_request(
     address: str, controller: ScriptedController, arguments: tuple[str, ...], reason: str
 ) -> None:
     ran = await ctl(*arguments, "--server", address)
@@ -156,7 +158,7 @@ async def test_names_are_completed(address: str, controller: ScriptedController)
     assert await completions(f"get commands --server {address} --node", "edge-7") == ["edge-7"]
 
 
-def test_every_get_has_the_formats_and_takes_or_explains_l_and_w() -> None:
+def test_every_get_supports_formats_and_accepts_or_explains_selector_and_watch() -> None:
     downloads = {"blob", "files", "join-command", "verification-summary"}
     nameless = {*downloads, "events", "history", "move", "observations", "paths", "rotation"}
     for kind, command in verbs_of(verbs.get).items():

@@ -1,4 +1,4 @@
-"""The program itself: help, completion, interruption, and a reader that goes away."""
+"""Top-level CLI behaviour: help, usage errors and version output."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def test_every_verb_has_help() -> None:
         assert "Usage: souverixctl" in ran.out, path
 
 
-def test_summaries_in_the_list_are_those_of_the_verbs() -> None:
+def test_command_list_summaries_match_each_verbs_help() -> None:
     for name, verb in verbs_of(program).items():
         for limit in (45, 200):  # of completion, and more than any
             listed = program.commands[name].get_short_help_str(limit)
@@ -56,7 +56,7 @@ def examples(command: click.Command) -> list[str]:
     return [re.split(r" [|>#] |  +#", line)[0] for line in typed]
 
 
-async def test_every_help_shows_examples_that_the_program_understands() -> None:
+async def test_every_help_page_has_valid_examples() -> None:
     for path in [(), *leaves(program)]:
         shown = examples(command_at(path))
         assert shown or path == ("completion",)
@@ -76,7 +76,7 @@ async def test_the_examples_of_command_groups_use_existing_options() -> None:
             assert ran.exit_code == ExitCode.OK, (example, ran.err)
 
 
-def test_every_option_says_what_it_does_and_what_it_takes() -> None:
+def test_every_option_documents_its_purpose_and_value() -> None:
     for path in leaves(program):
         options = [each for each in command_at(path).params if isinstance(each, click.Option)]
         for option in options:
@@ -96,7 +96,7 @@ def test_every_option_says_what_it_does_and_what_it_takes() -> None:
         ("-o", "xml", "get", "nodes"),
     ],
 )
-async def test_wrong_usage_is_said_on_stderr(arguments: tuple[str, ...]) -> None:
+async def test_usage_errors_are_printed_to_stderr(arguments: tuple[str, ...]) -> None:
     ran = await ctl(*arguments)
     assert ran.exit_code == ExitCode.USAGE
     assert ran.out == ""

@@ -1,4 +1,4 @@
-"""One node in full, and lists by filter: what is sent and what is shown."""
+"""Requests and output for node details and filtered node lists."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def known(controller: ScriptedController) -> ScriptedController:
     return controller
 
 
-async def test_a_node_is_shown_desired_beside_actual_with_its_timeline(
+async def test_node_shows_desired_state_actual_state_and_timeline(
     serve: Serve, known: ScriptedController
 ) -> None:
     address = await serve(known)
@@ -92,7 +92,7 @@ async def test_components_are_shown_with_their_health_and_last_update(
         assert shown in whole.out
 
 
-async def test_software_is_shown_with_what_is_measured_and_verified(
+async def test_software_shows_measurement_and_verification_status(
     serve: Serve, controller: ScriptedController
 ) -> None:
     twin = node_pb2.Node(name="nodes/n1", id="n1")
@@ -120,7 +120,7 @@ async def test_software_is_shown_with_what_is_measured_and_verified(
     assert "provenance" not in shown
 
 
-async def test_beside_a_cut_current_nodes_are_shown_without_what_rests_on_policies(
+async def test_current_read_during_a_partition_omits_policy_dependent_fields(
     serve: Serve, controller: ScriptedController
 ) -> None:
     refusal = Fail(
@@ -140,7 +140,7 @@ async def test_beside_a_cut_current_nodes_are_shown_without_what_rests_on_polici
     assert not {"drift", "effective_desired_state"} & masks[1]
 
 
-async def test_a_past_time_is_written_out_or_as_long_ago(
+async def test_past_time_can_be_absolute_or_relative(
     serve: Serve, known: ScriptedController
 ) -> None:
     address = await serve(known)
@@ -156,7 +156,7 @@ async def test_a_past_time_is_written_out_or_as_long_ago(
         ).exit_code == ExitCode.USAGE
 
 
-async def test_reports_stay_out_of_the_timeline_unless_asked_for(
+async def test_timeline_omits_reports_unless_requested(
     serve: Serve, known: ScriptedController
 ) -> None:
     address = await serve(known)
@@ -182,7 +182,7 @@ async def test_events_show_their_domain_after_a_move(
         assert re.search(r"a2 +placement", ran.out)
 
 
-async def test_the_policy_in_force_is_shown_beside_the_one_to_follow(
+async def test_active_policy_is_shown_next_to_the_desired_policy(
     serve: Serve, controller: ScriptedController
 ) -> None:
     twin = node_pb2.Node(name="nodes/n1", id="n1")
@@ -202,7 +202,7 @@ async def test_the_policy_in_force_is_shown_beside_the_one_to_follow(
     assert re.search(r"policy +base v2.1 +base v2.0 +differs", differs.out)
 
 
-async def test_why_shows_the_value_that_each_source_declares(
+async def test_explanation_shows_the_value_from_each_source(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = node_pb2.ExplainNodeResponse(
@@ -220,7 +220,7 @@ async def test_why_shows_the_value_that_each_source_declares(
         assert shown in ran.out
 
 
-async def test_why_shows_the_events_behind_a_value(
+async def test_explanation_shows_the_events_behind_a_value(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = node_pb2.ExplainNodeResponse(field="lifecycle.phase")
@@ -241,7 +241,9 @@ async def test_why_shows_the_events_behind_a_value(
     assert (request.name, request.field) == ("nodes/n1", "phase")
 
 
-async def test_lists_take_filters_and_orders(serve: Serve, controller: ScriptedController) -> None:
+async def test_lists_support_filtering_and_sorting(
+    serve: Serve, controller: ScriptedController
+) -> None:
     reply = node_pb2.ListNodesResponse(nodes=[node_pb2.Node(id="n1")])
     reply.read_model.pending_node_count = 3
     controller.on(node_pb2.ListNodesRequest, reply)
@@ -256,7 +258,7 @@ async def test_lists_take_filters_and_orders(serve: Serve, controller: ScriptedC
     assert request.include_subtree
 
 
-async def test_counts_are_shown_with_those_of_other_values_and_of_all(
+async def test_grouped_counts_include_others_and_total_rows(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = node_pb2.CountNodesResponse(

@@ -1,4 +1,4 @@
-"""Conflicts, audit, federation and authority: what is sent, shown and returned."""
+"""Requests, output and exit codes of the conflict, audit, federation and authority commands."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def conflict() -> conflict_pb2.Conflict:
     )
 
 
-async def test_conflicts_show_their_values_and_a_loser_is_restored(
+async def test_conflict_values_are_shown_and_the_losing_value_is_restored(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(
@@ -84,7 +84,7 @@ async def test_conflicts_show_their_values_and_a_loser_is_restored(
     assert (sent.name, sent.controller, sent.sequence) == ("conflicts/k1", "a1-control", 9)
 
 
-async def test_restoring_a_policy_of_many_nodes_needs_yes(
+async def test_restoring_a_policy_that_affects_many_nodes_requires_confirmation(
     serve: Serve, controller: ScriptedController
 ) -> None:
     of_node = conflict_pb2.Conflict(domain="a1", resource="nodes/n1", aspect="desired_state")
@@ -137,7 +137,7 @@ READING = audit_pb2.VerifyAuditResponse(
         ([summary()], 1, "nothing was verified"),
     ],
 )
-async def test_the_exit_code_of_verify_says_intact_or_not(
+async def test_verify_exit_code_reflects_log_integrity(
     serve: Serve,
     controller: ScriptedController,
     steps: list[audit_pb2.VerifyAuditResponse],
@@ -302,7 +302,7 @@ async def test_the_lag_of_a_domain_is_listed_over_time(
     assert 0 <= time.time() - 7 * 86400 - asked.start_time.seconds < 60
 
 
-async def test_sync_now_ends_well_only_when_level(
+async def test_sync_now_succeeds_only_when_in_sync(
     serve: Serve, controller: ScriptedController
 ) -> None:
     behind = controller_pb2.SyncNowResponse(

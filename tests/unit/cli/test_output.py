@@ -1,4 +1,4 @@
-"""Output formats: tables for people, JSON and YAML for programs, nothing that acts on a terminal."""
+"""Table, JSON and YAML output, and escaping of terminal control sequences."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.unit.cli.listed_nodes import node
 from tests.unit.cli.scripted import ctl
 
 
-async def test_a_table_shows_ages_marks_and_freshness(address: str) -> None:
+async def test_table_shows_ages_flags_and_freshness(address: str) -> None:
     ran = await ctl("get", "nodes", "--server", address)
     assert ran.exit_code == ExitCode.OK
     header, first, second, _ = ran.out.splitlines()
@@ -38,7 +38,7 @@ async def test_piped_output_has_no_colours_and_no_trailing_spaces(address: str) 
     assert all(line == line.rstrip() for line in ran.out.splitlines())
 
 
-async def test_json_is_protobufs_json_of_the_reply(address: str) -> None:
+async def test_json_output_uses_the_protobuf_json_mapping(address: str) -> None:
     ran = await ctl("get", "nodes", "--server", address, "-o", "json")
     reply = json.loads(ran.out)
     assert set(reply) == {"nodes", "asOfTime"}
@@ -47,14 +47,16 @@ async def test_json_is_protobufs_json_of_the_reply(address: str) -> None:
     assert reply["nodes"][2]["id"] == "n\x1b[31m\x9b3"
 
 
-async def test_yaml_holds_the_same_as_json(address: str) -> None:
+async def test_yaml_and_json_contain_the_same_data(address: str) -> None:
     as_json = await ctl("-o", "json", "get", "nodes", "--server", address)
     as_yaml = await ctl("-o", "yaml", "get", "nodes", "--server", address)
     assert yaml.safe_load(as_yaml.out) == json.loads(as_json.out)
 
 
 @pytest.mark.parametrize("format", ["table", "json", "yaml"])
-async def test_text_from_the_fleet_cannot_act_on_a_terminal(address: str, format: str) -> None:
+async def test_fleet_data_cannot_inject_terminal_control_sequences(
+    address: str, format: str
+) -> None:
     ran = await ctl("get", "nodes", "--server", address, "-o", format)
     assert "n\\x1b[31m" in ran.out or "n\\u001b[31m" in ran.out or "n\\e[31m" in ran.out
     assert not {"\x1b", "\x9b"} & set(ran.out)
@@ -68,7 +70,7 @@ async def test_forced_colours_do_not_reach_a_pipe(
     assert "\x1b" not in ran.out
 
 
-def test_a_description_shows_age_and_exact_time_and_short_words() -> None:
+def test_describe_shows_age_exact_time_and_short_enum_names() -> None:
     as_of = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=17, minutes=1)
     twin = node("n1", as_of_time=Timestamp(seconds=int(as_of.timestamp())))
     twin.spec.labels["rack"] = "7"
@@ -88,7 +90,7 @@ def test_a_description_shows_age_and_exact_time_and_short_words() -> None:
     assert "          - 0.5" in lines
 
 
-def test_a_large_table_is_printed_in_little_time(capsys: pytest.CaptureFixture[str]) -> None:
+def test_large_table_prints_quickly(capsys: pytest.CaptureFixture[str]) -> None:
     rows: list[list[Cell]] = [
         [f"n{number}", styled("LIVE", "green"), "\u6771\u4eac"] for number in range(10_000)
     ]
@@ -100,7 +102,7 @@ def test_a_large_table_is_printed_in_little_time(capsys: pytest.CaptureFixture[s
     assert len(lines) == 10_001
 
 
-def test_a_description_leaves_out_what_is_empty() -> None:
+def test_describe_omits_empty_fields() -> None:
     twin = node_pb2.Node(id="n1")
     twin.connectivity.link.SetInParent()
     twin.desired_state.components["app"].configuration.SetInParent()
@@ -114,12 +116,12 @@ def test_a_description_leaves_out_what_is_empty() -> None:
     ]
 
 
-def test_a_counted_noun_agrees_with_its_number() -> None:
+def test_nouns_are_pluralized_by_count() -> None:
     assert [counted(number, "node") for number in (0, 1, 2)] == ["0 nodes", "1 node", "2 nodes"]
     assert counted(2, "more batch") == "2 more batches"
 
 
-def test_a_description_shows_what_remains_of_a_refused_backlog() -> None:
+def test_describe_shows_the_remainder_of_a_rejected_backlog() -> None:
     twin = node("n1")
     twin.reconnect_incident.CopyFrom(
         reconnect_pb2.ReconnectIncident(
@@ -144,7 +146,7 @@ def test_a_description_shows_what_remains_of_a_refused_backlog() -> None:
         assert line in lines
 
 
-def test_an_enum_value_newer_than_this_program_shows_as_its_number() -> None:
+def test_unknown_enum_value_is_shown_as_a_number() -> None:
     scope = domain_pb2.DomainSpec()
     scope.MergeFromString(bytes([3 << 3, 99]))
     assert list(describe(scope)) == ["kind: 99"]

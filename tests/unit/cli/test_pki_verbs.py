@@ -1,4 +1,4 @@
-"""Certificates made on the command line, in real files; the openssl command reads what is made."""
+"""Creating certificate files with the `pki` commands."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def ceremony() -> None:
     await pki("issue-ca", "region-a", "--ca-dir", "ca-global", "--out", "ca-region-a")
 
 
-async def test_from_the_root_to_a_controller(at: Path) -> None:
+async def test_chain_is_issued_from_the_root_to_a_controller(at: Path) -> None:
     await ceremony()
     await pki(
         *("issue", "controller", "region-a-control", "--ca-dir", "ca-region-a"),
@@ -41,7 +41,7 @@ async def test_from_the_root_to_a_controller(at: Path) -> None:
     assert "is valid and chains" in ran.err
 
 
-async def test_a_key_need_not_travel(at: Path) -> None:
+async def test_certificate_is_issued_without_transferring_the_key(at: Path) -> None:
     await ceremony()
     await pki("request", "--ca-key", "--out", "ca-zone")
     await pki(
@@ -61,7 +61,7 @@ async def test_a_key_need_not_travel(at: Path) -> None:
     assert "is valid and chains" in (await pki("inspect", "gw")).err
 
 
-async def test_nothing_is_overwritten_unless_told(at: Path) -> None:
+async def test_files_are_not_overwritten_by_default(at: Path) -> None:
     await ceremony()
     issue = ("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice")
     await pki(*issue)
@@ -79,7 +79,7 @@ async def test_nothing_is_overwritten_unless_told(at: Path) -> None:
     assert (at / "alice/identity.pem").read_bytes() != before
 
 
-async def test_while_roots_are_exchanged_a_renewal_trusts_the_old_one_and_the_new(at: Path) -> None:
+async def test_renewal_during_root_rotation_trusts_both_roots(at: Path) -> None:
     await ceremony()
     old = (at / "root/roots.pem").read_bytes()
     await pki("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice")
@@ -129,7 +129,7 @@ async def test_while_roots_are_exchanged_a_renewal_trusts_the_old_one_and_the_ne
         ),
     ],
 )
-async def test_what_cannot_be_made_says_why_and_leaves_nothing(
+async def test_failed_creation_reports_the_reason_and_leaves_no_files(
     at: Path, arguments: tuple[str, ...], said: str
 ) -> None:
     await ceremony()
@@ -140,7 +140,7 @@ async def test_what_cannot_be_made_says_why_and_leaves_nothing(
     assert not (at / "new").exists()
 
 
-async def test_a_wrong_passphrase_opens_nothing(at: Path) -> None:
+async def test_wrong_passphrase_is_rejected(at: Path) -> None:
     await ceremony()
     (at / "guess").write_text("another passphrase")
     ran = await ctl(
@@ -151,7 +151,7 @@ async def test_a_wrong_passphrase_opens_nothing(at: Path) -> None:
     assert "wrong passphrase" in ran.err
 
 
-async def test_a_chain_that_is_not_good_ends_with_its_own_code(at: Path) -> None:
+async def test_invalid_chain_has_a_distinct_exit_code(at: Path) -> None:
     await ceremony()
     await pki("issue", "user", "alice", "--ca-dir", "ca-region-a", "--out", "alice")
     await pki(

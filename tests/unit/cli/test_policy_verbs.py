@@ -1,4 +1,4 @@
-"""Policies: what is sent and what is shown."""
+"""Requests and output of the policy commands."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.unit.cli.scripted import ScriptedController, ctl
 RECEIPT = WriteReceipt(domain="a1", controller="a1-control", durable_at=["a1", "global"])
 
 
-async def test_set_policy_keeps_what_flags_do_not_name(
+async def test_set_policy_preserves_unspecified_fields(
     serve: Serve, controller: ScriptedController
 ) -> None:
     held = policy_pb2.Policy(
@@ -38,7 +38,7 @@ async def test_set_policy_keeps_what_flags_do_not_name(
     assert nothing.exit_code == ExitCode.USAGE
 
 
-async def test_what_get_printed_can_be_edited_and_set(
+async def test_output_of_get_can_be_edited_and_passed_to_set(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     held = policy_pb2.Policy(
@@ -65,7 +65,7 @@ async def test_what_get_printed_can_be_edited_and_set(
     assert (list(sent.update_mask.paths), sent.policy.etag) == (["spec"], "e1")
 
 
-async def test_policies_of_domains_above_are_mentioned(
+async def test_ancestor_domain_policies_are_mentioned(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = policy_pb2.ListPoliciesResponse(inherited_from=["global", "region-a"])
@@ -78,7 +78,7 @@ async def test_policies_of_domains_above_are_mentioned(
 
 
 @pytest.mark.parametrize("name", ["p1", "a/b/c", "/p1", "a1/", "domains/a1/p/p1"])
-async def test_a_name_that_is_no_policys_is_refused(name: str) -> None:
+async def test_invalid_policy_name_is_rejected(name: str) -> None:
     ran = await ctl("get", "policy", name, "--server", "127.0.0.1:1")
     assert ran.exit_code == ExitCode.USAGE
     assert "DOMAIN/ID" in ran.err

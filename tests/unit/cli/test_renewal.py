@@ -67,7 +67,7 @@ class Person:
             return client.call(access_pb2.WhoAmIRequest()).principal
 
 
-async def test_runs_at_the_same_time_renew_once_for_a_new_key_and_the_same_lifetime(
+async def test_concurrent_invocations_renew_once_with_a_new_key_and_the_same_lifetime(
     zone: Enrolling,
 ) -> None:
     alice = Person(zone, 0.5)
@@ -82,7 +82,7 @@ async def test_runs_at_the_same_time_renew_once_for_a_new_key_and_the_same_lifet
     assert not alice.notes
 
 
-async def test_a_young_certificate_is_not_renewed(zone: Enrolling) -> None:
+async def test_recently_issued_certificate_is_not_renewed(zone: Enrolling) -> None:
     alice = Person(zone, 0.01)
     await alice.runs()
     assert alice.credentials == alice.first
@@ -91,7 +91,9 @@ async def test_a_young_certificate_is_not_renewed(zone: Enrolling) -> None:
     assert refused.value.reason == "RENEWAL_TOO_EARLY"
 
 
-async def test_who_has_no_role_is_refused_told_and_not_delayed_again(zone: Enrolling) -> None:
+async def test_renewal_without_a_role_warns_once_and_is_not_retried_immediately(
+    zone: Enrolling,
+) -> None:
     bob = Person(zone, 0.7, "bob")
     await bob.runs()
     await bob.runs()
@@ -101,7 +103,7 @@ async def test_who_has_no_role_is_refused_told_and_not_delayed_again(zone: Enrol
     assert "no role" in note
 
 
-async def test_a_revocation_stops_renewals_and_reaches_the_renewed_certificate(
+async def test_revocation_blocks_renewal_and_covers_the_renewed_certificate(
     zone: Enrolling,
 ) -> None:
     alice = Person(zone, 0.5)
@@ -116,7 +118,7 @@ async def test_a_revocation_stops_renewals_and_reaches_the_renewed_certificate(
     assert refused.value.reason == "CERTIFICATE_REVOKED"
 
 
-async def test_a_renewal_needs_the_key_of_the_certificate(zone: Enrolling) -> None:
+async def test_renewal_requires_the_certificates_key(zone: Enrolling) -> None:
     alice, key = Person(zone, 0.5), new_tls_key()
     request = new_csr(key)
     call = enrollment_pb2.RenewUserCertificateRequest(
@@ -132,7 +134,7 @@ async def test_a_renewal_needs_the_key_of_the_certificate(zone: Enrolling) -> No
     assert refused.value.reason == "RENEWAL_PROOF_INVALID"
 
 
-async def test_a_directory_that_cannot_be_written_is_told_of_in_time(zone: Enrolling) -> None:
+async def test_unwritable_directory_is_reported_before_expiry(zone: Enrolling) -> None:
     early, late = Person(zone, 0.4), Person(zone, 0.7)
     for person in (early, late):
         (person.directory / STAMP_FILE).mkdir()  # Modes do not stop root.
@@ -142,7 +144,7 @@ async def test_a_directory_that_cannot_be_written_is_told_of_in_time(zone: Enrol
     assert not zone.audited("certificate.renewed")
 
 
-async def test_who_was_away_too_long_is_told_the_way(zone: Enrolling) -> None:
+async def test_expired_certificate_prints_recovery_instructions(zone: Enrolling) -> None:
     alice = Person(zone, 1.0)
     await alice.runs()
     assert "create token --user alice" in alice.notes[0]

@@ -1,4 +1,4 @@
-"""`replay` and `delete agent-key`: what is asked for and what is shown."""
+"""Requests and output of the reconnect listing and `delete agent-key`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def running() -> reconnect_pb2.Reconnect:
     return replay
 
 
-async def test_returns_are_shown_with_their_progress(
+async def test_reconnects_are_shown_with_their_progress(
     serve: Serve, controller: ScriptedController
 ) -> None:
     refused = reconnect_pb2.Reconnect(
@@ -76,7 +76,7 @@ async def test_the_limit_counts_only_the_reconnects_of_the_selected_domain(
     assert "only the first 1" in ran.err
 
 
-async def test_returns_are_followed(
+async def test_reconnects_can_be_watched(
     serve: Serve, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done = reconnect_pb2.Reconnect(
@@ -92,7 +92,9 @@ async def test_returns_are_followed(
     assert [(line[0], line[2]) for line in lines] == [("n1", "REPLAYING"), ("n1", "LIVE")]
 
 
-async def test_a_key_is_given_up_for_a_reason(serve: Serve, controller: ScriptedController) -> None:
+async def test_agent_key_is_deleted_with_a_reason(
+    serve: Serve, controller: ScriptedController
+) -> None:
     reply = node_pb2.ResetAgentKeyResponse(node=node_pb2.Node(id="n1", etag="e2"))
     controller.on(node_pb2.ResetAgentKeyRequest, reply)
     address = await serve(controller)

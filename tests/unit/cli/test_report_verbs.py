@@ -58,14 +58,14 @@ async def test_nodes_are_written_to_a_file_and_domains_are_shown(
     ]
 
 
-async def test_the_default_month_is_named(serve: Serve, controller: ScriptedController) -> None:
+async def test_default_month_is_shown(serve: Serve, controller: ScriptedController) -> None:
     controller.on(availability_pb2.ReportAvailabilityRequest, [summary()])
     ran = await ctl("get", "availability", "--server", await serve(controller))
     (request,) = controller.requests(availability_pb2.ReportAvailabilityRequest)
     assert f"showing {request.start_time.ToDatetime():%Y-%m}," in ran.err
 
 
-async def test_a_report_that_breaks_off_leaves_no_file(
+async def test_interrupted_report_leaves_no_file(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     controller.on(availability_pb2.ReportAvailabilityRequest, [node("n1", "a1", 1, 0)])
@@ -76,7 +76,7 @@ async def test_a_report_that_breaks_off_leaves_no_file(
 
 
 @pytest.mark.parametrize("month", ["november", "2026-13", "9999-01"])
-async def test_what_is_no_month_of_the_past_is_refused(
+async def test_invalid_or_future_month_is_rejected(
     serve: Serve, controller: ScriptedController, month: str
 ) -> None:
     ran = await ctl("get", "availability", "--month", month, "--server", await serve(controller))

@@ -1,4 +1,4 @@
-"""Verbs that follow from the declaration of a resource: which requests they send."""
+"""Requests sent by the commands that are generated from resource declarations."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.unit.cli.scripted import ScriptedController, ctl
 RECEIPT = receipt_pb2.WriteReceipt(controller="c", domain="a1")
 
 
-async def test_a_role_binding_is_changed_in_the_fields_that_are_named(
+async def test_role_binding_update_changes_only_the_specified_fields(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = access_pb2.UpdateRoleBindingResponse(receipt=RECEIPT)
@@ -31,7 +31,7 @@ async def test_a_role_binding_is_changed_in_the_fields_that_are_named(
     assert sorted(request.update_mask.paths) == ["spec.members", "spec.role"]
 
 
-async def test_a_domains_only_resource_is_named_by_the_domain(
+async def test_singleton_resource_is_identified_by_its_domain(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     held = artifact_pb2.SupplyPolicy(

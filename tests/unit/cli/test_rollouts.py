@@ -1,4 +1,4 @@
-"""What the command line sends for rollouts, and that it claims no more than is known."""
+"""Rollout commands send the correct requests and report only known status."""
 
 from __future__ import annotations
 
@@ -33,12 +33,12 @@ def script(controller: ScriptedController, report: Any = None, **fields: Any) ->
     return held
 
 
-def test_a_wave_of_no_percent_is_not_a_wave_of_all_nodes() -> None:
+def test_zero_percent_wave_does_not_select_all_nodes() -> None:
     assert parse_wave("10%") == RolloutWave(percent=10)
     assert parse_wave("0%") == RolloutWave(node_filter="0%"), "the controller refuses it"
 
 
-def test_a_wave_has_thresholds_as_numbers_or_shares() -> None:
+def test_wave_thresholds_can_be_counts_or_percentages() -> None:
     wave = parse_wave("lab: tags:lab; max-failed=0; max-failed=5%; min-domains=2")
     assert wave == RolloutWave(
         name="lab", node_filter="tags:lab", max_failed=0, max_failed_percent=5, min_domains=2
@@ -60,7 +60,7 @@ def test_a_wave_has_thresholds_as_numbers_or_shares() -> None:
         ),
     ],
 )
-async def test_a_control_names_its_policy_or_job(
+async def test_control_request_identifies_its_policy_or_job(
     serve: Serve, controller: ScriptedController, command: str, fields: dict[str, Any]
 ) -> None:
     script(controller)
@@ -75,7 +75,7 @@ async def test_a_control_names_its_policy_or_job(
 
 
 @pytest.mark.parametrize(("stable", "outcome"), [("1-cd", "aborted"), ("2-ab", "paused")])
-async def test_an_abort_says_when_it_only_pauses(
+async def test_abort_reports_when_it_only_pauses(
     serve: Serve, controller: ScriptedController, stable: str, outcome: str
 ) -> None:
     script(controller, stable_revision=stable)
@@ -84,7 +84,7 @@ async def test_an_abort_says_when_it_only_pauses(
     assert ("rollout undo a/r" in ran.err) == (outcome == "paused")
 
 
-async def test_an_undo_names_the_revision_to_restore(
+async def test_undo_specifies_the_revision_to_restore(
     serve: Serve, controller: ScriptedController
 ) -> None:
     script(controller)
@@ -98,7 +98,7 @@ async def test_an_undo_names_the_revision_to_restore(
 
 
 @pytest.mark.parametrize("strategy", [None, {}])
-async def test_status_says_that_it_does_not_track_an_unstaged_policy(
+async def test_status_reports_that_an_unstaged_policy_is_not_tracked(
     serve: Serve, controller: ScriptedController, strategy: Any
 ) -> None:
     script(controller, state="ROLLOUT_STATE_COMPLETED", strategy=strategy)
@@ -106,7 +106,7 @@ async def test_status_says_that_it_does_not_track_an_unstaged_policy(
     assert ("get drift" in ran.err) == (strategy is None)
 
 
-async def test_a_job_takes_the_strategy_options(
+async def test_job_accepts_the_strategy_options(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(job_pb2.CreateJobRequest, job_pb2.CreateJobResponse(receipt=RECEIPT))
@@ -129,7 +129,7 @@ def test_a_prune_waits_only_for_incomplete_policies_of_the_same_components() -> 
     assert prune_blockers({"sip"}, others) == ["new"]
 
 
-async def test_a_pause_names_the_disconnected_domains_that_continue(
+async def test_pause_lists_disconnected_domains_that_keep_updating(
     serve: Serve, controller: ScriptedController
 ) -> None:
     domains = [
@@ -145,7 +145,7 @@ async def test_a_pause_names_the_disconnected_domains_that_continue(
         assert "up to 7 nodes" in note
 
 
-async def test_status_counts_nodes_that_were_left_out_and_a_watch_ends_at_a_pause(
+async def test_status_counts_excluded_nodes_and_watch_exits_on_pause(
     serve: Serve, controller: ScriptedController
 ) -> None:
     waves = [{"succeeded": 190, "unchanged": 9, "overridden": 1, "succeeded_domains": 1}]
@@ -166,14 +166,14 @@ async def test_status_does_not_count_updates_in_progress_as_failures(
     assert "updated: 0/2; 2 unavailable (limit 10)" in ran.err
 
 
-def test_a_zone_that_is_cut_off_does_not_claim_that_the_others_stand_still() -> None:
+def test_unreachable_domain_is_labeled_as_last_known_status() -> None:
     (note,) = disconnected_domain_warnings(
         [rollout_pb2.RolloutDomain(domain="a", unreachable=True)]
     )
     assert "the last known status" in note
 
 
-async def test_a_plan_names_vulnerabilities_and_the_age_of_the_feeds(
+async def test_plan_shows_vulnerabilities_and_feed_age(
     serve: Serve, controller: ScriptedController
 ) -> None:
     plan = policy_pb2.PreviewPolicyResponse()
@@ -189,7 +189,7 @@ async def test_a_plan_names_vulnerabilities_and_the_age_of_the_feeds(
     assert "fixes CVE-2026-1 (high) and 3 more" in ran.out
 
 
-async def test_a_severity_limit_is_set_and_removed_alone(
+async def test_severity_limit_is_set_and_removed_independently(
     serve: Serve, controller: ScriptedController
 ) -> None:
     policy = artifact_pb2.SupplyPolicy(name="domains/a/supply-policy", domain="a")

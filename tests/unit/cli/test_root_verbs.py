@@ -1,4 +1,4 @@
-"""`pki root rotate`, `publish`, `chain`, `verify`, and what bundles show of it: real keys in real files."""
+"""`pki root rotate`, `publish`, `chain` and `verify`, and root chains in bundles, using real key files."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ async def test_a_ceremony_with_the_wrong_keys_or_files_writes_nothing(
     assert content("out.bin") == before
 
 
-async def test_an_encrypted_key_is_asked_for_its_passphrase(
+async def test_encrypted_key_prompts_for_its_passphrase(
     roots: list[Ed25519Signer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     key, passphrase = SigningKey.generate(), b"correct horse battery"
@@ -147,7 +147,7 @@ async def test_a_controllers_chain_is_shown_and_written(
     assert not is_there("none.bin")
 
 
-async def test_a_bundle_shows_its_chain_and_gives_it_out(
+async def test_root_chain_is_shown_and_extracted_from_a_bundle(
     roots: list[Ed25519Signer], tmp_path: Path
 ) -> None:
     export = Export(tmp_path)

@@ -1,4 +1,4 @@
-"""Secrets are encrypted before they are sent, for one node, whose key its certificate confirms."""
+"""Node secrets are encrypted client-side with a key that is certified by the node's certificate."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def in_clear(document: Struct) -> Any:
     return decrypt_secrets(dict(struct_to_document(document)), KEY)
 
 
-async def test_a_secret_from_a_file_is_added_to_the_present_document(
+async def test_secret_from_a_file_is_added_to_the_existing_document(
     serve: Serve, known: ScriptedController, tmp_path: Path
 ) -> None:
     (tmp_path / "password").write_text("correct horse\n")
@@ -85,7 +85,7 @@ async def test_a_marked_value_in_a_document_is_encrypted(
         assert in_clear(sent) == {"users": [{"name": "a", "key": "0123"}]}
 
 
-async def test_a_secret_for_several_nodes_is_refused_with_the_next_step(
+async def test_secret_for_multiple_nodes_is_rejected_with_a_hint(
     serve: Serve, known: ScriptedController, tmp_path: Path
 ) -> None:
     (tmp_path / "all.yaml").write_text("password: !secret correct horse\n")
@@ -143,7 +143,7 @@ def confirmed(
     return secret_messages.endorse_key(PUBLIC_KEY, encryption_key_message(node, PUBLIC_KEY), own)
 
 
-def test_by_tls_the_nodes_certificate_must_confirm_its_key(
+def test_with_tls_the_node_certificate_must_certify_the_encryption_key(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     for domain in ("region-a", "edge-zone-a1"):

@@ -1,4 +1,4 @@
-"""The quick ways to print long lists give the same text as the plain ones."""
+"""Optimized formatters for long lists produce the same output as the standard formatters."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ DOCUMENTS = st.recursive(
 @example({"a": [[{"b": ["word " * 30 + "end", {}, []]}, "one\ntwo"]], "Zürich": {"c": 1e22}})
 @example({"at": {f"a{n}": "b " + "c" * length + " d" for n, length in enumerate(range(66, 76))}})
 @examples(percent=300)
-def test_yaml_is_that_of_the_library(document: Any) -> None:
+def test_yaml_output_matches_the_library(document: Any) -> None:
     unshared = json.loads(json.dumps(document))
     assert dump_yaml(unshared) == dump_with_pyyaml(unshared)
 
@@ -75,7 +75,7 @@ FIELDS = (
 
 
 @given(st.lists(NODES, max_size=6))
-def test_the_rows_of_a_table_are_those_of_single_messages(nodes: list[node_pb2.Node]) -> None:
+def test_batch_row_formatting_matches_single_row_formatting(nodes: list[node_pb2.Node]) -> None:
     def shown(rows: Any) -> Any:
         return [
             [
@@ -97,7 +97,7 @@ def test_the_rows_of_a_table_are_those_of_single_messages(nodes: list[node_pb2.N
         *((output, [node_pb2.NODE_VIEW_FULL]) for output in ("wide", "csv", "yaml")),
     ],
 )
-async def test_tables_ask_for_the_basic_view(
+async def test_tables_request_the_basic_view(
     serve: Serve, controller: ScriptedController, output: str, views: list[int]
 ) -> None:
     listed = node_pb2.ListNodesResponse(nodes=[{"name": "nodes/n1", "id": "n1"}])

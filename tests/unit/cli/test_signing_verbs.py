@@ -29,7 +29,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("kind", ["ed25519", "p384", "rsa"])
-async def test_a_statement_names_the_list_of_the_platforms(here: Path, kind: str) -> None:
+async def test_statement_subject_is_the_platform_list_digest(here: Path, kind: str) -> None:
     key: PrivateKey = ed25519.Ed25519PrivateKey.generate()
     if kind != "ed25519":
         is_rsa = kind == "rsa"

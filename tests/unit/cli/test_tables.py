@@ -1,4 +1,4 @@
-"""Tables fit a terminal without cutting a value, and pipes get every value in its row."""
+"""Tables fit the terminal without truncating values, and piped output has one line per row."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_every_table_fits_80_columns_and_loses_no_column(
             assert is_shown or is_announced or isinstance(heading, Wide), (name, heading)
 
 
-def test_what_does_not_fit_goes_below_its_row(
+def test_overflowing_values_are_printed_below_their_row(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     terminal(monkeypatch, Format.TABLE).table(HEADINGS, ROWS, "")
@@ -74,7 +74,7 @@ def test_what_does_not_fit_goes_below_its_row(
     ]
 
 
-def test_a_minor_column_gives_way_and_is_named(
+def test_low_priority_column_is_hidden_with_a_note(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     terminal(monkeypatch, Format.TABLE, 112).table(HEADINGS, ROWS, "")
@@ -83,7 +83,7 @@ def test_a_minor_column_gives_way_and_is_named(
     assert err == "-o wide also shows AGE\n"
 
 
-def test_only_a_terminal_gets_an_abridged_value(
+def test_values_are_abbreviated_only_on_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     table = (("ID", Abridged("ANSWER")), [["n1", "x" * 500]], "")
@@ -122,7 +122,7 @@ def test_csv_has_one_table_and_no_other_text(capsys: pytest.CaptureFixture[str])
     assert "only the first table" in err
 
 
-def test_a_terminal_gets_the_header_again_when_later_rows_move_the_columns(
+def test_header_is_repeated_on_a_terminal_when_column_widths_change(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write = terminal(monkeypatch, Format.TABLE).open_table(("ID", "MODE"))

@@ -1,4 +1,4 @@
-"""Times and durations as people read and write them."""
+"""Parsing and formatting of human-readable times and durations."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from souverix.formatting import format_duration
     ("text", "seconds"),
     [("17h", 61200), ("3.75h", 13500), ("1h30m", 5400), ("250ms", 0.25), ("2d", 172800), ("0s", 0)],
 )
-def test_durations_are_read(text: str, seconds: float) -> None:
+def test_durations_are_parsed(text: str, seconds: float) -> None:
     assert duration_seconds(parse_duration(text)) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "5", "h", "-5m", "5 m", "1e3s", "5w", "99999999d", "\u0665m"])
-def test_what_is_no_duration_is_refused(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(BadInput):
         parse_duration(text)
 
@@ -30,7 +30,7 @@ def test_what_is_no_duration_is_refused(text: str) -> None:
     ("seconds", "text"),
     [(0, "0"), (0.25, "250ms"), (45, "45s"), (13500, "3.75h"), (61200, "17h"), (-1.5, "-1.5s")],
 )
-def test_durations_are_shown(seconds: float, text: str) -> None:
+def test_durations_are_formatted(seconds: float, text: str) -> None:
     assert format_duration(seconds) == text
 
 
@@ -52,7 +52,7 @@ def test_ages_are_shown_in_whole_units(seconds_ago: float, text: str) -> None:
     assert format_age(shown) == text
 
 
-def test_a_time_that_is_absent_shows_as_nothing() -> None:
+def test_missing_time_is_shown_as_empty() -> None:
     assert format_age(None) == "-"
     assert format_age(Timestamp()) == "-"
 

@@ -1,4 +1,4 @@
-"""The trace that a run of the command line belongs to."""
+"""Trace context of a CLI invocation."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from souverix.client.errors import BadInput
 from souverix.telemetry.context import new_trace
 
 
-def test_none_is_the_default() -> None:
+def test_tracing_is_off_by_default() -> None:
     assert Session(ChainMap()).trace == ""
 
 
-def test_a_given_one_is_taken_and_nonsense_refused() -> None:
+def test_supplied_trace_context_is_used_and_an_invalid_one_is_rejected() -> None:
     context = new_trace()
     assert Session(ChainMap({"traceparent": context})).trace == context
     with pytest.raises(BadInput, match="trace context"):
         _ = Session(ChainMap({"traceparent": "x"})).trace
 
 
-def test_a_new_one_is_begun_and_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_new_trace_is_started_and_its_id_printed(capsys: pytest.CaptureFixture[str]) -> None:
     trace = Session(ChainMap({"traceparent": "new"})).trace
     assert f"trace {trace.split('-')[1]}" in capsys.readouterr().err
 
 
-def test_an_endpoint_that_is_none_is_refused_with_the_next_step() -> None:
+def test_invalid_endpoint_is_rejected_with_a_hint() -> None:
     for endpoint in ("collector", "http://192.0.2.1:4317"):
         with pytest.raises(BadInput, match="--otlp-endpoint"):
             _ = Session(ChainMap({"otlp_endpoint": endpoint})).trace

@@ -12,7 +12,7 @@ from tests.unit.cli.scripted import ScriptedController, ctl
 KEY = "3b" * 32
 
 
-async def test_a_rotation_names_both_keys(serve: Serve, controller: ScriptedController) -> None:
+async def test_rotation_shows_both_keys(serve: Serve, controller: ScriptedController) -> None:
     reply = signing_key_pb2.RotateSigningKeyResponse(
         controller="c", old_key_id="old1", key_id="new1"
     )
@@ -23,7 +23,9 @@ async def test_a_rotation_names_both_keys(serve: Serve, controller: ScriptedCont
     assert "new1" in ran.out
 
 
-async def test_a_revocation_says_what_is_void(serve: Serve, controller: ScriptedController) -> None:
+async def test_revocation_shows_the_invalidated_events(
+    serve: Serve, controller: ScriptedController
+) -> None:
     receipt = receipt_pb2.WriteReceipt(controller="c", domain="z")
     reply = signing_key_pb2.RevokeControllerResponse(
         stream_count=1, voided_event_count=17, receipt=receipt
@@ -43,7 +45,7 @@ async def test_a_revocation_says_what_is_void(serve: Serve, controller: Scripted
 
 
 @pytest.mark.parametrize("key", ["nonsense", KEY[:-2], ""])
-async def test_what_is_no_key_is_not_sent(
+async def test_invalid_key_is_not_sent(
     serve: Serve, controller: ScriptedController, key: str
 ) -> None:
     ran = await ctl("federation", "grant-key", "c", key, "--server", await serve(controller))

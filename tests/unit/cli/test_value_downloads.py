@@ -1,4 +1,4 @@
-"""Values are downloaded in pieces, and verified."""
+"""Blobs are downloaded in chunks and verified."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def piece(offset: int, data: bytes) -> node_pb2.DownloadBlobResponse:
     return node_pb2.DownloadBlobResponse(offset=offset, data=data, size_bytes=len(CONTENT))
 
 
-async def test_a_broken_download_goes_on_where_it_ended(
+async def test_interrupted_download_resumes(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     held = node_pb2.Node(id="n1")
@@ -46,7 +46,7 @@ async def test_a_broken_download_goes_on_where_it_ended(
     assert target.read_bytes() == CONTENT
 
 
-async def test_bytes_that_do_not_match_the_digest_are_not_handed_out(
+async def test_data_that_does_not_match_the_digest_is_not_returned(
     serve: Serve, controller: ScriptedController, tmp_path: Path
 ) -> None:
     controller.on(node_pb2.DownloadBlobRequest, [piece(0, b"x" * len(CONTENT))])

@@ -1,4 +1,4 @@
-"""Vulnerabilities, as the command line tells them: also what it leaves open."""
+"""CLI output for vulnerability queries, including incomplete results."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.unit.cli.scripted import ScriptedController, ctl
 CVE = "CVE-2099-0001"
 
 
-def test_ids_are_told_from_the_names_of_packages() -> None:
+def test_advisory_ids_are_distinguished_from_package_names() -> None:
     ids = "cve-2021-44228 ghsa-jfh8-c2jp-5v3q DLA-12-1 dsa-5417-1 RHSA-2024:1234 openSUSE-SU-2024:11-1 x_TEST-16"
     names = "log4j-core gcc-12 PyYAML libpcre2-8-0 java-17-openjdk XML-Parser pkg:pypi/cve-bin-tool"
     assert list(filter(is_vulnerability_id, f"{ids} {names}".split())) == ids.split()
 
 
-async def test_an_empty_list_says_what_was_not_checked(
+async def test_empty_result_reports_coverage_gaps(
     serve: Serve, controller: ScriptedController
 ) -> None:
     reply = api.ListNodeVulnerabilitiesResponse(coverage=api.AdvisoryCoverage(nodes=1))
@@ -45,7 +45,7 @@ async def test_a_domain_without_nodes_does_not_look_clean(
     assert "no nodes were checked" in ran.out
 
 
-async def test_an_id_that_no_feed_has_is_unknown(
+async def test_id_missing_from_all_feeds_is_unknown(
     serve: Serve, controller: ScriptedController
 ) -> None:
     counts = artifact_pb2.ExposureCounts(nodes=2, unknown_no_feed=2)
@@ -55,7 +55,7 @@ async def test_an_id_that_no_feed_has_is_unknown(
     assert "create advisories" in ran.err
 
 
-async def test_an_exemption_for_an_id_that_no_feed_has_gets_a_warning(
+async def test_exemption_for_an_unknown_id_prints_a_warning(
     serve: Serve, controller: ScriptedController
 ) -> None:
     exemption = vex_pb2.Exemption(spec={"vulnerability": CVE}, not_in_feeds=True)
@@ -67,7 +67,7 @@ async def test_an_exemption_for_an_id_that_no_feed_has_gets_a_warning(
     assert f"{CVE} is not in any feed on this controller" in ran.err
 
 
-async def test_what_each_page_repeats_is_told_once(
+async def test_information_repeated_on_each_page_is_printed_once(
     serve: Serve, controller: ScriptedController
 ) -> None:
     pages = [api.FindVulnerableNodesResponse(next_page_token=token) for token in ("next", "")]
@@ -98,5 +98,5 @@ async def test_what_each_page_repeats_is_told_once(
         (f"who-runs {CVE}", f"souverixctl get affected-nodes {CVE}"),
     ],
 )
-async def test_no_part_of_a_question_is_ignored(line: str, error: str) -> None:
+async def test_no_query_argument_is_ignored(line: str, error: str) -> None:
     assert error in (await ctl(*line.split())).err

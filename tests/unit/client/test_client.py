@@ -1,4 +1,4 @@
-"""The client against scripted controllers: repeats, pages, watches and commands, blocking and with an event loop."""
+"""The sync and async clients against scripted controllers: retries, pagination, watches and commands."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from souverix.v1 import command_pb2, node_pb2, policy_pb2, replica_pb2
 from tests.unit.cli.conftest import Serve
 from tests.unit.cli.scripted import Fail, ScriptedController, Silence
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "how-to" / "use-the-api.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "use" / "api.md"
 UNAVAILABLE = Fail(grpc.StatusCode.UNAVAILABLE, "link is down", reason="LINK_DOWN")
 DONE = command_pb2.DELIVERY_STATE_SUCCEEDED
 PENDING = command_pb2.DELIVERY_STATE_PENDING
 
 
-async def test_a_write_is_repeated_with_one_request_id_and_two_writes_have_two(
+async def test_retries_share_a_request_id_but_separate_writes_do_not(
     serve: Serve, controller: ScriptedController
 ) -> None:
     created = policy_pb2.CreatePolicyResponse(policy=policy_pb2.Policy(id="p1"))
@@ -37,7 +37,7 @@ async def test_a_write_is_repeated_with_one_request_id_and_two_writes_have_two(
     assert request == policy_pb2.CreatePolicyRequest(policy_id="p1")
 
 
-async def test_a_refusal_says_what_the_controller_said(
+async def test_error_contains_the_controllers_message(
     serve: Serve, controller: ScriptedController
 ) -> None:
     fail = Fail(grpc.StatusCode.ABORTED, "changed", reason="ETAG_MISMATCH", metadata={"etag": "e2"})
@@ -96,7 +96,7 @@ async def test_pages_are_joined_up_to_the_limit(
     assert [(each.page_token, each.page_size) for each in asked] == [("", 2), ("t0", 1)]
 
 
-async def test_a_watch_goes_on_at_its_last_token(
+async def test_watch_resumes_from_its_last_token(
     serve: Serve, controller: ScriptedController
 ) -> None:
     mark = node_pb2.WatchNodesResponse(resume_token="t1")
@@ -164,7 +164,7 @@ async def test_the_example_in_the_documentation_runs(
     assert "nodes/n1" in capsys.readouterr().out
 
 
-async def test_a_violation_that_repeats_the_beginning_of_the_message_is_left_out(
+async def test_violation_that_duplicates_the_message_prefix_is_omitted(
     serve: Serve, controller: ScriptedController
 ) -> None:
     violations = {"filter": "the fields are id, dom", "domain": "too long"}
@@ -178,7 +178,7 @@ async def test_a_violation_that_repeats_the_beginning_of_the_message_is_left_out
     assert refused.value.violations == ["domain: too long"]
 
 
-async def test_a_write_goes_to_the_leader_that_a_standby_names(
+async def test_write_follows_the_standbys_leader_hint(
     serve: Serve, controller: ScriptedController
 ) -> None:
     controller.on(policy_pb2.CreatePolicyRequest, policy_pb2.CreatePolicyResponse())

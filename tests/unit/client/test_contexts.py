@@ -1,4 +1,4 @@
-"""Contexts: which addresses and credentials are accepted, and what the file may say."""
+"""Validation of context addresses, credentials and the contexts file."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from souverix.client import BadInput, Client, Context
 @pytest.mark.parametrize(
     "text", ["", ",", "127.0.0.1", "127.0.0.1:", ":1", "127.0.0.1:0", "127.0.0.1:70000", "::1:x"]
 )
-def test_addresses_that_are_none_are_refused(text: str) -> None:
+def test_invalid_addresses_are_rejected(text: str) -> None:
     with pytest.raises(BadInput):
         Context(server=text).addresses()
 
@@ -20,7 +20,7 @@ def test_addresses_that_are_none_are_refused(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["10.1.2.3:7400", "example.test:7400", "0.0.0.0:1", "[fe80::1]:1", "127.example.test:1"]
 )
-def test_other_hosts_need_tls(text: str) -> None:
+def test_remote_hosts_require_tls(text: str) -> None:
     with pytest.raises(BadInput, match="TLS is required"):
         Context(server=text).addresses()
     assert Context(server=text, ca="roots.pem").addresses() == [text]
@@ -45,12 +45,12 @@ def test_addresses_are_tried_once_each_in_order() -> None:
     ],
     ids=repr,
 )
-def test_credentials_that_do_not_fit_together_are_refused(context: Context) -> None:
+def test_incompatible_credentials_are_rejected(context: Context) -> None:
     with pytest.raises(BadInput):
         context.credentials()
 
 
-def test_a_token_is_read_for_each_call_and_must_be_secret(tmp_path: Path) -> None:
+def test_token_file_is_reread_for_each_request_and_must_be_private(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.touch(0o600)
     context = Context(token_file=str(file))
@@ -83,7 +83,7 @@ def test_a_context_is_read_by_its_name_or_by_default(contexts: Path) -> None:
 
 
 @pytest.mark.parametrize("line", ["server = 7400", 'servers = "127.0.0.1:1"', "current = 1", "="])
-def test_what_is_no_context_is_refused(contexts: Path, line: str) -> None:
+def test_invalid_context_is_rejected(contexts: Path, line: str) -> None:
     contexts.write_text(f'default = "lab"\n[contexts.lab]\n{line}\n')
     with pytest.raises(BadInput, match=r"contexts\.toml"):
         Context.load()
@@ -106,7 +106,7 @@ def test_what_is_no_context_is_refused(contexts: Path, line: str) -> None:
         ({"CONTEXT": "field"}, "lab", {"principal": "user:given"}, ("lab:1", "user:given", 10)),
     ],
 )
-def test_overrides_win_then_a_named_context_then_variables_then_the_default(
+def test_precedence_is_overrides_then_named_context_then_environment_then_default(
     contexts: Path,
     monkeypatch: pytest.MonkeyPatch,
     variables: dict[str, str],

@@ -1,4 +1,4 @@
-"""What a person's console shows, and where its links lead."""
+"""Console redirects, page caching and live updates."""
 
 from __future__ import annotations
 
@@ -32,12 +32,14 @@ def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "address", ["//evil.example", "/\\evil.example", "/\t/evil.example", "/\n\\evil.example", "x:"]
 )
-def test_the_way_back_does_not_lead_to_another_host(address: str) -> None:
+def test_return_url_cannot_point_to_another_host(address: str) -> None:
     assert sanitize_local_url(address) == "/"
     assert sanitize_local_url(CONFLICTS) == CONFLICTS
 
 
-async def test_what_was_known_is_not_shown_after_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_cached_data_is_hidden_after_access_is_denied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     answers = iter(
         [
             conflict_pb2.ListConflictsResponse(),
@@ -60,7 +62,7 @@ async def test_what_was_known_is_not_shown_after_a_refusal(monkeypatch: pytest.M
     assert shown == [True, True, False, False]
 
 
-async def test_an_open_page_is_told_to_stop_asking_after_a_refusal(
+async def test_open_page_stops_polling_after_access_is_denied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def call(*_: object) -> None:
@@ -72,12 +74,12 @@ async def test_an_open_page_is_told_to_stop_asking_after_a_refusal(
     assert (await console.update(request)).status_code == 403
 
 
-async def test_a_time_before_the_calendar_is_not_understood() -> None:
+async def test_out_of_range_time_is_rejected() -> None:
     console = Console(AsyncClient(Context(server="127.0.0.1:1")), Renderer())
     assert "Invalid request" in await update(console, f"{CONFLICTS}?at=0001-01-01T00:00%252B10:00")
 
 
-async def test_an_open_page_is_alive_while_the_controller_is_silent(
+async def test_open_page_stays_live_while_the_controller_is_unresponsive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     waiting = []
@@ -95,7 +97,7 @@ async def test_an_open_page_is_alive_while_the_controller_is_silent(
     assert len(waiting) == MAX_CONCURRENT_LOADS, "one person does not use up the program"
 
 
-async def test_an_open_page_gets_nothing_when_the_person_signs_out_while_it_is_made(
+async def test_sign_out_during_rendering_discards_the_page_update(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def call(*_: object) -> None:
@@ -106,7 +108,7 @@ async def test_an_open_page_gets_nothing_when_the_person_signs_out_while_it_is_m
     assert await update(console) == ""
 
 
-async def test_a_slow_page_is_made_once_for_all_windows_and_arrives_later(
+async def test_slow_page_is_rendered_once_for_all_windows_and_delivered_later(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(live, "WAIT_S", 0)
@@ -127,7 +129,7 @@ async def test_a_slow_page_is_made_once_for_all_windows_and_arrives_later(
 
 
 @pytest.mark.parametrize(("takes_s", "period_s"), [(0.1, 1), (0.5, 3), (2, 5)])
-async def test_a_slow_page_is_made_less_often(
+async def test_slow_page_is_refreshed_less_often(
     monkeypatch: pytest.MonkeyPatch, takes_s: float, period_s: int
 ) -> None:
     now_s, starts = 0.0, []

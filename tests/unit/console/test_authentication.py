@@ -1,4 +1,4 @@
-"""How browsers reach a console."""
+"""Browser authentication for the console."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def test_a_browser_can_open_two_consoles() -> None:
             assert (await browser.get(f"{url}/do/nothing")).status_code == 404
 
 
-async def test_a_shared_console_can_be_at_an_address_of_ipv6() -> None:
+async def test_shared_console_supports_an_ipv6_address() -> None:
     url, renderer, context = "https://[::1]:8443", Renderer(), Context(server="127.0.0.1:1")
     sessions = SessionStore(None, context, renderer, session_s=3600)
     authenticator = SignInAuthenticator(url, None, LoginCodes(context), sessions, renderer)

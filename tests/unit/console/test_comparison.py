@@ -1,4 +1,4 @@
-"""A node's desired and actual values side by side: what differs, what is accepted, and what is as it should be."""
+"""Side-by-side comparison of a node's desired and actual values: drifted, waived and matching fields."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def node(desired: dict[str, Any], actual: dict[str, Any], drift: dict[str, Any])
     return ParseDict(document, node_pb2.Node())
 
 
-def test_only_fields_that_differ_come_first_each_with_its_source() -> None:
+def test_drifted_fields_are_listed_first_with_their_source() -> None:
     drift = {
         "objects": 1,
         "details": [
@@ -48,7 +48,7 @@ def test_only_fields_that_differ_come_first_each_with_its_source() -> None:
     ]
 
 
-def test_an_object_that_is_not_wanted_is_told_once() -> None:
+def test_unexpected_object_is_shown_as_one_row() -> None:
     drift = {
         "objects": 1,
         "details": [{"component": "sip", "field": "log", "actual": {"level": "debug", "files": 3}}],
@@ -60,7 +60,7 @@ def test_an_object_that_is_not_wanted_is_told_once() -> None:
     assert not found.matching
 
 
-def test_an_accepted_difference_is_told_with_its_waiver() -> None:
+def test_waived_difference_is_shown_with_its_waiver() -> None:
     waiver = {
         "field": "components.sip.configuration.port",
         "reason": "a test",
@@ -88,7 +88,7 @@ def test_a_version_that_the_node_has_not_reported_is_not_hidden() -> None:
     assert not found.matching
 
 
-def test_fields_that_the_controller_does_not_name_are_counted() -> None:
+def test_fields_omitted_by_the_controller_are_counted() -> None:
     drift = {
         "objects": 3,
         "details": [{"component": "sip", "field": "a", "desired": 1, "actual": 2}],

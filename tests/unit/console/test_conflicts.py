@@ -25,10 +25,10 @@ def test_values_that_differ_do_not_look_alike() -> None:
     assert row.texts == ('["a, b"]', '["a", "b"]')
 
 
-def test_a_deletion_is_shown_as_one() -> None:
+def test_deletion_is_labeled() -> None:
     assert rows({}, {"exists": True}, aspect="existence")[0].texts == ("no", "yes")
 
 
-def test_constants_become_words_unless_people_have_written_them() -> None:
+def test_enum_values_are_humanized_but_user_values_are_not() -> None:
     assert format_value("lifecycle.phase", "QUARANTINED") == "quarantined"
     assert format_value("policy.configuration.mode", "QUARANTINED") == "QUARANTINED"

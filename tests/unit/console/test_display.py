@@ -1,4 +1,4 @@
-"""Words, times and shares as people read them."""
+"""Human-readable formatting of text, times and percentages."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from souverix.v1 import domain_pb2
     ("part", "shown"),
     [(0, "0"), (1, "< 0.1"), (995_000, "99.5"), (999_999, "> 99.9"), (1_000_000, "100")],
 )
-def test_a_share_is_none_or_all_only_if_that_is_so(part: int, shown: str) -> None:
+def test_percentage_is_never_rounded_to_0_or_100(part: int, shown: str) -> None:
     assert format_percent(part, 1_000_000) == f"{shown} %"
 
 
-def test_a_sentence_of_the_api_loses_what_is_for_machines() -> None:
+def test_api_messages_are_humanized() -> None:
     said = "nodes/n1 is EDGE_CACHED since 2026-01-01T10:00:00+02:00."
     assert humanize_message(said) == "n1 is edge cached since 1 Jan 2026, 08:00 UTC."
 
@@ -25,11 +25,11 @@ def test_a_sentence_of_the_api_loses_what_is_for_machines() -> None:
 @pytest.mark.parametrize(
     "text", ['"LIVE"', "stage=LIVE", "/srv/nodes/n1", "HTTP_PROXY", "2026-13-45T10:00"]
 )
-def test_data_in_a_sentence_stays(text: str) -> None:
+def test_data_values_in_messages_are_preserved(text: str) -> None:
     assert humanize_message(text) == text
 
 
-def test_shades_tell_shares_apart() -> None:
+def test_different_percentages_have_distinct_shades() -> None:
     assert [shade(each, 100) for each in (1, 5, 15, 30, 53, 100)] == [1, 2, 3, 4, 5, 6]
 
 
@@ -38,6 +38,6 @@ def test_kinds_of_drift_are_unknown_at_a_controller_that_does_not_count_them() -
     assert (count_drifting(domain, "any"), count_drifting(domain, "software")) == (2, None)
 
 
-def test_only_numbers_of_nodes_get_separators_in_a_sentence() -> None:
+def test_only_node_counts_get_thousands_separators() -> None:
     shown = humanize_message("82754 of 100000 nodes, port 8443, zone-1000 nodes")
     assert shown == "82,754 of 100,000 nodes, port 8443, zone-1000 nodes"

@@ -1,4 +1,4 @@
-"""What the page of a domain marks as unusual."""
+"""Highlighting of unusual values on the domain page."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from souverix.console.pages.domains import describe_anomalies
 from souverix.v1 import connectivity_pb2, domain_pb2, drift_pb2
 
 
-def test_only_numbers_above_the_usual_ones_are_marked() -> None:
+def test_only_values_above_the_normal_range_are_highlighted() -> None:
     modes = [
         domain_pb2.ModeCount(mode=connectivity_pb2.CONNECTIVITY_MODE_LIVE, node_count=900),
         domain_pb2.ModeCount(mode=connectivity_pb2.CONNECTIVITY_MODE_AUTONOMOUS, node_count=1000),

@@ -1,4 +1,4 @@
-"""What holds for all forms: they speak to people, and touch nothing on the console's host."""
+"""All forms use console wording and cannot access the console's host."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ async def test_no_field_of_any_form_opens_a_file(
 @pytest.mark.parametrize(
     "name", ["file", "config-file", "secret", "server", "context", "otlp-endpoint", "yes"]
 )
-def test_a_form_cannot_have_an_option_of_the_host(name: str) -> None:
+def test_form_cannot_expose_an_option_that_accesses_the_host(name: str) -> None:
     with pytest.raises(TypeError, match=name):
         CommandLine(FormAction("", "", "create policy {name}", [Field(name)]))
 
@@ -92,7 +92,7 @@ def test_a_name_cannot_become_an_option(name: str) -> None:
         CommandLine(FORMS["ping"]).build_runs({"name": [name]})
 
 
-async def test_no_call_is_made_when_the_time_is_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_request_is_sent_after_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "MAX_RUN_S", 0)
     with pytest.raises(WaitedTooLong):
         await runner.run_command(
@@ -108,7 +108,7 @@ async def test_only_a_write_that_times_out_has_an_unknown_outcome(write_id: str)
     assert failure.value.outcome_unknown == bool(write_id)
 
 
-def test_no_form_speaks_of_the_command_line() -> None:
+def test_no_form_mentions_the_command_line() -> None:
     for action in FORMS.values():
         for text in (action.description, *(f"{each.label} {each.hint}" for each in action.fields)):
             assert not re.search("--|`|souverixctl|stdin|Repeatable|exit code", text)

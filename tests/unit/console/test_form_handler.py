@@ -1,4 +1,4 @@
-"""A form does what its page shows, also after a prepared link or a step back."""
+"""A form submits only the values that it displays, even after a crafted link or browser back navigation."""
 
 from __future__ import annotations
 
@@ -59,11 +59,11 @@ async def test_a_link_cannot_hide_a_target(action: str, form: dict[str, str]) ->
         await opened(action, **form)
 
 
-async def test_a_node_is_named_under_any_prefix() -> None:
+async def test_target_node_is_displayed_for_any_name_prefix() -> None:
     assert (await opened("ping", name="attention/b"))["sheet"]["names"] == ["b"]
 
 
-async def test_a_link_cannot_put_a_value_out_of_sight() -> None:
+async def test_link_cannot_set_a_hidden_value() -> None:
     page = await opened("create-policy", domain="d", priority="no", config="\n" * 20 + "a=1")
     assert page["form"]["config"] == "a=1"
     assert "priority" not in [
@@ -71,20 +71,20 @@ async def test_a_link_cannot_put_a_value_out_of_sight() -> None:
     ]
 
 
-async def test_a_number_that_is_too_large_stays_in_its_form() -> None:
+async def test_oversized_number_is_preserved_in_the_form() -> None:
     page = await opened("add-node", domain="d", uses="9" * 30)
     assert "out of range" in json.dumps(page["sheet"]["errors"])
 
 
 @pytest.mark.parametrize("line", ["other=(secret)", "key = (secret)"])
-async def test_the_word_for_a_secret_never_replaces_one(line: str) -> None:
+async def test_placeholder_never_overwrites_a_secret(line: str) -> None:
     form = (await opened("edit-policy", name="domains/d/policies/p"))["form"]
     page = await opened("edit-policy", **form | {"config": line})
     assert "cannot be renamed" in page["sheet"]["alert"]
     assert "--config" not in page["sheet"]["lines"][0]
 
 
-async def test_a_label_of_two_lines_does_not_become_two_labels() -> None:
+async def test_multiline_label_does_not_become_two_labels() -> None:
     form = (await opened("edit-node", name="nodes/a"))["form"]
     page = await opened("edit-node", **form | {"region": "west"})
     assert page["sheet"]["lines"] == ["souverixctl set node a --region west"]
@@ -93,7 +93,7 @@ async def test_a_label_of_two_lines_does_not_become_two_labels() -> None:
     assert "--label" not in page["sheet"]["lines"][0]
 
 
-async def test_the_same_form_with_other_values_is_no_repetition() -> None:
+async def test_resubmission_with_different_values_is_not_a_duplicate() -> None:
     form_handler = FormHandler(controller := Controller())
     for node in ("a", "a", "b"):
         form = {"domain": "d", "node": node, "form_id": "1", "back": "/"}

@@ -1,4 +1,4 @@
-"""The picture of the graph: everything has a place of its own, and folding hides no fault."""
+"""Graph layout: elements do not overlap, and collapsing a domain does not hide failures."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def covers(shape: Shape, left: int, top: int, right: int, bottom: int) -> bool:
 
 
 @pytest.mark.parametrize(("regions", "zones"), [(1, 2), (2, 50), (10, 9), (1, 100)])
-def test_each_domain_is_shown_and_nothing_is_drawn_over_a_text(regions: int, zones: int) -> None:
+def test_every_domain_is_shown_and_nothing_overlaps_text(regions: int, zones: int) -> None:
     fleet = FleetGraph(*replies(regions, zones))
     layout = GraphLayout(fleet, default_expanded_domains(fleet) | {"zone-1"})
     assert {shape.name for shape in layout.shapes} >= {each.name for each in fleet.domains.values()}
@@ -85,11 +85,11 @@ def test_seven_domains_fit_on_one_screen_with_children_right_of_their_parents() 
         assert shapes[layout.visible_vertex(edge.to)].right < shapes[layout.visible_vertex(child)].x
 
 
-def test_a_thousand_domains_begin_with_their_regions_folded() -> None:
+def test_regions_start_collapsed_with_a_thousand_domains() -> None:
     assert default_expanded_domains(FleetGraph(*replies(20, 50))) == {"global"}
 
 
-def test_folded_domains_have_one_line_for_each_type_with_the_health_of_all() -> None:
+def test_collapsed_domains_have_one_edge_per_type_with_aggregate_health() -> None:
     layout = GraphLayout(FleetGraph(*replies(1, 2)), {"global", "region-0"})
     assert [(flow.start, flow.end, flow.health) for flow in layout.flows] == [
         ("domains/zone-0", "domains/zone-1", "degraded"),
@@ -98,7 +98,7 @@ def test_folded_domains_have_one_line_for_each_type_with_the_health_of_all() -> 
     assert layout.flows[0].x != layout.flows[1].x
 
 
-def test_a_controller_that_was_never_heard_is_not_syncing() -> None:
+def test_controller_that_never_connected_is_not_shown_as_syncing() -> None:
     domains, graph = replies(1, 2)
     domains[-1].as_of_time.seconds = 1
     syncs = FleetGraph(domains, graph).syncs

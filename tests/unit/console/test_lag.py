@@ -1,4 +1,4 @@
-"""How the console shows that a domain was behind."""
+"""Display of a domain's sync lag history."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def _at(minute: float) -> datetime:
     return datetime.fromtimestamp(BEGIN_S + minute * 60, UTC)
 
 
-def test_minutes_that_were_not_measured_are_a_period_without_values() -> None:
+def test_unmeasured_minutes_are_shown_as_a_gap() -> None:
     reply = domain_pb2.GetDomainLagResponse(points=[_lag(2, 0, 0), _lag(3, 0, 0), _lag(7, 61)])
     reply.interval.FromSeconds(60)
     assert list(iter_periods(reply, BEGIN_S, BEGIN_S + 7 * 60 + 30)) == [
@@ -37,14 +37,14 @@ def test_minutes_that_were_not_measured_are_a_period_without_values() -> None:
     ]
 
 
-def test_a_minute_that_has_just_begun_is_not_shown_as_missing() -> None:
+def test_current_minute_is_not_shown_as_missing() -> None:
     reply = domain_pb2.GetDomainLagResponse(points=[_lag(0, 0)])
     reply.interval.FromSeconds(60)
     (shown,) = iter_periods(reply, BEGIN_S, BEGIN_S + 62)
     assert shown.end == _at(1)
 
 
-def test_a_chart_shows_values_in_scale_and_gaps_as_gaps() -> None:
+def test_chart_scales_values_and_preserves_gaps() -> None:
     parts = [(_at(0), _at(5), 0), (_at(5), _at(10), 30), (_at(10), _at(20), None)]
     chart = draw_time_series(parts, (60, 300), format_whole_duration, 45)
     assert "peak 30s" in chart
@@ -54,7 +54,7 @@ def test_a_chart_shows_values_in_scale_and_gaps_as_gaps() -> None:
     assert '<line class="usual" x1="0" x2="1000" y1="25.0" y2="25.0"/>' in chart
 
 
-def test_only_what_is_above_the_usual_values_is_unusual() -> None:
+def test_only_values_above_the_normal_range_are_unusual() -> None:
     view = LagView("day", [], Markup(), Markup(), _lag(0, 60, 100))
     assert not view.is_unusual(_lag(0, 60, 100))
     assert view.is_unusual(_lag(0, 61, 0))

@@ -1,4 +1,4 @@
-"""Pages of lists, and their export."""
+"""List pagination and export."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def exported(listing: Listing) -> list[list[str]]:
     return list(csv.reader(text.splitlines(keepends=True)))
 
 
-def test_the_pages_have_each_row_once_and_keep_the_order() -> None:
+def test_pages_contain_each_row_once_and_in_order() -> None:
     rows = range(2 * PAGE_SIZE + 1)
     pages = [paginate(rows, {"order": "age"}, {})]
     while (last := pages[-1]).next_page:
@@ -35,18 +35,18 @@ def test_a_list_that_has_become_shorter_shows_its_last_page() -> None:
 
 
 @pytest.mark.parametrize("page", ["-1", "x", ".token"])
-def test_a_page_that_no_link_names_is_refused(page: str) -> None:
+def test_invalid_page_is_rejected(page: str) -> None:
     with pytest.raises(BadInput, match="invalid page parameter"):
         paginate([], {"page": page}, {})
 
 
-async def test_no_exported_text_is_a_formula() -> None:
+async def test_export_prevents_formula_injection() -> None:
     formulas = ["=1+1", "+1", "-1", "@A1", "\t=1", "\r=1"]
     rows = await exported(paginate([*formulas, -1, 'a,"b"\n=1'], {}, {"Text": lambda row: row}))
     assert rows == [["Text"], *([f"'{each}"] for each in formulas), ["-1"], ['a,"b"\n=1']]
 
 
-async def test_a_long_export_of_nodes_has_an_order_in_which_none_moves() -> None:
+async def test_large_node_export_uses_a_stable_order() -> None:
     orders = set()
 
     class Many(AsyncClient):

@@ -1,4 +1,4 @@
-"""A page of the past leads to other pages of that time, and changes nothing."""
+"""Point-in-time pages are read-only and link to other pages at the same time."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ KEPT = "at=2026-12-24T08%3A00"
         ('<form action="/find">', f'<form action="/find"><input type="hidden" name="at" value="{AT}">'),
     ],
 )  # fmt: skip
-def test_the_time_is_kept_and_actions_are_off(given: str, expected: str) -> None:
+def test_time_is_preserved_and_actions_are_disabled(given: str, expected: str) -> None:
     assert apply_point_in_time(given, AT) == expected
 
 
-def test_the_way_back_keeps_everything_else() -> None:
+def test_link_to_the_live_view_preserves_other_parameters() -> None:
     assert (
         live_view_url(f"/domains/a/nodes?filter=id+%3D+n1&at={AT}")
         == "/domains/a/nodes?filter=id+%3D+n1"

@@ -1,4 +1,4 @@
-"""Who is signed in at a shared console, and with which token it calls."""
+"""User sessions and token selection in a shared console."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def open_sessions() -> SessionStore:
     return SessionStore(None, Context(server="127.0.0.1:1"), Renderer(), session_s=3600)
 
 
-async def test_a_console_belongs_to_one_person(open_sessions: SessionStore) -> None:
+async def test_each_user_has_a_separate_console(open_sessions: SessionStore) -> None:
     keys = [await open_sessions.create(signed_in(person)) for person in ("alice", "alice", "bob")]
     hers, hers_too, his = [await open_sessions.get_console(key) for key in keys]
     assert hers is hers_too
     assert his is not hers
 
 
-async def test_a_console_uses_the_newest_token_of_those_who_are_signed_in(
+async def test_console_uses_the_newest_token_among_active_sessions(
     open_sessions: SessionStore,
 ) -> None:
     await open_sessions.create(signed_in("alice", "a.b.old"))
@@ -45,7 +45,7 @@ async def test_a_console_uses_the_newest_token_of_those_who_are_signed_in(
     assert "authorization" not in dict(console.client.context.metadata())
 
 
-async def test_the_oldest_session_ends_when_there_are_too_many(
+async def test_oldest_session_is_evicted_at_the_limit(
     open_sessions: SessionStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sessions, "MAX_SESSIONS", 2)
@@ -53,7 +53,7 @@ async def test_the_oldest_session_ends_when_there_are_too_many(
     assert [await open_sessions.get_console(key) is not None for key in keys] == [False, True, True]
 
 
-async def test_one_person_cannot_sign_out_the_others(
+async def test_one_user_cannot_sign_out_other_users(
     open_sessions: SessionStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sessions, "MAX_SESSIONS_PER_USER", 2)
@@ -63,7 +63,7 @@ async def test_one_person_cannot_sign_out_the_others(
     assert found == [True, False, True, True]
 
 
-async def test_nobody_waits_for_the_provider_while_the_token_is_valid(
+async def test_requests_do_not_wait_for_the_provider_while_the_token_is_valid(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     answer: asyncio.Future[UserTokens] = asyncio.get_running_loop().create_future()

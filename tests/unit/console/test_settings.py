@@ -1,4 +1,4 @@
-"""Which settings a shared console accepts."""
+"""Configuration validation for a shared console."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.console.settings_files import write_settings
 TLS = '[tls]\ncertificate = "console.pem"\nkey = "console.key"\n'
 
 
-def test_other_hosts_can_reach_it_by_tls_only(tmp_path: Path) -> None:
+def test_remote_access_requires_tls(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"requires TLS; add \[tls\]"):
         load_settings(write_settings(tmp_path, "0.0.0.0:443"))
     assert load_settings(write_settings(tmp_path, "0.0.0.0:443", more=TLS)).tls is not None
@@ -31,7 +31,7 @@ def test_other_hosts_can_reach_it_by_tls_only(tmp_path: Path) -> None:
         "https://[",
     ],
 )
-def test_browsers_reach_it_by_https_at_the_top_of_an_address(tmp_path: Path, url: str) -> None:
+def test_public_url_must_use_https_and_have_no_path(tmp_path: Path, url: str) -> None:
     with pytest.raises(ValueError, match="public_url"):
         load_settings(write_settings(tmp_path, public_url=url))
 
@@ -42,7 +42,7 @@ def test_a_provider_on_another_host_needs_https(tmp_path: Path) -> None:
     assert load_settings(write_settings(tmp_path, issuer="http://127.0.0.1:8080/realms/fleet"))
 
 
-def test_check_names_the_file_that_is_missing(tmp_path: Path) -> None:
+def test_check_reports_the_missing_file(tmp_path: Path) -> None:
     file = write_settings(tmp_path)
     checked = CliRunner().invoke(main, ["check", "--config", str(file)])
     assert checked.exit_code == EXIT_CONFIG

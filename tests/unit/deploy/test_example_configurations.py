@@ -1,4 +1,4 @@
-"""The example configurations load, and fit together."""
+"""The example configurations load and are consistent with each other."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def test_example_configuration_loads(path: Path) -> None:
     assert config.controller.id == f"{config.controller.domain}-control"
 
 
-def test_example_configurations_fit_together() -> None:
+def test_example_configurations_are_consistent() -> None:
     configs = {c.controller.id: c for c in map(load_config, CONFIGURATIONS)}
     for config in configs.values():
         assert config.trust.root_public_key == configs["global-control"].trust.root_public_key

@@ -11,7 +11,7 @@ PROXY = {"https_proxy": "http://proxy.example:3128"}
 
 
 @pytest.mark.parametrize("variable", ["https_proxy", "HTTPS_PROXY", "grpc_proxy", "http_proxy"])
-def test_each_usual_variable_names_the_proxy(variable: str) -> None:
+def test_standard_proxy_variables_are_honored(variable: str) -> None:
     assert proxy_for("hub.example:7400", {variable: "[::1]:3128"}) == Proxy("[::1]:3128")
     assert proxy_for("hub.example:7400", {variable: ""}) is None
 
@@ -46,13 +46,13 @@ def test_credentials_are_decoded_and_not_shown() -> None:
 @pytest.mark.parametrize(
     "url", ["socks5://me:secret@p:1", "http://secret:12/34@p:1", "http://me:secret", "http://"]
 )
-def test_an_unusable_value_is_not_quoted(url: str) -> None:
+def test_invalid_value_is_not_echoed(url: str) -> None:
     with pytest.raises(ProxyInvalid, match="ignoring https_proxy") as invalid:
         proxy_for("hub.example:7400", {"https_proxy": url})
     assert "secret" not in str(invalid.value)
 
 
-def test_httpx_ignores_a_socks_proxy_and_keeps_another(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_httpx_ignores_only_socks_proxies(monkeypatch: pytest.MonkeyPatch) -> None:
     url, socks = "https://hooks.example/a", {"all_proxy": "socks5://gate.invalid"}
     assert httpx_options(url, PROXY) == {}
     assert httpx_options(url, socks)["proxy"] is None

@@ -39,12 +39,12 @@ def starts(
     return started
 
 
-def test_the_families_of_a_name_alternate_and_are_bounded() -> None:
+def test_resolved_addresses_alternate_ip_families_and_are_limited() -> None:
     assert routes_to(NAME, [A.target, B.target, A.target, A6.target]) == [A, A6, B]
     assert len(routes_to(NAME, [f"10.0.0.{n}:1" for n in range(99)])) == MAX_TARGETS
 
 
-def test_a_route_that_hangs_is_joined_by_the_next_and_is_never_started_twice() -> None:
+def test_next_route_is_raced_against_a_hung_route_that_is_not_restarted() -> None:
     assert starts(RouteHistory(), [A, B, C], 120) == [
         (0, A),
         (MIN_STAGGER_S, B),
@@ -60,7 +60,7 @@ def test_a_route_that_fails_delays_nothing() -> None:
     ]
 
 
-def test_a_route_that_failed_is_tried_again_while_another_hangs() -> None:
+def test_failed_route_is_retried_while_another_hangs() -> None:
     assert [at_s for at_s, route in starts(RouteHistory(), [A, B], 35, {B}) if route == B] == [
         2,
         6,
@@ -70,13 +70,13 @@ def test_a_route_that_failed_is_tried_again_while_another_hangs() -> None:
     ]
 
 
-def test_a_slow_link_gets_one_handshake_once_it_is_known() -> None:
+def test_known_slow_link_gets_a_single_handshake() -> None:
     history = RouteHistory()
     history.record_success(A, handshake_s=4)
     assert starts(history, [A, B], 8) == [(0, A)]
 
 
-def test_an_overloaded_controller_is_not_dialled_by_a_second_way() -> None:
+def test_overloaded_controller_is_not_dialed_over_a_second_route() -> None:
     history = RouteHistory()
     history.record_success(A, handshake_s=0.01)
     history.record_disconnect(A)
@@ -87,14 +87,14 @@ def test_the_direct_route_comes_before_the_proxy() -> None:
     assert RouteHistory().sort_routes([PROXIED, A])[0] == A
 
 
-def test_refusals_of_standbys_do_not_move_a_caller_to_the_proxy() -> None:
+def test_standby_rejections_do_not_switch_the_client_to_the_proxy() -> None:
     history, routes = RouteHistory(), [A, B, PROXIED]
     history.record_success(A, 0.01)
     assert [history.record_rejection(each, "", routes) for each in (A, B)] == [True, False]
     assert history.sort_routes(routes) == routes
 
 
-def test_a_hint_moves_a_configured_route_to_the_front_and_adds_another_behind_them() -> None:
+def test_hint_prioritizes_a_configured_route_or_appends_a_new_one() -> None:
     history, other = RouteHistory(), Route("other.example:7400", "10.0.1.1:7400")
     assert history.record_rejection(A, C.target, [A, B, C])
     assert history.sort_routes([A, B, C, *routes_to(NAME, [C.target], is_hinted=True)]) == [C, B, A]
@@ -102,7 +102,7 @@ def test_a_hint_moves_a_configured_route_to_the_front_and_adds_another_behind_th
     assert history.sort_routes([A, other, unknown]) == [other, unknown, A]
 
 
-def test_a_round_ends_with_the_standby_that_still_names_a_dead_leader() -> None:
+def test_round_ends_when_a_standby_hints_at_a_dead_leader() -> None:
     """Otherwise there is nothing left to dial, and the caller gets "no address" instead of the standby's answer."""
     history = RouteHistory()
     for routes in ([A, B], [A, B, *routes_to(NAME, [A.target], is_hinted=True)]):
@@ -126,12 +126,12 @@ def test_a_round_ends_with_the_standby_that_still_names_a_dead_leader() -> None:
         ("", True, False),
     ],
 )
-def test_a_hint_is_checked(hint: str, uses_tls: bool, is_usable: bool) -> None:
+def test_hint_is_validated(hint: str, uses_tls: bool, is_usable: bool) -> None:
     assert is_usable_hint(hint, A, uses_tls) == is_usable
 
 
 @given(st.lists(st.integers(1, 9), min_size=12, max_size=12), st.integers(1, 4))
-def test_a_round_ends_whatever_listeners_hint_and_each_has_had_its_turn(
+def test_round_terminates_and_tries_every_listener_regardless_of_hints(
     hints: list[int], count: int
 ) -> None:
     history, asked = RouteHistory(), []

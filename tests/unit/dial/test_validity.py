@@ -1,4 +1,4 @@
-"""The times in a certificate are found without a library for X.509."""
+"""Certificate validity times are parsed without an X.509 library."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SECOND = timedelta(seconds=1)
 
 @examples(percent=30)
 @given(st.datetimes(datetime(1971, 1, 1), datetime(2100, 1, 1), timezones=st.just(UTC)))
-def test_it_agrees_with_the_library_in_both_encodings_of_times(made_at: datetime) -> None:
+def test_parser_matches_the_library_for_both_time_encodings(made_at: datetime) -> None:
     (root,) = new_root(new_tls_key(), "fleet.example", "global", made_at).certificates
     pem, begins, ends = to_pem([root]), root.not_valid_before_utc, root.not_valid_after_utc
     assert find_validity_problem(pem, begins) == find_validity_problem(pem, ends) == ""

@@ -1,4 +1,4 @@
-"""What scenarios make of nodes: repeatable, in the shares they say, and labelled."""
+"""Scenario faults are reproducible, labeled, and assigned in the configured proportions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ NODES = [f"n{number}" for number in range(1000)]
 
 
 @pytest.mark.parametrize("name", list(SCENARIOS))
-def test_the_same_seed_gives_the_same_fleet_and_another_seed_another(name: str) -> None:
+def test_seed_determines_the_fleet(name: str) -> None:
     scenario = SCENARIOS[name]
     first = [generate_faults(scenario, 1, node) for node in NODES]
     assert first == [generate_faults(scenario, 1, node) for node in NODES]
@@ -22,7 +22,7 @@ def test_the_same_seed_gives_the_same_fleet_and_another_seed_another(name: str) 
 
 
 @pytest.mark.parametrize("name", list(SCENARIOS))
-def test_shares_are_as_the_scenario_says(name: str) -> None:
+def test_proportions_match_the_scenario(name: str) -> None:
     scenario = SCENARIOS[name]
     profiles = [generate_faults(scenario, 1, node) for node in NODES]
     shares = (
@@ -44,7 +44,7 @@ def test_every_kind_of_misbehaviour_occurs() -> None:
     assert found == set(Misbehaviour)
 
 
-def test_outages_come_again_and_are_foretold() -> None:
+def test_outages_recur_predictably() -> None:
     faults = FaultProfile(outage_period_s=100, outage_duration_s=20, outage_offset_s=30)
     assert faults.outage_end_s(29.9) is None
     assert faults.next_outage_s(10) == 30

@@ -1,4 +1,4 @@
-"""Simulated hosts: repeatable, and as alike as those of one image."""
+"""Simulated hosts are reproducible and resemble machines built from one image."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from souverix.fleetsim.host import SyntheticHost
 from souverix.node.host.inventory import change_digest
 
 
-def test_made_up_hosts_are_the_same_for_the_same_seed_and_differ_between_nodes() -> None:
+def test_simulated_hosts_are_deterministic_and_differ_between_nodes() -> None:
     def fingerprint(node: str, seed: int) -> bytes:
         found = SyntheticHost(node, seed).inventory()
         found.ClearField("boot_time")
@@ -16,7 +16,7 @@ def test_made_up_hosts_are_the_same_for_the_same_seed_and_differ_between_nodes()
     assert len({fingerprint(f"edge-{number}", 1) for number in range(20)}) == 20
 
 
-def test_made_up_hosts_of_one_image_measure_the_same_but_for_their_boot() -> None:
+def test_hosts_from_one_image_differ_only_in_boot_measurements() -> None:
     hosts = [SyntheticHost(f"n{number}", 1) for number in range(40)]
     programs = {
         register.value

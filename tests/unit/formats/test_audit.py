@@ -1,6 +1,4 @@
-"""What an export of the audit log proves to somebody who has only the root's public key, and that every change of the
-file is detected.
-"""
+"""An audit export can be verified with only the root public key, and any tampering is detected."""
 
 from __future__ import annotations
 
@@ -120,7 +118,7 @@ def is_of(run: event_pb2.Run, stream: StreamId) -> bool:
     return stream_from_message(run.stream) == stream
 
 
-def test_a_good_export_is_proved_from_the_roots_key_to_each_event(tree: Tree) -> None:
+def test_valid_export_is_verified_from_the_root_key_to_each_event(tree: Tree) -> None:
     read: list[int] = []
     report = verify_audit(io.BytesIO(tree.export()), tree.root_key, read.append)
     assert report.first_failure is None
@@ -133,7 +131,7 @@ def test_a_good_export_is_proved_from_the_roots_key_to_each_event(tree: Tree) ->
     assert report.uncovered == []
 
 
-def test_domains_without_an_audit_stream_are_named(tree: Tree) -> None:
+def test_domains_without_an_audit_stream_are_listed(tree: Tree) -> None:
     tree.region.declare("edge-a2", REGION)
     tree.settle()
     runs = [run for run in tree.runs() if not is_of(run, ZONE_AUDIT)]
@@ -141,7 +139,7 @@ def test_domains_without_an_audit_stream_are_named(tree: Tree) -> None:
     assert report.uncovered == [ZONE, "edge-a2"]
 
 
-def test_entries_stay_proved_when_keys_were_exchanged(tree: Tree) -> None:
+def test_entries_remain_verifiable_after_key_rotation(tree: Tree) -> None:
     tree.zone.rotate_key()
     note(tree.zone, ZONE, "after")
     tree.settle()
@@ -150,7 +148,7 @@ def test_entries_stay_proved_when_keys_were_exchanged(tree: Tree) -> None:
     assert stream_in(report, ZONE_AUDIT).verified_events == 5
 
 
-def test_what_a_controller_wrote_after_it_was_sealed_is_void_and_the_rest_stands(
+def test_only_entries_written_after_a_stream_was_sealed_are_invalid(
     tree: Tree,
 ) -> None:
     state = tree.region.state
@@ -169,13 +167,13 @@ def test_what_a_controller_wrote_after_it_was_sealed_is_void_and_the_rest_stands
     assert report.first_failure is None, "it was decided by whom it is for to decide"
 
 
-def test_the_key_of_another_root_proves_nothing(tree: Tree) -> None:
+def test_verification_fails_with_an_unrelated_root_key(tree: Tree) -> None:
     other = Ed25519Signer.generate().public_key
     assert tree.refusal(tree.export(), other) is BundleErrorReason.ROOT_UNKNOWN
     assert tree.refusal(tree.export(), b"\0" * 32) is BundleErrorReason.ROOT_UNKNOWN
 
 
-def test_every_root_of_the_chain_proves_an_export_and_no_other_does(tree: Tree) -> None:
+def test_only_roots_in_the_chain_can_verify_an_export(tree: Tree) -> None:
     first = tree.root.root_signer
     second, third = Ed25519Signer.generate(), Ed25519Signer.generate()
     tree.root.rotate_root(second)
@@ -189,7 +187,7 @@ def test_every_root_of_the_chain_proves_an_export_and_no_other_does(tree: Tree) 
     assert tree.refusal(data, Ed25519Signer.generate().public_key) is BundleErrorReason.ROOT_UNKNOWN
 
 
-def test_a_later_root_proves_nothing_where_the_export_leaves_its_chain_out(tree: Tree) -> None:
+def test_later_root_cannot_verify_an_export_without_the_chain(tree: Tree) -> None:
     new = Ed25519Signer.generate()
     tree.root.rotate_root(new)
     without = tree.export(chain=())
@@ -197,7 +195,7 @@ def test_a_later_root_proves_nothing_where_the_export_leaves_its_chain_out(tree:
     assert verify_audit(io.BytesIO(without), tree.root_key).first_failure is None
 
 
-def test_an_export_with_a_chain_that_the_root_did_not_sign_is_refused(tree: Tree) -> None:
+def test_chain_not_signed_by_the_root_is_rejected(tree: Tree) -> None:
     new, thief = Ed25519Signer.generate(), Ed25519Signer.generate()
     tree.root.rotate_root(new)
     named = tree.root.state.keys.roots.genesis_hash
@@ -212,7 +210,7 @@ def test_an_export_with_a_chain_that_the_root_did_not_sign_is_refused(tree: Tree
         )
 
 
-def test_a_chain_that_contradicts_the_facts_is_found(tree: Tree) -> None:
+def test_chain_that_contradicts_the_events_is_detected(tree: Tree) -> None:
     """Whoever has the old root's key, and exports, cannot have another successor believed beside the stated one."""
     tree.root.rotate_root(Ed25519Signer.generate())
     named = tree.root.state.keys.roots.genesis_hash
@@ -222,14 +220,14 @@ def test_a_chain_that_contradicts_the_facts_is_found(tree: Tree) -> None:
     assert (fault.status, fault.reason) == (ProofStatus.BROKEN, "ROOT_SUCCESSION_FORKED")
 
 
-def test_a_bundle_for_a_controller_is_no_export(tree: Tree) -> None:
+def test_sync_bundle_is_not_an_audit_export(tree: Tree) -> None:
     assert tree.refusal(tree.export(audience="region-a-control")) is BundleErrorReason.NOT_AN_AUDIT
 
 
 # Whoever has the file changes it.
 
 
-def test_every_turned_bit_is_found(tree: Tree) -> None:
+def test_every_bit_flip_is_detected(tree: Tree) -> None:
     data = tree.export()
     for place in range(0, len(data), max(1, len(data) // 150)):
         changed = bytearray(data)
@@ -237,7 +235,7 @@ def test_every_turned_bit_is_found(tree: Tree) -> None:
         assert tree.refusal(bytes(changed)), place
 
 
-def test_every_cut_and_every_addition_is_found(tree: Tree) -> None:
+def test_truncation_and_appended_data_are_detected(tree: Tree) -> None:
     data = tree.export()
     for size in range(0, len(data), max(1, len(data) // 50)):
         assert tree.refusal(data[:size]) in (
@@ -247,7 +245,7 @@ def test_every_cut_and_every_addition_is_found(tree: Tree) -> None:
     assert tree.refusal(data + b"\0") is BundleErrorReason.TRAILING_BYTES
 
 
-def test_a_stream_cannot_be_dropped_by_whoever_has_not_the_exporters_key(tree: Tree) -> None:
+def test_stream_cannot_be_dropped_without_the_exporters_key(tree: Tree) -> None:
     runs = [run for run in tree.runs() if not is_of(run, ZONE_AUDIT)]
     stranger = MemoryController(tree.root.name, "global", tree.root.root_signer)
     assert tree.refusal(tree.export(runs, by=stranger)) is BundleErrorReason.KEY_UNKNOWN
@@ -262,7 +260,7 @@ def test_a_stream_cannot_be_dropped_by_whoever_has_not_the_exporters_key(tree: T
     assert tree.refusal(data) is BundleErrorReason.SIGNATURE_INVALID
 
 
-def test_one_that_serves_another_domain_cannot_sign_for_it(tree: Tree) -> None:
+def test_controller_cannot_sign_for_another_domain(tree: Tree) -> None:
     liar = MemoryController("edge-a1-control", "global", tree.root.root_signer)
     liar.signer = tree.zone.signer
     assert tree.refusal(tree.export(by=liar)) is BundleErrorReason.KEY_UNKNOWN
@@ -341,7 +339,7 @@ def carried_over(tree: Tree, runs: list[event_pb2.Run]) -> list[event_pb2.Run]:
         (grants_left_out, ProofStatus.UNVERIFIED, "KEY_UNKNOWN"),
     ],
 )
-def test_an_exporter_in_hostile_hands_can_withhold_and_not_forge(
+def test_compromised_exporter_can_withhold_but_not_forge_entries(
     tree: Tree,
     forge: Callable[[Tree, list[event_pb2.Run]], list[event_pb2.Run]],
     status: ProofStatus,
@@ -376,7 +374,7 @@ def with_runs_changed(tree: Tree, change: Callable[[list[int], Any], None]) -> b
     return header(len(signed)) + signed + stored
 
 
-def test_runs_in_another_order_are_refused(tree: Tree) -> None:
+def test_reordered_runs_are_rejected(tree: Tree) -> None:
     def swap(places: list[int], runs: Any) -> None:
         one = event_pb2.Run.FromString(runs[places[0]].SerializeToString())
         runs[places[0]].CopyFrom(runs[places[1]])
@@ -385,7 +383,7 @@ def test_runs_in_another_order_are_refused(tree: Tree) -> None:
     assert tree.refusal(with_runs_changed(tree, swap)) is BundleErrorReason.MANIFEST_MISMATCH
 
 
-def test_an_entry_left_out_in_the_midst_is_refused(tree: Tree) -> None:
+def test_gap_in_entries_is_rejected(tree: Tree) -> None:
     def leave_out(places: list[int], runs: Any) -> None:
         del runs[places[1]]
 

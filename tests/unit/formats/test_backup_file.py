@@ -1,4 +1,4 @@
-"""A backup is read back as it was written, opens with the right key only, and no damage goes unnoticed."""
+"""Backup files round-trip, require the correct key, and detect corruption."""
 
 from __future__ import annotations
 
@@ -43,14 +43,14 @@ from tests.unit.formats.sample_backups import (
 )
 
 
-def test_a_backup_is_read_as_it_was_written() -> None:
+def test_backup_round_trips() -> None:
     assert read(PLAIN) == MEMBERS
     manifest = BackupReader(io.BytesIO(PLAIN)).manifest
     assert manifest.commits == 7
     assert file_name(manifest) == "region-a-control-r1-20270102T030405Z.tar"
 
 
-def test_members_that_nobody_reads_are_verified_too() -> None:
+def test_skipped_members_are_still_verified() -> None:
     assert [member.name for member in BackupReader(io.BytesIO(PLAIN)).members()] == [*MEMBERS]
     with pytest.raises(InvalidBackup, match="checksum mismatch in blobs/"):
         for _ in BackupReader(io.BytesIO(PLAIN.replace(b"blobblob", b"blobBlob", 1))).members():
@@ -69,7 +69,7 @@ def test_an_encrypted_backup_opens_with_its_keys_only() -> None:
 
 
 @given(st.binary(min_size=32, max_size=32))
-def test_keys_are_written_as_age_writes_them(
+def test_keys_use_the_age_format(
     raw: bytes,
 ) -> None:
     key = EncryptionKey.from_private_bytes(raw)
@@ -80,7 +80,7 @@ def test_keys_are_written_as_age_writes_them(
     assert read_key(format_key_file(key)).public_key() == key.public_key()
 
 
-def test_what_is_no_key_is_refused() -> None:
+def test_invalid_key_is_rejected() -> None:
     recipient = format_recipient(KEY.public_key().public_bytes_raw())
     for text in ("", "age1", recipient[:-1], format_identity(KEY), format_recipient(bytes(32))):
         with pytest.raises(KeyUnreadable):
@@ -90,7 +90,7 @@ def test_what_is_no_key_is_refused() -> None:
             read_key(data)
 
 
-def test_memory_does_not_grow_with_a_backup(tmp_path: Path) -> None:
+def test_memory_use_is_independent_of_backup_size(tmp_path: Path) -> None:
     piece, count = bytes(CHUNK_BYTES), 24
     tracemalloc.start()
     try:
@@ -105,9 +105,7 @@ def test_memory_does_not_grow_with_a_backup(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("data", "key"), [(PLAIN, None), (ENCRYPTED, KEY)])
-def test_a_backup_that_ends_too_early_is_refused_wherever_it_ends(
-    data: bytes, key: EncryptionKey | None
-) -> None:
+def test_backup_truncated_at_any_offset_is_rejected(data: bytes, key: EncryptionKey | None) -> None:
     ends = {0, 1, 11, 512, 1024, len(data) // 2, len(data) - 1, len(data) - 1024, len(data) - 1536}
     if key is None:
         ends.remove(len(data) - 1)  # tar's end marker says nothing more
@@ -120,7 +118,7 @@ def test_a_backup_that_ends_too_early_is_refused_wherever_it_ends(
             read(data[:end], key)
 
 
-def test_an_encrypted_backup_cannot_be_cut_off_between_two_pieces_or_prolonged() -> None:
+def test_encrypted_backup_cannot_be_truncated_at_a_chunk_boundary_or_extended() -> None:
     # The header, a nonce, and a chunk with its tag.
     end = ENCRYPTED.index(b"\n", ENCRYPTED.index(b"\n--- ") + 1) + 1 + 16 + 64 * 1024 + 16
     for data in (ENCRYPTED[:end], ENCRYPTED + b"more"):
@@ -129,7 +127,7 @@ def test_an_encrypted_backup_cannot_be_cut_off_between_two_pieces_or_prolonged()
 
 
 @pytest.mark.parametrize(("data", "key"), [(PLAIN, None), (ENCRYPTED, KEY)])
-def test_a_changed_byte_is_noticed(data: bytes, key: EncryptionKey | None) -> None:
+def test_modified_byte_is_detected(data: bytes, key: EncryptionKey | None) -> None:
     for at in range(0, len(data) - 1024, len(data) // 101):
         changed = bytearray(data)
         changed[at] ^= 0x55
@@ -142,7 +140,7 @@ def test_a_changed_byte_is_noticed(data: bytes, key: EncryptionKey | None) -> No
         assert data[at] == 0, at
 
 
-def test_other_files_are_refused() -> None:
+def test_other_file_types_are_rejected() -> None:
     for data in (b"", b"hello", bytes(10_000), MAGIC, MAGIC + b"\xff" * 100_000):
         with pytest.raises(InvalidBackup):
             BackupReader(io.BytesIO(data), KEY)
@@ -153,12 +151,12 @@ def test_other_files_are_refused() -> None:
         BackupReader(other)
 
 
-def test_a_manifest_that_is_no_text_is_refused() -> None:
+def test_non_text_manifest_is_rejected() -> None:
     with pytest.raises(InvalidBackup, match="its manifest cannot be parsed"):
         BackupReader(io.BytesIO(PLAIN.replace(b"region-a", b"\xffegion-a", 1)))
 
 
 @pytest.mark.parametrize("version", [0, FORMAT_VERSION + 1])
-def test_a_backup_of_another_format_is_refused(version: int) -> None:
+def test_unsupported_backup_format_is_rejected(version: int) -> None:
     with pytest.raises(InvalidBackup, match=f"has format {version}, .* take a new backup"):
         read(written(version), KEY)

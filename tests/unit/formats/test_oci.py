@@ -1,4 +1,4 @@
-"""The chain from the digest of an image to its layers."""
+"""The digest chain from an OCI image to its layers."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_a_swapped_document_breaks_the_chain(position: int) -> None:
         blobs.image(digest, "amd64")
 
 
-def test_an_image_for_another_platform_is_refused() -> None:
+def test_image_for_another_platform_is_rejected() -> None:
     blobs = Blobs()
     single = blobs.manifest("arm64", b"layer", types=DOCKER_TYPES)
     assert blobs.image(single["digest"], "arm64").index is None
@@ -55,7 +55,7 @@ def test_an_image_for_another_platform_is_refused() -> None:
         blobs.image(mislabelled, "amd64")
 
 
-def test_entries_that_are_no_images_for_linux_are_passed_over() -> None:
+def test_entries_other_than_linux_images_are_skipped() -> None:
     blobs = Blobs()
 
     def entry(system: str, architecture: str, variant: str = "") -> dict[str, Any]:

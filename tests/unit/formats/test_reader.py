@@ -1,4 +1,4 @@
-"""Every way in which a file can be wrong is refused with its own reason, and nothing else comes out of it."""
+"""The bundle reader rejects each kind of invalid file with a specific reason."""
 
 from __future__ import annotations
 
@@ -66,14 +66,14 @@ def with_content(
     return again[: len(again) - len(segments_of(again))] + stored
 
 
-def test_what_is_no_bundle_is_called_so(export: Export, data: bytes) -> None:
+def test_non_bundle_file_is_rejected(export: Export, data: bytes) -> None:
     assert reason_of(export, b"") is BundleErrorReason.NOT_A_BUNDLE
     assert reason_of(export, MAGIC) is BundleErrorReason.NOT_A_BUNDLE
     assert reason_of(export, b"PK\x03\x04" + data) is BundleErrorReason.NOT_A_BUNDLE
 
 
 @pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
-def test_another_version_is_not_guessed_at(export: Export, data: bytes, version: int) -> None:
+def test_unknown_version_is_rejected(export: Export, data: bytes, version: int) -> None:
     other = data[: len(MAGIC)] + bytes([version]) + data[len(MAGIC) + 1 :]
     assert reason_of(export, other) is BundleErrorReason.VERSION_UNKNOWN
 
@@ -82,12 +82,12 @@ def test_a_length_beyond_the_limit_is_not_read(export: Export, data: bytes) -> N
     assert reason_of(export, header(MAX_MANIFEST_BYTES + 1) + data) is BundleErrorReason.TOO_LARGE
 
 
-def test_a_file_cut_off_anywhere_is_refused(export: Export, data: bytes) -> None:
+def test_file_truncated_at_any_offset_is_rejected(export: Export, data: bytes) -> None:
     for size in range(HEADER_BYTES, len(data)):
         assert reason_of(export, data[:size]) is BundleErrorReason.TRUNCATED, size
 
 
-def test_a_chain_of_roots_that_is_none_is_refused_though_the_manifest_is_signed(
+def test_invalid_root_chain_is_rejected_despite_a_signed_manifest(
     export: Export, data: bytes
 ) -> None:
     manifest = manifest_of(data)
@@ -109,16 +109,16 @@ def test_a_chain_of_roots_that_is_none_is_refused_though_the_manifest_is_signed(
         assert reason_of(export, again) is BundleErrorReason.ROOT_CHAIN_INVALID
 
 
-def test_bytes_behind_the_last_segment_are_refused(export: Export, data: bytes) -> None:
+def test_trailing_bytes_are_rejected(export: Export, data: bytes) -> None:
     assert reason_of(export, data + b"\0") is BundleErrorReason.TRAILING_BYTES
 
 
-def test_a_key_that_is_not_known_makes_nothing_good(export: Export, data: bytes) -> None:
+def test_unknown_signing_key_is_rejected(export: Export, data: bytes) -> None:
     forged = export.signed_again(data, manifest_of(data), Ed25519Signer.generate())
     assert reason_of(export, forged) is BundleErrorReason.KEY_UNKNOWN
 
 
-def test_a_manifest_that_names_another_exporter_is_not_that_ones(
+def test_manifest_that_impersonates_another_exporter_is_rejected(
     export: Export, data: bytes
 ) -> None:
     manifest = manifest_of(data)
@@ -126,14 +126,14 @@ def test_a_manifest_that_names_another_exporter_is_not_that_ones(
     assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.KEY_UNKNOWN
 
 
-def test_a_manifest_changed_after_it_was_signed_is_refused(export: Export, data: bytes) -> None:
+def test_manifest_modified_after_signing_is_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     before, after = manifest.audience.encode(), b"edge-zone-a2-control"
     assert len(before) == len(after)
     assert reason_of(export, data.replace(before, after)) is BundleErrorReason.SIGNATURE_INVALID
 
 
-def test_a_segment_of_another_file_is_refused(export: Export, data: bytes) -> None:
+def test_segment_from_another_file_is_rejected(export: Export, data: bytes) -> None:
     export.region.write_policy("region-a", "later")
     [path] = [p for p in export.directory.iterdir() if p.suffix == ".svxb"]
     path.unlink()
@@ -148,7 +148,7 @@ def test_a_segment_of_another_file_is_refused(export: Export, data: bytes) -> No
 @pytest.mark.parametrize(
     ("volume", "volumes"), [(0, 1), (2, 1), (1, 0), (1, 10_001)], ids=lambda n: str(n)
 )
-def test_volumes_that_cannot_be_are_refused(
+def test_invalid_volume_numbers_are_rejected(
     export: Export, data: bytes, volume: int, volumes: int
 ) -> None:
     manifest = manifest_of(data)
@@ -156,13 +156,15 @@ def test_volumes_that_cannot_be_are_refused(
     assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.MALFORMED
 
 
-def test_a_segment_that_says_it_is_huge_is_not_unpacked(export: Export, data: bytes) -> None:
+def test_segment_with_an_oversized_declared_length_is_not_decompressed(
+    export: Export, data: bytes
+) -> None:
     manifest = manifest_of(data)
     manifest.segments[0].content_size = MAX_CONTENT_BYTES + 1
     assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.TOO_LARGE
 
 
-def test_a_compressed_bomb_is_not_unpacked(export: Export, data: bytes) -> None:
+def test_compression_bomb_is_not_decompressed(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     bomb = zstandard.ZstdCompressor().compress(b"\0" * (64 * 1024 * 1024))
     manifest.segments[0].size = len(bomb)
@@ -173,7 +175,7 @@ def test_a_compressed_bomb_is_not_unpacked(export: Export, data: bytes) -> None:
     assert reason_of(export, hostile) is BundleErrorReason.MANIFEST_MISMATCH
 
 
-def test_a_range_named_twice_or_backwards_is_refused(export: Export, data: bytes) -> None:
+def test_duplicate_or_reversed_range_is_rejected(export: Export, data: bytes) -> None:
     twice = manifest_of(data)
     twice.ranges.append(twice.ranges[0])
     assert reason_of(export, export.signed_again(data, twice)) is BundleErrorReason.MALFORMED
@@ -182,7 +184,7 @@ def test_a_range_named_twice_or_backwards_is_refused(export: Export, data: bytes
     assert reason_of(export, export.signed_again(data, backwards)) is BundleErrorReason.MALFORMED
 
 
-def test_runs_beside_the_declared_ranges_are_refused(export: Export, data: bytes) -> None:
+def test_runs_outside_the_declared_ranges_are_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     del manifest.ranges[0]
     assert (
@@ -191,7 +193,7 @@ def test_runs_beside_the_declared_ranges_are_refused(export: Export, data: bytes
     )
 
 
-def test_a_range_that_is_not_reached_is_refused(export: Export, data: bytes) -> None:
+def test_incomplete_range_is_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.ranges[0].last_sequence += 1
     assert (
@@ -200,7 +202,7 @@ def test_a_range_that_is_not_reached_is_refused(export: Export, data: bytes) -> 
     )
 
 
-def test_a_head_that_is_not_the_one_declared_is_refused(export: Export, data: bytes) -> None:
+def test_head_mismatch_is_rejected(export: Export, data: bytes) -> None:
     manifest = manifest_of(data)
     manifest.ranges[0].chain_hash = bytes(32)
     assert reason_of(export, export.signed_again(data, manifest)) is BundleErrorReason.CHAIN_BROKEN
@@ -214,7 +216,7 @@ def test_an_event_changed_by_the_exporter_breaks_the_chain(export: Export, data:
     assert reason_of(export, with_content(export, data, change)) is BundleErrorReason.CHAIN_BROKEN
 
 
-def test_a_run_left_out_by_the_exporter_is_missed(export: Export, data: bytes) -> None:
+def test_run_omitted_by_the_exporter_is_detected(export: Export, data: bytes) -> None:
     def change(content: bundle_pb2.Content) -> None:
         del content.runs[-2]
 
@@ -223,7 +225,7 @@ def test_a_run_left_out_by_the_exporter_is_missed(export: Export, data: bytes) -
     )
 
 
-def test_payloads_that_are_not_as_declared_are_refused(export: Export, data: bytes) -> None:
+def test_payloads_that_do_not_match_the_manifest_are_rejected(export: Export, data: bytes) -> None:
     def manifest(*lengths: int) -> bytes:
         declared = manifest_of(data)
         for length in lengths:
@@ -249,7 +251,7 @@ def test_payloads_that_are_not_as_declared_are_refused(export: Export, data: byt
         assert reason_of(export, hostile) is BundleErrorReason.MANIFEST_MISMATCH
 
 
-def test_an_encrypted_file_needs_the_key_it_was_made_for(export: Export) -> None:
+def test_encrypted_file_requires_the_recipients_key(export: Export) -> None:
     private = X25519PrivateKey.generate()
     [volume] = export.written(private)
     data = volume.read_bytes()
@@ -257,7 +259,7 @@ def test_an_encrypted_file_needs_the_key_it_was_made_for(export: Export) -> None
     assert reason_of(export, data, X25519PrivateKey.generate()) is BundleErrorReason.NOT_DECRYPTABLE
 
 
-def test_an_encrypted_segment_cannot_take_another_ones_place(export: Export) -> None:
+def test_encrypted_segments_cannot_be_swapped(export: Export) -> None:
     """Also not where the exporter itself signs the exchange."""
     private = X25519PrivateKey.generate()
     [volume] = export.written(private)
@@ -269,7 +271,7 @@ def test_an_encrypted_segment_cannot_take_another_ones_place(export: Export) -> 
 
 
 @pytest.mark.parametrize("encrypted", [False, True], ids=["plain", "encrypted"])
-def test_no_mutation_of_a_file_is_read_to_its_end(export: Export, *, encrypted: bool) -> None:
+def test_every_mutated_file_is_rejected(export: Export, *, encrypted: bool) -> None:
     private = X25519PrivateKey.generate() if encrypted else None
     [volume] = export.written(private)
     data = volume.read_bytes()

@@ -1,4 +1,4 @@
-"""The ceremony and its files: a chain grows by the right keys only, and what is no chain is not read."""
+"""Root key rotation files: only the correct keys can extend a chain, and invalid chains are rejected."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def raw(key: Ed25519PrivateKey) -> bytes:
     return key.public_key().public_bytes_raw()
 
 
-def test_a_chain_grows_root_by_root_and_is_read_back() -> None:
+def test_chain_is_extended_and_round_trips() -> None:
     once = extend_chain([], GENESIS, FIRST, SECOND)
     twice = extend_chain(once.successions, GENESIS, SECOND, THIRD)
     again = read_chain(twice.SerializeToString())
@@ -54,7 +54,7 @@ def test_the_longest_chain_fits_its_file() -> None:
         extend_chain(chain.successions, GENESIS, keys[-1], Ed25519PrivateKey.generate())
 
 
-def test_only_the_root_at_the_end_names_the_next_one() -> None:
+def test_only_the_latest_root_can_sign_a_successor() -> None:
     once = extend_chain([], GENESIS, FIRST, SECOND)
     with pytest.raises(
         InvalidRootFile, match=r"not the latest root in the chain \(" + raw(SECOND).hex()
@@ -66,7 +66,7 @@ def test_only_the_root_at_the_end_names_the_next_one() -> None:
         extend_chain(once.successions, GENESIS, SECOND, FIRST)
 
 
-def test_the_genesis_must_be_the_chains() -> None:
+def test_genesis_must_match_the_chain() -> None:
     once = extend_chain([], GENESIS, FIRST, SECOND)
     another = create_genesis(
         Ed25519Signer(FIRST), Ed25519Signer.generate(), "global-control", "global"
@@ -80,7 +80,7 @@ def test_the_genesis_must_be_the_chains() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"\xff", b"no chain", GENESIS.SerializeToString(), bytes(MAX_CHAIN_BYTES + 1)]
 )
-def test_what_is_no_chain_is_not_read(data: bytes) -> None:
+def test_invalid_chain_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidRootFile):
         read_chain(data)
 
@@ -94,6 +94,6 @@ def test_what_is_no_chain_is_not_read(data: bytes) -> None:
         bytes(MAX_GENESIS_BYTES + 1),
     ],
 )
-def test_what_is_no_genesis_is_not_read(data: bytes) -> None:
+def test_invalid_genesis_is_rejected(data: bytes) -> None:
     with pytest.raises(InvalidRootFile):
         read_genesis(data)

@@ -13,13 +13,13 @@ from souverix.internal.v1 import event_pb2, sync_pb2
 from tests.unit.formats.bundle_files import Export, manifest_of
 
 
-def test_what_was_written_is_read_with_the_same_bytes(tmp_path: Path) -> None:
+def test_bundle_round_trips_byte_for_byte(tmp_path: Path) -> None:
     export = Export(tmp_path)
     [volume] = export.written()
     assert export.read(volume.read_bytes()) == export.runs
 
 
-def test_a_manifest_names_the_ranges_of_all_streams_and_their_heads(tmp_path: Path) -> None:
+def test_manifest_lists_the_range_and_head_of_every_stream(tmp_path: Path) -> None:
     export = Export(tmp_path)
     [volume] = export.written()
     manifest = manifest_of(volume.read_bytes())
@@ -31,14 +31,14 @@ def test_a_manifest_names_the_ranges_of_all_streams_and_their_heads(tmp_path: Pa
         assert (declared.last_sequence, declared.chain_hash) == (seal.sequence, seal.chain_hash)
 
 
-def test_a_bundle_without_events_is_a_file_all_the_same(tmp_path: Path) -> None:
+def test_empty_bundle_still_produces_a_file(tmp_path: Path) -> None:
     export = Export(tmp_path)
     [volume] = BundleWriter(tmp_path, export.head(), export.region.signer).finish()
     assert export.read(volume.read_bytes()) == []
     assert manifest_of(volume.read_bytes()).volumes == 1
 
 
-def test_volumes_keep_to_their_size_and_hold_the_whole_between_them(tmp_path: Path) -> None:
+def test_volumes_respect_the_size_limit_and_together_contain_all_data(tmp_path: Path) -> None:
     export = Export(tmp_path, commits=0)
     for number in range(60):
         # What cannot be compressed: each run weighs what it holds.
@@ -83,7 +83,7 @@ def test_a_payload_continues_in_the_next_volume(tmp_path: Path) -> None:
     assert runs == export.runs
 
 
-def test_an_encrypted_bundle_is_read_with_the_key_it_was_made_for(tmp_path: Path) -> None:
+def test_encrypted_bundle_is_readable_with_the_recipients_key(tmp_path: Path) -> None:
     export, private = Export(tmp_path), X25519PrivateKey.generate()
     [volume] = export.written(private)
     data = volume.read_bytes()
@@ -91,13 +91,13 @@ def test_an_encrypted_bundle_is_read_with_the_key_it_was_made_for(tmp_path: Path
     assert export.runs[-1].events[0] not in data
 
 
-def test_a_volume_too_small_to_be_useful_is_refused(tmp_path: Path) -> None:
+def test_undersized_volume_is_rejected(tmp_path: Path) -> None:
     export = Export(tmp_path)
     with pytest.raises(ValueError, match="at least"):
         BundleWriter(tmp_path, export.head(), export.region.signer, MIN_VOLUME_BYTES - 1)
 
 
-def test_a_run_that_does_not_follow_the_one_before_is_not_written(tmp_path: Path) -> None:
+def test_non_consecutive_run_is_not_written(tmp_path: Path) -> None:
     export = Export(tmp_path)
     writer = BundleWriter(tmp_path, export.head(), export.region.signer)
     policies = [run for run in export.runs if run.first_sequence > 1]

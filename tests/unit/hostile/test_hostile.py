@@ -1,4 +1,4 @@
-"""The quick version of the benchmark, for what is attacked in this process, and proof that it notices harm."""
+"""A short in-process run of the hostile input benchmark, and checks that it detects injected bugs."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_hostile_input_does_no_harm(name: str, count: int, tmp_path: Path) -> No
     assert ACCEPTED not in refused
 
 
-def test_a_signature_that_is_not_checked_is_noticed(
+def test_skipped_signature_check_is_detected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("controller.features.supply.verdict.is_envelope_signed_by", lambda *_: True)
@@ -61,7 +61,7 @@ def test_a_signature_that_is_not_checked_is_noticed(
         ("enrollment", "controller.fleet.enrollment.tokens.hmac.compare_digest", lambda *_: True),
     ],
 )
-def test_a_check_that_is_left_out_is_noticed(
+def test_omitted_check_is_detected(
     kind: str,
     unchecked: str,
     instead: Callable[..., Any],
@@ -113,12 +113,12 @@ class Leaking:
         ("deaf", "a genuine one is refused"),
     ],
 )
-def test_each_kind_of_harm_is_noticed(harm: str, said: str) -> None:
+def test_every_kind_of_harm_is_detected(harm: str, said: str) -> None:
     with pytest.raises(Harmed, match=said):
         attack("leaking", Leaking(harm), SEED, 3)
 
 
-def test_memory_that_grows_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_growth_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     grown = iter((10, 1_000))
     target = Leaking("none")
     monkeypatch.setattr(target, "resident_mib", lambda: next(grown))
@@ -126,7 +126,7 @@ def test_memory_that_grows_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
         attack("leaking", target, SEED, 3)
 
 
-def test_a_seed_makes_the_same_faults() -> None:
+def test_same_seed_produces_the_same_faults() -> None:
     def some(seed: int) -> list[bytes]:
         chance = random.Random(seed)
         return [mutated(chance, b"some data" * 9, [b"other data"]) for _ in range(50)]

@@ -1,4 +1,4 @@
-"""Mutated frames of node links and relays: ten thousand of them, none of which is taken for what its node said."""
+"""None of ten thousand mutated node and relay frames is accepted with altered content."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ SEED = 35
 CASES = 10_000
 
 
-def test_no_mutated_frame_is_accepted_that_does_not_say_what_the_node_said() -> None:
+def test_no_frame_with_altered_content_is_accepted() -> None:
     verdicts: Counter[tuple[str, str]] = Counter()
     for case in mutations(CASES, SEED):
         verdict = evaluate(case)
@@ -32,6 +32,6 @@ def test_no_mutated_frame_is_accepted_that_does_not_say_what_the_node_said() -> 
     assert not verdicts["hello", "ACCEPTED"]
 
 
-def test_the_same_seed_makes_the_same_frames() -> None:
+def test_same_seed_produces_the_same_frames() -> None:
     assert list(mutations(200, SEED)) == list(mutations(200, SEED))
     assert list(mutations(200, SEED)) != list(mutations(200, SEED + 1))

@@ -1,4 +1,4 @@
-"""The full token, and the files of a join over an air gap."""
+"""Join token encoding, and the request and response files for an air-gapped join."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ TOKEN = Token(
 )
 
 
-def test_a_token_is_found_in_its_file_and_not_shown_by_accident() -> None:
+def test_token_is_read_from_its_file_and_not_printed_accidentally() -> None:
     assert (
         read_token_options("", io.StringIO(f"{TOKEN.secret}\n{'ab' * 32}\n{TOKEN.text}\r\n"))
         == TOKEN
@@ -38,13 +38,13 @@ def test_a_token_is_found_in_its_file_and_not_shown_by_accident() -> None:
     assert "5a5a" not in repr(TOKEN)
 
 
-def test_no_cut_token_is_taken() -> None:
+def test_truncated_token_is_rejected() -> None:
     for length in range(len(TOKEN.text)):
         with contextlib.suppress(JoinRejected):
             assert find_token(TOKEN.text[:length]) is None
 
 
-def test_a_name_in_a_token_is_no_path() -> None:
+def test_name_in_a_token_cannot_be_a_path() -> None:
     details = join_pb2.JoinTokenDetails()
     details.CopyFrom(TOKEN.details)
     details.name = "../etc"
@@ -52,19 +52,19 @@ def test_a_name_in_a_token_is_no_path() -> None:
         find_token(Token(TOKEN.secret, details).text)
 
 
-def test_a_token_for_another_command_names_that_one() -> None:
+def test_wrong_token_type_suggests_the_correct_command() -> None:
     with pytest.raises(JoinRejected, match="souverix-node join"):
         TOKEN.require_kind(enrollment_pb2.ENROLLMENT_KIND_CONTROLLER)
 
 
-def test_a_request_is_read_again_and_a_token_alone_is_none() -> None:
+def test_request_round_trips_and_a_bare_token_is_rejected() -> None:
     request = join_pb2.JoinControllerRequest(token=TOKEN.secret, signing_key=bytes(32))
     assert read_request(io.StringIO(format_request_file(TOKEN, request))) == (TOKEN, request)
     with pytest.raises(JoinRejected, match="invalid join request file"):
         read_request(io.StringIO(TOKEN.text))
 
 
-def test_nothing_in_an_answer_can_be_changed_on_its_way() -> None:
+def test_tampered_response_is_rejected() -> None:
     parent = new_root(new_tls_key(), "fleet.example", "global", utc_now())
     grant = join_pb2.ChildGrant(certificates=[b"", to_der(parent.certificate)], backup_key="ours")
     answer = sign_grant(grant, parent.key).SerializeToString()

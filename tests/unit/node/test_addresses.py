@@ -1,4 +1,4 @@
-"""Which addresses of its controller's replicas a node learns, keeps and forgets."""
+"""A node discovers, persists and removes controller replica addresses."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def tell(book: AddressBook, *addresses: str, at: str = A, target: str = "192.0.2
     book.learn(ReplicaAddresses(controllers=addresses, enrollment=enrollment), Route(at, target))
 
 
-def test_learned_addresses_are_dialled_at_once_and_after_a_restart(settings: Settings) -> None:
+def test_learned_addresses_are_used_immediately_and_after_a_restart(settings: Settings) -> None:
     book = AddressBook(settings)
     plan = DialPlan(book.controllers, lambda: 0.0)
     tell(book, A, B, C)
@@ -44,27 +44,29 @@ def test_learned_addresses_are_dialled_at_once_and_after_a_restart(settings: Set
     assert restarted.enrollment == ["a.example:7444", "b.example:7444", "192.0.2.3:7444"]
 
 
-def test_a_deleted_replica_vanishes_unless_it_is_configured(settings: Settings) -> None:
+def test_deleted_replica_is_removed_unless_configured(settings: Settings) -> None:
     book = AddressBook(settings)
     tell(book, A, B, C)
     tell(book, B, at=B)
     assert book.controllers == AddressBook(settings).controllers == [A, B]
 
 
-def test_the_address_that_works_is_kept_when_its_replica_gets_another(settings: Settings) -> None:
+def test_working_address_is_retained_when_its_replica_advertises_another(
+    settings: Settings,
+) -> None:
     book = AddressBook(settings)
     tell(book, A, B)
     tell(book, C, at=B)
     assert book.controllers == [A, C, B]
 
 
-def test_a_name_that_resolves_to_a_replica_learns_the_others(settings: Settings) -> None:
+def test_connecting_by_dns_name_discovers_the_other_replicas(settings: Settings) -> None:
     book = AddressBook(settings)
     tell(book, "192.0.2.1:7443", C)
     assert book.controllers == [A, C]
 
 
-def test_through_a_relay_a_node_only_forgets(settings: Settings) -> None:
+def test_node_behind_a_relay_removes_but_does_not_add_addresses(settings: Settings) -> None:
     book = AddressBook(replace(settings, controllers=(RELAY, A)))
     tell(book, A, B, at=RELAY, target="192.0.2.9:7443")
     assert book.controllers == [RELAY, A]
@@ -74,14 +76,14 @@ def test_through_a_relay_a_node_only_forgets(settings: Settings) -> None:
     assert book.controllers == [RELAY, A]
 
 
-def test_what_cannot_lead_to_the_controller_is_not_learned(settings: Settings) -> None:
+def test_unusable_addresses_are_ignored(settings: Settings) -> None:
     book = AddressBook(settings)
     tell(book, A, "0.0.0.0:7443", "[::]:7443", "127.0.0.1:7443", "unix:/run/x", "b.example:0", "")
     assert book.controllers == [A]
     assert not Path(settings.state_dir, ADDRESSES_FILE).exists()
 
 
-def test_without_tls_nothing_beyond_this_host_is_learned(settings: Settings) -> None:
+def test_only_local_addresses_are_learned_without_tls(settings: Settings) -> None:
     first, second = "127.0.0.1:1", "127.0.0.1:2"
     book = AddressBook(replace(settings, controllers=(first,), tls=None))
     tell(book, first, second, C, at=first, target=first)
@@ -101,7 +103,7 @@ def test_a_node_without_enrollment_listeners_gets_none(settings: Settings) -> No
     assert book.enrollment == []
 
 
-def test_edited_settings_and_a_damaged_file_leave_the_configured_addresses(
+def test_config_change_or_corrupt_file_resets_to_the_configured_addresses(
     settings: Settings,
 ) -> None:
     tell(AddressBook(settings), A, B)
@@ -111,7 +113,7 @@ def test_edited_settings_and_a_damaged_file_leave_the_configured_addresses(
         assert AddressBook(settings).controllers == [A]
 
 
-def test_addresses_that_the_disk_refuses_are_used_and_stored_later(
+def test_addresses_are_used_despite_a_disk_error_and_persisted_later(
     settings: Settings, tmp_path: Path
 ) -> None:
     settings = replace(settings, state_dir=str(tmp_path / "gone"))

@@ -1,4 +1,4 @@
-"""The agent against a real gRPC server: links, outages, fences, commands across restarts."""
+"""The agent against a real gRPC server: connections, outages, fencing, and commands across restarts."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def ping(command_id: str, **options: bool) -> nodelink_pb2.CommandFrame:
     return command(command_id, expire_us=in_a_minute_us(), **options)
 
 
-async def test_says_who_it_is_reports_and_says_goodbye(tmp_path: Path) -> None:
+async def test_agent_sends_hello_reports_and_goodbye(tmp_path: Path) -> None:
     async with serving(ScriptedController()) as controller:
         async with running_agent(tmp_path, controller.address):
             await until(lambda: len(controller.reports) >= 2 and len(controller.heartbeats) >= 2)
@@ -54,7 +54,7 @@ async def test_says_who_it_is_reports_and_says_goodbye(tmp_path: Path) -> None:
     assert controller.heartbeats[-1].HasField("rtt")
 
 
-async def test_uploads_the_package_list_when_it_is_wanted(tmp_path: Path) -> None:
+async def test_agent_uploads_the_package_list_on_request(tmp_path: Path) -> None:
     controller = ScriptedController()
     controller.script.wants_values = True
     async with serving(controller), running_agent(tmp_path, controller.address):
@@ -67,7 +67,7 @@ async def test_uploads_the_package_list_when_it_is_wanted(tmp_path: Path) -> Non
     assert {"name", "version", "architecture"} == set(packages["debian"][0])
 
 
-async def test_carries_out_each_action(tmp_path: Path) -> None:
+async def test_agent_executes_each_action(tmp_path: Path) -> None:
     document = Struct()
     document.update({"mode": "strict", "limits": [1, 2.5]})
     async with (
@@ -137,7 +137,7 @@ async def test_results_are_sent_again_until_acknowledged(tmp_path: Path) -> None
     assert [result.command_id for result in controller.results] == ["c1", "c1", "c2"]
 
 
-async def test_what_a_restart_interrupted_fails_or_runs_again(tmp_path: Path) -> None:
+async def test_command_interrupted_by_a_restart_fails_or_runs_again(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
     ledger = Ledger(state.database, NODE)
     for command_id, at_most_once in (("once", True), ("again", False)):
@@ -157,7 +157,7 @@ async def test_what_a_restart_interrupted_fails_or_runs_again(tmp_path: Path) ->
     assert results["waiting"].state == SUCCEEDED
 
 
-async def test_an_expired_command_is_not_begun(tmp_path: Path) -> None:
+async def test_expired_command_is_not_started(tmp_path: Path) -> None:
     async with (
         serving(ScriptedController()) as controller,
         running_agent(tmp_path, controller.address),
@@ -168,7 +168,7 @@ async def test_an_expired_command_is_not_begun(tmp_path: Path) -> None:
     assert controller.results[0].state == command_pb2.DELIVERY_STATE_EXPIRED
 
 
-async def test_reports_of_an_outage_arrive_in_order(tmp_path: Path) -> None:
+async def test_reports_buffered_during_an_outage_arrive_in_order(tmp_path: Path) -> None:
     controller = ScriptedController()
     async with serving(controller):
         pass
@@ -185,7 +185,7 @@ async def test_reports_of_an_outage_arrive_in_order(tmp_path: Path) -> None:
     assert controller.hellos[0].oldest_report == 1
 
 
-async def test_numbering_goes_on_after_a_restart(tmp_path: Path) -> None:
+async def test_sequence_numbers_continue_after_a_restart(tmp_path: Path) -> None:
     # At each start, only the state is reported again.
     start = partial(running_agent, tmp_path, host=SyntheticHost(NODE, 1), max_report_age_s=0.001)
     async with serving(ScriptedController()) as controller:
@@ -204,7 +204,7 @@ async def test_numbering_goes_on_after_a_restart(tmp_path: Path) -> None:
     assert controller.hellos[1].highest_fence == fence()
 
 
-async def test_a_lower_fence_is_left_and_counted_and_its_command_not_run(tmp_path: Path) -> None:
+async def test_stale_fence_closes_the_stream_is_counted_and_runs_no_command(tmp_path: Path) -> None:
     async with serving(ScriptedController()) as controller:
         controller.script.fence = fence(token=7)
         async with running_agent(tmp_path, controller.address):
@@ -221,7 +221,7 @@ async def test_a_lower_fence_is_left_and_counted_and_its_command_not_run(tmp_pat
     assert controller.hellos[-1].highest_fence.fencing_token == 7
 
 
-async def test_a_successor_on_another_address_is_found_and_the_old_leader_refused(
+async def test_new_leader_is_found_and_the_former_leader_is_rejected(
     tmp_path: Path,
 ) -> None:
     old, new = ScriptedController(), ScriptedController()
@@ -240,7 +240,7 @@ async def test_a_successor_on_another_address_is_found_and_the_old_leader_refuse
     assert old.hellos[-1].highest_fence.fencing_token == 9
 
 
-async def test_a_silent_stream_is_left(tmp_path: Path) -> None:
+async def test_idle_stream_is_closed(tmp_path: Path) -> None:
     controller = ScriptedController()
     controller.script.silence_limit_s = 0.4
     async with serving(controller), running_agent(tmp_path, controller.address):
@@ -250,7 +250,9 @@ async def test_a_silent_stream_is_left(tmp_path: Path) -> None:
         await until(lambda: len(controller.hellos) >= 2 and controller.ended_streams >= 1)
 
 
-async def test_begins_anew_when_the_controller_lost_reports(tmp_path: Path) -> None:
+async def test_report_sequence_restarts_when_the_controller_has_lost_reports(
+    tmp_path: Path,
+) -> None:
     async with serving(ScriptedController()) as controller:
         async with running_agent(tmp_path, controller.address):
             await until(lambda: len(controller.reports) == 2)
@@ -296,7 +298,7 @@ def last_state(kept: Database) -> node_pb2.ActualState:
     return last
 
 
-async def test_a_cancel_is_granted_while_the_command_waits(tmp_path: Path) -> None:
+async def test_queued_command_can_be_cancelled(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
     ledger = Ledger(state.database, NODE)
     ledger.record(ping("c"), 1, in_a_minute_us())
@@ -314,7 +316,7 @@ async def test_a_cancel_is_granted_while_the_command_waits(tmp_path: Path) -> No
     assert controller.results == [cancelled]
 
 
-async def test_a_desired_state_that_cannot_be_applied_is_told(tmp_path: Path) -> None:
+async def test_failure_to_apply_desired_state_is_reported(tmp_path: Path) -> None:
     controller = ScriptedController()
     NodeSecrets(tmp_path).load_or_create_key()
 

@@ -1,4 +1,4 @@
-"""The desired state of a node while the content of its version arrives."""
+"""Applying a node's desired state while release content is downloading."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ async def test_a_version_that_is_no_longer_desired_is_not_waited_for(tmp_path: P
     )
 
 
-async def test_the_content_of_a_version_that_runs_is_fetched_only_if_it_is_not_there(
+async def test_content_of_the_running_version_is_fetched_only_if_missing(
     tmp_path: Path,
 ) -> None:
     node = Node(tmp_path)
@@ -73,7 +73,7 @@ async def test_the_content_of_a_version_that_runs_is_fetched_only_if_it_is_not_t
         assert node.asked == [QUICK] * is_fetched
 
 
-async def test_a_required_content_that_nobody_has_is_not_left_to_the_updater(
+async def test_updater_is_not_called_if_required_content_is_unavailable(
     tmp_path: Path,
 ) -> None:
     node, request = Node(tmp_path), wanted("2", QUICK)
@@ -84,7 +84,7 @@ async def test_a_required_content_that_nobody_has_is_not_left_to_the_updater(
     assert node.components.target("gateway").is_empty
 
 
-async def test_what_has_arrived_of_a_content_is_kept_for_the_next_attempt(tmp_path: Path) -> None:
+async def test_partial_download_is_retained_for_the_next_attempt(tmp_path: Path) -> None:
     node = Node(tmp_path)
     payloads = node.components.payload_directory("gateway")
     payloads.mkdir(parents=True)
@@ -108,7 +108,7 @@ async def test_what_has_arrived_of_a_content_is_kept_for_the_next_attempt(tmp_pa
         (PayloadUnavailable("the relay is away"), False, MAX_OUTAGE_S),
     ],
 )
-async def test_a_command_waits_for_content_that_may_still_come_but_not_for_ever(
+async def test_command_waits_a_limited_time_for_pending_content(
     tmp_path: Path, error: PayloadError, is_linked: bool, waits_s: float
 ) -> None:
     node = Node(tmp_path)
@@ -120,7 +120,7 @@ async def test_a_command_waits_for_content_that_may_still_come_but_not_for_ever(
 
 
 @pytest.mark.usefixtures("clock")
-async def test_attempts_that_hang_count_as_waiting_for_content(tmp_path: Path) -> None:
+async def test_hung_downloads_count_as_waiting_for_content(tmp_path: Path) -> None:
     node = Node(tmp_path)
     node.error, node.fails_after_s = PayloadUnavailable("no answer within 120 s"), 120.0
     began_s = time.monotonic()
@@ -137,7 +137,7 @@ async def test_attempts_that_hang_count_as_waiting_for_content(tmp_path: Path) -
         configuring({}, "../gateway"),
     ],
 )
-async def test_what_no_updater_can_get_is_refused(
+async def test_target_that_cannot_be_passed_to_an_updater_is_rejected(
     tmp_path: Path, desired: action_pb2.ResolvedConfig
 ) -> None:
     """Neither a relay nor a controller may name a file outside of the directory, because damaged files are deleted."""
@@ -156,7 +156,7 @@ async def test_what_no_updater_can_get_is_refused(
         ((), "did not restart"),
     ],
 )
-async def test_a_restart_keeps_what_is_known_of_the_component(
+async def test_component_state_survives_a_restart(
     tmp_path: Path, ended: tuple[UpdateState, ...], error: str
 ) -> None:
     node = Node(tmp_path)
@@ -225,7 +225,7 @@ async def test_only_new_layers_are_fetched_and_two_installed_images_are_kept(
     assert kept == {blob.digest for image in images[1:] for blob in image.blobs}
 
 
-async def test_a_refused_version_is_reported_and_its_configuration_is_not_applied(
+async def test_rejected_version_is_reported_and_its_configuration_is_not_applied(
     tmp_path: Path,
 ) -> None:
     node = Node(tmp_path)
@@ -253,7 +253,7 @@ async def test_a_refused_version_is_reported_and_its_configuration_is_not_applie
     assert not node.components.target("gateway").version
 
 
-def test_the_content_stays_to_which_a_soak_or_an_undo_goes_back(tmp_path: Path) -> None:
+def test_rollback_content_is_retained_for_soak_and_undo(tmp_path: Path) -> None:
     components = Node(tmp_path).components
     payloads = components.payload_directory("gateway")
     one, two, three, four, five = (

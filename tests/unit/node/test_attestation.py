@@ -1,4 +1,4 @@
-"""Measurements and who signs them: registers, files, the key in a file, and what the controller's side makes of it."""
+"""Node measurements of registers and files, signing with a file-based key, and verification by the controller."""
 
 from __future__ import annotations
 
@@ -57,12 +57,12 @@ def test_a_file_that_is_too_large_counts_as_unreadable(tmp_path: Path) -> None:
     assert measure_file(file, "image").digest == UNREADABLE
 
 
-def test_what_cannot_be_read_is_not_taken_for_something_empty() -> None:
+def test_unreadable_file_is_not_treated_as_empty() -> None:
     assert measure_text("cmdline", "").digest == UNREADABLE
     assert measure_text("cmdline", "quiet").digest == hashlib.sha256(b"quiet").digest()
 
 
-def test_the_programs_files_are_measured_by_name() -> None:
+def test_agent_source_files_are_measured_by_name() -> None:
     register = measure_agent_code(PROGRAM_ROOT)
     names = [part.name for part in register.parts]
     assert "souverix/node/host/measurements.py" in names
@@ -71,7 +71,7 @@ def test_the_programs_files_are_measured_by_name() -> None:
     assert RegisterPart("souverix/node/link/link.py", digest) in register.parts
 
 
-def test_a_host_measures_what_runs_on_it(tmp_path: Path) -> None:
+def test_host_measures_its_running_software(tmp_path: Path) -> None:
     for path, text in {
         "proc/cmdline": "quiet\n",
         "proc/sys/kernel/osrelease": "6.1.0\n",
@@ -100,13 +100,13 @@ def signed(key_file: Path) -> nodelink_pb2.AttestationStatement:
     return statement
 
 
-def test_the_controllers_side_reads_what_the_agents_side_signs(tmp_path: Path) -> None:
+def test_controller_verifies_statements_signed_by_the_agent(tmp_path: Path) -> None:
     said = verify_statement(signed(tmp_path / "key"), SPEAKER, Ed25519Verifier())
     assert list(said.registers) == ["a", "b"]
     assert said.get_parts("b") == [("x", "sha256:" + "01" * 32)]
 
 
-def test_the_key_is_made_once_and_is_its_owners_alone(tmp_path: Path) -> None:
+def test_key_is_created_once_with_owner_only_permissions(tmp_path: Path) -> None:
     file = tmp_path / "state" / "attestation.key"
     first, second = signed(file), signed(file)
     assert first.public_key == second.public_key
@@ -115,7 +115,7 @@ def test_the_key_is_made_once_and_is_its_owners_alone(tmp_path: Path) -> None:
     assert signed(file).public_key != first.public_key
 
 
-def test_a_key_that_cannot_be_used_is_told(tmp_path: Path) -> None:
+def test_unusable_key_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "attestation.key"
     file.write_bytes(b"short")
     with pytest.raises(StateUnavailable, match="attestation key"):

@@ -1,4 +1,4 @@
-"""A node takes only the frames that its controller has sealed for this stream, in their order."""
+"""A node accepts only frames that its controller authenticated for this stream, and only in order."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Stream:
         return self.controller.seal(Response(fence=FENCE, command=command(command_id)))
 
 
-def test_what_the_controller_sends_arrives(certificate_tree: CertificateTree) -> None:
+def test_controller_frames_are_accepted(certificate_tree: CertificateTree) -> None:
     stream = Stream(certificate_tree).begun()
     for frame in (
         Response(fence=FENCE, welcome={"domain": ZONE}),
@@ -59,12 +59,12 @@ def test_what_the_controller_sends_arrives(certificate_tree: CertificateTree) ->
         assert stream.node.open(stream.controller.seal(frame)) == frame
 
 
-def test_the_answer_to_a_plain_heartbeat_costs_no_seal(certificate_tree: CertificateTree) -> None:
+def test_plain_heartbeat_ack_needs_no_authentication(certificate_tree: CertificateTree) -> None:
     answer = Response(heartbeat_ack={"ping_ms": 1})
     assert Stream(certificate_tree).controller.seal(answer) is answer
 
 
-def test_a_controller_under_the_successor_of_the_authority_is_believed(
+def test_controller_certified_by_a_successor_ca_is_trusted(
     certificate_tree: CertificateTree,
 ) -> None:
     tree = certificate_tree
@@ -72,7 +72,7 @@ def test_a_controller_under_the_successor_of_the_authority_is_believed(
     Stream(tree, tree.leaf(ZONE, Kind.CONTROLLER, CONTROLLER, authority=successor).read()).begun()
 
 
-def test_a_controller_under_a_withdrawn_authority_is_refused(
+def test_controller_certified_by_a_withdrawn_ca_is_rejected(
     certificate_tree: CertificateTree,
 ) -> None:
     tree = certificate_tree
@@ -86,7 +86,7 @@ def test_a_controller_under_a_withdrawn_authority_is_refused(
         node.open(Sealer(stream.signer, stream.hello, CHALLENGE).challenge)
 
 
-def test_a_node_whose_clock_is_behind_believes_a_renewed_certificate(
+def test_node_with_a_slow_clock_accepts_a_renewed_certificate(
     certificate_tree: CertificateTree,
 ) -> None:
     """Behind a relay with an older certificate, TLS accepts this clock."""
@@ -131,7 +131,7 @@ def another_controller(tree: CertificateTree) -> Credentials:
         (another_controller, "another controller's fence"),
     ],
 )
-def test_nobody_else_can_sign_the_challenge(
+def test_only_the_controller_can_sign_the_challenge(
     certificate_tree: CertificateTree,
     signer: Callable[[CertificateTree], Credentials],
     problem: str,
@@ -140,7 +140,7 @@ def test_nobody_else_can_sign_the_challenge(
         Stream(certificate_tree, signer(certificate_tree)).begun()
 
 
-def test_a_controller_under_another_root_is_refused(
+def test_controller_under_another_root_is_rejected(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     with pytest.raises(NotAuthentic, match="neither a trusted root"):
@@ -192,7 +192,7 @@ def second_challenge(stream: Stream, other: Stream) -> Response:
 @pytest.mark.parametrize(
     "forge", [changed, repeated, overtaking, of_another_stream, second_challenge]
 )
-def test_a_sealed_frame_is_valid_only_unchanged_and_at_its_place(
+def test_authenticated_frame_cannot_be_modified_or_reordered(
     certificate_tree: CertificateTree, forge: Callable[[Stream, Stream], Response]
 ) -> None:
     stream = Stream(certificate_tree).begun()
@@ -202,7 +202,7 @@ def test_a_sealed_frame_is_valid_only_unchanged_and_at_its_place(
 
 
 @pytest.mark.parametrize("is_begun", [False, True])
-def test_without_a_seal_no_frame_carries_a_fence_a_nonce_or_an_order(
+def test_unauthenticated_frame_cannot_carry_a_fence_nonce_or_instruction(
     certificate_tree: CertificateTree, is_begun: bool
 ) -> None:
     stream = Stream(certificate_tree).begun() if is_begun else Stream(certificate_tree)

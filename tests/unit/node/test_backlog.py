@@ -29,7 +29,7 @@ def drained(kept: Backlog) -> list[tuple[int, str]]:
     return found
 
 
-def test_reports_come_out_in_order_with_dense_numbers(tmp_path: Path) -> None:
+def test_reports_are_ordered_with_contiguous_sequence_numbers(tmp_path: Path) -> None:
     kept = backlog(tmp_path)
     count = 2 * NUMBERING_BATCH + 3
     for number in range(count):
@@ -65,7 +65,7 @@ def test_a_report_sent_twice_keeps_its_number(tmp_path: Path) -> None:
     assert kept.next_after(first.sequence) is None
 
 
-def test_a_full_backlog_gives_up_superseded_telemetry_first_and_counts_it(tmp_path: Path) -> None:
+def test_full_backlog_drops_superseded_telemetry_first_and_counts_it(tmp_path: Path) -> None:
     kept = backlog(tmp_path, max_reports=4)
     kept.append(state_report("v0"), {})
     for number in range(4):
@@ -84,7 +84,7 @@ def test_a_full_backlog_always_keeps_the_newest_of_each_kind(tmp_path: Path) -> 
     assert kept.superseded == 8
 
 
-def test_a_numbered_report_is_never_given_up(tmp_path: Path) -> None:
+def test_numbered_report_is_never_dropped(tmp_path: Path) -> None:
     kept = backlog(tmp_path, max_reports=3)
     for number in range(3):
         kept.append(inventory_report(f"h{number}"), {})
@@ -94,7 +94,7 @@ def test_a_numbered_report_is_never_given_up(tmp_path: Path) -> None:
     assert drained(kept) == [(1, "h0"), (2, "h1"), (3, "h2"), (4, "h7")]
 
 
-def test_chunks_live_as_long_as_a_report_that_names_them(tmp_path: Path) -> None:
+def test_chunks_are_retained_while_a_report_references_them(tmp_path: Path) -> None:
     kept = backlog(tmp_path)
     kept.append(inventory_report("h0"), {"d": b"data", "e": b"else"})
     kept.append(inventory_report("h1"), {"d": b"data"})
@@ -118,7 +118,7 @@ def test_chunks_are_bounded_in_bytes(tmp_path: Path) -> None:
     assert (kept.get_chunk("2"), kept.get_chunk("3")) == (None, bytes([3]) * 100)
 
 
-def test_beginning_anew_renumbers_what_waits_under_a_new_source(tmp_path: Path) -> None:
+def test_reset_renumbers_pending_reports_under_a_new_source(tmp_path: Path) -> None:
     store = database(tmp_path)
     identity = AgentIdentity(store, NODE)
     kept = Backlog(store, identity)
@@ -143,7 +143,7 @@ def test_nodes_sharing_a_file_do_not_see_each_other(tmp_path: Path) -> None:
     assert drained(two) == [(1, "of-two")]
 
 
-def test_disk_is_given_back_when_all_is_acknowledged(tmp_path: Path) -> None:
+def test_disk_space_is_reclaimed_when_all_reports_are_acknowledged(tmp_path: Path) -> None:
     kept = backlog(tmp_path, max_chunk_bytes=1 << 30)
     for number in range(6):
         digest = f"chunk {number}"
@@ -163,7 +163,7 @@ def test_disk_is_given_back_when_all_is_acknowledged(tmp_path: Path) -> None:
     assert drained(kept) == [(last + 1, "v1")]
 
 
-def test_a_report_that_is_damaged_on_the_disk_is_named_and_never_left_out(tmp_path: Path) -> None:
+def test_corrupt_report_is_identified_and_never_skipped(tmp_path: Path) -> None:
     kept = backlog(tmp_path)
     for number in range(3):
         kept.append(state_report(f"v{number}"), {})

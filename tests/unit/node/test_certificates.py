@@ -1,4 +1,4 @@
-"""An agent's certificate: whose it must be, what it demands of servers, and when a renewed one is put to use."""
+"""Agent certificates: identity checks, expected server names, and switching to a renewed certificate."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ class Shown:
         return {"x509_pem_cert": [to_pem([leaf])], "x509_pem_cert_chain": [to_pem(above)]}
 
 
-def test_the_names_that_are_demanded_follow_from_the_own_chain(files: TrustFiles) -> None:
+def test_expected_server_names_are_derived_from_the_agents_chain(files: TrustFiles) -> None:
     certificate = load_agent_certificate(files, "n1", [Kind.NODE])
     assert certificate.agent_tls().server_name == f"_nodes.{ZONE}"
     assert certificate.controller_tls().server_name == ZONE
 
 
-def test_another_ones_certificate_is_refused_at_the_start(files: TrustFiles) -> None:
+def test_certificate_for_another_identity_is_rejected_at_startup(files: TrustFiles) -> None:
     for name, kind in (("n2", Kind.NODE), ("n1", Kind.RELAY)):
         with pytest.raises(SettingsInvalid, match="the certificate belongs to"):
             load_agent_certificate(files, name, [kind])
@@ -60,7 +60,7 @@ def test_another_ones_certificate_is_refused_at_the_start(files: TrustFiles) -> 
         load_agent_certificate(files, "n1", [Kind.NODE])
 
 
-def test_settings_name_a_directory_or_each_file(tmp_path: Path) -> None:
+def test_configuration_specifies_a_directory_or_individual_files(tmp_path: Path) -> None:
     assert parse_settings().tls is None
     assert parse_settings(tls=str(tmp_path)).tls == TrustFiles.in_directory(tmp_path)
     named = {"certificate": "c.pem", "key": "k.pem", "roots": "r.pem"}
@@ -70,7 +70,7 @@ def test_settings_name_a_directory_or_each_file(tmp_path: Path) -> None:
             parse_settings(tls=wrong)
 
 
-def test_a_relay_takes_the_agents_of_its_own_domain_only(
+def test_relay_accepts_only_agents_from_its_own_domain(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     relay = AgentCertificate(
@@ -105,7 +105,7 @@ def test_a_relay_takes_the_agents_of_its_own_domain_only(
     assert relay.check_agent(Shown(None), "n1") == "no client certificate was presented"
 
 
-async def test_a_renewal_counts_once_the_other_side_takes_it(
+async def test_renewed_certificate_is_used_once_the_server_accepts_it(
     certificate_tree: CertificateTree,
     files: TrustFiles,
     monkeypatch: pytest.MonkeyPatch,
@@ -130,7 +130,7 @@ async def test_a_renewal_counts_once_the_other_side_takes_it(
     await server.stop(0)
 
 
-async def test_a_renewal_that_nobody_takes_is_not_put_to_use(
+async def test_rejected_renewed_certificate_is_not_used(
     certificate_tree: CertificateTree, files: TrustFiles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(certificates, "POLL_S", 0.01)

@@ -40,7 +40,7 @@ def nested(depth: int) -> dict[str, Any]:
     return document
 
 
-async def test_a_command_is_carried_out_by_a_node_whose_clock_is_a_year_ahead(desk: Desk) -> None:
+async def test_command_runs_on_a_node_whose_clock_is_a_year_ahead(desk: Desk) -> None:
     a_year_ago_us = NOW_US - 365 * 86_400_000_000
     in_time = command("c", expire_us=a_year_ago_us)
     assert (await desk.result_of(in_time)).state == command_pb2.DELIVERY_STATE_SUCCEEDED
@@ -76,7 +76,7 @@ async def test_a_command_is_carried_out_by_a_node_whose_clock_is_a_year_ahead(de
         "no-expiry",
     ],
 )
-async def test_what_a_node_will_not_do_is_rejected_with_the_cause(
+async def test_unsupported_command_is_rejected_with_a_reason(
     desk: Desk, tmp_path: Path, frame: nodelink_pb2.CommandFrame, error: str
 ) -> None:
     result = await desk.result_of(frame)
@@ -85,12 +85,12 @@ async def test_what_a_node_will_not_do_is_rejected_with_the_cause(
     assert not (tmp_path / "config").exists()
 
 
-async def test_the_deepest_allowed_document_is_kept(desk: Desk) -> None:
+async def test_document_at_the_maximum_depth_is_stored(desk: Desk) -> None:
     result = await desk.result_of(apply(nested(16)))
     assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
 
 
-async def test_the_policy_a_document_comes_from_is_in_force_until_another_document_comes(
+async def test_source_policy_stays_active_until_the_document_is_replaced(
     desk: Desk,
 ) -> None:
     frame = apply({"a": 1})
@@ -112,21 +112,21 @@ async def test_the_policy_a_document_comes_from_is_in_force_until_another_docume
     assert desk.reported().policy == ""
 
 
-async def test_a_node_that_nothing_governs_says_so(desk: Desk) -> None:
+async def test_node_reports_when_no_policy_applies(desk: Desk) -> None:
     action = command_pb2.ApplyDesiredState()
     result = await desk.result_of(command("c", apply_desired_state=action))
     assert result.state == REJECTED
     assert "this node has no desired state" in result.error_message
 
 
-async def test_a_disk_that_refuses_fails_the_command(desk: Desk, tmp_path: Path) -> None:
+async def test_disk_error_fails_the_command(desk: Desk, tmp_path: Path) -> None:
     (tmp_path / "config").write_text("in the way")
     result = await desk.result_of(apply({"a": 1}))
     assert result.state == command_pb2.DELIVERY_STATE_FAILED
     assert "cannot write" in result.error_message
 
 
-def test_a_cancel_stops_what_waits_and_nothing_else(desk: Desk) -> None:
+def test_cancel_affects_only_queued_commands(desk: Desk) -> None:
     for name in ("waits", "runs"):
         desk.commands.receive(command(name))
     desk.ledger.mark_running("runs")
@@ -139,14 +139,14 @@ def test_a_cancel_stops_what_waits_and_nothing_else(desk: Desk) -> None:
     assert desk.ledger.result("runs") is None
 
 
-def test_a_repeat_of_what_still_waits_changes_nothing(desk: Desk) -> None:
+def test_duplicate_of_a_queued_command_is_ignored(desk: Desk) -> None:
     desk.commands.receive(command("c"))
     desk.commands.receive(command("c"))
     assert desk.ledger.count_open() == 1
     assert desk.finished == []
 
 
-def test_too_many_at_a_time_are_rejected(desk: Desk) -> None:
+def test_too_many_concurrent_commands_are_rejected(desk: Desk) -> None:
     for number in range(MAX_OPEN + 1):
         desk.commands.receive(command(f"c{number}"))
     assert desk.finished == [f"c{MAX_OPEN}"]
@@ -155,7 +155,7 @@ def test_too_many_at_a_time_are_rejected(desk: Desk) -> None:
     assert result.state == REJECTED
 
 
-def test_a_command_without_usable_id_is_passed_over(desk: Desk) -> None:
+def test_command_without_a_valid_id_is_skipped(desk: Desk) -> None:
     desk.commands.receive(command(""))
     desk.commands.receive(command("x" * (commands_module.MAX_COMMAND_ID_BYTES + 1)))
     assert desk.ledger.count_open() == 0
@@ -170,7 +170,7 @@ async def test_a_version_needs_a_component(desk: Desk) -> None:
     assert result.error_message == "this node has no updater for app"
 
 
-async def test_a_step_that_takes_long_keeps_no_other_command_waiting(
+async def test_slow_step_does_not_block_other_commands(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     end = asyncio.Event()
@@ -188,14 +188,14 @@ async def test_a_step_that_takes_long_keeps_no_other_command_waiting(
         await until(lambda: desk.finished == ["ping", "long"])
 
 
-async def test_nobody_can_have_a_node_wiped_by_command(desk: Desk) -> None:
+async def test_node_cannot_be_wiped_by_a_command(desk: Desk) -> None:
     step = lifecycle_pb2.DECOMMISSION_STEP_WIPED
     result = await desk.result_of(command("c", complete_step=command_pb2.CompleteStep(step=step)))
     assert result.state == REJECTED
     assert "cannot be wiped by a command" in result.error_message
 
 
-async def test_a_step_without_a_program_is_rejected(desk: Desk) -> None:
+async def test_step_without_a_hook_is_rejected(desk: Desk) -> None:
     result = await desk.result_of(command("c", complete_step=command_pb2.CompleteStep(step=1)))  # type: ignore[arg-type]
     assert result.state == REJECTED
     assert "perform the step manually" in result.error_message
@@ -208,7 +208,7 @@ async def test_a_script_that_the_owner_has_not_allowed_is_rejected(desk: Desk) -
     assert "script '/bin/rm' is not allowed on this node (allowed: clean)" in result.error_message
 
 
-async def test_the_end_of_the_logs_becomes_a_blob_of_the_inventory(desk: Desk) -> None:
+async def test_log_tail_is_stored_as_an_inventory_blob(desk: Desk) -> None:
     desk.log.write_bytes(b"old" + b"x" * MAX_LOG_BYTES)
     result = await desk.result_of(command("c", collect_logs=command_pb2.CollectLogs()))
     assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED, result.error_message
@@ -225,12 +225,12 @@ async def test_the_end_of_the_logs_becomes_a_blob_of_the_inventory(desk: Desk) -
         assert entry.size == MAX_LOG_BYTES
 
 
-async def test_a_node_without_named_logs_rejects_their_collection(tmp_path: Path) -> None:
+async def test_log_collection_is_rejected_if_no_logs_are_configured(tmp_path: Path) -> None:
     with pytest.raises(CommandRejected, match="no logs are configured"):
         CollectedLogs([], tmp_path).collect()
 
 
-async def test_a_restart_has_its_result_and_is_not_repeated(desk: Desk) -> None:
+async def test_restart_records_a_result_and_is_not_repeated(desk: Desk) -> None:
     frame = command("c", restart=command_pb2.Restart())
     result = await desk.result_of(frame)
     assert result.state == command_pb2.DELIVERY_STATE_SUCCEEDED
@@ -239,7 +239,7 @@ async def test_a_restart_has_its_result_and_is_not_repeated(desk: Desk) -> None:
     assert desk.restarts == 1
 
 
-async def test_only_components_of_the_node_restart(desk: Desk) -> None:
+async def test_only_known_components_can_be_restarted(desk: Desk) -> None:
     result = await desk.result_of(command("c", restart=command_pb2.Restart(component="modem")))
     assert result.state == REJECTED
     assert result.error_message == "this node has no component 'modem' (available: none)"
@@ -266,7 +266,7 @@ async def test_commands_that_cannot_be_recorded_are_kept_in_order_with_their_can
     assert result.state == command_pb2.DELIVERY_STATE_CANCELLED
 
 
-def test_too_many_commands_that_cannot_be_recorded_end_the_stream(desk: Desk) -> None:
+def test_too_many_unrecorded_commands_close_the_stream(desk: Desk) -> None:
     with patch.object(desk.ledger, "record", side_effect=DiskUnwritable("full")):
         desk.commands.receive(command("expired", left_us=0))
         for number in range(MAX_OPEN):

@@ -1,4 +1,4 @@
-"""What a node reports of its components, from the records of the updating process."""
+"""Component reports derived from the updater service's records."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def described(known: Components, host: node_pb2.RuntimeHealth) -> node_pb2.Actua
         (UNSPECIFIED, "", UNSPECIFIED),
     ],
 )
-def test_a_node_is_as_healthy_as_the_worst_of_host_and_components(
+def test_node_health_is_the_worst_of_host_and_component_health(
     tmp_path: Path,
     host: node_pb2.RuntimeHealth,
     gateway: str,
@@ -77,7 +77,7 @@ def test_every_component_reports_its_version_and_configuration(tmp_path: Path) -
     ]
 
 
-def test_without_the_updating_process_the_health_is_not_known(tmp_path: Path) -> None:
+def test_health_is_unknown_without_the_updater_service(tmp_path: Path) -> None:
     state = described(components(tmp_path, gateway=Measurement(version="1", health="ok")), OK)
     assert (state.runtime.health, state.runtime.health_reason) == (
         UNKNOWN,
@@ -85,7 +85,7 @@ def test_without_the_updating_process_the_health_is_not_known(tmp_path: Path) ->
     )
 
 
-def test_what_holds_after_a_command_is_known_also_after_a_restart(tmp_path: Path) -> None:
+def test_persistent_target_is_stored_with_a_commands_target(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
     standing = Target(version="1")
     known.set_target("gateway", standing)
@@ -96,7 +96,7 @@ def test_what_holds_after_a_command_is_known_also_after_a_restart(tmp_path: Path
     assert known.persistent_target("gateway") is None
 
 
-def test_content_is_needed_only_for_another_version(tmp_path: Path) -> None:
+def test_content_is_needed_only_when_the_version_changes(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
     digest = "a" * 64
     assert not known.needs_download("gateway", Target(version="1", payload=f"sha256:{digest}"))
@@ -129,7 +129,7 @@ async def test_an_attestation_waits_for_the_first_inspection(
     assert await known.configurations() == {"gateway": None}
 
 
-def test_values_that_always_change_are_not_reported_at_each_change() -> None:
+def test_volatile_values_are_not_reported_on_every_change() -> None:
     end, calls = ("gateway", "certificate_end"), ("gateway", "calls")
     values = SteadyValues({end: "2027-03-01", calls: "0"})
     assert values.have_changed({end: "2027-03-01", calls: "1"}, 30), "it may be the only change"
@@ -141,7 +141,7 @@ def test_values_that_always_change_are_not_reported_at_each_change() -> None:
 
 
 @pytest.mark.usefixtures("_updated")
-async def test_a_changed_value_is_reported_at_once(
+async def test_changed_value_is_reported_immediately(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)
@@ -156,7 +156,7 @@ async def test_a_changed_value_is_reported_at_once(
 
 
 @pytest.mark.usefixtures("_updated")
-async def test_updates_that_ended_without_the_agent_are_told_once(tmp_path: Path) -> None:
+async def test_updates_finished_while_the_agent_was_down_are_reported_once(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
     told: list[str] = []
 
@@ -176,7 +176,7 @@ async def test_updates_that_ended_without_the_agent_are_told_once(tmp_path: Path
     assert told == ["1", "2", "3", "4"]
 
 
-async def test_a_command_fails_if_nothing_updates_the_component(
+async def test_command_fails_if_no_updater_handles_the_component(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)
@@ -189,7 +189,7 @@ async def test_a_command_fails_if_nothing_updates_the_component(
 
 
 @pytest.mark.usefixtures("_updated")
-def test_an_update_whose_content_is_not_here_yet_is_reported(tmp_path: Path) -> None:
+def test_update_waiting_for_content_is_reported(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
     target = Target(version="2", payload="sha256:2")
     known.pending_updates["gateway"] = Update(
@@ -200,7 +200,7 @@ def test_an_update_whose_content_is_not_here_yet_is_reported(tmp_path: Path) -> 
     assert told == ("2", node_pb2.UPDATE_STATE_STAGING, "the link is closed")
 
 
-def test_what_has_arrived_of_the_next_version_is_not_deleted(tmp_path: Path) -> None:
+def test_partial_download_of_the_next_version_is_not_deleted(tmp_path: Path) -> None:
     known = components(tmp_path, gateway=Measurement(version="1"))
     payloads = known.payload_directory("gateway")
     payloads.mkdir()

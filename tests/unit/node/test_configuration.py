@@ -50,7 +50,7 @@ def test_numbers_read_back_give_the_same_digest(store: ConfigurationStore) -> No
 
 
 @pytest.mark.parametrize("damage", ["", "[]", "{", "[" * 100_000, '{"a":' * 17 + "{}" + "}" * 17])
-def test_a_damaged_file_is_told_with_the_next_step(
+def test_corrupt_file_is_reported_with_a_fix(
     store: ConfigurationStore, tmp_path: Path, damage: str
 ) -> None:
     store.apply("n", {"a": 1.0}, NOW_US)
@@ -64,7 +64,9 @@ def secret(path: Path, text: str) -> str:
     return encrypt_secret(text, key, ("password",))
 
 
-def test_only_the_file_has_a_secret_in_clear(store: ConfigurationStore, tmp_path: Path) -> None:
+def test_plaintext_secret_appears_only_in_the_file(
+    store: ConfigurationStore, tmp_path: Path
+) -> None:
     declared: dict[str, Json] = {"port": 1.0, "password": secret(tmp_path, "correct horse")}
     applied = store.apply("n", declared, NOW_US)
     assert json.loads((tmp_path / "config/n.json").read_text())["password"] == "correct horse"
@@ -72,7 +74,7 @@ def test_only_the_file_has_a_secret_in_clear(store: ConfigurationStore, tmp_path
     assert applied.document == declared
 
 
-def test_a_secret_changed_by_hand_is_another_value_and_not_shown(
+def test_manually_changed_secret_is_detected_but_not_revealed(
     store: ConfigurationStore, tmp_path: Path
 ) -> None:
     applied = store.apply("n", {"password": secret(tmp_path, "correct horse")}, NOW_US)
@@ -83,7 +85,7 @@ def test_a_secret_changed_by_hand_is_another_value_and_not_shown(
     assert store.read("n") == changed, "each report says the same"
 
 
-def test_a_crash_between_two_configurations_shows_no_secret(
+def test_crash_during_a_configuration_change_reveals_no_secret(
     store: ConfigurationStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.apply("n", {"password": secret(tmp_path, "correct horse")}, NOW_US)
@@ -94,7 +96,7 @@ def test_a_crash_between_two_configurations_shows_no_secret(
     assert "correct horse" not in str(found.document)
 
 
-def test_what_was_secret_once_is_shown_only_as_declared(
+def test_formerly_secret_field_is_revealed_only_if_it_matches_the_declared_value(
     store: ConfigurationStore, tmp_path: Path
 ) -> None:
     store.apply("n", {"password": secret(tmp_path, "correct horse")}, NOW_US)
@@ -105,7 +107,7 @@ def test_what_was_secret_once_is_shown_only_as_declared(
     assert "correct horse" not in str(found.document)
 
 
-def test_a_secret_for_another_key_is_refused_with_the_next_step(
+def test_secret_encrypted_for_another_key_is_rejected_with_a_fix(
     store: ConfigurationStore, tmp_path: Path
 ) -> None:
     applied = store.apply("n", {"port": 1.0}, NOW_US)

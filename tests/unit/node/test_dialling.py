@@ -21,11 +21,11 @@ def fail(plan: DialPlan, now_s: float, retry_after_s: float | None = None) -> tu
     return addresses
 
 
-def test_the_first_dial_is_due_at_once() -> None:
+def test_first_dial_is_immediate() -> None:
     assert DialPlan(["a", "b"], most).next().not_before_s == 0
 
 
-def test_the_pause_is_short_within_a_round_and_grows_after_each() -> None:
+def test_backoff_is_short_within_a_round_and_grows_between_rounds() -> None:
     plan = DialPlan(["a", "b", "c"], most)
     pauses = []
     for turn in range(7):
@@ -37,7 +37,7 @@ def test_the_pause_is_short_within_a_round_and_grows_after_each() -> None:
     assert [round(pause, 6) for pause in pauses] == expected
 
 
-def test_the_pause_grows_to_a_bound_and_shrinks_after_a_steady_link() -> None:
+def test_backoff_is_capped_and_shrinks_after_a_stable_connection() -> None:
     plan = DialPlan(["a"], most)
     for _ in range(40):
         fail(plan, 0.0)
@@ -46,19 +46,19 @@ def test_the_pause_grows_to_a_bound_and_shrinks_after_a_steady_link() -> None:
     assert plan.next().not_before_s == INITIAL_PAUSE_S
 
 
-def test_chance_spreads_the_pause_over_its_whole_length() -> None:
+def test_jitter_covers_the_whole_backoff_interval() -> None:
     plan = DialPlan(["a"], lambda: 0.125)
     fail(plan, 0.0)
     assert plan.next().not_before_s == INITIAL_PAUSE_S / 8
 
 
-def test_an_address_that_asked_for_patience_is_passed_over() -> None:
+def test_address_is_skipped_during_its_retry_after_period() -> None:
     plan = DialPlan(["a", "b"], lambda: 0.0)
     fail(plan, 0.0, retry_after_s=20.0)
     assert [fail(plan, 1.0) for _ in range(3)] == [("b",)] * 3
 
 
-def test_retry_after_of_the_only_address_is_waited_for_with_jitter_and_bound() -> None:
+def test_retry_after_for_the_only_address_is_honored_with_jitter_and_a_cap() -> None:
     plan = DialPlan(["a"], most)
     fail(plan, 0.0, retry_after_s=20.0)
     assert plan.next().not_before_s == 20.0 * (1 + RETRY_AFTER_JITTER)
@@ -66,7 +66,7 @@ def test_retry_after_of_the_only_address_is_waited_for_with_jitter_and_bound() -
     assert plan.next().not_before_s == MAX_RETRY_AFTER_S * (1 + RETRY_AFTER_JITTER)
 
 
-def test_nodes_spread_their_tries_over_the_time_that_their_controller_names() -> None:
+def test_reconnects_are_spread_over_the_controllers_window() -> None:
     chances = [0.0, 0.5, 1.0]
     plans = [DialPlan(["a", "b"], iter([chance] * 2).__next__) for chance in chances]
     for plan in plans:
@@ -75,7 +75,7 @@ def test_nodes_spread_their_tries_over_the_time_that_their_controller_names() ->
     assert [round(plan.next().not_before_s) for plan in plans] == [100, 110, 120]
 
 
-def test_nodes_spread_after_each_round_but_not_within_it() -> None:
+def test_spread_applies_between_rounds_only() -> None:
     plan = DialPlan(["a", "b"], most)
     plan.spread_over(20.0)
     plan.has_other_route = True
@@ -85,14 +85,14 @@ def test_nodes_spread_after_each_round_but_not_within_it() -> None:
     assert plan.next().not_before_s == INITIAL_PAUSE_S + 20.0
 
 
-def test_a_time_that_was_named_to_one_node_is_not_spread() -> None:
+def test_node_specific_retry_after_is_not_spread() -> None:
     plan = DialPlan(["a"], lambda: 0.0)
     plan.spread_over(20.0)
     plan.record_close("a", 0.0, steady=True, retry_after_s=3.0)
     assert plan.next().not_before_s == 3.0
 
 
-def test_a_spread_is_honoured_up_to_a_bound() -> None:
+def test_spread_window_is_capped() -> None:
     plan = DialPlan(["a"], most)
     plan.spread_over(1e9)
     fail(plan, 0.0)

@@ -5,7 +5,7 @@ from pathlib import Path
 from souverix.node.host.secure_erase import erase
 
 
-def test_what_is_erased_is_overwritten_first_and_links_are_not_followed(tmp_path: Path) -> None:
+def test_erase_overwrites_files_first_and_does_not_follow_symlinks(tmp_path: Path) -> None:
     directory, elsewhere = tmp_path / "directory", tmp_path / "elsewhere"
     for path in (directory, elsewhere):
         path.mkdir()

@@ -1,4 +1,4 @@
-"""What a program prints and returns when it fails."""
+"""Error output and exit codes of node processes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from souverix.trust.errors import FilesUnusable
     ("failure", "code"),
     [(SettingsInvalid("why"), 2), (FilesUnusable("why"), 2), (DiskUnwritable("why"), 1)],
 )
-def test_a_failure_is_one_line_with_its_cause_however_deep_in_tasks(
+def test_nested_task_failure_is_printed_as_one_line_with_its_cause(
     failure: Exception, code: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fail() -> None:

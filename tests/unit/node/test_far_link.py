@@ -1,4 +1,4 @@
-"""The time limits of a node's link follow its path, within bounds."""
+"""Node link timeouts adapt to the network path, within limits."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ def welcomed_after(round_trip_s: float) -> Link:
     ("round_trip_s", "limit_s"),
     [(0.001, LIMIT_S + 0.012), (5.0, LIMIT_S + 60.0), (100.0, MAX_SILENCE_S)],
 )
-def test_the_limit_for_silence_follows_the_round_trip(round_trip_s: float, limit_s: float) -> None:
+def test_idle_timeout_adapts_to_the_round_trip_time(round_trip_s: float, limit_s: float) -> None:
     assert welcomed_after(round_trip_s).deadline_s() == pytest.approx(round_trip_s + limit_s)
 
 
-def test_a_fragment_counts_as_life_and_has_no_effect() -> None:
+def test_fragment_only_resets_the_idle_timeout() -> None:
     link = welcomed_after(0.0)
     part = {"digest": bytes(16), "total_bytes": 100, "data": b"part"}
     assert link.receive(nodelink_pb2.ConnectResponse(fragment=part), 9.0) == []
@@ -63,7 +63,7 @@ def test_a_fragment_counts_as_life_and_has_no_effect() -> None:
 
 
 @pytest.mark.parametrize("round_trip_s", [0.0, 100.0])
-def test_a_relay_that_only_says_wait_holds_a_far_node_no_longer_than_a_near_one(
+def test_relay_keepalives_cannot_extend_the_confirmation_timeout_on_a_slow_link(
     round_trip_s: float,
 ) -> None:
     link, now_s, asked_s = welcomed_after(round_trip_s), round_trip_s, []
@@ -80,7 +80,7 @@ def test_a_relay_that_only_says_wait_holds_a_far_node_no_longer_than_a_near_one(
 
 
 @pytest.mark.parametrize(("took_s", "bytes_per_s"), [(0.02, 1e6), (4.0, 4_000), (20.0, 1_000)])
-def test_a_batch_for_a_relay_passes_before_the_stream_is_left(
+def test_relay_batch_is_sized_to_finish_before_the_stream_times_out(
     took_s: float, bytes_per_s: float
 ) -> None:
     link = dialled()
@@ -94,7 +94,7 @@ def test_a_batch_for_a_relay_passes_before_the_stream_is_left(
 @pytest.mark.parametrize(
     ("large", "overtaking"), [(SendChunk("d"), SendResult("c")), (SendReport(0), None)]
 )
-def test_a_result_overtakes_a_chunk_but_no_report(large: Send, overtaking: Send | None) -> None:
+def test_result_can_overtake_a_chunk_but_not_a_report(large: Send, overtaking: Send | None) -> None:
     link = dialled()
     link.receive(frame(welcome={"resumption": {}}), 0.0)
     link.receive(frame(want_values={"digests": ["d"]}), 0.0)

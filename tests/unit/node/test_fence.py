@@ -29,7 +29,7 @@ MET = fence(2, "zone-a1", 3, 50)
         (fence(1, "zone-a1", 9, 99), True),
     ],
 )
-def test_placement_decides_first_and_then_only_its_own_controller(
+def test_fences_are_compared_by_placement_and_then_within_one_controller(
     offered: Fence, expected: bool
 ) -> None:
     assert is_stale_fence(offered, MET) is expected

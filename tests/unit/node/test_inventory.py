@@ -19,7 +19,7 @@ def inventory(available_bytes: int = 50 * GIB) -> observation_pb2.Inventory:
     )
 
 
-def test_an_observation_names_its_packages_and_its_time() -> None:
+def test_observation_includes_its_packages_and_timestamp() -> None:
     observed = observe(SyntheticHost("edge-7", 1), NOW_US)
     assert [value.name for value in observed.inventory.blobs] == ["packages", "sbom"]
     assert list(observed.chunks) == [value.digest for value in observed.inventory.blobs]
@@ -27,7 +27,7 @@ def test_an_observation_names_its_packages_and_its_time() -> None:
     assert observed.package_count > 0
 
 
-def test_time_and_small_moves_of_free_space_are_no_change() -> None:
+def test_time_and_small_free_space_fluctuations_are_not_changes() -> None:
     later = inventory(52 * GIB)
     later.observe_time.FromMicroseconds(NOW_US)
     assert change_digest(later) == change_digest(inventory())
@@ -40,7 +40,7 @@ def test_real_differences_are_changes() -> None:
     assert len(digests) == 3
 
 
-def test_a_nearly_full_file_system_is_degraded_health_with_a_reason() -> None:
+def test_nearly_full_file_system_degrades_health_with_a_reason() -> None:
     assert evaluate_health(inventory()) == (node_pb2.RUNTIME_HEALTH_OK, "")
     assert evaluate_health(inventory(4 * GIB)) == (
         node_pb2.RUNTIME_HEALTH_DEGRADED,

@@ -1,4 +1,4 @@
-"""What an installer must name before anything is dialled, and what stays on the disk of a machine that waits."""
+"""Node enrollment: input validation before connecting, key persistence, and controller verification."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TOKEN = f"global.t1.{'0' * 64}"
 ZONE = "edge-zone-a1"
 
 
-def test_somebody_must_vouch_for_the_root(
+def test_root_must_be_pinned_by_fingerprint_or_file(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     with pytest.raises(SettingsInvalid, match="--root-fingerprint"):
@@ -47,7 +47,7 @@ def test_somebody_must_vouch_for_the_root(
         load_pinned_roots(tmp_path, "", tmp_path / "none.pem")
 
 
-async def test_the_key_is_kept_while_nobody_answers(
+async def test_key_is_retained_while_the_controller_is_unreachable(
     certificate_tree: CertificateTree, tmp_path: Path
 ) -> None:
     write_roots(tmp_path, certificate_tree.root.certificates)
@@ -61,7 +61,7 @@ async def test_the_key_is_kept_while_nobody_answers(
     assert stat.S_IMODE((tmp_path / KEY_FILE).stat().st_mode) == 0o600
 
 
-async def test_what_is_no_token_is_said_before_anything_is_dialled(tmp_path: Path) -> None:
+async def test_invalid_token_is_reported_before_connecting(tmp_path: Path) -> None:
     pinned = load_pinned_roots(tmp_path, "0" * 64, None)
     with pytest.raises(SettingsInvalid, match=r"DOMAIN\.ID\.SECRET"):
         await enroll_into(tmp_path, ["127.0.0.1:1"], "abc", "n1", pinned, 0)
@@ -75,7 +75,7 @@ def of_a_namesake(tree: CertificateTree, kind: Kind, name: str) -> TrustFiles:
     return tree.leaf(ZONE, kind, name, authority=namesake)
 
 
-def test_a_renewed_certificate_of_a_namesake_of_the_domain_is_refused(
+def test_renewed_certificate_from_another_domain_with_the_same_name_is_rejected(
     certificate_tree: CertificateTree,
 ) -> None:
     old = certificate_tree.leaf(ZONE, Kind.NODE, "n1").read()
@@ -100,7 +100,7 @@ class Wiping(join_pb2_grpc.JoinServiceServicer):
 
 
 @pytest.mark.parametrize("server", ["controller", "relay", "namesake"])
-async def test_only_the_own_controller_can_order_a_wipe(
+async def test_only_the_nodes_own_controller_can_order_a_wipe(
     certificate_tree: CertificateTree, server: str
 ) -> None:
     files = {

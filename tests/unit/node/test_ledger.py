@@ -28,7 +28,7 @@ def finish(ledger: Ledger, command_id: str) -> None:
     assert ledger.finish(EntryState.RUNNING, build_result(command_id, SUCCEEDED, NOW_US))
 
 
-def test_commands_wait_in_the_order_they_came(ledger: Ledger) -> None:
+def test_commands_are_queued_in_arrival_order(ledger: Ledger) -> None:
     record(ledger, "b", "a")
     first = ledger.next_pending()
     assert first is not None
@@ -40,7 +40,7 @@ def test_commands_wait_in_the_order_they_came(ledger: Ledger) -> None:
     assert ledger.count_open() == 1
 
 
-def test_a_command_is_begun_once_only(ledger: Ledger) -> None:
+def test_command_is_started_only_once(ledger: Ledger) -> None:
     record(ledger, "c")
     assert ledger.mark_running("c")
     assert not ledger.mark_running("c")
@@ -56,7 +56,7 @@ def test_a_result_is_recorded_once_only(ledger: Ledger) -> None:
     assert ledger.result("c") == build_result("c", SUCCEEDED, NOW_US)
 
 
-def test_a_move_without_an_edge_is_a_mistake(ledger: Ledger) -> None:
+def test_invalid_state_transition_is_an_error(ledger: Ledger) -> None:
     record(ledger, "c")
     finish(ledger, "c")
     with pytest.raises(ValueError, match="no transition from FINISHED"):
@@ -75,7 +75,7 @@ def test_results_wait_until_they_are_acknowledged(ledger: Ledger) -> None:
     assert ledger.has_command("a")
 
 
-def test_entries_go_after_expiry_and_skew_when_the_controller_has_the_result(
+def test_acknowledged_entries_are_removed_after_expiry_plus_skew(
     ledger: Ledger,
 ) -> None:
     record(ledger, "confirmed", "unconfirmed", "waiting")
@@ -91,7 +91,7 @@ def test_entries_go_after_expiry_and_skew_when_the_controller_has_the_result(
     ]
 
 
-def test_a_full_ledger_makes_room_of_what_is_past_its_time_only(tmp_path: Path) -> None:
+def test_full_ledger_evicts_only_expired_entries(tmp_path: Path) -> None:
     ledger = Ledger(database(tmp_path), NODE, max_entries=2)
     record(ledger, "a", "b")
     finish(ledger, "a")

@@ -86,12 +86,12 @@ def left(link: Link, effects: list[Any]) -> LinkTrigger:
     return effects[-1].trigger
 
 
-def test_every_state_but_the_last_has_a_way_out_and_each_edge_a_reason() -> None:
+def test_every_nonterminal_state_has_an_exit_and_every_transition_a_reason() -> None:
     assert {state for state, _ in TRANSITIONS} == set(LinkState) - {LinkState.STOPPED}
     assert all(transition.description for transition in TRANSITIONS.values())
 
 
-def test_says_hello_once_and_nothing_else_before_the_welcome() -> None:
+def test_only_one_hello_is_sent_before_the_welcome() -> None:
     link = dialled()
     assert list(link.sendable(0.0)) == [SendHello()]
     link.record_sent(SendHello(), 0.0)
@@ -99,7 +99,7 @@ def test_says_hello_once_and_nothing_else_before_the_welcome() -> None:
     assert link.state is LinkState.HANDSHAKE
 
 
-def test_a_lost_link_is_dialled_again_within_the_time_that_the_welcome_named() -> None:
+def test_lost_link_reconnects_within_the_window_from_the_welcome() -> None:
     link = Link(DialPlan(["a"], lambda: 0.5), MET, heartbeat_s=5.0)
     link.tick(0.0)
     named = welcome()
@@ -109,7 +109,7 @@ def test_a_lost_link_is_dialled_again_within_the_time_that_the_welcome_named() -
     assert round(link.deadline_s()) == 100 + 40 // 2
 
 
-def test_a_higher_fence_is_kept_before_the_frame_takes_effect() -> None:
+def test_higher_fence_is_persisted_before_the_frame_takes_effect() -> None:
     link, higher = dialled(), welcome(token=6)
     assert link.receive(higher, 0.0) == [StoreFence(fence(6)), FrameAccepted(higher)]
 
@@ -118,7 +118,7 @@ def test_any_fence_is_higher_than_none() -> None:
     assert dialled(met=None).receive(welcome(), 0.0)[0] == StoreFence(MET)
 
 
-def test_a_fence_that_could_not_be_kept_is_asked_for_again() -> None:
+def test_persisting_a_fence_is_retried_until_it_succeeds() -> None:
     link = dialled()
     assert link.receive(welcome(token=6), 0.0)[0] == StoreFence(fence(6))
     assert link.receive(frame(6, result_ack={}), 0.0)[0] == StoreFence(fence(6))
@@ -128,7 +128,7 @@ def test_a_fence_that_could_not_be_kept_is_asked_for_again() -> None:
 
 
 @pytest.mark.parametrize("begin", [dialled, linked])
-def test_a_lower_fence_takes_no_effect_and_ends_the_stream(begin: Any) -> None:
+def test_lower_fence_has_no_effect_and_closes_the_stream(begin: Any) -> None:
     link = begin()
     stale = welcome(4) if link.state is LinkState.HANDSHAKE else frame(4, command=command("c"))
     effects = link.receive(stale, 0.0)
@@ -136,27 +136,27 @@ def test_a_lower_fence_takes_no_effect_and_ends_the_stream(begin: Any) -> None:
     assert len(effects) == 1
 
 
-def test_another_controller_is_refused_within_one_placement() -> None:
+def test_different_controller_is_rejected_within_one_placement() -> None:
     link = dialled()
     other = welcome()
     other.fence.controller = "zone-b1"
     assert left(link, link.receive(other, 0.0)) is LinkTrigger.STALE_FENCE
 
 
-def test_the_answer_to_a_heartbeat_needs_no_fence() -> None:
+def test_heartbeat_ack_needs_no_fence() -> None:
     link = linked()
     answer = nodelink_pb2.ConnectResponse(heartbeat_ack=nodelink_pb2.HeartbeatAck(ping_ms=1000))
     assert link.receive(answer, 1.5) == [FrameAccepted(answer)]
     assert (link.state, link.rtt_s) == (LinkState.LINKED, 0.5)
 
 
-def test_the_answer_to_a_heartbeat_changes_no_fence() -> None:
+def test_heartbeat_ack_does_not_change_the_fence() -> None:
     answer = frame(6, heartbeat_ack={})
     assert linked().receive(answer, 0.0) == [FrameAccepted(answer)]
 
 
 @pytest.mark.parametrize("returns_nonces", [True, False])
-def test_a_link_stands_only_while_the_controller_itself_answers(returns_nonces: bool) -> None:
+def test_link_stays_up_only_while_the_controller_itself_responds(returns_nonces: bool) -> None:
     link, now_s, nonces = linked(), 0.0, []
     while link.state is LinkState.LINKED and now_s < 3.5 * CONFIRMATION_INTERVAL_S:
         now_s += 2
@@ -173,7 +173,7 @@ def test_a_link_stands_only_while_the_controller_itself_answers(returns_nonces: 
         assert now_s == 2 * CONFIRMATION_INTERVAL_S + CONFIRMATION_TIMEOUT_S + 2
 
 
-def test_a_relay_that_offers_custody_gets_one_batch_and_cannot_hold_the_node() -> None:
+def test_relay_that_offers_custody_gets_one_batch_and_cannot_stall_the_node() -> None:
     def offered() -> Link:
         link, offer = dialled(), frame(6, custody_offer={})
         assert link.receive(offer, 0.0) == [FrameAccepted(offer)]
@@ -196,13 +196,13 @@ def test_a_relay_that_offers_custody_gets_one_batch_and_cannot_hold_the_node() -
         assert left(link, link.receive(again, 1.0)) is LinkTrigger.PROTOCOL_ERROR
 
 
-def test_a_frame_without_a_fence_ends_the_stream() -> None:
+def test_frame_without_a_fence_closes_the_stream() -> None:
     link = linked()
     response = nodelink_pb2.ConnectResponse(command=command("c"))
     assert left(link, link.receive(response, 0.0)) is LinkTrigger.PROTOCOL_ERROR
 
 
-def test_only_a_welcome_may_come_first_and_only_once() -> None:
+def test_welcome_must_be_first_and_cannot_repeat() -> None:
     early = dialled()
     assert (
         left(early, early.receive(frame(command=command("c")), 0.0)) is LinkTrigger.PROTOCOL_ERROR
@@ -211,13 +211,13 @@ def test_only_a_welcome_may_come_first_and_only_once() -> None:
     assert left(twice, twice.receive(welcome(), 0.0)) is LinkTrigger.PROTOCOL_ERROR
 
 
-def test_a_frame_of_a_kind_from_the_future_is_passed_over() -> None:
+def test_unknown_frame_type_is_ignored() -> None:
     link = linked()
     link.receive(frame(), 1.0)
     assert link.state is LinkState.LINKED
 
 
-def test_a_goodbye_without_a_reason_is_told_by_its_message() -> None:
+def test_goodbye_without_a_reason_is_reported_by_its_message() -> None:
     link = linked()
     effects = link.receive(frame(goodbye={"message": "the relay stops"}), 0.0)
     assert effects == [
@@ -225,7 +225,7 @@ def test_a_goodbye_without_a_reason_is_told_by_its_message() -> None:
     ]
 
 
-def test_a_goodbye_is_heard_under_any_fence_and_its_patience_honoured() -> None:
+def test_goodbye_is_accepted_with_any_fence_and_its_retry_delay_is_honored() -> None:
     link = dialled()
     goodbye = nodelink_pb2.LinkGoodbye(
         reason=nodelink_pb2.LINK_END_NOT_LEADER, message="ask b", retry_after=duration(7)
@@ -240,27 +240,27 @@ def test_a_goodbye_is_heard_under_any_fence_and_its_patience_honoured() -> None:
     assert link.tick(7.8) == [Dial("a")]
 
 
-def test_silence_ends_a_stream_and_any_frame_breaks_it() -> None:
+def test_idle_timeout_closes_the_stream_and_any_frame_resets_it() -> None:
     link = linked()
     link.receive(frame(heartbeat_ack={}), 5.0)
     assert link.tick(SILENCE_LIMIT_S + 1) == []
     assert left(link, link.tick(5.1 + SILENCE_LIMIT_S)) is LinkTrigger.SILENCE
 
 
-def test_a_frame_after_a_lease_of_silence_is_not_looked_at() -> None:
+def test_frame_after_lease_expiry_is_ignored() -> None:
     link = linked()
     effects = link.receive(frame(command=command("c")), SILENCE_LIMIT_S + 0.1)
     assert left(link, effects) is LinkTrigger.SILENCE
     assert not any(isinstance(effect, FrameAccepted) for effect in effects)
 
 
-def test_a_dialled_address_that_never_answers_is_given_up() -> None:
+def test_dial_to_an_unresponsive_address_times_out() -> None:
     link = dialled()
     assert link.deadline_s() == HANDSHAKE_TIMEOUT_S
     assert left(link, link.tick(HANDSHAKE_TIMEOUT_S + 0.1)) is LinkTrigger.SILENCE
 
 
-def test_the_challenge_restarts_the_time_for_the_handshake() -> None:
+def test_challenge_resets_the_handshake_timeout() -> None:
     link, late_s = dialled(), HANDSHAKE_TIMEOUT_S - 1
     link.receive(frame(challenge={"nonce": b"n"}), late_s)
     link.receive(welcome(), 2 * late_s)
@@ -270,7 +270,7 @@ def test_the_challenge_restarts_the_time_for_the_handshake() -> None:
 @pytest.mark.parametrize(
     ("stood_s", "pause_s"), [(STEADY_LINK_S - 1, 0.25), (STEADY_LINK_S, 0.125)]
 )
-def test_only_a_steady_link_ends_the_back_off(stood_s: float, pause_s: float) -> None:
+def test_only_a_stable_link_resets_the_backoff(stood_s: float, pause_s: float) -> None:
     link = dialled()
     link.close_stream(LinkTrigger.STREAM_ENDED, "", 0.0)
     assert link.tick(1.0) == [Dial("a")]
@@ -279,7 +279,7 @@ def test_only_a_steady_link_ends_the_back_off(stood_s: float, pause_s: float) ->
     assert link.deadline_s() == 1.0 + stood_s + pause_s
 
 
-def test_heartbeats_fall_due_as_the_controller_wishes() -> None:
+def test_heartbeats_use_the_controllers_interval() -> None:
     link = linked()
     assert willing(link, 0.0) == SendHeartbeat(0, None)
     link.record_sent(SendHeartbeat(0, None), 0.0)
@@ -289,7 +289,7 @@ def test_heartbeats_fall_due_as_the_controller_wishes() -> None:
     assert link.heartbeat_due_s() == 2.0
 
 
-def test_heartbeats_fit_into_the_lease_whatever_the_wish() -> None:
+def test_heartbeat_interval_always_fits_within_the_lease() -> None:
     link = dialled()
     slow = welcome()
     slow.welcome.heartbeat_interval.CopyFrom(duration(3600))
@@ -297,7 +297,7 @@ def test_heartbeats_fit_into_the_lease_whatever_the_wish() -> None:
     assert without_heartbeat(link).heartbeat_due_s() == SILENCE_LIMIT_S * 2 / 3
 
 
-def test_results_go_before_reports_and_reports_before_chunks() -> None:
+def test_send_priority_is_results_then_reports_then_chunks() -> None:
     link = without_heartbeat(linked())
     link.receive(frame(want_values={"digests": ["d1", "d1", "d2"]}), 0.0)
     link.queue_result("c1")
@@ -312,7 +312,7 @@ def test_results_go_before_reports_and_reports_before_chunks() -> None:
     assert fetched == [SendReport(0), SendChunk("d1"), SendChunk("d2")]
 
 
-def test_reports_follow_each_other_within_the_window() -> None:
+def test_reports_are_pipelined_within_the_window() -> None:
     link = without_heartbeat(linked(reports=10))
     for number in range(11, 11 + REPORT_WINDOW):
         assert willing(link) == SendReport(number - 1)
@@ -322,20 +322,20 @@ def test_reports_follow_each_other_within_the_window() -> None:
     assert willing(link) == SendReport(10 + REPORT_WINDOW)
 
 
-def test_acknowledging_what_was_never_sent_ends_the_stream() -> None:
+def test_ack_for_unsent_data_closes_the_stream() -> None:
     link = linked(reports=10)
     effects = link.receive(frame(report_ack={"sequence": 11}), 0.0)
     assert left(link, effects) is LinkTrigger.PROTOCOL_ERROR
 
 
-def test_wanting_too_many_chunks_ends_the_stream() -> None:
+def test_requesting_too_many_chunks_closes_the_stream() -> None:
     link = linked()
     digests = [str(number) for number in range(MAX_REQUESTED_CHUNKS + 1)]
     effects = link.receive(frame(want_values={"digests": digests}), 0.0)
     assert left(link, effects) is LinkTrigger.PROTOCOL_ERROR
 
 
-def test_stopping_says_goodbye_and_ends() -> None:
+def test_stop_sends_goodbye_and_closes_the_link() -> None:
     link = linked()
     link.stop(1.0)
     assert link.receive(frame(command=command("c")), 1.0) == []
@@ -344,14 +344,14 @@ def test_stopping_says_goodbye_and_ends() -> None:
     assert link.state is LinkState.STOPPED
 
 
-def test_stopping_does_not_wait_for_a_stream_that_takes_nothing() -> None:
+def test_stop_does_not_wait_for_a_blocked_stream() -> None:
     link = linked()
     link.stop(1.0)
     link.tick(1.1 + CLOSING_TIMEOUT_S)
     assert link.state is LinkState.STOPPED
 
 
-def test_stopping_without_a_link_ends_at_once() -> None:
+def test_stop_without_a_link_is_immediate() -> None:
     link = dialled()
     link.stop(0.0)
     assert link.state is LinkState.STOPPED
@@ -364,7 +364,7 @@ def challenged(nonce: bytes = NONCE) -> nodelink_pb2.ConnectResponse:
     return frame(attestation_challenge=nodelink_pb2.AttestationChallenge(nonce=nonce))
 
 
-def test_a_challenge_is_answered_once_the_statement_is_there() -> None:
+def test_challenge_is_answered_when_the_statement_is_ready() -> None:
     link = without_heartbeat(linked())
     link.receive(challenged(), 0.0)
     assert SendAttestation(NONCE) not in list(link.sendable(0.0))
@@ -386,7 +386,7 @@ def test_only_the_newest_challenge_of_this_link_is_answered() -> None:
     assert not any(isinstance(send, SendAttestation) for send in link.sendable(0.0))
 
 
-def test_a_statement_of_an_earlier_link_is_not_sent_over_the_next() -> None:
+def test_statement_from_a_previous_link_is_not_sent() -> None:
     link = without_heartbeat(linked())
     link.receive(challenged(), 0.0)
     link.close_stream(LinkTrigger.STREAM_ENDED, "cut", 1.0)
@@ -397,14 +397,14 @@ def test_a_statement_of_an_earlier_link_is_not_sent_over_the_next() -> None:
     assert not any(isinstance(send, SendAttestation) for send in link.sendable(100.0))
 
 
-def test_a_challenge_of_another_size_ends_the_stream() -> None:
+def test_challenge_of_the_wrong_size_closes_the_stream() -> None:
     link = linked()
     effects = link.receive(challenged(b"short"), 0.0)
     assert isinstance(effects[-1], LinkClosed)
     assert effects[-1].trigger is LinkTrigger.PROTOCOL_ERROR
 
 
-def test_a_new_timing_is_answered_at_once_and_then_kept() -> None:
+def test_new_timing_is_acknowledged_immediately_and_then_applied() -> None:
     link = without_heartbeat(linked())
     timing = nodelink_pb2.HeartbeatTiming(
         heartbeat_interval=duration(40), silence_limit=duration(60)

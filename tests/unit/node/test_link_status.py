@@ -1,4 +1,4 @@
-"""What an agent says about its link, in time."""
+"""The agent's link status over time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from souverix.node.link.link_states import LinkTrigger
 from souverix.node.link.link_status import SCHEDULE_GRACE_S, LinkWatch
 
 
-def test_an_outage_counts_from_the_end_of_the_link_and_names_the_last_cause() -> None:
+def test_outage_is_measured_from_disconnection_and_shows_the_last_cause() -> None:
     watch = LinkWatch(Link(DialPlan(["a:1"], lambda: 0.0), None, 5.0), 0.0)
     watch.record_close(
         LinkClosed("a:1", LinkTrigger.SILENCE, "silent", was_established=True), 100.0
@@ -20,7 +20,7 @@ def test_an_outage_counts_from_the_end_of_the_link_and_names_the_last_cause() ->
     assert watch.status(145.0) == (False, "disconnected for 45s: refused")
 
 
-def test_a_pause_between_visits_is_in_order_until_the_next_visit_is_overdue() -> None:
+def test_scheduled_link_is_healthy_until_the_next_connection_is_overdue() -> None:
     plan = DialPlan(["a:1"], lambda: 0.0)
     link = Link(plan, None, 5.0)
     watch = LinkWatch(link, 0.0)

@@ -19,7 +19,7 @@ def write(root: Path, path: str, content: str) -> None:
     file.write_text(content)
 
 
-def test_a_host_that_shows_nothing_gives_an_inventory_all_the_same(root: Path) -> None:
+def test_inventory_is_produced_even_without_host_information(root: Path) -> None:
     host = LinuxHost(root)
     inventory = host.inventory()
     inventory.ClearField("architecture")
@@ -52,7 +52,7 @@ def test_processors_without_core_ids_are_counted_by_topology(root: Path) -> None
     assert (cpu.vendor, cpu.cores, cpu.logical_processors) == ("0x41", 2, 2)
 
 
-def test_memory_kernel_name_and_times(root: Path) -> None:
+def test_memory_kernel_hostname_and_times_are_read(root: Path) -> None:
     write(root, "proc/meminfo", "MemTotal:       2048 kB\nMemFree: 1 kB\n")
     write(root, "proc/stat", "cpu 1 2 3\nbtime 1700000000\n")
     write(root, "proc/uptime", "12.5 20.0\n")
@@ -78,7 +78,7 @@ def test_memory_kernel_name_and_times(root: Path) -> None:
     )
 
 
-def test_only_devices_with_hardware_behind_them_are_disks(root: Path) -> None:
+def test_only_physical_devices_are_listed_as_disks(root: Path) -> None:
     write(root, "sys/block/loop0/size", "8\n")
     write(root, "sys/block/sr0/size", "0\n")
     write(root, "sys/block/sr0/device/model", "Drive\n")
@@ -92,7 +92,7 @@ def test_only_devices_with_hardware_behind_them_are_disks(root: Path) -> None:
     ]
 
 
-def test_file_systems_are_those_backed_by_storage_each_once(root: Path) -> None:
+def test_only_storage_backed_file_systems_are_listed_without_duplicates(root: Path) -> None:
     (root / "data disk").mkdir()
     (root / "bind/of/data").mkdir(parents=True)
     mounts = [
@@ -140,7 +140,7 @@ def test_hardware_comes_from_dmi_or_the_device_tree(root: Path) -> None:
     assert (box.manufacturer, box.model) == ("Manufacturer", "Box")
 
 
-def test_packages_of_a_status_file_with_odd_bytes(root: Path) -> None:
+def test_status_file_with_invalid_bytes_is_parsed(root: Path) -> None:
     status = b"Package: p\nStatus: install ok installed\nVersion: 1\nMaintainer: J\xf8rgen\x0c\n\n"
     (root / "var/lib/dpkg").mkdir(parents=True)
     (root / "var/lib/dpkg/status").write_bytes(status)
@@ -149,7 +149,7 @@ def test_packages_of_a_status_file_with_odd_bytes(root: Path) -> None:
     assert "protobuf" in {package.name for package in packages.python}
 
 
-def test_the_real_host_is_seen() -> None:
+def test_real_host_is_inspected() -> None:
     inventory = LinuxHost().inventory()
     assert inventory.cpu.logical_processors >= 1
     assert inventory.memory_bytes > 0
@@ -189,7 +189,7 @@ def test_the_real_host_is_seen() -> None:
         ),
     ],
 )
-def test_the_battery_is_that_of_the_host_or_unknown(
+def test_only_the_system_battery_is_reported(
     root: Path, supplies: list[str], battery_pct: int | None
 ) -> None:
     for number, attributes in enumerate(supplies):

@@ -1,4 +1,4 @@
-"""Events of the node in the backlog: in order, limited for each program, and never in the way of other reports."""
+"""Local events in the backlog are ordered, rate-limited per program, and do not displace other reports."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_events_are_sent_in_order_with_the_other_reports(desk: Desk) -> None:
     )
 
 
-def test_a_program_that_tells_too_much_is_refused_and_that_is_told(desk: Desk) -> None:
+def test_noisy_program_is_rate_limited_and_reported(desk: Desk) -> None:
     desk.tell("again", "noisy", count=60)
     for _ in range(7):
         with pytest.raises(EventRejected, match="a burst of 60, then one every 60"):
@@ -95,7 +95,7 @@ def test_programs_that_change_their_names_are_counted_together(desk: Desk) -> No
     assert told.values["others"] == str(MAX_PROGRAMS)
 
 
-def test_the_room_for_events_is_shared_and_state_reports_have_their_own(tmp_path: Path) -> None:
+def test_events_share_a_quota_separate_from_state_reports(tmp_path: Path) -> None:
     desk = Desk(tmp_path, max_reports=3)
     desk.backlog.append(state_report("1.0"), {})
     for _ in range(512):
@@ -134,7 +134,7 @@ def test_accepted_events_survive_a_restart(tmp_path: Path) -> None:
         ({"values": {str(n): "" for n in range(MAX_VALUES + 1)}}, "more than 16 values"),
     ],
 )
-def test_invalid_events_are_refused_and_cost_nothing(
+def test_invalid_events_are_rejected_without_using_quota(
     desk: Desk, fields: dict[str, object], problem: str
 ) -> None:
     with pytest.raises(EventRejected, match=problem):
@@ -143,7 +143,7 @@ def test_invalid_events_are_refused_and_cost_nothing(
     assert desk.backlog.waiting == 0
 
 
-def test_only_a_long_absence_is_told(desk: Desk) -> None:
+def test_only_a_long_disconnection_is_reported(desk: Desk) -> None:
     desk.events.start_outage("the controller restarts")
     desk.events.end_outage()
     desk.events.start_outage("the controller did not answer in time")

@@ -1,4 +1,4 @@
-"""The secrets that a node keeps: for its ways back, and to mask them."""
+"""Secrets that a node retains for rollback and for masking output."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_old_secrets_are_dropped_unless_they_are_in_use(
         secrets.decrypt_config(failed[0])
 
 
-def test_with_another_key_a_domains_secret_must_only_be_sent_again(tmp_path: Path) -> None:
+def test_domain_secret_only_needs_redelivery_after_a_key_change(tmp_path: Path) -> None:
     secrets = NodeSecrets(tmp_path)
     config = send(secrets, "works")
     (tmp_path / node_secrets.KEY_FILE).unlink()
@@ -47,7 +47,7 @@ def test_with_another_key_a_domains_secret_must_only_be_sent_again(tmp_path: Pat
         secrets.decrypt_config(config)
 
 
-def test_a_secret_is_masked_as_programs_print_it(tmp_path: Path) -> None:
+def test_secret_is_masked_in_common_output_encodings(tmp_path: Path) -> None:
     secrets = NodeSecrets(tmp_path)
     for value in ('a"b c', "secret", "{\nfirst line\n}"):
         send(secrets, value)

@@ -64,7 +64,7 @@ Status: install ok installed
 Version: 0.1"""
 
 
-def test_only_installed_packages_of_sound_stanzas_count() -> None:
+def test_only_installed_packages_with_valid_stanzas_are_listed() -> None:
     assert parse_dpkg_status(STATUS.split("\n")) == [
         DebianPackage("bash", "amd64", "5.2.15-2"),
         DebianPackage("held", "all", "1:2.0~rc1+dfsg-1", "held-src"),
@@ -84,29 +84,29 @@ def test_only_installed_packages_of_sound_stanzas_count() -> None:
         ("config-files", False),
     ],
 )
-def test_packages_count_when_their_files_are_there(state: str, counts: bool) -> None:
+def test_packages_are_listed_if_their_files_are_present(state: str, counts: bool) -> None:
     stanza = f"Package: bash\nStatus: install ok {state}\nVersion: 5"
     assert bool(parse_dpkg_status(stanza.splitlines())) is counts
 
 
-def test_the_source_a_package_was_built_from_has_a_version_of_its_own() -> None:
+def test_source_package_has_its_own_version() -> None:
     held = next(each for each in parse_dpkg_status(STATUS.split("\n")) if each.name == "held")
     assert (held.source, held.source_version) == ("held-src", "1.9")
 
 
-def test_line_ends_and_repeated_stanzas_do_not_matter() -> None:
+def test_line_endings_and_duplicate_stanzas_are_ignored() -> None:
     doubled = (STATUS + "\n\n" + STATUS).replace("\n", "\r\n")
     assert parse_dpkg_status(doubled.splitlines(keepends=True)) == parse_dpkg_status(
         STATUS.splitlines()
     )
 
 
-def test_an_empty_or_foreign_file_gives_nothing() -> None:
+def test_empty_or_unrecognized_file_yields_no_packages() -> None:
     assert parse_dpkg_status([]) == []
     assert parse_dpkg_status(["\x00\x01", " : : ", ":", "{}", ""]) == []
 
 
-def test_the_list_is_one_canonical_document_named_by_its_digest() -> None:
+def test_package_list_is_canonical_and_content_addressed() -> None:
     packages = Packages((DebianPackage("a", "all", "1"),), (PythonPackage("b", "2"),))
     value = build_packages_blob(packages)
     assert value is not None
@@ -118,7 +118,7 @@ def test_the_list_is_one_canonical_document_named_by_its_digest() -> None:
     assert value == build_packages_blob(packages)
 
 
-def test_a_long_list_is_cut_into_chunks_that_join_again() -> None:
+def test_long_list_is_split_into_chunks_and_reassembled() -> None:
     content = bytes(range(256)) * (CHUNK_BYTES // 100)
     value = split_into_chunks(content, "packages", "application/json")
     listed = [value.chunks[chunk.digest] for chunk in value.reference.chunks]
@@ -128,12 +128,12 @@ def test_a_long_list_is_cut_into_chunks_that_join_again() -> None:
     assert max(map(len, listed)) == CHUNK_BYTES
 
 
-def test_an_unreasonable_list_is_left_out() -> None:
+def test_oversized_list_is_omitted() -> None:
     packages = Packages(tuple(DebianPackage(f"p{n}", "all", "1" * 900_000) for n in range(20)))
     assert build_packages_blob(packages) is None
 
 
-def test_python_packages_are_those_that_the_standard_library_finds() -> None:
+def test_python_packages_match_standard_library_discovery() -> None:
     found = {PythonPackage(each.metadata["Name"], each.version) for each in distributions()}
     assert python_packages() == sorted(found)
     assert "protobuf" in {package.name for package in found}

@@ -1,4 +1,4 @@
-"""The agent brings payloads into a directory, from whichever replica has them."""
+"""The agent downloads payloads from any replica that has them."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ async def serving() -> AsyncIterator[Any]:
         yield serve
 
 
-async def test_replicas_are_tried_in_turn_and_each_continues(serving: Any, tmp_path: Path) -> None:
+async def test_download_resumes_on_the_next_replica(serving: Any, tmp_path: Path) -> None:
     absent = Replica(0, grpc.StatusCode.NOT_FOUND)
     first, second = Replica(CHUNK_BYTES), Replica(len(CONTENT))
     path = await fetch(DIGEST, tmp_path, replicas(await serving(absent, first, second)))
@@ -86,7 +86,9 @@ async def test_replicas_are_tried_in_turn_and_each_continues(serving: Any, tmp_p
     assert absent.offsets == [0]
 
 
-async def test_what_arrived_is_kept_for_the_next_call(serving: Any, tmp_path: Path) -> None:
+async def test_partial_download_is_retained_for_the_next_attempt(
+    serving: Any, tmp_path: Path
+) -> None:
     replica = Replica(2 * CHUNK_BYTES)
     addresses = await serving(replica)
     with pytest.raises(PayloadUnavailable, match="no more"):
@@ -96,7 +98,7 @@ async def test_what_arrived_is_kept_for_the_next_call(serving: Any, tmp_path: Pa
     assert replica.offsets == [0, 2 * CHUNK_BYTES, 2 * CHUNK_BYTES]
 
 
-async def test_a_damaged_file_is_replaced(serving: Any, tmp_path: Path) -> None:
+async def test_corrupt_file_is_replaced(serving: Any, tmp_path: Path) -> None:
     (tmp_path / payload_file_name(DIGEST)).write_bytes(b"damaged")
     addresses = await serving(Replica(len(CONTENT)))
     assert (await fetch(DIGEST, tmp_path, replicas(addresses))).read_bytes() == CONTENT
@@ -127,7 +129,7 @@ class Naming(Replica):
         return await context.abort(self._answer, "not now")
 
 
-async def test_only_a_delta_that_was_asked_for_is_taken(serving: Any) -> None:
+async def test_unrequested_delta_is_rejected(serving: Any) -> None:
     base, other = sha256_digest(b"base"), sha256_digest(b"other")
 
     def delta(**changes: Any) -> payload_pb2.Delta:
@@ -153,7 +155,7 @@ async def test_only_a_delta_that_was_asked_for_is_taken(serving: Any) -> None:
 
 
 @pytest.mark.parametrize(("max_kib_per_s", "is_measured"), [(0.0, True), (1e6, False)])
-async def test_a_payload_tells_the_throughput_unless_it_was_held_back(
+async def test_download_measures_throughput_unless_rate_limited(
     serving: Any, tmp_path: Path, max_kib_per_s: float, *, is_measured: bool
 ) -> None:
     controllers = tuple(await serving(Replica(len(CONTENT))))

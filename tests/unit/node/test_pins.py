@@ -1,4 +1,4 @@
-"""What the agent keeps of successions, and what `check` and `doctor` say of pins."""
+"""Storage of pin successions, and pin diagnostics in `check` and `doctor`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from souverix.v1.node_verification_pb2 import PinSuccessions
 from tests.signers import Signer, pins
 
 
-def test_successions_are_asked_for_again_only_if_their_file_is_damaged(tmp_path: Path) -> None:
+def test_successions_are_requested_again_only_if_their_file_is_corrupt(tmp_path: Path) -> None:
     sent = PinSuccessions(documents=[b"one", b"two"])
     OfferedSuccessions(tmp_path).store(sent)
     assert OfferedSuccessions(tmp_path).digest() == message_digest(sent)
@@ -22,7 +22,7 @@ def test_successions_are_asked_for_again_only_if_their_file_is_damaged(tmp_path:
     assert OfferedSuccessions(tmp_path).digest() == message_digest(PinSuccessions())
 
 
-def test_unusable_pins_and_components_without_a_signer_are_named(tmp_path: Path) -> None:
+def test_invalid_pins_and_components_without_a_signer_are_reported(tmp_path: Path) -> None:
     components = {name: {"updater": "files"} for name in ("app", "modem")}
     settings = parse_settings(state_dir=str(tmp_path), components=components)
     file = tmp_path / "node.pins.toml"

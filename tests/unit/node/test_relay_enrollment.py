@@ -1,4 +1,4 @@
-"""Which caller a relay carries to the enrollment listener next."""
+"""A relay's scheduling of forwarded enrollment connections."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from souverix.node.relay.enrollment import (
 )
 
 
-async def test_a_free_place_goes_to_the_newest_caller_that_still_waits() -> None:
+async def test_free_slot_goes_to_the_newest_waiting_client() -> None:
     places = ProxySlots()
     async with AsyncExitStack() as waiting, AsyncExitStack() as carried:
         for number in range(MAX_PROXIED - 1):
@@ -25,7 +25,7 @@ async def test_a_free_place_goes_to_the_newest_caller_that_still_waits() -> None
         assert (older.is_set(), newer.is_set()) == (False, True)
 
 
-async def test_one_machine_cannot_take_all_places() -> None:
+async def test_one_machine_cannot_occupy_all_slots() -> None:
     places = ProxySlots()
     async with AsyncExitStack() as stack:
         granted = [

@@ -1,4 +1,4 @@
-"""The streams of a relay's agents, whose indices are used again."""
+"""Agent streams at a relay, including reuse of stream indices."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Agent:
         await self.responses.aclose()
 
 
-async def test_an_agent_that_leaves_late_does_not_close_the_next_node_with_its_index(
+async def test_late_disconnect_does_not_close_the_node_that_reuses_the_index(
     relay: RelayServer, session: RelaySession
 ) -> None:
     stopping = Agent(relay, "stopping")
@@ -88,7 +88,7 @@ async def test_an_agent_that_leaves_late_does_not_close_the_next_node_with_its_i
     await newcomer.leave()
 
 
-async def test_an_agent_that_was_sent_away_does_not_speak_for_the_next_node_with_its_index(
+async def test_disconnected_agent_cannot_impersonate_the_node_that_reuses_its_index(
     relay: RelayServer, session: RelaySession
 ) -> None:
     refused = Agent(relay, "refused")
@@ -114,7 +114,7 @@ async def pause_s(relay: RelayServer) -> float:
     return float(answer.goodbye.retry_after.ToMilliseconds() / 1000)
 
 
-async def test_agents_pause_longer_in_a_long_outage_and_in_a_large_site(
+async def test_agent_backoff_grows_with_outage_length_and_site_size(
     relay: RelayServer, times_s: list[float]
 ) -> None:
     relay.upstream.session = None
@@ -126,7 +126,7 @@ async def test_agents_pause_longer_in_a_long_outage_and_in_a_large_site(
     assert (pauses_s[0], pauses_s[-1]) == pytest.approx((1, 3), abs=0.02)
 
 
-async def test_a_stored_batch_names_the_callers_key_whatever_the_caller_says(
+async def test_stored_batch_records_the_authenticated_key_and_not_the_claimed_one(
     tmp_path: Path,
 ) -> None:
     files = laid_out(tmp_path / "site").certificates.leaf(DOMAIN, Kind.NODE, "n1")

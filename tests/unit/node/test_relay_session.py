@@ -1,4 +1,4 @@
-"""What a relay puts on the wire: indices, batches, and answers that find the node they are for."""
+"""The relay wire protocol: node indices, batching and response routing."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def closed(index: int) -> Response:
     return Response(responses=relay_pb2.ResponseBatch(responses=[frame]))
 
 
-def test_heartbeats_are_gathered_in_columns_after_the_handshakes_of_their_nodes() -> None:
+def test_heartbeats_are_batched_in_columns_after_node_handshakes() -> None:
     session = new_session()
     for ping_ms in (7, 8):
         index = session.open(Told(), hello())
@@ -81,7 +81,7 @@ def test_heartbeats_are_gathered_in_columns_after_the_handshakes_of_their_nodes(
     assert (list(batch.rtts_us), list(batch.backlogs)) == ([0, 20_000], [0, 1])
 
 
-def test_columns_that_say_nothing_are_left_out() -> None:
+def test_empty_columns_are_omitted() -> None:
     session = new_session()
     session.send(session.open(Told(), hello()), heartbeat(1))
     batch = sent(session)[1].heartbeats
@@ -100,7 +100,7 @@ def test_each_node_is_answered_with_its_own_ping() -> None:
     assert [passage.heard for passage in passages] == [[70], [71]]
 
 
-def test_a_silent_relay_sends_empty_batches_well_within_the_silence_limit() -> None:
+def test_idle_relay_sends_empty_batches_well_within_the_idle_timeout() -> None:
     session = new_session()
     assert sent(session, 3.9) == []
     assert session.heartbeat_due_s(3.9) == 4.0
@@ -109,13 +109,13 @@ def test_a_silent_relay_sends_empty_batches_well_within_the_silence_limit() -> N
     assert sent(session, 7.9) == []
 
 
-def test_a_controller_silent_for_a_lease_is_noticed() -> None:
+def test_unresponsive_controller_is_detected_after_one_lease() -> None:
     session = new_session()
     assert not session.is_silent(6.0)
     assert session.is_silent(6.1)
 
 
-def test_an_index_is_used_again_when_both_sides_have_closed_it() -> None:
+def test_index_is_reused_after_both_sides_close_it() -> None:
     session = new_session()
     first = session.open(Told(), hello("a"))
     session.close(first)
@@ -131,7 +131,7 @@ def test_an_index_is_used_again_when_both_sides_have_closed_it() -> None:
     assert session.open(Told(), hello("c")) == first
 
 
-def test_a_node_that_the_controller_closes_is_told_and_confirmed() -> None:
+def test_close_from_the_controller_is_forwarded_and_confirmed() -> None:
     session = new_session()
     passage = Told()
     index = session.open(passage, hello())
@@ -143,7 +143,7 @@ def test_a_node_that_the_controller_closes_is_told_and_confirmed() -> None:
     assert len(session) == 0
 
 
-def test_frames_are_cut_into_batches() -> None:
+def test_frames_are_split_into_batches() -> None:
     session = new_session()
     index = session.open(Told(), hello())
     for _ in range(MAX_SESSION_FRAMES):
@@ -161,14 +161,14 @@ def test_frames_are_cut_into_batches() -> None:
     assert session.has_capacity
 
 
-def test_as_many_nodes_are_carried_as_the_controller_allows() -> None:
+def test_controllers_node_limit_is_enforced() -> None:
     session = new_session(max_nodes=1)
     session.open(Told(), hello())
     with pytest.raises(RelaySessionFull, match="limit of 1 nodes"):
         session.open(Told(), hello())
 
 
-def test_batches_that_nobody_answers_are_forgotten() -> None:
+def test_unanswered_batches_are_discarded() -> None:
     session = new_session()
     passage = Told()
     index = session.open(passage, hello())
@@ -183,12 +183,12 @@ def test_batches_that_nobody_answers_are_forgotten() -> None:
 @pytest.mark.parametrize(
     "response", [closed(3), Response(welcome=relay_pb2.RelayWelcome()), Response()]
 )
-def test_a_controller_that_contradicts_the_contract_is_left(response: Response) -> None:
+def test_controller_protocol_violation_closes_the_session(response: Response) -> None:
     with pytest.raises(RelaySessionBroken):
         new_session().receive(response, 0.0)
 
 
-def test_the_end_of_a_session_ends_its_passages() -> None:
+def test_closing_a_session_closes_its_node_streams() -> None:
     session = new_session()
     passages = [Told(), Told()]
     for passage in passages:
@@ -226,7 +226,7 @@ def test_heartbeats_overtake_a_large_frame() -> None:
     assert list(beats.heartbeats.nodes) == [idle, busy]
 
 
-def test_agents_are_told_that_bytes_arrive_while_their_answers_are_late() -> None:
+def test_agents_get_keepalives_while_responses_are_delayed() -> None:
     session, agent = paced_session(), Told()
     session.send(answered(session, agent), heartbeat(8))
     sent(session)
@@ -239,7 +239,7 @@ def test_agents_are_told_that_bytes_arrive_while_their_answers_are_late() -> Non
 # Towards the agent.
 
 
-def test_a_heartbeat_with_a_nonce_is_passed_on_for_the_controller_to_answer() -> None:
+def test_heartbeat_with_a_nonce_is_forwarded_to_the_controller() -> None:
     session = new_session()
     index = session.open(AgentStream(), hello("n1"))
     asking = nodelink_pb2.ConnectRequest(heartbeat={"ping_ms": 7, "nonce": b"n"})
@@ -264,14 +264,14 @@ async def test_a_ping_is_answered_without_a_fence() -> None:
     assert "lost its connection to the controller" in goodbye.goodbye.message
 
 
-async def test_an_agent_that_was_sent_away_is_told_nothing_more() -> None:
+async def test_disconnected_agent_receives_no_further_frames() -> None:
     passage = AgentStream()
     passage.deliver(nodelink_pb2.ConnectResponse(goodbye=nodelink_pb2.LinkGoodbye(message="why")))
     passage.close()
     assert [frame.goodbye.message for frame in await frames_of(passage)] == ["why"]
 
 
-async def test_an_agent_that_reads_too_slowly_is_left() -> None:
+async def test_slow_reading_agent_is_disconnected() -> None:
     passage = AgentStream()
     for ping_ms in range(MAX_WAITING_FRAMES + 1):
         passage.deliver_heartbeat_ack(ping_ms)

@@ -1,4 +1,4 @@
-"""What a relay keeps: once, in order, within its bounds, across restarts."""
+"""The relay's report buffer: deduplication, ordering, size limits and persistence."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def held(store: RelayStore, node: str = "n1", source: str = "s1") -> list[bytes]
     return list(batch.reports) if batch is not None else []
 
 
-def test_a_batch_stands_for_an_earlier_one_unless_it_ends_before_it(store: RelayStore) -> None:
+def test_batch_replaces_the_stored_batch_unless_it_ends_earlier(store: RelayStore) -> None:
     store.store_batches([kept(1, 3)])
     store.store_batches([kept(1, 2)])
     assert held(store) == [b"report 1", b"report 2", b"report 3"]
@@ -60,7 +60,7 @@ def test_a_batch_stands_for_an_earlier_one_unless_it_ends_before_it(store: Relay
     assert store.buffered_reports == 3
 
 
-def test_what_is_kept_outlives_the_relay(tmp_path: Path, store: RelayStore) -> None:
+def test_buffered_reports_survive_a_restart(tmp_path: Path, store: RelayStore) -> None:
     store.store_batches([kept(1), kept(1, 2, node="n2", time_us=1)])
     again = open_store(tmp_path)
     assert again.source == store.source
@@ -70,7 +70,7 @@ def test_what_is_kept_outlives_the_relay(tmp_path: Path, store: RelayStore) -> N
     assert again.get_batch("n1", "s1") == kept(1).batch
 
 
-def test_a_batch_is_forgotten_when_all_of_it_has_arrived(store: RelayStore) -> None:
+def test_batch_is_deleted_once_fully_delivered(store: RelayStore) -> None:
     store.store_batches([kept(1, 3), kept(1, node="n2"), kept(1, source="s2")])
     store.acknowledge("n1", "s1", 2)
     assert len(held(store)) == 3
@@ -80,7 +80,7 @@ def test_a_batch_is_forgotten_when_all_of_it_has_arrived(store: RelayStore) -> N
     assert held(store, node="n2") == held(store, source="s2") == [b"report 1"]
 
 
-def test_a_full_store_keeps_no_more(tmp_path: Path) -> None:
+def test_full_store_rejects_new_batches(tmp_path: Path) -> None:
     store = open_store(tmp_path, max_bytes=20)
     store.store_batches([kept(1, node=f"n{number}") for number in range(9)])
     assert 0 < store.buffered_reports < 9
@@ -92,7 +92,7 @@ def test_a_full_store_keeps_no_more(tmp_path: Path) -> None:
     assert not store.is_full
 
 
-def test_what_a_full_disk_refused_does_not_count_as_kept(tmp_path: Path) -> None:
+def test_failed_disk_write_is_not_counted_as_buffered(tmp_path: Path) -> None:
     database = database_in(tmp_path)
     store = RelayStore(database, "relay-1")
     batches = [kept(1), kept(1, 10_000, node="n2")]
@@ -103,7 +103,7 @@ def test_what_a_full_disk_refused_does_not_count_as_kept(tmp_path: Path) -> None
     assert store.buffered_reports == 10_001
 
 
-def test_what_nobody_takes_is_given_up_in_the_end(store: RelayStore) -> None:
+def test_undelivered_batches_eventually_expire(store: RelayStore) -> None:
     store.store_batches([kept(1, time_us=0), kept(1, node="n2", time_us=10_000_000)])
     assert store.expire(MAX_STORED_AGE_S * 1_000_000 + 1_000_000) == 1
     assert (held(store), held(store, node="n2")) == ([], [b"report 1"])

@@ -1,4 +1,4 @@
-"""What the agent reports, and what it leaves out."""
+"""Rules for when the agent sends a report."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_an_unchanged_state_is_reported_again_only_after_a_long_time(node: Repor
     assert not node.reports()
 
 
-def test_each_change_that_matters_is_reported_once(node: Reporting) -> None:
+def test_each_significant_change_is_reported_once(node: Reporting) -> None:
     component = node.state.components.add(name="gateway")
     assert node.reports()
     component.values["sessions"] = "1"
@@ -122,7 +122,7 @@ def test_each_change_that_matters_is_reported_once(node: Reporting) -> None:
     assert not node.reports()
 
 
-def test_small_changes_of_what_always_varies_are_reported_when_they_add_up(node: Reporting) -> None:
+def test_small_fluctuations_are_reported_when_they_accumulate(node: Reporting) -> None:
     node.state.runtime.battery_pct = 100
     node.state.link_quality.bandwidth_kbps = 1000
     node.state.link_quality.loss_pct = 0.5
@@ -140,7 +140,7 @@ def test_small_changes_of_what_always_varies_are_reported_when_they_add_up(node:
     assert node.reports()
 
 
-def test_a_restart_of_the_host_and_a_clock_that_was_set_are_reported(node: Reporting) -> None:
+def test_reboots_and_clock_changes_are_reported(node: Reporting) -> None:
     assert node.reports()
     node.passes(3600)
     node.machine.started_s += 3600
@@ -165,7 +165,7 @@ async def test_everything_is_reported_again_when_the_controller_has_lost_reports
     assert node.backlog.waiting == before + 2
 
 
-async def test_a_long_absence_is_followed_by_a_report(node: Reporting) -> None:
+async def test_report_is_sent_after_a_long_disconnection(node: Reporting) -> None:
     stop = asyncio.Event()
     running = asyncio.create_task(node.reporter.run(stop, 3600.0))
     await until(lambda: node.states_waiting() == 1)
@@ -177,7 +177,7 @@ async def test_a_long_absence_is_followed_by_a_report(node: Reporting) -> None:
     await running
 
 
-async def test_a_clock_that_was_set_without_a_link_is_reported_when_the_link_begins(
+async def test_offline_clock_change_is_reported_on_connect(
     node: Reporting,
 ) -> None:
     stop = asyncio.Event()
@@ -190,7 +190,7 @@ async def test_a_clock_that_was_set_without_a_link_is_reported_when_the_link_beg
     await looking
 
 
-async def test_a_new_firmware_is_told_once_also_after_a_restart(node: Reporting) -> None:
+async def test_new_firmware_is_reported_once_even_across_a_restart(node: Reporting) -> None:
     async def start() -> None:
         node.restart()
         await node.reporter.report_inventory(always=True)

@@ -43,7 +43,7 @@ def test_packages_are_components_with_package_urls() -> None:
     assert document["metadata"]["component"]["name"] == "Debian GNU/Linux"
 
 
-def test_the_document_says_which_kinds_of_packages_it_covers() -> None:
+def test_sbom_declares_the_package_types_that_it_covers() -> None:
     def covers(*packages: DebianPackage) -> Any:
         found = Packages(packages, (PythonPackage("x", "1"),))
         return document_of(build_sbom_blob(found, DEBIAN))["metadata"]["properties"]
@@ -54,13 +54,13 @@ def test_the_document_says_which_kinds_of_packages_it_covers() -> None:
     assert covers() == [{"name": "souverix:covers", "value": ""}]
 
 
-def test_a_host_that_does_not_say_its_distribution_is_given_none() -> None:
+def test_unknown_distribution_is_omitted() -> None:
     packages = Packages((DebianPackage("bash", "amd64", "5"),))
     document = document_of(build_sbom_blob(packages, observation_pb2.OperatingSystem()))
     assert document["components"][0]["purl"] == "pkg:deb/bash@5?arch=amd64"
 
 
-def test_the_version_of_a_source_package_stands_where_it_is_another() -> None:
+def test_source_package_version_is_included_if_different() -> None:
     rebuilt = DebianPackage("libssl3", "amd64", "3.0.11-1+b1", "openssl", "3.0.11-1")
     (component,) = document_of(build_sbom_blob(Packages((rebuilt,)), DEBIAN))["components"]
     assert component["properties"] == [
@@ -69,7 +69,7 @@ def test_the_version_of_a_source_package_stands_where_it_is_another() -> None:
     ]
 
 
-def test_this_hosts_own_sbom_is_valid_to_the_letter() -> None:
+def test_sbom_of_this_host_is_strictly_valid() -> None:
     host = LinuxHost()
     value = build_sbom_blob(host.packages(), host.inventory().os)
     assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(content_of(value)) is None
@@ -86,12 +86,12 @@ def test_hosts_with_the_same_packages_have_the_same_document() -> None:
     assert one == other
 
 
-def test_distributions_whose_names_are_the_same_stand_once() -> None:
+def test_python_packages_with_equivalent_names_are_deduplicated() -> None:
     packages = Packages((), (PythonPackage("Foo.Bar", "1"), PythonPackage("foo-bar", "1")))
     refs = [c["bom-ref"] for c in document_of(build_sbom_blob(packages, DEBIAN))["components"]]
     assert len(refs) == len(set(refs))
 
 
-def test_unreasonably_large_sbom_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_sbom_is_omitted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sbom, "MAX_SBOM_BYTES", 10)
     assert build_sbom_blob(Packages((DebianPackage("bash", "amd64", "5"),)), DEBIAN) is None

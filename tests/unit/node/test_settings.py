@@ -16,14 +16,14 @@ def loaded(file: Path | None = None, **command_line: Any) -> Settings:
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.9.9.9:65535", "[::1]:7443", "localhost:7"])
-def test_loopback_is_dialled(address: str) -> None:
+def test_loopback_address_is_allowed_without_tls(address: str) -> None:
     assert loaded(controllers=(address,)).controllers == (address,)
 
 
 @pytest.mark.parametrize(
     "address", ["10.0.0.5:7443", "controller.example:7443", "[2001:db8::1]:1", "0.0.0.0:7"]
 )
-def test_without_tls_nothing_else_is(address: str) -> None:
+def test_remote_address_requires_tls(address: str) -> None:
     assert loaded(controllers=(address,), tls="tls").controllers == (address,)
     with pytest.raises(SettingsInvalid, match="Provide a certificate"):
         loaded(controllers=(address,))
@@ -31,7 +31,7 @@ def test_without_tls_nothing_else_is(address: str) -> None:
         loaded(controllers=("localhost:1",), listen=address)
 
 
-def test_a_missing_setting_is_told_with_the_option_that_sets_it() -> None:
+def test_missing_setting_is_reported_with_its_option() -> None:
     with pytest.raises(
         SettingsInvalid, match=r"controllers .* pass --controller or set `controllers`"
     ):
@@ -44,7 +44,7 @@ def test_a_node_id_is_checked(node: str) -> None:
         parse_settings(node=node)
 
 
-def test_the_command_line_goes_before_the_file(tmp_path: Path) -> None:
+def test_command_line_overrides_the_file(tmp_path: Path) -> None:
     file = tmp_path / "node.toml"
     file.write_text(
         'node = "edge-7"\ncontrollers = ["127.0.0.1:1"]\ncomponent_type = "gateway"\nmeasured_files = ["/a"]\n'
@@ -76,7 +76,9 @@ def test_the_command_line_goes_before_the_file(tmp_path: Path) -> None:
         ("= 1", "is not valid TOML"),
     ],
 )
-def test_a_faulty_file_is_told_with_the_setting(tmp_path: Path, text: str, cause: str) -> None:
+def test_invalid_file_is_reported_with_the_offending_setting(
+    tmp_path: Path, text: str, cause: str
+) -> None:
     file = tmp_path / "node.toml"
     file.write_text(text)
     with pytest.raises(SettingsInvalid, match=rf"node\.toml: .*{cause}"):
@@ -99,7 +101,7 @@ def test_a_faulty_file_is_told_with_the_setting(tmp_path: Path, text: str, cause
     ],
     ids=str,
 )
-def test_wrong_values_are_refused(wrong: dict[str, Any]) -> None:
+def test_invalid_values_are_rejected(wrong: dict[str, Any]) -> None:
     [setting] = wrong
     with pytest.raises(SettingsInvalid, match=rf"^{setting}.* must be "):
         loaded(**{"controllers": ["localhost:1"], **wrong})

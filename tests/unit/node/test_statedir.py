@@ -23,7 +23,7 @@ def test_a_directory_serves_one_agent_at_a_time(tmp_path: Path) -> None:
     StateDir.open(tmp_path).close()
 
 
-def test_it_is_durable_by_its_settings_and_private(tmp_path: Path) -> None:
+def test_state_directory_is_durable_and_private(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path / "new")
     assert state.database.query_int("PRAGMA synchronous") == 2
     row = state.database.row("PRAGMA journal_mode")
@@ -42,7 +42,7 @@ def test_a_directory_without_an_initialized_database_cannot_be_read(tmp_path: Pa
         open_read_only(tmp_path)
 
 
-def test_a_directory_of_a_later_version_goes_on_after_the_way_back(tmp_path: Path) -> None:
+def test_directory_from_a_newer_version_works_after_a_rollback(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
     state.database.write("ALTER TABLE node ADD COLUMN of_tomorrow TEXT")
     state.database.write("PRAGMA user_version = 99")
@@ -54,14 +54,14 @@ def test_a_directory_of_a_later_version_goes_on_after_the_way_back(tmp_path: Pat
         assert database.node(NODE)["domain"] == "a1"
 
 
-def test_a_file_that_is_no_database_is_told_with_the_next_step(tmp_path: Path) -> None:
+def test_invalid_database_file_is_reported_with_a_fix(tmp_path: Path) -> None:
     STATE_FORMAT.mark(tmp_path)
     (tmp_path / "agent.db").write_text("something else, and long enough to be looked at" * 100)
     with pytest.raises(StateDirUnusable, match="move the file aside to start over"):
         StateDir.open(tmp_path)
 
 
-def test_little_is_written_although_the_disk_has_no_room(tmp_path: Path) -> None:
+def test_small_writes_succeed_on_a_full_disk(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
     with no_free_space():
         identity = AgentIdentity(state.database, NODE)
@@ -72,7 +72,7 @@ def test_little_is_written_although_the_disk_has_no_room(tmp_path: Path) -> None
     state.close()
 
 
-async def test_a_directory_is_opened_once_its_disk_takes_writes(
+async def test_directory_is_opened_once_the_disk_is_writable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(statedir, "OPEN_RETRY_S", 0.01)
@@ -90,7 +90,7 @@ async def test_a_directory_is_opened_once_its_disk_takes_writes(
     assert await open_when_writable(opens, stop) is None
 
 
-def test_a_transaction_that_fails_leaves_nothing(tmp_path: Path) -> None:
+def test_failed_transaction_is_rolled_back(tmp_path: Path) -> None:
     state = StateDir.open(tmp_path)
     identity = AgentIdentity(state.database, NODE)
 

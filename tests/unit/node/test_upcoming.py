@@ -1,4 +1,4 @@
-"""A node fetches upcoming content only while no change needs the link, and keeps one such version."""
+"""A node prefetches one upcoming version, and only while no active update needs the link."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ def frame(version: int) -> action_pb2.ResolvedConfig:
     return action_pb2.ResolvedConfig(components={"app": part})
 
 
-async def test_a_change_takes_over_and_one_version_is_kept(tmp_path: Path) -> None:
+async def test_update_preempts_prefetch_and_only_one_upcoming_version_is_retained(
+    tmp_path: Path,
+) -> None:
     components = Components(tmp_path, {"app": ComponentSettings(updater="files")})
     directory, stop, arrived = components.payload_directory("app"), asyncio.Event(), asyncio.Event()
     directory.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""The loss of a link is measured from what the kernel counts for its connections."""
+"""Packet loss is measured from the kernel's connection counters."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from souverix.payloads.files import PayloadChunk, PayloadChunks
 from tests.unit.node.made_up import settings
 
 
-def test_the_loss_is_that_of_the_last_hundred_segments_or_more() -> None:
+def test_loss_is_measured_over_at_least_the_last_hundred_segments() -> None:
     loss = LossEstimator()
     for connections, percent in [
         ({"a": SegmentCounts(60, 0)}, None),
@@ -29,7 +29,7 @@ def test_the_loss_is_that_of_the_last_hundred_segments_or_more() -> None:
         assert loss.percent == percent
 
 
-async def test_payloads_are_fetched_first_where_the_controller_has_answered(
+async def test_payloads_are_fetched_from_the_connected_address_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def first_address(addresses: Sequence[str], *_: object) -> PayloadChunks:

@@ -19,7 +19,7 @@ from tests.federation_fixture import ROOT
 
 
 @pytest.mark.parametrize("is_confirmed", [True, False])
-async def test_an_order_is_not_carried_out_again_or_on_a_machine_that_was_enrolled_anew(
+async def test_wipe_order_is_not_repeated_or_applied_to_a_reenrolled_machine(
     tmp_path: Path, certificate_tree: CertificateTree, is_confirmed: bool
 ) -> None:
     old = certificate_tree.leaf(ROOT, Kind.NODE, "edge-7").read().leaf

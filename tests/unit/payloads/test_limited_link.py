@@ -1,4 +1,4 @@
-"""A transfer ends when a limit of its link is reached, and the next process knows what was carried."""
+"""Transfers stop at the link's limits, and usage is persisted across restarts."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def arrived(directory: Path, limits: LinkLimits, offset: int = 0) -> int:
     return stored_bytes
 
 
-async def test_the_volume_of_a_day_holds_over_restarts(tmp_path: Path) -> None:
+async def test_daily_quota_survives_restarts(tmp_path: Path) -> None:
     limits = LinkLimits(max_mib_per_day=2)
     assert await arrived(tmp_path, limits) == 2 * MIB
     assert await arrived(tmp_path, limits, 2 * MIB) == 2 * MIB
@@ -45,7 +45,7 @@ async def test_the_volume_of_a_day_holds_over_restarts(tmp_path: Path) -> None:
     assert usage.waits.startswith(f"{DIGEST}: the daily transfer limit of 2 MiB is used up")
 
 
-async def test_a_closed_link_carries_no_question_for_a_delta(tmp_path: Path) -> None:
+async def test_no_delta_is_requested_over_a_closed_link(tmp_path: Path) -> None:
     source, find_delta, _ = apply_link_limits(
         three_pieces, no_delta, LinkLimits(max_mib_per_day=3), tmp_path
     )
@@ -55,18 +55,18 @@ async def test_a_closed_link_carries_no_question_for_a_delta(tmp_path: Path) -> 
         await find_delta(DIGEST, [])
 
 
-async def test_a_payload_that_just_fits_is_complete(tmp_path: Path) -> None:
+async def test_payload_that_exactly_fits_the_quota_completes(tmp_path: Path) -> None:
     assert await arrived(tmp_path, LinkLimits(max_mib_per_day=3)) == 3 * MIB
     assert not read_usage(tmp_path).waits
 
 
-async def test_a_transfer_keeps_to_its_rate(tmp_path: Path) -> None:
+async def test_transfer_respects_the_rate_limit(tmp_path: Path) -> None:
     began_s = time.monotonic()
     await arrived(tmp_path, LinkLimits(max_kib_per_s=10 * MIB / KIB))
     assert round(time.monotonic() - began_s, 6) >= 0.2
 
 
-async def test_without_limits_nothing_is_noted(tmp_path: Path) -> None:
+async def test_usage_is_not_recorded_without_limits(tmp_path: Path) -> None:
     assert await arrived(tmp_path, LinkLimits()) == 3 * MIB
     assert not (tmp_path / FILE_NAME).exists()
 
@@ -74,6 +74,6 @@ async def test_without_limits_nothing_is_noted(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", ["", "[]", "{}", '{"day": 1, "carried_bytes": [], "waits": ""}']
 )
-def test_a_damaged_note_counts_as_none(tmp_path: Path, content: str) -> None:
+def test_corrupt_usage_file_is_ignored(tmp_path: Path, content: str) -> None:
     (tmp_path / FILE_NAME).write_text(content)
     assert read_usage(tmp_path).carried_bytes == 0

@@ -1,4 +1,4 @@
-"""How long payloads wait for a link: tables of limits, times and answers."""
+"""Download delays caused by link windows, daily quotas and rate limits."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_payloads_wait_for_the_window(window: str, now: str, until: str) -> None
     assert blocker.rpartition("postponed until ")[2] == until
 
 
-def test_a_window_keeps_its_local_time_when_the_clocks_change() -> None:
+def test_window_keeps_its_local_time_across_daylight_saving_changes() -> None:
     budget = LinkBudget(LinkLimits(window="01:00-05:00 Europe/Berlin"))
     before_summer_time = datetime(2027, 3, 27, 12, tzinfo=UTC)
     assert budget.blocker(before_summer_time).endswith("2027-03-28T01:00+01:00")
@@ -57,7 +57,7 @@ def test_a_window_keeps_its_local_time_when_the_clocks_change() -> None:
         ("01:00-05:00 Asia/Tokyo", 10, "23 17:00", "2026-12-25T01:00+09:00"),
     ],
 )
-def test_a_used_up_volume_waits_for_the_next_day(
+def test_exhausted_quota_waits_for_the_next_day(
     window: str, used_mib: int, now: str, until: str
 ) -> None:
     limits = LinkLimits(max_mib_per_day=10, window=window)
@@ -65,7 +65,7 @@ def test_a_used_up_volume_waits_for_the_next_day(
     assert budget.blocker(at(now)).rpartition("postponed until ")[2] == until
 
 
-def test_the_link_rests_so_long_that_it_keeps_to_its_rate() -> None:
+def test_link_pauses_to_respect_the_rate_limit() -> None:
     budget = LinkBudget(LinkLimits(max_kib_per_s=100))
     for size_kib, now_s, rest_s in [
         (50, 10.0, 0.5),
@@ -81,6 +81,6 @@ def test_the_link_rests_so_long_that_it_keeps_to_its_rate() -> None:
     "window",
     ["night", "1:00-5:00", "01:00-24:01", "01:00-01:00", "01:00-05:00 Mars", "01:00-05:00 Europe", "01:00-05:00 ../x"],
 )  # fmt: skip
-def test_a_window_that_cannot_be_read_is_refused(window: str) -> None:
+def test_invalid_window_is_rejected(window: str) -> None:
     with pytest.raises(ValueError, match=r"window is .*, but must be time windows"):
         from_table(LinkLimits, {"window": window})

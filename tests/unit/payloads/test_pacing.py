@@ -43,7 +43,7 @@ def simulate(bytes_per_s: float, round_trip_s: float, size_bytes: int) -> tuple[
         (5e6, 0.6, CHUNK_BYTES),
     ],
 )
-def test_a_download_fills_its_line_but_not_the_queue(
+def test_download_saturates_the_link_without_filling_the_queue(
     bytes_per_s: float, round_trip_s: float, chunk_bytes: int
 ) -> None:
     use, wait_s, last_piece_bytes = simulate(bytes_per_s, round_trip_s, int(300 * bytes_per_s))
@@ -52,7 +52,7 @@ def test_a_download_fills_its_line_but_not_the_queue(
     assert last_piece_bytes <= chunk_bytes
 
 
-def test_a_short_download_does_not_spend_its_time_finding_the_rate() -> None:
+def test_short_download_ramps_up_quickly() -> None:
     use, _, _ = simulate(32_000, 5.0, 1_600_000)
     assert use > 0.7
 
@@ -64,7 +64,7 @@ async def whole(content: bytes) -> PayloadChunks:
 
 
 @given(st.lists(st.tuples(st.integers(0, 40_000), st.integers(0, 20_000)), max_size=8))
-async def test_a_sender_keeps_to_any_grants_and_changes_no_byte(
+async def test_sender_respects_flow_control_credit_and_preserves_data(
     steps: list[tuple[int, int]],
 ) -> None:
     content, got, end = bytes(range(250)) * 120, b"", 0
@@ -82,7 +82,7 @@ async def test_a_sender_keeps_to_any_grants_and_changes_no_byte(
 
 
 @pytest.mark.usefixtures("clock")
-async def test_a_receiver_that_grants_nothing_is_given_up() -> None:
+async def test_receiver_that_grants_no_credit_times_out() -> None:
     async def silence() -> AsyncIterator[Grant]:
         await asyncio.Event().wait()
         yield Grant()

@@ -1,4 +1,4 @@
-"""Payloads are fetched once for all who ask, continued after interruptions, and verified."""
+"""Payload downloads are deduplicated, resumed after interruptions, and verified."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ async def read(payloads: Payloads, digest: str = DIGEST, offset: int = 0) -> byt
             await asyncio.sleep(0)
 
 
-async def test_many_who_ask_at_once_cause_one_fetch(tmp_path: Path) -> None:
+async def test_concurrent_requests_share_one_download(tmp_path: Path) -> None:
     parent = Parent()
     payloads = payloads_in(tmp_path, parent)
     found = await asyncio.gather(*(read(payloads, offset=offset) for offset in range(20)))
@@ -83,7 +83,7 @@ async def test_many_who_ask_at_once_cause_one_fetch(tmp_path: Path) -> None:
     assert not state.uploaded
 
 
-async def test_what_has_arrived_is_passed_on_before_the_rest(tmp_path: Path) -> None:
+async def test_partial_payload_is_forwarded_while_it_downloads(tmp_path: Path) -> None:
     parent = Parent()
     parent.wait_at = 2 * CHUNK_BYTES
     payloads = payloads_in(tmp_path, parent)
@@ -96,7 +96,7 @@ async def test_what_has_arrived_is_passed_on_before_the_rest(tmp_path: Path) -> 
     assert first.data + b"".join([piece.data async for piece in pieces]) == CONTENT
 
 
-async def test_an_interrupted_fetch_goes_on_where_it_stopped_also_after_a_restart(
+async def test_interrupted_download_resumes_even_after_a_restart(
     tmp_path: Path,
 ) -> None:
     parent = Parent()
@@ -113,7 +113,9 @@ async def test_an_interrupted_fetch_goes_on_where_it_stopped_also_after_a_restar
     assert parent.sent_bytes == len(CONTENT)
 
 
-async def test_content_with_another_digest_is_refused_and_fetched_again(tmp_path: Path) -> None:
+async def test_content_with_the_wrong_digest_is_rejected_and_downloaded_again(
+    tmp_path: Path,
+) -> None:
     tampered = bytearray(CONTENT)
     tampered[5] ^= 1
     parent = Parent(bytes(tampered))
@@ -125,7 +127,7 @@ async def test_content_with_another_digest_is_refused_and_fetched_again(tmp_path
     assert parent.offsets == [0, 0]
 
 
-async def test_who_comes_too_late_for_damaged_content_is_told_so(tmp_path: Path) -> None:
+async def test_late_reader_of_a_corrupt_payload_gets_a_corruption_error(tmp_path: Path) -> None:
     class SlowStore(PayloadStore):
         def open(self, digest: str) -> BinaryIO:
             while self.stat(digest) is not None:
@@ -137,7 +139,7 @@ async def test_who_comes_too_late_for_damaged_content_is_told_so(tmp_path: Path)
         await read(Payloads(SlowStore(tmp_path, 2**40), parent.send))
 
 
-async def test_a_file_that_was_damaged_on_the_disk_is_fetched_again(tmp_path: Path) -> None:
+async def test_file_corrupted_on_disk_is_downloaded_again(tmp_path: Path) -> None:
     parent = Parent()
     payloads = payloads_in(tmp_path, parent)
     await read(payloads)
@@ -148,7 +150,7 @@ async def test_a_file_that_was_damaged_on_the_disk_is_fetched_again(tmp_path: Pa
     assert await read(payloads) == CONTENT
 
 
-async def test_uploads_stay_and_the_least_recently_used_of_the_others_make_room(
+async def test_least_recently_used_payloads_are_evicted_but_uploads_are_retained(
     tmp_path: Path,
 ) -> None:
     kept, old, used, new = (Parent(bytes([n]) * 1000) for n in range(4))
@@ -166,7 +168,7 @@ async def test_uploads_stay_and_the_least_recently_used_of_the_others_make_room(
         await payloads.store_upload(sha256_digest(too_large.content), too_large.send)
 
 
-async def test_a_copy_that_an_undo_needs_makes_no_room(tmp_path: Path) -> None:
+async def test_payload_needed_for_rollback_is_not_evicted(tmp_path: Path) -> None:
     old, other, new = (Parent(bytes([n]) * 1000) for n in range(3))
     digests = [sha256_digest(each.content) for each in (old, other, new)]
     for digest, parent in zip(digests[:2], (old, other), strict=True):
@@ -181,7 +183,7 @@ async def test_a_copy_that_an_undo_needs_makes_no_room(tmp_path: Path) -> None:
         await payloads.store_upload(sha256_digest(too_large.content), too_large.send)
 
 
-async def test_a_payload_does_not_take_the_last_space_of_the_disk(
+async def test_payload_cannot_use_up_all_free_disk_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     usage = namedtuple("usage", "free")
@@ -207,12 +209,12 @@ async def test_without_a_source_a_payload_must_be_uploaded(tmp_path: Path) -> No
     assert (await payloads.stat(DIGEST)).stored_bytes == 0
 
 
-async def test_an_empty_payload_is_one_too(tmp_path: Path) -> None:
+async def test_empty_payload_is_valid(tmp_path: Path) -> None:
     parent = Parent(b"")
     assert await read(payloads_in(tmp_path, parent), sha256_digest(b"")) == b""
 
 
-async def test_a_fetch_goes_on_when_the_one_who_asked_has_left(tmp_path: Path) -> None:
+async def test_download_continues_after_the_requester_disconnects(tmp_path: Path) -> None:
     parent = Parent()
     parent.wait_at = CHUNK_BYTES
     payloads = payloads_in(tmp_path, parent)
@@ -225,7 +227,7 @@ async def test_a_fetch_goes_on_when_the_one_who_asked_has_left(tmp_path: Path) -
     await payloads.stop()
 
 
-async def test_an_upload_continues_a_fetch_that_waits(tmp_path: Path) -> None:
+async def test_upload_completes_a_stalled_download(tmp_path: Path) -> None:
     parent, uploader = Parent(), Parent()
     parent.wait_at = CHUNK_BYTES
     payloads = payloads_in(tmp_path, parent)

@@ -1,4 +1,4 @@
-"""Settings are built as they are declared, and a mistake is refused with its place and what is expected."""
+"""Settings are parsed according to their declarations. Errors include the location and the expected value."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_values_have_their_declared_types() -> None:
     assert isinstance(room.area_m2, float)
 
 
-def test_a_default_is_accepted_though_it_breaks_the_rules() -> None:
+def test_default_value_is_exempt_from_validation() -> None:
     assert from_table(Shelf, {"height_m": 1.0, "colour": ""}).colour == ""
 
 
@@ -94,7 +94,7 @@ def test_a_default_is_accepted_though_it_breaks_the_rules() -> None:
         ({"notes": {"release": 2.10}}, "notes.release is 2.1, but must be a string"),
     ],
 )
-def test_a_mistake_is_refused_with_its_place(table: dict[str, object], says: str) -> None:
+def test_invalid_value_is_rejected_with_its_location(table: dict[str, object], says: str) -> None:
     with pytest.raises(ValueError) as refused:  # noqa: PT011 - its text is compared below
         from_table(Room, {"name": "a", **table} if table else {})
     assert says in str(refused.value)

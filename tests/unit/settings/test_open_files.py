@@ -1,4 +1,4 @@
-"""The limit of open files."""
+"""The open file limit."""
 
 from __future__ import annotations
 

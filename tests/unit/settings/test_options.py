@@ -1,4 +1,4 @@
-"""Options as they are declared, parsed and shown."""
+"""Declaration, parsing and help output of command-line options."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def program(**given: object) -> None:
     click.echo(repr(given))
 
 
-def test_an_option_takes_a_value_if_its_usage_or_type_says_so() -> None:
+def test_usage_or_type_determines_whether_an_option_takes_a_value() -> None:
     ran = CliRunner().invoke(program, ["-n", "a", "--tag", "b", "--size", "large", "--force"])
     assert ran.output == "{'who': 'a', 'tags': ('b',), 'size': 'large', 'force': True}\n"
     ran = CliRunner().invoke(program, [])

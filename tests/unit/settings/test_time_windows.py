@@ -1,4 +1,4 @@
-"""When weekly windows are open, and what is none."""
+"""Evaluation and validation of weekly time windows."""
 
 from __future__ import annotations
 
@@ -33,9 +33,7 @@ def at(text: str) -> datetime:
         ("Sun 01:00-04:00 Europe/Berlin", "2026-10-24T00:00", "2026-10-24T23:00", "2026-10-25T03:00"),
     ],
 )  # fmt: skip
-def test_the_open_period_or_the_next_one_is_found(
-    text: str, now: str, begin: str, end: str
-) -> None:
+def test_current_or_next_open_period_is_found(text: str, now: str, begin: str, end: str) -> None:
     windows = parse_windows(text)
     assert windows is not None
     assert windows.period(at(now)) == (at(begin), at(end))
@@ -50,5 +48,5 @@ def test_the_open_period_or_the_next_one_is_found(
         "Sun  02:00-04:00", "Sun 02:00-04:00, " * 40 + "Sun 02:00-04:00",
     ],
 )  # fmt: skip
-def test_what_is_no_window_is_recognised(text: str) -> None:
+def test_invalid_window_is_detected(text: str) -> None:
     assert parse_windows(text) is None

@@ -1,4 +1,4 @@
-"""Settings of telemetry, and their rules."""
+"""Telemetry configuration and validation."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from souverix.settings.declaration import from_table
 from souverix.telemetry.settings import TelemetrySettings
 
 
-def test_by_default_nothing_is_told() -> None:
+def test_telemetry_is_disabled_by_default() -> None:
     assert not TelemetrySettings().is_on
     assert from_table(TelemetrySettings, {}) == TelemetrySettings()
 
 
-def test_a_table_is_read() -> None:
+def test_configuration_table_is_parsed() -> None:
     settings = from_table(
         TelemetrySettings,
         {
@@ -49,17 +49,17 @@ def test_a_table_is_read() -> None:
     ],
     ids=str,
 )
-def test_what_is_wrong_is_named(table: dict[str, object]) -> None:
+def test_invalid_setting_is_reported(table: dict[str, object]) -> None:
     [setting] = table
     with pytest.raises(ValueError, match=rf"^{setting}.* must be "):
         from_table(TelemetrySettings, table)
 
 
-def test_beyond_this_host_only_tls_is_spoken() -> None:
+def test_remote_endpoint_requires_tls() -> None:
     table = {"endpoint": "https://collector.example:4317"}
     assert from_table(TelemetrySettings, table).endpoint == table["endpoint"]
 
 
-def test_metrics_leave_this_host_only_for_the_networks_that_are_named() -> None:
+def test_remote_scraping_requires_allowed_networks() -> None:
     table = {"prometheus_address": "0.0.0.0:9464", "prometheus_allowed_networks": ["10.0.0.0/8"]}
     assert from_table(TelemetrySettings, table).is_on

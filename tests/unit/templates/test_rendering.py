@@ -1,4 +1,4 @@
-"""Templates are filled in a confined process, the same way everywhere, and their messages show no value."""
+"""Template rendering is deterministic, and error messages do not reveal values."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def filled(source: str) -> dict[str, Any]:
         ("{% if values.on %}{% set a = 1 %}{% endif %}{{ [a, 2] | join('\n') }}", "1\n2"),
     ],
 )
-def test_values_are_written_as_configuration_files_need_them(source: str, text: str) -> None:
+def test_values_are_formatted_for_configuration_files(source: str, text: str) -> None:
     assert filled(source)["texts"] == [text]
 
 
@@ -51,7 +51,7 @@ def test_values_are_written_as_configuration_files_need_them(source: str, text: 
         ("{{ 'x' * values.port * 200 }}", "the rendered files exceed"),
     ],
 )
-def test_a_fault_is_named_without_any_value(source: str, cause: str) -> None:
+def test_errors_do_not_reveal_values(source: str, cause: str) -> None:
     error = filled(source)["error"]
     assert cause in error
     assert "a&b" not in error
@@ -66,5 +66,5 @@ def test_a_fault_is_named_without_any_value(source: str, cause: str) -> None:
         ("{{ labels[values.password] | default('') }}", [ALL_LABELS]),
     ],
 )
-def test_the_labels_that_matter_are_named(source: str, names: list[str]) -> None:
+def test_labels_used_by_a_template_are_reported(source: str, names: list[str]) -> None:
     assert filled(source)["labels"] == names

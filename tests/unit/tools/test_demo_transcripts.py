@@ -1,4 +1,4 @@
-"""The README check ignores IDs and times, and notices every other difference."""
+"""The README check ignores IDs and times, and detects every other difference."""
 
 from __future__ import annotations
 

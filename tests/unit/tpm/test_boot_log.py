@@ -1,4 +1,4 @@
-"""What a boot log proves, and what a host that controls it cannot make it say."""
+"""Boot log verification, including logs forged by a compromised host."""
 
 from __future__ import annotations
 
@@ -75,11 +75,11 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("expected", FAULTS)
-def test_each_fault_of_a_log_is_named(expected: str) -> None:
+def test_every_log_error_is_reported(expected: str) -> None:
     assert re.match(expected, told(FAULTS[expected]))
 
 
-def test_no_cut_and_no_changed_byte_makes_a_log_prove_something_else() -> None:
+def test_truncation_or_modification_cannot_change_the_verified_result() -> None:
     events = [OFF, started(KERNEL)]
     log, values = log_of(events), pcrs_of(events)
     true = replay(log, values)
@@ -89,12 +89,12 @@ def test_no_cut_and_no_changed_byte_makes_a_log_prove_something_else() -> None:
         assert boot == true or not (boot.secure_boot or boot.programs)
 
 
-def test_the_programs_of_a_boot_are_bounded() -> None:
+def test_number_of_boot_programs_is_limited() -> None:
     events = [started(str(number)) for number in range(MAX_PROGRAMS + 1)]
     assert told(log_of(events), events).startswith("UNREADABLE")
 
 
-def test_what_linux_and_late_firmware_measure_without_the_log_is_no_fault() -> None:
+def test_unlogged_linux_and_late_firmware_measurements_are_tolerated() -> None:
     systemd = [event(pcr, EV_IPL, b"os-separator") for pcr in (*range(8), 9)]
     measured = [*EVENTS, *systemd, event(9, EV_IPL, b"nvpcr-separator")]
     assert re.match("MATCHES: .* does not match PCR 9,", told(LOG, measured))
@@ -130,12 +130,14 @@ def test_a_log_with_two_banks_and_a_startup_locality_is_replayed() -> None:
     ],
     ids=["appended", "relabelled", "hidden separator", "shim checks nothing"],
 )
-def test_secure_boot_is_on_only_by_the_firmwares_digest(events: list[Event], expected: int) -> None:
+def test_secure_boot_state_comes_only_from_the_firmware_digest(
+    events: list[Event], expected: int
+) -> None:
     assert told(log_of(events), events).startswith("MATCHES")
     assert replay(log_of(events), pcrs_of(events)).secure_boot == expected
 
 
-def test_the_digest_of_a_program_leaves_out_checksum_and_signature() -> None:
+def test_executable_digest_excludes_checksum_and_signature() -> None:
     # As osslsigncode computes it.
     digest = bytes.fromhex("9d900f563afa9381151259ed0ce3d8e0be5516c37f0e7ce8278e347d38b10d1c")
     signed = bytearray(efi_image(KERNEL) + b"signed!!")
@@ -146,7 +148,7 @@ def test_the_digest_of_a_program_leaves_out_checksum_and_signature() -> None:
 
 
 @pytest.mark.parametrize("size_bytes", [0, 100, 1023])
-def test_a_kernel_that_is_cut_off_is_refused(size_bytes: int, tmp_path: Path) -> None:
+def test_truncated_kernel_is_rejected(size_bytes: int, tmp_path: Path) -> None:
     (tmp_path / KERNEL).write_bytes(efi_image(KERNEL)[:size_bytes])
     with pytest.raises(BadInput, match="not a valid EFI binary"):
         measure_efi_binary(str(tmp_path / KERNEL))

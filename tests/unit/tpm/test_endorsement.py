@@ -1,4 +1,4 @@
-"""The chain from the certificate of an endorsement key to a manufacturer's root."""
+"""The chain from an endorsement key certificate to a manufacturer's root CA."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ FACTORY = Certified("factory", ROOT, until=2040)
 TPM = Certified("tpm", FACTORY)
 
 
-def test_only_the_manufacturers_certificate_for_this_key_leads_to_its_root() -> None:
+def test_certificate_must_match_the_key_and_chain_to_the_manufacturer_root() -> None:
     manufacturer = ManufacturerCas(FACTORY.pem + Certified("second", None).pem + ROOT.pem)
     assert (
         manufacturer.roots[manufacturer.find_root(TPM.der + b"\xff\xff", TPM.public, NOW) or ""]
@@ -63,7 +63,7 @@ def test_only_the_manufacturers_certificate_for_this_key_leads_to_its_root() -> 
         assert manufacturer.find_root(other.der, other.public, NOW) is None
 
 
-def test_a_manufacturer_has_only_authorities_with_their_roots() -> None:
+def test_manufacturer_bundle_must_contain_only_cas_with_their_roots() -> None:
     for pem, problem in (
         ("", "valid PEM certificates"),
         (FACTORY.pem, "not a chain to its root"),

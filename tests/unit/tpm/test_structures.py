@@ -1,4 +1,4 @@
-"""A controller reads these structures from strangers: whatever they hold, it gets a value or a StructureError."""
+"""Parsing untrusted TPM structures either returns a value or raises `StructureError`."""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -70,13 +70,13 @@ def changed(data: bytes) -> st.SearchStrategy[bytes]:
 
 
 @given(changed(RSA_PUBLIC) | changed(PUBLICS[KeyKind.ENDORSEMENT].data))
-def test_any_key_gets_a_credential_or_is_refused(data: bytes) -> None:
+def test_any_key_gets_a_credential_or_is_rejected(data: bytes) -> None:
     with suppress(StructureError):
         assert make_credential(Public.parse(data), SIGNER.name, bytes(32)).blob
 
 
 @given(changed(ATTEST))
-def test_a_changed_statement_is_refused_and_does_no_harm_if_signed(data: bytes) -> None:
+def test_modified_statement_is_rejected_and_parsed_safely_if_signed_again(data: bytes) -> None:
     with pytest.raises(StructureError):
         verify_attest(SIGNER, data, signature_of(ATTEST))
     with suppress(StructureError):
@@ -84,25 +84,25 @@ def test_a_changed_statement_is_refused_and_does_no_harm_if_signed(data: bytes) 
 
 
 @given(changed(signature_of(ATTEST)))
-def test_a_changed_signature_is_refused(signature: bytes) -> None:
+def test_modified_signature_is_rejected(signature: bytes) -> None:
     with pytest.raises(StructureError):
         verify_attest(SIGNER, ATTEST, signature)
 
 
-def test_signed_data_that_the_tpm_has_not_made_are_refused() -> None:
+def test_signed_data_not_generated_by_the_tpm_is_rejected() -> None:
     assert verify_attest(SIGNER, ATTEST, signature_of(ATTEST)).selection == {"sha256": (7,)}
     outside = b"\0" + ATTEST[1:]
     with pytest.raises(StructureError, match="not a TPM quote"):
         verify_attest(SIGNER, outside, signature_of(outside))
 
 
-def test_a_bank_cannot_hide_behind_a_second_selection_of_it() -> None:
+def test_duplicate_selection_cannot_hide_a_pcr_bank() -> None:
     with pytest.raises(StructureError, match="twice"):
         Reader((2).to_bytes(4) + pack_pcr_selection({"sha256": [7]})[4:] * 2).read_pcr_selection()
 
 
 @pytest.mark.parametrize("kind", KeyKind)
-def test_each_attribute_of_a_kind_is_checked(kind: KeyKind) -> None:
+def test_every_required_key_attribute_is_checked(kind: KeyKind) -> None:
     public = PUBLICS[kind].require_kind(kind)
     for attribute in FIXED | Attribute.RESTRICTED | Attribute.SIGN | Attribute.DECRYPT:
         with pytest.raises(StructureError):

@@ -1,4 +1,4 @@
-"""Streams take turns."""
+"""Round-robin scheduling of streams."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def frame(node: int, size_bytes: int) -> RelayedRequest:
     return RelayedRequest(node=node, request={"chunk": {"data": bytes(size_bytes)}})
 
 
-def test_a_stream_with_much_to_send_goes_first_only_once() -> None:
+def test_busy_stream_does_not_starve_others() -> None:
     queue: FairQueue[RelayedRequest] = FairQueue()
     for node in (1, 1, 1, 2, 3):
         queue.put(frame(node, 10))

@@ -1,4 +1,4 @@
-"""Frames that pass a flow arrive as they were sent, whatever is cut."""
+"""Flow-controlled frames arrive intact across disconnects."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def without_transport(frame: Any) -> Any:
     cuts=st.sets(st.integers(0, 40)),
     repeats=st.booleans(),
 )
-def test_frames_arrive_unchanged_and_in_order_over_any_cuts(
+def test_frames_arrive_intact_and_in_order_across_disconnects(
     sizes: list[int], cuts: set[int], repeats: bool
 ) -> None:
     peers, waiting, step = Peers(), deque(sizes), 0
@@ -94,7 +94,7 @@ def test_frames_arrive_unchanged_and_in_order_over_any_cuts(
                 break
 
 
-def test_a_frame_that_is_cut_again_and_again_is_sent_once() -> None:
+def test_repeatedly_interrupted_frame_is_sent_once() -> None:
     peers, attempt = Peers(), 1
     while next(peers.carry(command(60_000, attempt))) is None:
         peers.connect()
@@ -103,7 +103,7 @@ def test_a_frame_that_is_cut_again_and_again_is_sent_once() -> None:
     assert peers.sent_bytes < 61_000
 
 
-def test_a_report_that_was_cut_off_is_continued_in_a_replay() -> None:
+def test_interrupted_report_resumes_during_replay() -> None:
     peers = Peers(ConnectRequest)
     report = Report(sequence=7, actual_state={"components": running_app(noise(60_000))})
     parts = peers.carry(ConnectRequest(report=report))
@@ -124,19 +124,19 @@ def test_without_receipts_no_more_than_a_window_is_sent() -> None:
     assert INITIAL_WINDOW_BYTES / 2 < sent_bytes < INITIAL_WINDOW_BYTES + sender.fragment_bytes
 
 
-def test_a_quiet_link_asks_for_no_receipts() -> None:
+def test_idle_link_requests_no_receipts() -> None:
     sender = Peers().sender
     assert not any(sender.send(command(500), 5.0 * step).position for step in range(100))
 
 
-def test_frames_pass_whole_before_the_handshake() -> None:
+def test_frames_are_not_fragmented_before_the_handshake() -> None:
     sender: Any = Flow(ConnectResponse, PathEstimate(), new_reassembler(MAX_BYTES))
     assert sender.send(command(100_000), 0.0) == command(100_000)
     assert sender.has_capacity
 
 
 @pytest.mark.parametrize("change", ["data", "size", "early frame", "gap"])
-def test_fragments_that_do_not_fit_are_refused(change: str) -> None:
+def test_invalid_fragments_are_rejected(change: str) -> None:
     peers = Peers()
     messages = [peers.sender.send(command(10_000), 0.0)]
     messages += iter(lambda: peers.sender.next_frame(0.0), None)
@@ -153,7 +153,7 @@ def test_fragments_that_do_not_fit_are_refused(change: str) -> None:
         [peers.receiver.receive(message, 0.0) for message in messages]
 
 
-def test_frames_that_a_relay_can_make_do_not_count_as_progress() -> None:
+def test_frames_that_a_relay_can_forge_do_not_count_as_progress() -> None:
     """They have no signature, and would keep a node's replay slot for ever."""
     flow = Peers().sender
     position = flow.send(command(60_000), 0.0).position
@@ -167,7 +167,7 @@ def test_frames_that_a_relay_can_make_do_not_count_as_progress() -> None:
     assert flow.last_progress_s == 1.0
 
 
-def test_a_boot_log_that_was_cut_off_is_continued_with_the_next_challenge() -> None:
+def test_interrupted_boot_log_resumes_with_the_next_challenge() -> None:
     peers = Peers(ConnectRequest)
     bulk = {"registers": [{"name": "kernel"}], "boot_log": noise(60_000).encode()}
     parts = peers.carry(ConnectRequest(attestation={"nonce": b"1", **bulk}))

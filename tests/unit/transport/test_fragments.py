@@ -1,4 +1,4 @@
-"""Messages in fragments: they arrive whole, resume after a cut, and hold bounded memory."""
+"""Fragmented messages are reassembled, resume after a disconnect, and use bounded memory."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from souverix.transport.fragments import Fragment, Fragmenter, FragmentError, Re
     st.binary(min_size=1, max_size=300),
     st.lists(st.tuples(st.integers(1, 40), st.booleans()), min_size=1, max_size=20),
 )
-def test_each_byte_arrives_once_wherever_the_link_is_cut(
+def test_each_byte_arrives_once_after_a_disconnect_at_any_offset(
     message: bytes, steps: list[tuple[int, bool]]
 ) -> None:
     sender, receiver = Fragmenter(message), Reassembler(300, 1, 300)
@@ -30,7 +30,7 @@ def test_each_byte_arrives_once_wherever_the_link_is_cut(
     assert (whole, arrived_bytes, receiver.received_sizes) == (message, len(message), {})
 
 
-def test_fragments_of_two_messages_may_alternate_and_repeat() -> None:
+def test_fragments_can_be_interleaved_and_duplicated() -> None:
     one, other, receiver = Fragmenter(b"abcd"), Fragmenter(b"wxyz"), Reassembler(4, 2, 8)
     first = one.next_fragment(2)
     assert [receiver.add(each) for each in (first, other.next_fragment(2), first)] == [None] * 3

@@ -1,4 +1,4 @@
-"""The estimate of a path, on a model of a line: a queue, a rate and a delay."""
+"""Network path estimation on a simulated link with a queue, a rate and a delay."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_the_window_fills_the_path_and_keeps_the_queue_short(
     assert line.path.bytes_per_s == pytest.approx(kbit_per_s * 125, rel=0.3)
 
 
-def test_the_limit_for_silence_follows_the_round_trip_within_bounds() -> None:
+def test_idle_timeout_adapts_to_the_round_trip_time_within_limits() -> None:
     limits = []
     for round_trip_s in (0.01, 5.0, 500.0):
         path = PathEstimate()

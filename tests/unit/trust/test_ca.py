@@ -1,4 +1,4 @@
-"""What certificates of ours contain; the openssl command is asked where it can judge."""
+"""Contents and constraints of certificates issued by Souverix CAs."""
 
 from datetime import timedelta
 
@@ -29,7 +29,7 @@ def issued(authority: IssuingCa, tree: CertificateTree, kind: Kind, name: str) -
     return authority.issue(new_tls_key().public_key(), kind, name, tree.made_at)
 
 
-def test_a_controller_bears_the_name_of_its_domain_and_what_it_was_given(
+def test_controller_certificate_has_the_domain_name_and_the_requested_sans(
     certificate_tree: CertificateTree,
 ) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
@@ -50,7 +50,7 @@ def test_a_controller_bears_the_name_of_its_domain_and_what_it_was_given(
     assert set(usages) == {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH}
 
 
-def test_an_authority_names_no_server_outside_its_domain(
+def test_ca_cannot_issue_server_names_outside_its_domain(
     certificate_tree: CertificateTree,
 ) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
@@ -65,7 +65,9 @@ def test_an_authority_names_no_server_outside_its_domain(
             )
 
 
-def test_names_of_ones_own_need_leave_all_the_way_up(certificate_tree: CertificateTree) -> None:
+def test_custom_dns_names_must_be_permitted_by_every_ca_in_the_chain(
+    certificate_tree: CertificateTree,
+) -> None:
     at = certificate_tree.made_at
     root_key, key = new_tls_key(), new_tls_key()
     plain = certificate_tree.root.issue_ca(root_key.public_key(), "global", at)
@@ -93,7 +95,7 @@ def test_names_of_ones_own_need_leave_all_the_way_up(certificate_tree: Certifica
     assert "control.c.example.net" in get_dns_names(leaf)
 
 
-def test_lives_are_bounded_by_the_authoritys_and_backdated(
+def test_validity_is_backdated_and_capped_by_the_ca_lifetime(
     certificate_tree: CertificateTree,
 ) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
@@ -119,14 +121,14 @@ def test_lives_are_bounded_by_the_authoritys_and_backdated(
         )
 
 
-def test_no_authority_is_made_for_a_domain_that_is_above(certificate_tree: CertificateTree) -> None:
+def test_ca_cannot_be_issued_for_an_ancestor_domain(certificate_tree: CertificateTree) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     for domain in ("global", "region-a", "edge-zone-a1"):
         with pytest.raises(NameInvalid, match="already in the issuer's path"):
             zone.issue_ca(new_tls_key().public_key(), domain, certificate_tree.made_at)
 
 
-def test_an_authority_opens_with_its_own_key_only(certificate_tree: CertificateTree) -> None:
+def test_ca_loads_only_with_its_matching_key(certificate_tree: CertificateTree) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
     opened = IssuingCa.from_chain(zone.key, zone.intermediates, roots, at)
@@ -148,7 +150,7 @@ def _request_of(key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey) -> bytes:
 _P256 = b"\x2a\x86\x48\xce\x3d\x03\x01\x07"
 
 
-def test_requests_for_other_keys_and_of_others_are_refused() -> None:
+def test_csr_with_an_unsupported_key_or_invalid_signature_is_rejected() -> None:
     unfit = [
         _request_of(rsa.generate_private_key(65537, 2048)),
         _request_of(ec.generate_private_key(ec.SECP384R1())),
@@ -165,7 +167,9 @@ def test_requests_for_other_keys_and_of_others_are_refused() -> None:
             verify_csr(garbage)
 
 
-def test_no_leaf_is_made_for_a_key_that_tls_cannot_use(certificate_tree: CertificateTree) -> None:
+def test_leaf_is_not_issued_for_a_key_that_tls_cannot_use(
+    certificate_tree: CertificateTree,
+) -> None:
     zone = certificate_tree.authorities["edge-zone-a1"]
     key = SigningKey.generate().public_key()
     assert isinstance(key, ed25519.Ed25519PublicKey)

@@ -1,4 +1,4 @@
-"""What makes a chain good, and each way in which one is not. Times are given, so nobody waits for an expiry."""
+"""Certificate chain validation and its failure modes. Tests pass explicit times instead of waiting for expiry."""
 
 import secrets
 from datetime import UTC, datetime, timedelta
@@ -89,7 +89,7 @@ def forged(
     return IssuingCa(key, (certificate, *issuer.certificates)), certificate
 
 
-def test_a_chain_is_good_in_any_order_and_with_the_root(
+def test_chain_is_valid_in_any_order_and_with_the_root_included(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     leaf, *above = presented(zone, certificate_tree.made_at)
@@ -101,7 +101,7 @@ def test_a_chain_is_good_in_any_order_and_with_the_root(
     assert path_to_root((leaf, *above), roots) == straight.path
 
 
-def test_a_chain_is_good_while_all_of_it_is(
+def test_chain_is_valid_only_while_every_certificate_is_valid(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     chain = presented(zone, certificate_tree.made_at)
@@ -131,7 +131,7 @@ def test_a_chain_to_another_root_is_not_trusted(certificate_tree: CertificateTre
     assert reason_of((*chain, *root.certificates), certificate_tree) is Reason.UNKNOWN_ISSUER
 
 
-def test_a_gap_and_what_does_not_belong_are_refused(
+def test_missing_and_unrelated_certificates_are_rejected(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     leaf, own, *above = presented(zone, certificate_tree.made_at)
@@ -142,7 +142,7 @@ def test_a_gap_and_what_does_not_belong_are_refused(
     assert reason_of(many, certificate_tree) is Reason.TOO_LARGE
 
 
-def test_an_authority_names_members_of_its_own_domain_only(
+def test_ca_can_issue_identities_only_for_its_own_domain(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     for uri in (
@@ -154,7 +154,7 @@ def test_an_authority_names_members_of_its_own_domain_only(
         assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
 
 
-def test_an_authority_that_calls_itself_another_domains_is_not_the_known_one(
+def test_ca_that_impersonates_another_domain_is_an_unknown_issuer(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     """Its chain is good, but by another path; who knows the domain's authority is not deceived."""
@@ -170,7 +170,7 @@ def test_an_authority_that_calls_itself_another_domains_is_not_the_known_one(
     assert refused.value.reason is Reason.UNKNOWN_ISSUER
 
 
-def test_an_authority_cannot_widen_the_names_it_was_given(
+def test_ca_cannot_widen_its_name_constraints(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     _, leaf = forged(
@@ -186,7 +186,7 @@ def test_an_authority_cannot_widen_the_names_it_was_given(
         assert reason_of((leaf, *cluster.intermediates), certificate_tree) is Reason.OUT_OF_SCOPE
 
 
-def test_a_leaf_issues_nothing(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
+def test_leaf_cannot_issue_certificates(certificate_tree: CertificateTree, zone: IssuingCa) -> None:
     for uri, ca in (
         ("spiffe://souverix.test/edge-zone-a1/node/n1", False),
         ("spiffe://souverix.test/edge-zone-a1/node/n1", True),
@@ -201,7 +201,7 @@ def test_a_leaf_issues_nothing(certificate_tree: CertificateTree, zone: IssuingC
         assert reason_of(chain, certificate_tree) is Reason.ISSUER_NOT_CA
 
 
-def test_an_authoritys_certificate_admits_nobody(
+def test_ca_certificate_cannot_authenticate_a_client(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     assert reason_of(zone.intermediates, certificate_tree) is Reason.NOT_A_LEAF
@@ -221,14 +221,14 @@ def test_an_authoritys_certificate_admits_nobody(
         ],
     ],
 )
-def test_a_certificate_names_exactly_one_bearer(
+def test_certificate_must_contain_exactly_one_identity(
     certificate_tree: CertificateTree, zone: IssuingCa, uris: list[str]
 ) -> None:
     _, leaf = forged(zone, uris)
     assert reason_of((leaf, *zone.intermediates), certificate_tree) is Reason.NO_IDENTITY
 
 
-def test_a_leaf_is_judged_by_the_known_authorities_alone(
+def test_leaf_is_verified_only_against_known_cas(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     at = certificate_tree.made_at
@@ -244,7 +244,7 @@ def test_a_leaf_is_judged_by_the_known_authorities_alone(
     assert refused.value.reason is Reason.EXPIRED
 
 
-def test_authorities_are_verified_without_a_leaf(
+def test_ca_chain_is_verified_without_a_leaf(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     roots, at = certificate_tree.root.certificates, certificate_tree.made_at
@@ -254,7 +254,7 @@ def test_authorities_are_verified_without_a_leaf(
         verify_ca_chain(zone.intermediates[:1], roots, at)
 
 
-def test_pem_and_der_read_back_and_bounds_hold(zone: IssuingCa) -> None:
+def test_pem_and_der_round_trip_and_limits_are_enforced(zone: IssuingCa) -> None:
     certificates = zone.certificates
     assert parse_pem(b"a comment\n" + to_pem(certificates)) == certificates
     assert parse_der(to_der(certificates[0])) == certificates[0]
@@ -270,7 +270,7 @@ def test_pem_and_der_read_back_and_bounds_hold(zone: IssuingCa) -> None:
         assert refused.value.reason is reason
 
 
-def test_a_version_that_there_is_not_is_refused(
+def test_invalid_x509_version_is_rejected(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     leaf, *_ = presented(zone, certificate_tree.made_at)
@@ -281,7 +281,7 @@ def test_a_version_that_there_is_not_is_refused(
     assert refused.value.reason is Reason.MALFORMED
 
 
-def test_a_mutated_certificate_is_refused_and_never_crashes(
+def test_mutated_certificate_is_rejected_without_crashing(
     certificate_tree: CertificateTree, zone: IssuingCa
 ) -> None:
     chance = Random(4)

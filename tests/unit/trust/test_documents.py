@@ -12,12 +12,12 @@ from souverix.trust.canonical_json import MAX_DEPTH
 from souverix.trust.documents import Json, document_to_struct, sha256_digest, struct_to_document
 
 
-def test_digests_are_spelled_as_the_contract_says() -> None:
+def test_digest_format_matches_the_api_schema() -> None:
     empty = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855"
     assert sha256_digest(b"") == empty
 
 
-def test_a_struct_that_is_no_document_is_refused() -> None:
+def test_struct_that_is_not_a_valid_document_is_rejected() -> None:
     deepest: dict[str, Json] = {}
     for _ in range(MAX_DEPTH - 1):
         deepest = {"a": deepest}
@@ -45,7 +45,7 @@ def test_a_struct_that_is_no_document_is_refused() -> None:
         max_size=4,
     )
 )
-def test_any_document_reads_back_and_survives_a_struct(document: dict[str, Json]) -> None:
+def test_any_document_round_trips_including_through_a_struct(document: dict[str, Json]) -> None:
     spelled = rfc8785.dumps(document)
     assert json.loads(spelled, parse_int=float) == document
     assert rfc8785.dumps(struct_to_document(document_to_struct(document))) == spelled

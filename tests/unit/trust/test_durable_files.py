@@ -9,7 +9,7 @@ import pytest
 from souverix.trust.durable_files import write_durably
 
 
-def test_a_file_is_replaced_only_if_it_may_be(tmp_path: Path) -> None:
+def test_file_is_replaced_only_if_overwriting_is_allowed(tmp_path: Path) -> None:
     path = tmp_path / "file"
     write_durably(path, b"one", private=True)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -21,7 +21,7 @@ def test_a_file_is_replaced_only_if_it_may_be(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_a_full_disk_leaves_the_old_file_and_no_draft(
+def test_full_disk_preserves_the_old_file_and_leaves_no_temporary_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(_: int) -> None:

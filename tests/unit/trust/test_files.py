@@ -26,7 +26,7 @@ def files(certificate_tree: CertificateTree, tmp_path: Path) -> TrustFiles:
     return certificate_tree.leaf("edge-zone-a1", Kind.NODE, "n1", into=tmp_path / "n1")
 
 
-def test_credentials_read_back_and_know_their_place(
+def test_credentials_round_trip_with_their_domain_path(
     certificate_tree: CertificateTree, files: TrustFiles
 ) -> None:
     credentials = files.read()
@@ -42,14 +42,14 @@ def test_credentials_read_back_and_know_their_place(
     assert "key" not in repr(credentials)
 
 
-def test_a_private_file_is_its_owners(files: TrustFiles) -> None:
+def test_private_file_has_owner_only_permissions(files: TrustFiles) -> None:
     assert files.key.stat().st_mode & 0o777 == 0o600
     files.key.chmod(0o644)
     with pytest.raises(FilesUnusable, match="chmod 600"):
         files.read()
 
 
-def test_key_and_chain_may_lie_in_files_of_their_own(files: TrustFiles, tmp_path: Path) -> None:
+def test_key_and_chain_can_be_in_separate_files(files: TrustFiles, tmp_path: Path) -> None:
     credentials = files.read()
     apart = TrustFiles(tmp_path / "chain.pem", tmp_path / "key.pem", files.roots)
     write_file(apart.certificate, credentials.chain_pem, private=False)
@@ -60,7 +60,7 @@ def test_key_and_chain_may_lie_in_files_of_their_own(files: TrustFiles, tmp_path
         apart.read()
 
 
-def test_a_root_is_added_beside_another_of_its_name_and_each_chain_finds_its_own(
+def test_roots_with_the_same_name_coexist_and_each_chain_finds_its_root(
     certificate_tree: CertificateTree, files: TrustFiles
 ) -> None:
     old = certificate_tree.root.certificate
@@ -78,7 +78,7 @@ def test_a_root_is_added_beside_another_of_its_name_and_each_chain_finds_its_own
 
 @pytest.mark.parametrize("name", [IDENTITY_FILE, ROOTS_FILE])
 @pytest.mark.parametrize("data", [None, b"", b"garbage", b"x" * 200_000])
-def test_missing_and_broken_files_are_named(
+def test_missing_and_invalid_files_are_reported(
     files: TrustFiles, name: str, data: bytes | None
 ) -> None:
     path = files.certificate.with_name(name)
@@ -90,7 +90,7 @@ def test_missing_and_broken_files_are_named(
         files.read()
 
 
-def test_roots_that_do_not_fit_the_chain_are_refused(files: TrustFiles, tmp_path: Path) -> None:
+def test_roots_that_do_not_match_the_chain_are_rejected(files: TrustFiles, tmp_path: Path) -> None:
     other = CertificateTree(tmp_path / "other", {"global": ""})
     write_file(files.roots, to_pem_of(other), private=False)
     with pytest.raises(FilesUnusable, match="neither a trusted root"):
@@ -101,7 +101,7 @@ def to_pem_of(tree: CertificateTree) -> bytes:
     return tree.leaf("global", Kind.NODE, "n1").roots.read_bytes()
 
 
-def test_a_renewal_is_seen_and_a_broken_one_is_not_taken(
+def test_renewal_is_detected_and_an_invalid_renewal_is_ignored(
     certificate_tree: CertificateTree, files: TrustFiles
 ) -> None:
     held = ReloadedCredentials(files)
@@ -120,13 +120,13 @@ def test_a_renewal_is_seen_and_a_broken_one_is_not_taken(
     assert held.reload()
 
 
-def test_a_file_touched_without_a_change_is_no_renewal(files: TrustFiles) -> None:
+def test_touching_a_file_is_not_a_renewal(files: TrustFiles) -> None:
     held = ReloadedCredentials(files)
     os.utime(files.certificate, (1, 1))
     assert not held.reload()
 
 
-def test_a_file_is_not_overwritten_unless_it_may_be(tmp_path: Path) -> None:
+def test_file_is_not_overwritten_unless_allowed(tmp_path: Path) -> None:
     path = tmp_path / "root.key"
     write_file(path, b"one", private=True, replace=False)
     with pytest.raises(FilesUnusable, match="will not be overwritten"):
@@ -137,7 +137,7 @@ def test_a_file_is_not_overwritten_unless_it_may_be(tmp_path: Path) -> None:
         write_file(tmp_path / "missing" / "file", b"", private=True)
 
 
-def test_an_identity_is_written_whole(certificate_tree: CertificateTree, tmp_path: Path) -> None:
+def test_identity_is_written_atomically(certificate_tree: CertificateTree, tmp_path: Path) -> None:
     key = new_tls_key()
     zone = certificate_tree.authorities["edge-zone-a1"]
     leaf = zone.issue(key.public_key(), Kind.USER, "alice", certificate_tree.made_at)

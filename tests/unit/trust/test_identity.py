@@ -10,7 +10,7 @@ from souverix.trust.identity import (
 )
 
 
-def test_an_identity_reads_back_as_written() -> None:
+def test_identity_round_trips() -> None:
     node = Identity("fleet.example", "edge-zone-a1", Kind.NODE, "gw-7")
     assert str(node) == "spiffe://fleet.example/edge-zone-a1/node/gw-7"
     assert Identity.parse(str(node)) == node
@@ -37,18 +37,18 @@ def test_an_identity_reads_back_as_written() -> None:
         "spiffe://fleet.example/edge/user/" + "a" * 600,
     ],
 )
-def test_what_is_no_identity_is_refused(text: str) -> None:
+def test_invalid_identity_is_rejected(text: str) -> None:
     with pytest.raises(NameInvalid):
         Identity.parse(text)
 
 
-def test_only_the_root_is_the_root() -> None:
+def test_only_the_root_ca_identity_is_root() -> None:
     assert Identity("fleet.example", "global", Kind.CA, "root").is_root
     assert not domain_ca_identity("fleet.example", "global").is_root
     assert not Identity("fleet.example", "global", Kind.USER, "root").is_root
 
 
-def test_a_controllers_dns_name_follows_from_its_path() -> None:
+def test_controller_dns_name_is_derived_from_its_domain_path() -> None:
     assert (
         domain_dns_name(("global", "region-a"), "fleet.example") == "region-a.global.fleet.example"
     )
@@ -57,6 +57,6 @@ def test_a_controllers_dns_name_follows_from_its_path() -> None:
 
 
 @pytest.mark.parametrize("name", ["*.example.net", "Example.net", "a..b", "-a.b", "a b", "", "a/b"])
-def test_a_wildcard_and_what_is_no_name_name_no_server(name: str) -> None:
+def test_wildcards_and_invalid_names_are_not_server_names(name: str) -> None:
     with pytest.raises(NameInvalid):
         validate_dns_name(name)

@@ -18,7 +18,7 @@ from souverix.trust.keys import (
 PASSPHRASE = b"correct horse battery"
 
 
-def test_a_key_reads_back_and_only_with_its_passphrase() -> None:
+def test_encrypted_key_loads_only_with_its_passphrase() -> None:
     key = new_tls_key()
     pem = to_pem(key, PASSPHRASE)
     assert is_encrypted(pem)
@@ -29,7 +29,7 @@ def test_a_key_reads_back_and_only_with_its_passphrase() -> None:
             read_tls_key(pem, wrong)
 
 
-def test_a_key_in_clear_takes_no_passphrase() -> None:
+def test_unencrypted_key_rejects_a_passphrase() -> None:
     pem = to_pem(SigningKey.generate())
     assert not is_encrypted(pem)
     assert read_signing_key(pem)
@@ -37,7 +37,7 @@ def test_a_key_in_clear_takes_no_passphrase() -> None:
         read_signing_key(pem, PASSPHRASE)
 
 
-def test_one_kind_of_key_is_not_taken_for_the_other() -> None:
+def test_key_types_are_not_interchangeable() -> None:
     with pytest.raises(KeyUnreadable, match="not an ECDSA P-256"):
         read_tls_key(to_pem(SigningKey.generate()))
     with pytest.raises(KeyUnreadable, match="not an Ed25519"):
@@ -51,18 +51,18 @@ def test_one_kind_of_key_is_not_taken_for_the_other() -> None:
     assert not is_tls_key(SigningKey.generate().public_key())
 
 
-def test_a_short_passphrase_protects_nothing() -> None:
+def test_short_passphrase_is_rejected() -> None:
     with pytest.raises(KeyUnreadable, match="12 to 1023"):
         to_pem(new_tls_key(), b"short")
 
 
 @pytest.mark.parametrize("data", [b"", b"not a key", b"x" * (MAX_KEY_BYTES + 1)])
-def test_what_is_no_key_is_refused(data: bytes) -> None:
+def test_invalid_key_is_rejected(data: bytes) -> None:
     with pytest.raises(KeyUnreadable):
         read_tls_key(data)
 
 
-def test_a_signature_is_good_for_its_message_and_key_only() -> None:
+def test_signature_is_valid_only_for_its_message_and_key() -> None:
     key, verifier = SigningKey.generate(), Ed25519Verifier()
     signature, public = key.sign(b"message"), key.public_key().public_bytes_raw()
     assert verifier.verify(public, b"message", signature)

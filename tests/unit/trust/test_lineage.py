@@ -1,4 +1,4 @@
-"""The line that a renewed certificate names: complete as far as it reaches, bounded, and never read wrongly."""
+"""The renewal lineage recorded in a certificate: contents, size limit and parsing."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ def hashed(certificate: x509.Certificate) -> bytes:
     return certificate.fingerprint(hashes.SHA256())
 
 
-def test_what_was_renewed_from_none_begins_a_line(certificate_tree: CertificateTree) -> None:
+def test_initial_certificate_starts_a_lineage(certificate_tree: CertificateTree) -> None:
     [first] = line(certificate_tree, 1)
     begins = first.not_valid_before_utc
     assert get_lineage(first) == (begins, begins, ())
     assert "renewed_from" not in describe(first)
 
 
-def test_a_renewed_certificate_names_all_before_it_and_when_its_line_began(
+def test_renewed_certificate_lists_its_predecessors_and_lineage_start(
     certificate_tree: CertificateTree,
 ) -> None:
     first, second, third = line(certificate_tree, 3)
@@ -69,7 +69,7 @@ def test_a_renewed_certificate_names_all_before_it_and_when_its_line_began(
     verify_chain(chain, certificate_tree.root.certificates, certificate_tree.made_at + 3 * HOUR)
 
 
-def test_of_a_long_line_the_first_and_the_last_are_named(certificate_tree: CertificateTree) -> None:
+def test_long_lineage_retains_the_first_and_last_entries(certificate_tree: CertificateTree) -> None:
     made = line(certificate_tree, MAX_RENEWED_FROM + 4)
     began, _, renewed_from = get_lineage(made[-1])
     assert began == made[0].not_valid_before_utc
@@ -77,7 +77,7 @@ def test_of_a_long_line_the_first_and_the_last_are_named(certificate_tree: Certi
     assert list(renewed_from) == [*latest, hashed(made[0])]
 
 
-def test_what_was_renewed_while_a_clock_ran_ahead_is_good_now_and_due_at_once(
+def test_certificate_renewed_under_a_fast_clock_is_valid_and_due_for_renewal(
     certificate_tree: CertificateTree,
 ) -> None:
     authority, now = certificate_tree.authorities["region-a"], certificate_tree.made_at
@@ -94,7 +94,9 @@ def test_what_was_renewed_while_a_clock_ran_ahead_is_good_now_and_due_at_once(
     assert get_lineage(again).lineage_start == first.not_valid_before_utc
 
 
-def test_a_renewed_certificate_is_due_by_its_own_life(certificate_tree: CertificateTree) -> None:
+def test_renewal_time_depends_on_the_renewed_certificates_own_lifetime(
+    certificate_tree: CertificateTree,
+) -> None:
     first, *_, last = line(certificate_tree, 20)
     made_at = certificate_tree.made_at + 19 * HOUR
     assert last.not_valid_before_utc > first.not_valid_before_utc

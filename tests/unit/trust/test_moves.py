@@ -1,4 +1,4 @@
-"""A machine follows only the notices of its own domain's authority."""
+"""A machine follows only move notices signed by its own domain's CA."""
 
 from __future__ import annotations
 
@@ -44,16 +44,16 @@ def stranger() -> IssuingCa:
     [A, B, authority_below(B, "zone", NOW), stranger()],
     ids=["the old region", "the new region", "a namesake", "another federation"],
 )
-def test_nobody_else_can_give_a_machine_a_new_home(signer: IssuingCa) -> None:
+def test_other_signers_cannot_move_a_machine(signer: IssuingCa) -> None:
     assert follow(sign_notice(signer, MOVED)) == ZONE.path
 
 
-def test_a_notice_cannot_be_bent_to_another_successor() -> None:
+def test_notice_cannot_be_redirected_to_another_successor() -> None:
     notice = sign_notice(ZONE, MOVED)
     notice.path[-1] = "other"
     assert follow(notice, MoveNotice(), MoveNotice(certificates=[b"none"])) == ZONE.path
 
 
-def test_an_authority_that_expired_before_the_machine_got_its_certificate_says_nothing() -> None:
+def test_ca_that_expired_before_the_machine_certificate_was_issued_is_not_trusted() -> None:
     later = NOW + CA_LIFETIME + timedelta(days=1)
     assert follow(sign_notice(ZONE, MOVED), since=later) == ZONE.path

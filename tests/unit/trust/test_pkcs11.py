@@ -1,4 +1,4 @@
-"""URIs, and keys in SoftHSM."""
+"""PKCS#11 URIs and restrictions on token-backed keys."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from souverix.trust.keys import new_tls_key, read_signing_key, read_tls_key
 URI = "pkcs11:token=a;object=b?module-path=/m.so&pin-source=/pin"
 
 
-def test_a_uri_is_decoded_and_written_again() -> None:
+def test_uri_round_trips() -> None:
     uri = KeyUri.parse(
         "PKCS11:token=My%20HSM;id=%00%ff;object=a%3Bb;type=private?pin-source=file:///p%26&module-path=/m.so"
     )
@@ -42,24 +42,24 @@ def test_a_uri_is_decoded_and_written_again() -> None:
         URI.partition("&")[0],
     ],
 )
-def test_an_unclear_uri_is_refused_and_not_quoted(text: str) -> None:
+def test_ambiguous_uri_is_rejected_and_not_echoed(text: str) -> None:
     with pytest.raises(KeyUnreadable) as caught:
         KeyUri.for_service(text)
     assert "7351" not in str(caught.value)
 
 
-def test_keys_for_tls_and_for_the_log_cannot_be_named() -> None:
+def test_tls_and_event_signing_keys_cannot_be_pkcs11_uris() -> None:
     for read in (read_tls_key, read_signing_key):
         with pytest.raises(KeyUnreadable, match="must be in a file"):
             read(URI.encode())
 
 
-async def test_nothing_signs_on_the_event_loop() -> None:
+async def test_signing_never_runs_on_the_event_loop() -> None:
     with pytest.raises(RuntimeError, match="event loop"):
         key_from_uri(KeyUri.parse(URI), new_tls_key().public_key()).check()
 
 
-def test_the_last_attempt_is_left_to_a_person() -> None:
+def test_final_pin_attempt_is_reserved_for_manual_entry() -> None:
     uri = KeyUri.parse(URI)
     with pytest.raises(KeyUnavailable, match="would lock"):
         check_pin_may_be_tried(TokenFlag.USER_PIN_FINAL_TRY, uri)

@@ -1,4 +1,4 @@
-"""Names are taken as they are: each is one person's, and one word wherever it is written."""
+"""Principal names are unique, are not normalized, and are safe to display and quote."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NAMES = st.text(string.ascii_letters + string.digits + NAME_PUNCTUATION, min_siz
 
 
 @given(NAMES, NAMES)
-def test_no_two_people_have_one_principal(one: str, other: str) -> None:
+def test_distinct_users_have_distinct_principals(one: str, other: str) -> None:
     """The provider's name has no @, so that the last one tells them apart."""
     called = {(name, at): f"oidc:{name}@{at}" for name in (one, other) for at in ("corp", "lab")}
     assert len(set(called.values())) == len(called)
@@ -25,14 +25,14 @@ def test_no_two_people_have_one_principal(one: str, other: str) -> None:
 
 
 @given(NAMES)
-def test_a_name_is_one_word_and_means_itself_between_quotation_marks(name: str) -> None:
+def test_name_is_a_single_word_and_is_safe_to_quote_in_a_shell(name: str) -> None:
     principal = f"oidc:{name}"
     assert principal.split() == [principal]
     assert shlex.split(f'grant "{principal}" {shlex.quote(principal)}')[1:] == [principal] * 2
 
 
 @pytest.mark.parametrize("sign", [*' \t\n"$\\`!<>()[]{};*?', "ä", "\x1b", "\u202e", "\0"])
-def test_what_could_act_or_deceive_where_it_is_shown_is_no_name(sign: str) -> None:
+def test_control_and_deceptive_characters_are_rejected(sign: str) -> None:
     assert not is_principal(f"user:a{sign}b")
     assert not is_member(f"user:a{sign}")
 

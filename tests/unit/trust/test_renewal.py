@@ -1,4 +1,4 @@
-"""The proof of a renewal counts for one key, one nonce, one request."""
+"""A renewal proof is bound to one key, nonce and request."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from souverix.trust.renewal import is_valid_proof, sign
 from tests.certificates import CertificateTree
 
 
-def test_a_proof_counts_for_its_own_key_nonce_and_request(
+def test_proof_is_valid_only_for_its_key_nonce_and_request(
     certificate_tree: CertificateTree,
 ) -> None:
     old = certificate_tree.leaf("region-a", Kind.NODE, "n1").read()

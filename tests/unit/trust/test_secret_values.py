@@ -1,4 +1,4 @@
-"""Secret values: only the node's key reads them, in their own place, and nothing else shows them."""
+"""Secret values can be decrypted only with the node's key and at their original field path."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def secret(value: Json, *names: str) -> str:
     return encrypt_secret(value, KEY.public_key(), names)
 
 
-def test_only_the_key_reads_a_value_and_each_text_is_another() -> None:
+def test_decryption_requires_the_key_and_ciphertexts_are_unique() -> None:
     document: Json = {"db": {"user": "gw", "password": secret(PASSWORD, "db", "password")}}
     assert decrypt_secrets(document, KEY) == {"db": {"user": "gw", "password": PASSWORD}}
     assert secret(PASSWORD) != secret(PASSWORD)
@@ -37,31 +37,31 @@ def test_only_the_key_reads_a_value_and_each_text_is_another() -> None:
         decrypt_secrets(document, other)
 
 
-def test_the_length_of_a_password_does_not_show() -> None:
+def test_ciphertext_hides_the_password_length() -> None:
     assert len(secret("a")) == len(secret("a" * 60))
 
 
-def test_a_value_in_another_place_cannot_be_read() -> None:
+def test_value_moved_to_another_field_cannot_be_decrypted() -> None:
     moved: Json = {"banner": secret(PASSWORD, "db", "password")}
     with pytest.raises(SecretUnreadable, match=r"the secret banner .* for another field"):
         decrypt_secrets(moved, KEY)
 
 
-def test_a_list_can_be_ordered_anew() -> None:
+def test_list_can_be_reordered() -> None:
     users: Json = [{"key": secret(each, "users", "key")} for each in ("a", "b")]
     assert isinstance(users, list)
     assert decrypt_secrets({"users": users[::-1]}, KEY) == {"users": [{"key": "b"}, {"key": "a"}]}
 
 
 @pytest.mark.parametrize("damage", ["", "AAAA", "no base64!"])
-def test_a_damaged_value_is_told(damage: str) -> None:
+def test_corrupt_value_is_reported(damage: str) -> None:
     with pytest.raises(SecretUnreadable, match="secret a is corrupt"):
         decrypt_secrets(
             {"a": f"souverix-secret:{encryption_key_id(KEY.public_key())}:{damage}"}, KEY
         )
 
 
-def test_a_value_as_declared_is_shown_as_declared() -> None:
+def test_unchanged_secret_is_reported_as_its_declared_ciphertext() -> None:
     declared: Json = {"port": 1, "password": secret(PASSWORD, "password")}
     assert conceal_secrets({"port": 2.0, "password": PASSWORD}, FIELDS, [declared], KEY) == {
         **declared,  # type: ignore[dict-item]
@@ -70,7 +70,7 @@ def test_a_value_as_declared_is_shown_as_declared() -> None:
 
 
 @pytest.mark.parametrize("value", ["hunter2", 7.0, ["hunter2"], {"old": "hunter2"}])
-def test_another_value_in_the_place_of_a_secret_is_encrypted(value: Json) -> None:
+def test_changed_secret_is_reported_encrypted(value: Json) -> None:
     declared: Json = {"password": secret(PASSWORD, "password")}
     shown = conceal_secrets({"password": value}, FIELDS, [declared], KEY)
     assert "hunter2" not in str(shown)
@@ -79,14 +79,14 @@ def test_another_value_in_the_place_of_a_secret_is_encrypted(value: Json) -> Non
     assert again == shown, "it stays the same text"
 
 
-def test_a_value_that_is_declared_in_clear_is_shown() -> None:
+def test_value_declared_in_plaintext_is_shown() -> None:
     before: Json = {"password": secret("old", "password")}
     declared: list[Json] = [{"password": "none"}, before]
     assert conceal_secrets({"password": "none"}, FIELDS, declared, KEY) == {"password": "none"}
     assert conceal_secrets({"password": "old"}, FIELDS, declared, KEY) == before
 
 
-def test_the_fields_with_secrets_are_known_by_name() -> None:
+def test_secret_fields_are_identified_by_name() -> None:
     document: Json = {
         "db": {"user": "gw", "password": secret(PASSWORD, "db", "password")},
         "users": [{"key": secret("a", "users", "key")}],

@@ -1,4 +1,4 @@
-"""A holder comes to a new root only by signatures from one that it trusts, and its files stay usable on the way."""
+"""A certificate holder accepts a new root only if a trusted root signed it. Its files stay usable throughout."""
 
 from __future__ import annotations
 
@@ -50,12 +50,12 @@ def under(root: IssuingCa) -> list[bytes]:
     return [to_der(ZONE.certificate), to_der(top)]
 
 
-def test_a_holder_that_missed_two_roots_comes_to_the_third() -> None:
+def test_holder_catches_up_after_missing_two_root_rotations() -> None:
     bundle = TrustBundle(roots=roots(THIRD), successions=LINE)
     assert select_trusted_roots([FIRST.certificate], bundle) == (THIRD.certificate,)
 
 
-def test_a_root_without_the_signature_of_a_trusted_one_is_not_taken() -> None:
+def test_root_not_signed_by_a_trusted_root_is_rejected() -> None:
     forged = sign_succession(STRANGER, SECOND.certificate)
     forged.previous = to_der(FIRST.certificate)
     swapped = sign_succession(FIRST, STRANGER.certificate)
@@ -65,7 +65,7 @@ def test_a_root_without_the_signature_of_a_trusted_one_is_not_taken() -> None:
         assert select_trusted_roots([FIRST.certificate], bundle) == (FIRST.certificate,)
 
 
-def test_a_succession_does_not_lead_back() -> None:
+def test_succession_cannot_revert_to_an_earlier_root() -> None:
     bundle = TrustBundle(roots=roots(FIRST), successions=LINE)
     assert select_trusted_roots([SECOND.certificate], bundle) == (SECOND.certificate,)
 
@@ -81,7 +81,7 @@ def test_a_new_root_changes_the_chain_and_not_the_certificate() -> None:
     assert not is_bundle_installed(summarize_installed_trust(before), bundle)
 
 
-def test_a_chain_to_a_root_that_cannot_be_followed_changes_nothing() -> None:
+def test_chain_to_an_unverifiable_root_changes_nothing() -> None:
     before = node()
     assert (
         apply_trust_bundle(before, TrustBundle(roots=roots(STRANGER), authorities=under(STRANGER)))
@@ -89,7 +89,7 @@ def test_a_chain_to_a_root_that_cannot_be_followed_changes_nothing() -> None:
     )
 
 
-def test_a_holder_of_a_replaced_authority_keeps_its_root_until_it_has_renewed() -> None:
+def test_holder_with_a_replaced_ca_retains_its_root_until_renewal() -> None:
     zone = authority_below(authority_below(SECOND, "global", NOW), "zone", NOW)
     bundle = TrustBundle(
         roots=roots(SECOND), successions=LINE, authorities=map(to_der, zone.intermediates)

@@ -1,4 +1,4 @@
-"""Which tokens of people are good, and whom they name: by every algorithm that is accepted, and each way to be bad."""
+"""OIDC token validation and identity mapping, for every supported algorithm and failure mode."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ KEYS: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("algorithm", KEYS)
-def test_a_good_token_names_a_person_and_groups(algorithm: str) -> None:
+def test_valid_token_yields_a_user_and_groups(algorithm: str) -> None:
     key: Key = KEYS[algorithm]()
     provider = Provider(key, algorithm)
     token = provider.token(at=NOW, groups=["noc", "ops/night", "Domain Users", 7])
@@ -92,12 +92,12 @@ def test_a_good_token_names_a_person_and_groups(algorithm: str) -> None:
     assert person.issuer == ISSUER
 
 
-def test_one_of_several_audiences_may_be_meant(provider: Provider) -> None:
+def test_token_can_have_multiple_audiences(provider: Provider) -> None:
     token = provider.token(at=NOW, aud=["other", AUDIENCE])
     assert verify_token(token, keys_of(provider), rules(), NOW)
 
 
-def test_other_claims_may_name_person_and_groups(provider: Provider) -> None:
+def test_user_and_group_claims_are_configurable(provider: Provider) -> None:
     token = provider.token("u-17", at=NOW, preferred_username="bob", roles=["sre"])
     said = rules(name_claim="preferred_username", groups_claim="roles")
     person = verify_token(token, keys_of(provider), said, NOW)
@@ -118,7 +118,7 @@ def test_other_claims_may_name_person_and_groups(provider: Provider) -> None:
         "uid=alice,ou=people,dc=corp",
     ],
 )
-def test_names_are_taken_as_providers_make_them(provider: Provider, name: str) -> None:
+def test_provider_names_are_used_verbatim(provider: Provider, name: str) -> None:
     person = verify_token(
         provider.token(name, at=NOW, groups=[name]), keys_of(provider), rules(), NOW
     )
@@ -140,7 +140,7 @@ def test_names_are_taken_as_providers_make_them(provider: Provider, name: str) -
     ],
     ids=str,
 )
-def test_groups_that_cannot_be_read_cost_nobody_the_rest(
+def test_invalid_groups_do_not_affect_valid_groups(
     provider: Provider, told: Any, groups: tuple[str, ...]
 ) -> None:
     person = verify_token(signed(provider, groups=told), keys_of(provider), rules(), NOW)
@@ -152,7 +152,7 @@ def test_number_of_groups_is_bounded(provider: Provider) -> None:
     assert refusal(provider, signed(provider, groups=many)) is TokenReason.TOO_MANY_GROUPS
 
 
-def test_an_address_counts_only_when_the_provider_has_verified_it(provider: Provider) -> None:
+def test_email_address_must_be_verified_by_the_provider(provider: Provider) -> None:
     address = "alice@example.com"
     for verified in (False, None, "true"):
         token = provider.token(at=NOW, email=address, email_verified=verified)
@@ -176,13 +176,13 @@ def encoded(data: bytes) -> str:
 
 
 @pytest.mark.parametrize("algorithm", ["none", "None", "NONE", "", None, 7, "HS256", "ES256K"])
-def test_no_signature_and_shared_secrets_are_refused(provider: Provider, algorithm: Any) -> None:
+def test_unsigned_and_hmac_tokens_are_rejected(provider: Provider, algorithm: Any) -> None:
     token = unsigned(provider, {"alg": algorithm, "kid": "k1"}, b"anything")
     assert refusal(provider, token) in (TokenReason.ALGORITHM, TokenReason.MALFORMED)
 
 
 @pytest.mark.parametrize("algorithm", ["HS256", "HS512"])
-def test_a_public_key_is_no_secret_to_sign_with(algorithm: str) -> None:
+def test_public_key_cannot_be_used_as_an_hmac_secret(algorithm: str) -> None:
     """Algorithm confusion: what everybody may know, used as the key of an HMAC."""
     provider = Provider(rsa_key(), "RS256")
     public = rsa_key().public_key()
@@ -198,7 +198,7 @@ def test_a_public_key_is_no_secret_to_sign_with(algorithm: str) -> None:
         assert refusal(provider, token) is TokenReason.ALGORITHM
 
 
-def test_a_key_is_good_for_its_own_algorithm_only() -> None:
+def test_key_is_valid_only_for_its_own_algorithm() -> None:
     provider = Provider(rsa_key(), "RS256")
     other = Provider(rsa_key(), "PS256")
     assert refusal(provider, other.token(at=NOW)) is TokenReason.ALGORITHM
@@ -206,11 +206,11 @@ def test_a_key_is_good_for_its_own_algorithm_only() -> None:
     assert refusal(provider, elliptic.token(at=NOW)) is TokenReason.ALGORITHM
 
 
-def test_another_key_of_the_same_id_signs_nothing(provider: Provider) -> None:
+def test_different_key_with_the_same_id_is_rejected(provider: Provider) -> None:
     assert refusal(provider, Provider().token(at=NOW)) is TokenReason.SIGNATURE
 
 
-def test_a_key_in_the_token_itself_counts_for_nothing(provider: Provider) -> None:
+def test_key_embedded_in_the_token_is_ignored(provider: Provider) -> None:
     stranger = Provider()
     token = stranger.token(at=NOW, header={"jwk": stranger.public("k1"), "jku": "https://evil"})
     assert refusal(provider, token) is TokenReason.SIGNATURE
@@ -223,7 +223,7 @@ def test_a_key_that_is_not_in_the_file_is_unknown(provider: Provider, key_id: st
 
 
 @pytest.mark.parametrize("part", [0, 1, 2])
-def test_any_changed_part_is_refused(provider: Provider, part: int) -> None:
+def test_any_modified_part_is_rejected(provider: Provider, part: int) -> None:
     parts = provider.token(at=NOW).split(".")
     for place in (0, len(parts[part]) // 2, len(parts[part]) - 3):
         changed = parts.copy()
@@ -234,7 +234,7 @@ def test_any_changed_part_is_refused(provider: Provider, part: int) -> None:
         assert refusal(provider, ".".join(changed))
 
 
-def test_a_header_that_must_be_understood_and_is_not_is_refused(provider: Provider) -> None:
+def test_unknown_critical_header_is_rejected(provider: Provider) -> None:
     token = provider.token(at=NOW, header={"crit": ["exp"], "exp": 1})
     assert refusal(provider, token) is TokenReason.MALFORMED
 
@@ -242,7 +242,7 @@ def test_a_header_that_must_be_understood_and_is_not_is_refused(provider: Provid
 # What it says.
 
 
-def test_a_token_of_another_issuer_or_for_others_is_refused(provider: Provider) -> None:
+def test_wrong_issuer_or_audience_is_rejected(provider: Provider) -> None:
     for issuer in (ISSUER + "/", ISSUER.upper(), "https://evil", [ISSUER], 7):
         reason = refusal(provider, signed(provider, iss=issuer))
         assert reason is TokenReason.ISSUER, issuer
@@ -260,13 +260,13 @@ def signed(provider: Provider, **claims: Any) -> str:
 
 
 @pytest.mark.parametrize("claim", ["iss", "aud", "exp", "iat", "sub"])
-def test_each_claim_is_demanded(provider: Provider, claim: str) -> None:
+def test_every_required_claim_is_enforced(provider: Provider, claim: str) -> None:
     token = provider.token(at=NOW, without=claim)
     assert refusal(provider, token) is TokenReason.CLAIM_MISSING
 
 
 @pytest.mark.parametrize("name", ["", "a b", "al\nice", "ünal", "x" * 124, 7, ["alice"], {}, None])
-def test_a_name_that_no_binding_could_hold_names_nobody(provider: Provider, name: Any) -> None:
+def test_name_that_is_invalid_in_role_bindings_is_rejected(provider: Provider, name: Any) -> None:
     reason = refusal(provider, signed(provider, sub=name))
     assert reason in (
         TokenReason.IDENTITY_MISSING,
@@ -278,7 +278,7 @@ def test_a_name_that_no_binding_could_hold_names_nobody(provider: Provider, name
 # When.
 
 
-def test_a_token_ends_when_it_says_and_clocks_may_differ_a_little(provider: Provider) -> None:
+def test_token_expires_with_a_clock_skew_allowance(provider: Provider) -> None:
     token = provider.token(at=NOW)
     good = keys_of(provider)
     assert verify_token(token, good, rules(), NOW + 11 * MINUTE)
@@ -289,20 +289,20 @@ def test_a_token_ends_when_it_says_and_clocks_may_differ_a_little(provider: Prov
     assert refusal(provider, token, early) is TokenReason.NOT_YET_VALID
 
 
-def test_a_token_is_not_good_before_it_says(provider: Provider) -> None:
+def test_token_is_rejected_before_its_start_time(provider: Provider) -> None:
     token = provider.token(at=NOW, nbf=int((NOW + 2 * MINUTE).timestamp()))
     assert refusal(provider, token) is TokenReason.NOT_YET_VALID
     assert verify_token(token, keys_of(provider), rules(), NOW + MINUTE)
 
 
-def test_a_token_that_lasts_too_long_or_not_at_all_is_refused(provider: Provider) -> None:
+def test_excessive_or_zero_lifetime_is_rejected(provider: Provider) -> None:
     for life in (61 * MINUTE, 20000 * 60 * MINUTE, timedelta(), -5 * MINUTE):
         token = provider.token(at=NOW, life=life)
         assert refusal(provider, token) is TokenReason.LIFETIME_TOO_LONG
 
 
 @pytest.mark.parametrize("value", ["soon", True, None, [], -1, 1e400, 10**30, float("nan")])
-def test_a_time_that_is_none_is_refused(provider: Provider, value: Any) -> None:
+def test_invalid_timestamp_is_rejected(provider: Provider, value: Any) -> None:
     for claim in ("exp", "iat", "nbf"):
         reason = refusal(provider, signed(provider, **{claim: value}))
         assert reason in (TokenReason.MALFORMED, TokenReason.CLAIM_MISSING), claim
@@ -319,16 +319,16 @@ LONG_NUMBER = encoded(b'{"alg":' + b"9" * 4900 + b"}")
     ["", ".", "..", "a.b.c", "....", "Bearer", "\0.\0.\0", "e30.e30.", f"{DEEP}.e30.e30",
      f"{LONG_NUMBER}.e30.e30", "%%%.%%%.%%%", f"{encoded(b'[]')}.e30.e30"],
 )  # fmt: skip
-def test_garbage_is_refused(provider: Provider, token: str) -> None:
+def test_garbage_is_rejected(provider: Provider, token: str) -> None:
     assert refusal(provider, token) in (TokenReason.MALFORMED, TokenReason.ALGORITHM)
 
 
-def test_a_huge_token_is_refused_unread(provider: Provider) -> None:
+def test_oversized_token_is_rejected_before_parsing(provider: Provider) -> None:
     token = provider.token(at=NOW, filling="x" * MAX_TOKEN_BYTES)
     assert refusal(provider, token) is TokenReason.TOO_LARGE
 
 
-def test_every_cut_of_a_good_token_is_refused(provider: Provider) -> None:
+def test_truncated_token_is_rejected(provider: Provider) -> None:
     token = provider.token(at=NOW)
     for length in range(0, len(token), 7):
         assert refusal(provider, token[:length])
@@ -344,7 +344,7 @@ def problem(document: Any) -> str:
     return str(unusable.value)
 
 
-def test_what_is_no_set_of_keys_is_refused(provider: Provider) -> None:
+def test_invalid_key_set_is_rejected(provider: Provider) -> None:
     documents: list[Any] = [b"", b"torn {", b"[" * 100_000, [], {}, {"keys": {}}, {"keys": ["k1"]}]
     for document in documents:
         assert "JSON" in problem(document)
@@ -356,14 +356,14 @@ def test_what_is_no_set_of_keys_is_refused(provider: Provider) -> None:
     )
 
 
-def test_secrets_have_no_place_in_the_file(provider: Provider) -> None:
+def test_key_file_must_not_contain_secrets(provider: Provider) -> None:
     good = provider.public("k1")
     shared = {"kty": "oct", "kid": "k2", "k": encoded(b"secret" * 8), "alg": "HS256"}
     assert "secret" in problem({"keys": [good, shared]})
     assert "private" in problem({"keys": [good, good | {"kid": "k2", "d": encoded(b"1" * 32)}]})
 
 
-def test_keys_for_other_ends_are_passed_over_and_said(provider: Provider) -> None:
+def test_non_signing_keys_are_skipped_and_reported(provider: Provider) -> None:
     good = provider.public("k1")
     weak = Provider(rsa_key(1024), "RS256").public("k1")
     others = [
@@ -386,7 +386,7 @@ def test_keys_for_other_ends_are_passed_over_and_said(provider: Provider) -> Non
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["signing key first", "signing key last"])
-def test_a_key_for_encryption_may_have_the_id_of_the_signing_key(order: int) -> None:
+def test_encryption_key_can_share_the_signing_keys_id(order: int) -> None:
     provider = Provider(rsa_key(), "RS256")
     signing = provider.public("k1")
     listed = [signing, signing | {"use": "enc", "alg": "RSA-OAEP"}][::order]
@@ -404,7 +404,7 @@ def test_keys_of_several_kinds_may_share_an_id() -> None:
         keys.find_key({"alg": "PS256", "kid": "k1"})
 
 
-def test_a_key_that_cannot_be_used_costs_nobody_the_rest(provider: Provider) -> None:
+def test_unusable_key_does_not_affect_other_keys(provider: Provider) -> None:
     doubled = provider.public("k1") | {"kid": "k2"}
     other = Provider().public("k1") | {"kid": "k2"}
     listed = ["k1", None, doubled, other, provider.public("k1")]
@@ -415,7 +415,7 @@ def test_a_key_that_cannot_be_used_costs_nobody_the_rest(provider: Provider) -> 
         keys.find_key({"alg": "ES256", "kid": "k2"})
 
 
-def test_a_replaced_file_is_read_again_and_a_torn_one_is_not_used(
+def test_replaced_file_is_reloaded_and_a_partial_write_is_ignored(
     provider: Provider, tmp_path: Path
 ) -> None:
     path = provider.write(tmp_path / "jwks.json")
@@ -434,14 +434,14 @@ def test_a_replaced_file_is_read_again_and_a_torn_one_is_not_used(
     assert not held.reload(), "the same keys as before"
 
 
-def test_a_file_that_everybody_may_write_is_refused(provider: Provider, tmp_path: Path) -> None:
+def test_world_writable_file_is_rejected(provider: Provider, tmp_path: Path) -> None:
     path = provider.write(tmp_path / "jwks.json")
     path.chmod(0o666)
     with pytest.raises(FilesUnusable, match="chmod 644"):
         read_keys(path)
 
 
-def test_a_file_that_is_absent_or_huge_is_refused(tmp_path: Path) -> None:
+def test_missing_or_oversized_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(FilesUnusable, match="failed to read"):
         read_keys(tmp_path / "none.json")
     path = tmp_path / "huge.json"

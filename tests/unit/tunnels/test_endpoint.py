@@ -1,4 +1,4 @@
-"""The window between the two ends of a tunnel."""
+"""Flow control between tunnel endpoints."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def endless() -> bytes:
     return bytes(256 * 1024)
 
 
-async def test_a_reader_that_stops_holds_back_its_sender_but_not_the_other_direction() -> None:
+async def test_stalled_reader_blocks_only_its_own_direction() -> None:
     near = Wire(asyncio.Queue(), asyncio.Queue())
     far = Wire(near.outgoing, near.incoming)
     taken_bytes, is_enough = 0, asyncio.Event()
@@ -54,7 +54,7 @@ async def test_a_reader_that_stops_holds_back_its_sender_but_not_the_other_direc
     assert 0 < far.sent_bytes - taken_bytes <= MAX_WINDOW_BYTES
 
 
-async def test_more_than_was_granted_breaks_the_tunnel() -> None:
+async def test_exceeding_the_window_closes_the_tunnel() -> None:
     wire, written = Wire(asyncio.Queue(), asyncio.Queue()), asyncio.Queue[bytes]()
     wire.incoming.put_nowait(TunnelFrame(data=await endless()))
     with pytest.raises(TunnelError, match="exceeded its flow control window"):

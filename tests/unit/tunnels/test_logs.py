@@ -1,4 +1,4 @@
-"""Which logs a node has, and what it sends of them."""
+"""Log sources that a node exposes through tunnels."""
 
 from __future__ import annotations
 
@@ -47,13 +47,13 @@ def test_components_and_applications_have_logs(tmp_path: Path, name: str, argume
     )
 
 
-def test_the_owner_can_close_the_default_logs() -> None:
+def test_owner_can_disable_the_default_logs() -> None:
     settings = parse_settings(components=COMPONENTS, logs=["cron"], tunnels={"default_logs": False})
     with pytest.raises(TunnelError, match="available logs: none"):
         build_log_command(settings, TunnelRequest(logs={"component": "web"}, role_checked=True))
 
 
-def test_without_roles_only_the_owner_opens_a_log() -> None:
+def test_without_rbac_logs_must_be_enabled_by_the_owner() -> None:
     request = TunnelRequest(logs={"component": "web"})
     with pytest.raises(TunnelError, match="because RBAC is not enforced"):
         build_log_command(parse_settings(components=COMPONENTS), request)

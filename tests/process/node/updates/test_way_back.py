@@ -192,7 +192,7 @@ def test_started_group_finishes_together_despite_restarts(tmp_path: Path, end: U
     assert order == ["modem 2", "app 2", *["app 1", "modem 1"] * len(files)]
 
 
-def test_a_downgrade_of_the_machine_image_waits_until_its_mark_is_cleared(tmp_path: Path) -> None:
+def test_downgrade_from_an_irreversible_preinstalled_version_is_blocked(tmp_path: Path) -> None:
     node = Node(tmp_path)
     older = node.release("0.9")
 

@@ -172,7 +172,9 @@ def test_update_and_rollback(updater: Updater, device: Device) -> None:
     assert updater.inspect() == running(device, "1.0")
 
 
-def test_the_same_version_from_another_bundle(updater: Updater, device: Device) -> None:
+def test_different_bundle_with_the_same_version_is_installed(
+    updater: Updater, device: Device
+) -> None:
     other = device.bundle("1.0", "other")
     updater.do("stage", target=other)
     assert updater.inspect() == running(device, "1.0")

@@ -1,4 +1,4 @@
-"""Logins as podman and Docker keep them, and a real registry with TLS, passwords and tokens."""
+"""Reading registry credentials stored by Podman and Docker."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from souverix.client.errors import BadInput
 from tests.unit.cli.images.auth_files import ALICE, entry, written
 
 
-def test_the_first_file_and_the_longest_path_count(tmp_path: Path) -> None:
+def test_first_file_and_longest_path_take_precedence(tmp_path: Path) -> None:
     team, docker = RegistryCredentials("team", "with:colon"), RegistryCredentials("docker", "x")
     podman = {"a.example": entry(ALICE), "a.example/team": entry(team)}
     written(tmp_path / "XDG_RUNTIME_DIR/containers/auth.json", {"auths": podman})
@@ -25,6 +25,6 @@ def test_the_first_file_and_the_longest_path_count(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("document", [[], {"auths": []}, {"auths": {"a.example": {"auth": "x"}}}])
-def test_a_damaged_file_is_named(tmp_path: Path, document: Any) -> None:
+def test_corrupt_file_is_reported(tmp_path: Path, document: Any) -> None:
     with pytest.raises(BadInput, match="is not a valid registry auth file"):
         find_credentials("a.example", "app", written(tmp_path / "auth.json", document))

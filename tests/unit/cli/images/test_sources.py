@@ -1,4 +1,4 @@
-"""Registries and layouts as they differ, and as they may lie."""
+"""Image sources: OCI layouts, registry references and default artifact IDs."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_a_layout_is_read_by_tag_and_may_have_one_platform_only(tmp_path: Path) 
         ("example.org/../app:1", None),
     ],
 )
-def test_a_reference_names_its_registry(reference: str, uri: str | None) -> None:
+def test_reference_specifies_its_registry(reference: str, uri: str | None) -> None:
     if uri:
         assert Repository(reference).uri("D") == uri
     else:

@@ -1,4 +1,4 @@
-"""What the check of a release's files reads, and when."""
+"""Integrity checks of a release's files."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_files_are_read_once_a_day_and_when_they_change(
     assert read[4:] == [b"b"]
 
 
-def test_a_list_that_cannot_be_used_proves_nothing(tmp_path: Path) -> None:
+def test_invalid_file_list_does_not_verify_the_release(tmp_path: Path) -> None:
     files, checker = listed(tmp_path, "a"), FileChecker(lambda: 0.0)
     tmp_path.joinpath("list").write_bytes(bytes(100))
     assert checker.find_corruption(files) == "the list of installed files is corrupt"

@@ -1,4 +1,4 @@
-"""The files that an agent and an updating process of different versions share."""
+"""Compatibility of the files shared by different versions of the agent and the updater service."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ def _record(target: Target, measured: Measurement) -> ComponentRecord:
 LATER = _record(replace(PLAIN, release=RELEASE), Measurement(version="2.0", digest=DIGEST))
 
 
-def test_later_fields_are_read_back() -> None:
+def test_newer_fields_round_trip() -> None:
     assert parse_record(encode_record(LATER), ComponentRecord, FILE) == LATER
 
 
-def test_a_soak_and_its_terms_are_read_back() -> None:
+def test_soak_and_its_terms_round_trip() -> None:
     target = replace(
         PLAIN, attempt="a", soak_s=9.0, group=("x", "y"), irreversible_reason="it migrates"
     )
@@ -52,7 +52,7 @@ def test_a_field_of_a_later_version_is_ignored() -> None:
     assert parse_record(content, ComponentRecord, FILE) == LATER
 
 
-def test_the_history_has_no_signatures_and_only_the_payloads_of_the_last_releases() -> None:
+def test_history_omits_signatures_and_retains_only_recent_payloads() -> None:
     history: tuple[Update, ...] = ()
     for name in "123345":
         target = Target(version=name, payload=f"sha256:{name * 64}", release=RELEASE)

@@ -1,4 +1,4 @@
-"""Which releases a node accepts by its pins, and with which grade."""
+"""Release verification against pinned signers, and the resulting verification grade."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.unit.node.updates.verifier_steps import (
 )
 
 
-def test_a_statement_is_the_higher_grade_and_bad_documents_spoil_nothing() -> None:
+def test_statement_outranks_signature_and_invalid_documents_are_ignored() -> None:
     signature, statement = BUILD.signature(DIGEST), BUILD.statement(DIGEST, "2.0", 7)
     bad = (b"", b"\xff", b"[]", b'{"messageSignature": {"signature": "?"}}')
     assert grade_of(ask(target(*bad, signature))) == (Grade.SIGNATURE, "build", 0)
@@ -59,7 +59,7 @@ def test_a_statement_is_the_higher_grade_and_bad_documents_spoil_nothing() -> No
         (target(BUILD.statement(DIGEST, "2.0", 1, "tool")), "signed this artifact as tool 2.0"),
     ],
 )
-def test_a_forged_release_is_refused(desired: Target, cause: str) -> None:
+def test_forged_release_is_rejected(desired: Target, cause: str) -> None:
     found = ask(desired)
     assert (found.proof, cause in found.refusal) == (None, True), found
 
@@ -94,14 +94,14 @@ def test_only_the_file_for_this_platform_is_accepted() -> None:
     assert accepted("m2", platform_list([(here, files["other"])])) == []
 
 
-def test_a_signed_text_that_only_contains_the_line_of_a_platform_is_no_list() -> None:
+def test_signed_text_that_merely_contains_a_platform_line_is_not_a_platform_list() -> None:
     text = f"Withdrawn:\n{OTHER} {oci_architecture(os.uname().machine)}\n"
     digest = sha256_digest(text.encode())
     desired = target(BUILD.signature(digest), digest=digest, payload=OTHER, platform_list=text)
     assert "does not match the signed digest" in ask(desired).refusal
 
 
-def test_a_component_without_a_signer_is_not_pinned_and_unusable_pins_pin_all() -> None:
+def test_component_without_a_signer_is_unpinned_but_invalid_pins_fail_closed() -> None:
     assert not ask(target(), component="other").pins.is_pinned
     unusable = ask(target(BUILD.signature(DIGEST)), "name =", "other")
     assert (unusable.pins.is_pinned, unusable.proof) == (True, None)

@@ -7,7 +7,7 @@ import pytest
 from tools.benchmarks import against
 
 
-def test_every_figure_of_both_builds_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_metrics_of_both_builds_are_shown(monkeypatch: pytest.MonkeyPatch) -> None:
     now = against.Run(3.0, 1.0, "s", {"lost_links": 0, "live": 10, "new": 1})
     before = against.Run(0.0, 2.0, "s", {"lost_links": 0, "live": 2, "old": 4})
     monkeypatch.setattr(against, "run", lambda _, build: now if build == against.ROOT else before)

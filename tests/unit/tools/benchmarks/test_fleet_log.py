@@ -19,12 +19,12 @@ from tools.benchmarks.fleet_log import write_fleet_log
 NOW_S = 1_800_000_000
 
 
-def test_the_same_seed_makes_the_same_fleet() -> None:
+def test_same_seed_produces_the_same_fleet() -> None:
     assert list(fleet(5, NOW_S, seed=3)) == list(fleet(5, NOW_S, seed=3))
     assert list(fleet(5, NOW_S, seed=3)) != list(fleet(5, NOW_S, seed=4))
 
 
-async def test_a_fleets_log_is_read_as_its_nodes_in_their_zones(
+async def test_generated_log_contains_the_nodes_in_their_zones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(under_test, "NODES_A_ZONE", 4)

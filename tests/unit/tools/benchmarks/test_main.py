@@ -29,7 +29,7 @@ def two_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("arguments", "names"), [([], ["one", "two"]), (["two"], ["two"])], ids=["all", "one"]
 )
-def test_a_line_of_json_for_each_and_progress_beside_it(
+def test_each_benchmark_prints_one_json_line_with_separate_progress_output(
     arguments: list[str], names: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert runner.main(arguments) == 0

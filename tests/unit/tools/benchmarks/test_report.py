@@ -7,7 +7,7 @@ import pytest
 from tools.benchmarks.report import line, percentile, report, rounded
 
 
-def test_report_holds_medians_and_the_ratio_to_the_first_baseline() -> None:
+def test_report_contains_medians_and_the_ratio_to_the_first_baseline() -> None:
     result = report("catchup", "events/s", [5.0, 1.0, 3.0], {"a": [2.0, 4.0, 1.5], "b": [10.0]})
     assert result == {
         "benchmark": "catchup",
@@ -19,13 +19,13 @@ def test_report_holds_medians_and_the_ratio_to_the_first_baseline() -> None:
     }
 
 
-def test_further_fields_follow() -> None:
+def test_extra_fields_are_appended() -> None:
     result = report("convergence", "ms", [5.0], {"a": [2.0]}, p99=9.0)
     assert list(result)[-1] == "p99"
     assert result["p99"] == 9.0
 
 
-def test_figures_keep_four_digits() -> None:
+def test_values_are_rounded_to_four_digits() -> None:
     assert rounded(123456.7) == 123500
     assert rounded(0.0123456) == 0.01235
     assert rounded(0) == 0
@@ -34,9 +34,7 @@ def test_figures_keep_four_digits() -> None:
 @pytest.mark.parametrize(
     ("runs", "baselines"), [([], {"a": [1.0]}), ([1.0], {}), ([1.0], {"a": []})]
 )
-def test_nothing_measured_is_nothing_reported(
-    runs: list[float], baselines: dict[str, list[float]]
-) -> None:
+def test_report_requires_measurements(runs: list[float], baselines: dict[str, list[float]]) -> None:
     with pytest.raises(ValueError, match="reports nothing"):
         report("catchup", "events/s", runs, baselines)
 

@@ -13,18 +13,18 @@ from tools.benchmarks import zone_log
 from tools.benchmarks.workload import MIX, facts, values
 
 
-def test_the_same_seed_makes_the_same_facts() -> None:
+def test_same_seed_produces_the_same_records() -> None:
     assert list(facts(50, seed=3)) == list(facts(50, seed=3))
     assert list(facts(50, seed=3)) != list(facts(50, seed=4))
 
 
-def test_facts_are_mixed_as_declared() -> None:
+def test_record_mix_matches_the_declared_proportions() -> None:
     found = Counter(fact.aspect for fact in facts(100))
     assert found == {aspect: 10 * count for aspect, count in Counter(MIX).items()}
     assert found.keys() <= ASPECTS.keys()
 
 
-def test_values_are_of_a_real_events_size() -> None:
+def test_values_have_realistic_sizes() -> None:
     sizes = [len(value) for value in values(200)]
     assert 300 < sum(sizes) / len(sizes) < 420
 
@@ -36,7 +36,7 @@ def test_half_of_a_zones_events_are_committed_one_by_one(monkeypatch: pytest.Mon
     assert events == [*([1] * 10), 10, *([1] * 10), 10]
 
 
-def test_a_zones_log_verifies_elsewhere() -> None:
+def test_generated_zone_log_verifies_on_another_controller() -> None:
     root = root_controller()
     zone = controller_below(root, "edge-zone-a1-control", "edge-zone-a1")
     root.now_ms = time.time_ns() // 1_000_000

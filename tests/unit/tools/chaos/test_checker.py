@@ -123,7 +123,7 @@ def test_a_difference_between_replicas_is_found(difference: dict[str, Any]) -> N
     assert set(checker.check([*RUN, ROOT, replace(ZONE, **difference)])) == {checker.divergences}
 
 
-def test_only_alerts_about_the_past_may_remain() -> None:
+def test_only_alerts_about_past_events_may_remain() -> None:
     assert not verdict(alerts=(("LOG_ROLLED_BACK", "restored"),))
     assert set(verdict(alerts=(("CONTROLLER_DISCONNECTED", "no link"),))) == {checker.open_alerts}
 
@@ -139,7 +139,7 @@ def test_only_alerts_about_the_past_may_remain() -> None:
         (replace(ACKNOWLEDGED, key="c0"), "python has 2 of 3 executed commands"),
     ],
 )
-def test_a_run_in_which_too_little_happened_fails(omitted: Event, message: str) -> None:
+def test_run_with_too_little_activity_fails(omitted: Event, message: str) -> None:
     events = [*RUN, ROOT, ZONE]
     events.remove(omitted)
     assert list(checker.check(events).values()) == [[message]]

@@ -13,7 +13,7 @@ def test_the_seed_determines_the_schedule() -> None:
     assert first == again != other
 
 
-def test_the_opening_hits_the_leader_with_every_kind_of_fault() -> None:
+def test_initial_phase_injects_every_fault_type_into_the_leader() -> None:
     for seed in range(20):
         faults = {fault for step in islice(steps(seed), OPENING_STEPS) for fault in step.faults}
         assert faults >= {Fault(kind, LEADER) for kind in FaultKind}

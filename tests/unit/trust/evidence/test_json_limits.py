@@ -27,12 +27,12 @@ def test_size_is_checked_first() -> None:
 
 
 @pytest.mark.parametrize("opening", [b"[", b'{"a":'])
-def test_deep_nesting_is_refused_without_recursion(opening: bytes) -> None:
+def test_deep_nesting_is_rejected_without_recursion(opening: bytes) -> None:
     assert reason(opening * (MAX_DEPTH + 1)) == "DOCUMENT_TOO_DEEP"
     assert reason(opening * 1_000_000, max_bytes=10_000_000) == "DOCUMENT_TOO_DEEP"
 
 
-def test_brackets_in_texts_do_not_nest() -> None:
+def test_brackets_in_strings_do_not_count_as_nesting() -> None:
     assert read(json.dumps("[" * 100).encode()) == "[" * 100
     assert read(json.dumps('\\"' + "{" * 100).encode()) == '\\"' + "{" * 100
 
@@ -42,7 +42,7 @@ def test_number_of_values_is_bounded() -> None:
     assert reason(b"[" + b"{}," * 2000 + b"1]") == "DOCUMENT_TOO_FULL"
 
 
-def test_a_name_that_stands_twice_is_refused() -> None:
+def test_duplicate_key_is_rejected() -> None:
     assert reason(b'{"a": 1, "b": {"x": 1, "x": 2}}') == "DOCUMENT_AMBIGUOUS"
     assert reason(b'{"a": 1, "\\u0061": 2}') == "DOCUMENT_AMBIGUOUS"
 
@@ -51,7 +51,7 @@ def test_a_name_that_stands_twice_is_refused() -> None:
     "data",
     [b"", b"nul", b"[1", b"NaN", b"[Infinity]", b"1e999", b"9" * 100, b"[1] [2]", b"'a'", b'"a\n"'],
 )
-def test_what_is_no_strict_json_is_refused(data: bytes) -> None:
+def test_non_strict_json_is_rejected(data: bytes) -> None:
     assert reason(data) == "DOCUMENT_NO_JSON"
 
 
@@ -60,7 +60,7 @@ def test_text_must_be_unicode(data: bytes) -> None:
     assert reason(data) == "DOCUMENT_NO_UNICODE"
 
 
-def test_refusals_name_what_the_document_is_in_words_for_people() -> None:
+def test_errors_include_a_readable_document_name() -> None:
     """None of them repeats a message of Python."""
     for data, words in {
         b"": "the document is empty",
@@ -74,5 +74,5 @@ def test_refusals_name_what_the_document_is_in_words_for_people() -> None:
     assert read(b'\xef\xbb\xbf{"a": 1}') == {"a": 1}
 
 
-def test_unclosed_text_takes_no_time() -> None:
+def test_unterminated_string_is_rejected_quickly() -> None:
     assert reason(b'"' + b"\\" * 9_999) == "DOCUMENT_NO_JSON"

@@ -1,4 +1,4 @@
-"""Pins, and the successions by which they change."""
+"""Signer pins and the signed successions that update them."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ def generation(number: int, *owners: Signer, name: str = "plant") -> str:
 FIRST = read_pins(generation(1, ALICE, BOB, CAROL).encode())
 
 
-def test_a_key_counts_for_its_components_only() -> None:
+def test_key_is_valid_only_for_its_components() -> None:
     assert [*FIRST.keys_for("modem")] == ["vendor"]
     assert (FIRST.covers("app"), FIRST.covers("other")) == (True, False)
     assert read_pins(pins(VENDOR.pinned("*")).encode()).covers("other")
 
 
-def test_several_successions_are_followed_in_any_order_and_a_gap_stops_them() -> None:
+def test_successions_are_accepted_in_any_order_up_to_the_first_gap() -> None:
     chain = [
         succession(generation(2, BOB, CAROL, DAVE), [ALICE, BOB]),
         succession(generation(3, CAROL, DAVE), [DAVE, CAROL]),
@@ -51,11 +51,11 @@ def test_several_successions_are_followed_in_any_order_and_a_gap_stops_them() ->
     ],
     ids=["too few", "one twice", "a vendor", "the new", "the same", "a gap", "other pins"],
 )
-def test_no_other_succession_is_followed(text: str, signers: list[Signer]) -> None:
+def test_invalid_successions_are_not_applied(text: str, signers: list[Signer]) -> None:
     assert apply_successions(FIRST, [succession(text, signers)]) == (FIRST, [])
 
 
-def test_signers_who_were_removed_cannot_sign_another_history() -> None:
+def test_removed_signers_cannot_sign_an_alternative_history() -> None:
     honest = succession(generation(2, CAROL, DAVE), [ALICE, BOB])
     forks = [succession(generation(number, ALICE, BOB), [ALICE, BOB]) for number in (2, 3)]
     assert apply_successions(FIRST, [honest, *forks])[1] == [honest]
@@ -81,6 +81,6 @@ def test_signers_who_were_removed_cannot_sign_another_history() -> None:
     ],
     ids=range(11),
 )
-def test_unusable_pins_say_why(text: str, cause: str) -> None:
+def test_invalid_pins_report_the_reason(text: str, cause: str) -> None:
     with pytest.raises(ValueError, match=cause):
         read_pins(text.encode())
