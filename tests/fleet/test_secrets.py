@@ -137,7 +137,7 @@ def test_an_air_gapped_zone_gets_inherited_secrets_but_not_those_of_a_sibling(fl
     carry(root, island)
     node = fleet.add_node("edge-1", island)
     events = "get history edge-1 --type events -o json"
-    assert "island-control lacks key global/" in island.ctl(events).out
+    assert "island-control does not have key global/" in island.ctl(events).out
     assert "secret_key.published" in island.ctl("get audit").out
 
     carry(island, root)

@@ -47,7 +47,7 @@ def test_outcome_is_unknown_if_a_batch_fails_in_its_second_domain(fleet: Fleet) 
 
 
 def test_outcome_is_unknown_if_key_rotation_fails_after_committing(fleet: Fleet) -> None:
-    with patch.object(KeySharing, "settle", side_effect=LogUnavailable("no quorum")):
+    with patch.object(KeySharing, "reconcile", side_effect=LogUnavailable("no quorum")):
         reason = failure_reason(fleet.root.api.RotateSigningKey, RotateSigningKeyRequest())
 
     assert reason == "OUTCOME_UNKNOWN"

@@ -89,7 +89,9 @@ def test_a_sqlite_backup_is_restored_to_etcd_but_never_over_another_log(
         ctl, backup = Ctl.at(federation, "global"), str(tmp_path / "backup.tar")
         command = ("restore", backup, f"--config={federation.config_path('global')}")
         ctl("create", "policy", "global/before", "--config", "app:a=1")
-        omission = f"omitted: trust.signing_key ({federation.signing_key('global')} is secret"
+        omission = (
+            f"omitted: trust.signing_key ({federation.signing_key('global')} contains secrets"
+        )
         assert omission in ctl("backup", "create", "--out", backup).out
         assert "stop the controller first" in run_controller(*command, code=1).err
 

@@ -1,4 +1,4 @@
-"""Types for declaring actions. An action is a souverixctl command plus the form fields that supply its arguments."""
+"""Types for declaring actions. An action is a `souverixctl` command plus the form fields that supply its arguments."""
 
 from __future__ import annotations
 

@@ -114,7 +114,7 @@ class CommandLine:
         }
 
     def format_command(self, arguments: Sequence[str]) -> str:
-        """Returns the shell-quoted souverixctl command with the given arguments."""
+        """Returns the shell-quoted `souverixctl` command with the given arguments."""
         return shlex.join([*self._path, *arguments])
 
     def _build_arguments(self, values: FormValues) -> list[str]:

@@ -1,4 +1,4 @@
-"""Runs a souverixctl command with a user's API client, and records its requests and replies."""
+"""Runs a `souverixctl` command with a user's API client, and records its requests and replies."""
 
 from __future__ import annotations
 

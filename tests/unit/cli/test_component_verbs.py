@@ -37,7 +37,7 @@ async def test_package_query_reports_unknown_nodes_and_the_reason(
     )
     address = await serve(controller)
     plain = await ctl("get", "affected-nodes", LOG4J, "[2.0,2.17.1)", "--server", address)
-    assert "0 of 4 nodes affected, 1 not" in plain.out
+    assert "0 of 4 nodes affected, 1 unaffected" in plain.out
     assert "unknown: 3 with an SBOM that does not cover this package type" in plain.out
     assert "use --unknown to list" in plain.err
     named = await ctl(
@@ -79,5 +79,5 @@ async def test_lineage_shows_host_releases_and_missing_data(
     ran = await ctl("get", "sboms", "n1", "--component", "web", "--server", await serve(controller))
     assert [line.split()[0] for line in ran.out.splitlines()[1:]] == ["(host)", "web", "web"]
     assert "cannot be compared" in ran.err
-    assert "run now: modem" in ran.err
+    assert "running version of these components: modem" in ran.err
     assert controller.requests(artifact_pb2.GetSbomLineageRequest)[0].component == "web"

@@ -236,7 +236,9 @@ async def test_each_status_has_its_exit_code_and_a_next_step(
     assert ran.exit_code == exit_code
     assert ran.out == ""
     assert f"error: {code.name}: as scripted" in ran.err
-    assert "next step: " in ran.err
+    # These codes have no default hint, because the remedy depends on the server's message.
+    codes_without_hint = (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.FAILED_PRECONDITION)
+    assert ("next step: " in ran.err) == (code not in codes_without_hint)
     assert "Traceback" not in ran.err
 
 

@@ -225,12 +225,12 @@ async def test_a_node_in_another_domain_is_not_moved(
     address = await serve(controller)
     shown = await ctl("diff", "-f", fleet, "--server", address)
     assert shown.exit_code == ExitCode.DIFFERENT
-    assert "it is in a2, not in a1" in shown.out
+    assert "is in domain a2, but the file specifies a1" in shown.out
     printed = await ctl("diff", "-f", fleet, "-o", "json", "--server", address)
     (change,) = json.loads(printed.out)["changes"]
     assert (change["action"], change["resource"]) == ("change", "node n1")
     assert change["fields"] == {"domain": {"before": "a2", "after": "a1"}}
-    assert "it is in a2, not in a1" in change["blocker"]
+    assert "is in domain a2, but the file specifies a1" in change["blocker"]
     ran = await ctl("apply", "-f", fleet, "--server", address)
     assert ran.exit_code == ExitCode.FAILED
     assert "souverixctl set placement n1 --domain a1" in ran.err
@@ -271,7 +271,7 @@ async def test_terminal_prompts_before_the_first_change(
             "policies: []",
             "document 1: the document does not declare exactly one resource .*keys: policies",
         ),
-        ("- 1", "document 1: it is not a mapping"),
+        ("- 1", "document 1: the document is not a mapping"),
         ("owner: [a]", "document 1: owner must be a non-empty string"),
         ("owner: a\n---\nowner: b", r"multiple owners: a \(.*document 1\), b \(.*document 2\)"),
         (

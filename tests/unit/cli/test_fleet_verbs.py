@@ -418,7 +418,7 @@ async def test_a_domain_needs_an_id_and_a_parent(
     address = await serve(controller)
     no_parent = await ctl("create", "domain", "a3", "--server", address)
     assert no_parent.exit_code == ExitCode.USAGE
-    assert "no parent" in no_parent.err
+    assert "requires a parent" in no_parent.err
     ran = await ctl(
         "create", "domain", "a3", "--parent", "region-a", "--kind", "edge_zone", "--server", address
     )

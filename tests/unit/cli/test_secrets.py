@@ -158,7 +158,7 @@ def test_with_tls_the_node_certificate_must_certify_the_encryption_key(
     for key, cause in (
         (exchanged, "signature does not match the certificate"),
         (reconnect_pb2.EncryptionKey(public_key=PUBLIC_KEY), "no accompanying certificate"),
-        (confirmed(certificate_tree, "n2"), "the certificate belongs to .*n2"),
+        (confirmed(certificate_tree, "n2"), "does not match the certificate of .*n2"),
         (confirmed(certificate_tree, "n1", Kind.USER), "the certificate belongs to .*user/n1"),
         (
             confirmed(certificate_tree, "n1", domain="edge-zone-a2"),

@@ -130,7 +130,7 @@ async def test_rotation_identifies_tpm_enrollments_by_node_name(
     await until(lambda: TRUST_CHAIN.read(site.state, DOMAIN, "nodes/n1"))
     demand = PhaseRequirements(await until(lambda: read_domain_trust(site.state, DOMAIN)))
     monkeypatch.setitem(vars(demand), "outgoing_keys", {certificate_key_hash(node.own.ca_chain[0])})
-    others = MagicMock(recovery=timedelta(days=1))
+    others = MagicMock(recovery_window=timedelta(days=1))
     search = StragglerSearch(site.zone.replica, others, others, others, others)
     found = [each.straggler.principal async for each in search._check_nodes(demand)]  # noqa: SLF001
     assert found == ["node:n1", "node:n2"]

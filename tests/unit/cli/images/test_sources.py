@@ -43,7 +43,7 @@ def test_a_layout_is_read_by_tag_and_may_have_one_platform_only(tmp_path: Path) 
     tmp_path.joinpath("blobs", absent["digest"].replace(":", "/")).unlink()
     reader = ImageReader(Layout(f"oci:{tmp_path}@{digest}"))
     assert reader.images(["arm64"]) == [blobs.image(digest, "arm64")]
-    with pytest.raises(BadInput, match="lacks sha256:"):
+    with pytest.raises(BadInput, match=r"blob sha256:\w+ not found"):
         reader.images(())
 
 

@@ -49,7 +49,7 @@ def test_every_file_setting_is_covered(tmp_path: Path) -> None:
     path.write_text(CONFIG)
     named = {each.setting: each for each in list_referenced_files(load_config(path))}
     declared = re.findall(
-        r"#: (?:PEM file|JSON file|File |The signed genesis)[^\n]*\n(?:    #:[^\n]*\n)*    (\w+):",
+        r"#: (?:PEM file|PEM CA bundle|JWKS file|File )[^\n]*\n(?:    #:[^\n]*\n)*    (\w+):",
         "".join(path.read_text() for path in Path(sections.__file__).parent.glob("*.py")),
     )
     assert len(declared) >= 15

@@ -83,7 +83,7 @@ async def test_new_link_resends_nothing_that_the_agent_already_has(tmp_path: Pat
         await correct(served)
         await declare_version(served, "", log="info")
         await until(lambda: app_state(fact(served, "actual_state")).config_hash)
-        with patch.object(Dispatcher, "answered") as lost_answer:
+        with patch.object(Dispatcher, "on_result") as lost_answer:
             ping = await issue(served, NODE)
             await until(lambda: lost_answer.called)
         await served.clock.advance(seconds=3)

@@ -81,7 +81,7 @@ def test_a_node_is_read_again_unless_the_change_is_known_to_be_small(
     told: list[NodeChange] = []
     with (
         patch.object(
-            Summarizer, "summarise", autospec=True, side_effect=Summarizer.summarize
+            Summarizer, "summarize", autospec=True, side_effect=Summarizer.summarize
         ) as read,
         follower.live.listen(lambda _, change: told.append(change)),
     ):

@@ -246,7 +246,7 @@ async def test_rows_in_another_format_are_rebuilt(
     path: Path, fleet: RandomFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await stored(path, fleet)
-    monkeypatch.setattr(LiveColumns, "form", "another")
+    monkeypatch.setattr(LiveColumns, "format_id", "another")
     life = Life(path, fleet.controller)
     await life.begin()
     assert len(life.live.columns) == 0

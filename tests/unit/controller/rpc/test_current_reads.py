@@ -112,7 +112,7 @@ async def test_current_list_waits_for_nodes_that_it_would_otherwise_omit(
     fleet: Any = Stub(top.channel)
     monkeypatch.setattr(current_reads, "PENDING_TIMEOUT_S", 0.0)
     with monkeypatch.context() as behind:
-        behind.setattr(top.replica.nodes, "work", lambda most: False)
+        behind.setattr(top.replica.nodes, "refresh_slice", lambda most: False)
         behind.setattr(top.replica.nodes, "read_now", lambda subject: None)
         await fleet.CreateNode(node_pb2.CreateNodeRequest(node_id="n1"), metadata=PRINCIPAL)
         reply = await read(top, "global", ())

@@ -78,7 +78,9 @@ async def kept_alive(etcd: Etcd, *, until_s: float, ttl_s: float = TTL_S) -> Asy
     """A lease that is valid until a time, unless a ping prolongs it."""
     async with grpc.aio.insecure_channel(etcd.address) as channel:
         member = SimpleNamespace(address=etcd.address, lease=rpc.LeaseStub(channel))
-        connection = Mock(spec=EtcdConnection, metadata=(), member=AsyncMock(return_value=member))
+        connection = Mock(
+            spec=EtcdConnection, metadata=(), get_member=AsyncMock(return_value=member)
+        )
         lease = Lease(connection, 7, ttl_s, until_s - ttl_s)  # type: ignore[arg-type]
         lease.keep_alive()
         yield lease

@@ -82,7 +82,7 @@ async def test_owner_and_expiry_are_read_from_the_certificate(
         controller.stub.RevokeCertificate(revoking(certificate=to_der(leaf), domain=ROOT), **ADMIN)
     )
     assert (code, info.metadata["domain"]) == (grpc.StatusCode.INVALID_ARGUMENT, "region-a")
-    assert "not of global" in text
+    assert "domain region-a, not global" in text
 
 
 async def test_machine_certificate_revocation_outlives_its_renewals(

@@ -97,7 +97,7 @@ async def test_unusable_ca_file_is_rejected_with_its_path(top: Top) -> None:
     zone = authority_below(top.authority(ROOT), "zone", top.now)
     many = [top.authority(ROOT)] * (MAX_CAS + 1)
     for said, pem in (
-        ("no certificate", b"-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----\n"),
+        ("invalid PEM certificate", b"-----BEGIN CERTIFICATE-----\nx\n-----END CERTIFICATE-----\n"),
         ("expected 1 to 4", to_pem([zone.certificate])),
         ("expected 1 to 4", to_pem(each.certificate for each in many)),
         ("root", to_pem(top.foreign().intermediates)),

@@ -417,4 +417,4 @@ async def test_measured_date_that_exceeds_its_limit_raises_an_item_without_a_new
     item = await the_item(root)
     assert utc_now() >= outside_from
     assert item.kind == attention_pb2.ATTENTION_KIND_NODE_DRIFT
-    assert "policy global/gateways requires at least 1h ahead" in item.cause
+    assert "policy global/gateways requires at least 1h in the future" in item.cause

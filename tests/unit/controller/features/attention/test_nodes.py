@@ -295,7 +295,7 @@ def test_out_of_range_value_is_reported_with_its_limit_and_start_time(node: Node
     assert node.check() == CheckResult((), START_MS + HOUR_MS)
     found = node.only(NODE_DRIFT, START_MS + 5 * HOUR_MS)
     assert found.since_ms == START_MS + HOUR_MS
-    limit = f"policy {ROOT}/gateways requires at least 1d ahead"
+    limit = f"policy {ROOT}/gateways requires at least 1d in the future"
     assert f"drifted fields: measured.gateway.certificate_end ({end}; {limit});" in found.message
 
 

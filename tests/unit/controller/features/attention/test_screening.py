@@ -69,7 +69,7 @@ class Fed(Follower):
             histories=self.histories,
             config=SimpleNamespace(attention=RULES, controller=SimpleNamespace(domain=ROOT)),
             telemetry=SimpleNamespace(instrument=lambda _: lambda *e: self.errors.append(e)),
-            replayed=lambda: asyncio.sleep(0),
+            wait_until_replayed=lambda: asyncio.sleep(0),
         )
         return AttentionFeed(replica, list, Signals())
 
@@ -153,7 +153,7 @@ def test_lagging_and_late_starting_feeds_converge(seed: int) -> None:
                 if fleet.chance.random() < 0.3:
                     fed.live.refresh_slice(1)
                 if fleet.chance.random() < 0.5:
-                    with patch.object(feed_module, "MAX_SETTLED", 1):
+                    with patch.object(feed_module, "MAX_INLINE_SOURCES", 1):
                         await fed.feed.process_pending()
                 if number % 20 == 0:
                     expected = without_first_seen(fed.plain_items())
@@ -215,7 +215,7 @@ async def test_item_does_not_retain_a_report_that_the_read_model_skipped() -> No
         fed.write(NODES[:1], report(node_pb2.RUNTIME_HEALTH_DEGRADED))
         fed.settle()
         fed.write(NODES[:1], report(node_pb2.RUNTIME_HEALTH_FAILED))
-        with patch.object(fed.live, "work", return_value=False):
+        with patch.object(fed.live, "refresh_slice", return_value=False):
             await fed.feed.process_pending()
         fed.write(NODES[:1], report(node_pb2.RUNTIME_HEALTH_DEGRADED))
         (item,) = await fed.items(fed.feed)

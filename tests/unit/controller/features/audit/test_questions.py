@@ -120,7 +120,10 @@ async def test_principal_filter_does_not_change_the_caller(top: Controller) -> N
     assert "user:tester" in (await ctl(*ask)).out
     assert "user:tester" in (await ctl(*ask, "--by", "tester")).out
     assert "user:tester" not in (await ctl(*ask, "--by", "nora")).out
-    assert "match on Tuesday, 2020-02-25 (UTC)" in (await ctl(*ask, "--on", "2020-02-25")).err
+    assert (
+        "no matching audit entries on Tuesday, 2020-02-25 (UTC)"
+        in (await ctl(*ask, "--on", "2020-02-25")).err
+    )
 
 
 async def test_mistyped_policy_is_distinguished_from_an_empty_result(top: Controller) -> None:

@@ -100,7 +100,7 @@ async def test_restoring_on_behalf_of_the_master_requires_autonomy(pair: Pair) -
 async def test_invalid_restorations_are_rejected_with_a_reason(pair: Pair) -> None:
     conflict = await pair.disagree()
     call = pair.zone.api.restore_conflict_value
-    with pytest.raises(InvalidWrite, match="has no value of stranger"):
+    with pytest.raises(InvalidWrite, match="has no value from stranger"):
         await call(restore(conflict, "stranger"), as_caller())
     with pytest.raises(InvalidWrite, match="has no value 99 of global-control"):
         await call(restore(conflict, pair.top.name, sequence=99), as_caller())

@@ -137,7 +137,7 @@ async def test_id_of_a_retired_child_cannot_be_reused(parent: Enrolling) -> None
     await parent.stub.RetireDomain(retire)
     assert not children(parent)
     for token in (used, spare):
-        with pytest.raises(JoinRejected, match="is retired"):
+        with pytest.raises(JoinRejected, match="has since been retired"):
             await child.join(token)
     _, _, text = await refusal(parent.stub.CreateJoinToken(request_for(CONTROLLER, name="zone-1")))
     assert "is retired" in text

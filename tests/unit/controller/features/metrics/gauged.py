@@ -36,7 +36,7 @@ async def gauging(
     attention = AttentionFeed(root.replica, list, Signals())
     attention.queue.put("disk", [FULL_DISK])
     attention.queue.refresh()
-    webhook = Mock(waits_s=lambda: 12.5)
+    webhook = Mock(delivery_delay_s=lambda: 12.5)
     webhook.name = "webhook/oncall"
     readers = [
         attention.gauges,

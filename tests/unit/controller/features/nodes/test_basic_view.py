@@ -98,7 +98,7 @@ async def test_a_list_shows_changes_that_the_columns_do_not_have_yet(
         await root.stub.CreateNode(node_pb2.CreateNodeRequest(node_id=node, spec=spec))
         await write(node, ACTUAL_STATE, node_pb2.ActualState(components=running_app("1")))
     await root.stub.ListNodes(node_pb2.ListNodesRequest())
-    monkeypatch.setattr(LiveColumns, "work", lambda *_: False)
+    monkeypatch.setattr(LiveColumns, "refresh_slice", lambda *_: False)
     await write("b", LINK_STATE, connectivity_pb2.LinkState(mode="CONNECTIVITY_MODE_AUTONOMOUS"))
 
     reply = await root.stub.ListNodes(node_pb2.ListNodesRequest(view=node_pb2.NODE_VIEW_BASIC))

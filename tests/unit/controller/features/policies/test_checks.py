@@ -480,7 +480,7 @@ async def test_check_sees_node_changes_before_the_read_model_does(
 ) -> None:
     await update(zone, FLEET_ADMIN, "spec.tags", spec={})
     await zone.here.replica.nodes.catch_up()
-    monkeypatch.setattr(zone.here.replica.nodes, "work", lambda most: False)
+    monkeypatch.setattr(zone.here.replica.nodes, "refresh_slice", lambda most: False)
     await update(zone, FLEET_ADMIN, "spec.tags", spec=PINNED)
     with pytest.raises(AccessDenied, match=LEAVING):
         await job(zone, ADMIN, app=MINE)

@@ -165,7 +165,9 @@ async def test_user_can_renew_before_the_controller_switches_its_certificate(
     name = tree.federation.certificates.server_name(ZONE)
     context = Context(server=tree.federation.server(ZONE), tls=str(bob.directory), server_name=name)
     assert issuer is not None
-    monkeypatch.setattr("controller.pki.renewal.OwnRenewal._is_due", lambda _: False)
+    monkeypatch.setattr(
+        "controller.pki.renewal.ControllerCertificateRenewer._is_due", lambda _: False
+    )
     await to_thread(tree.operator.start, ZONE)
     await to_thread(tree.operator.advance, ZONE, SWITCH)
     await until(

@@ -158,7 +158,7 @@ Happening = tuple[str, tuple[str, ...], int | None]
 def played(happenings: list[Happening], places: int) -> Zone:
     """Plays the happenings, each followed by some time. Then all nodes connect, and answer what they have got."""
     with (
-        patch.object(window, "PLACES", places),
+        patch.object(window, "MAX_SLOTS", places),
         patch.object(deliverer, "MAX_WORK_PER_TICK", places),
     ):
         zone = Zone(6)

@@ -37,7 +37,7 @@ async def test_cli_imports_and_lists_feeds(root: Controller, tmp_path: Path) -> 
     assert "skipped 3.json: the record is not valid JSON" in good.err
     assert "--complete" in (await create(archive(2, 1))).err
     assert "--complete" not in (await create(archive(2, 1), "--complete")).err
-    assert re.search(r"PyPI +3 .* old", (await run("get", "feeds")).out)
+    assert re.search(r"PyPI +3 .* stale", (await run("get", "feeds")).out)
 
 
 async def test_corrupt_stored_record_raises_an_attention_item(root: Controller) -> None:

@@ -105,13 +105,13 @@ async def test_plan_lists_fixed_introduced_remaining_and_unknown_vulnerabilities
     await runs(root, "n2", "1", digest="")
     assert sorted(map(vulnerability_lines, (await plan(root, "3")).vulnerability_changes)) == [
         [
-            "introduces CVE-2026-1002 (critical), CVE-2026-1003 (unknown)",
-            "unknown: version 1: the nodes' measurements match no registered release",
-        ],
-        [
             "fixes CVE-2026-1001 (high)",
             "introduces CVE-2026-1002 (critical)",
             "does not fix CVE-2026-1003 (unknown)",
+        ],
+        [
+            "introduces CVE-2026-1002 (critical), CVE-2026-1003 (unknown)",
+            "unknown: version 1: the nodes' measurements match no registered release",
         ],
     ]
 
