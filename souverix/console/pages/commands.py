@@ -44,7 +44,7 @@ async def show_command(
         "deliveries": deliveries,
         "offers": [ActionButton("cancel-command", disabled_reason)],
     }
-    return PageView("command", f"Command: {format_action(command.action)}", values, command.domain)
+    return PageView("command", f"Command: {format_action(command.action)}", values)
 
 
 def format_action(action: command_pb2.Action) -> str:

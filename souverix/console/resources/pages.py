@@ -41,7 +41,7 @@ _CREATE_ACTIONS = {"token": "add-node"}
 
 #: Display labels for CLI headings and API field names that would be unclear in the console.
 _LABELS = {
-    "age": "updated", "at": "controller", "last controller": "controller", "marks": "notes",
+    "age": "updated", "last controller": "controller", "flags": "notes",
     "binding": "name", "create time": "created", "subtree": "including subdomains",
     "update principal": "updated by", "update time": "updated", "id": "name",
     "min battery pct": "minimum battery charge (%)",
@@ -86,7 +86,7 @@ def _kind_title(kind_name: str) -> str:
         _MENU_TITLES.get(_path_segment(kind_name))
         or _path_segment(kind_name).replace("-", " ").capitalize()
     )
-    return title.replace("Tpm", "TPM")
+    return title.replace("Tpm", "TPM").replace("Vex", "VEX")
 
 
 def _show_index(domain: str) -> PageView:

@@ -379,3 +379,8 @@ def test_trust_chain_without_a_tpm_is_not_shown_as_hardware_backed(stage: Stage)
     assert "self-reported" in text
     assert "unverified" in text
     assert "hardware-verified" not in text
+
+
+def test_a_conflicted_policy_links_to_its_conflict(stage: Stage) -> None:
+    page = stage.http(HARBOUR_ADMIN).get(f"{HERE}/policies").text
+    assert f'href="{HERE}/conflicts"><span class="badge bad">in conflict' in page

@@ -219,7 +219,8 @@ class GraphLayout:
         if tree.has_traffic:
             shape.y, y = top + (tree.own_height - shape.height) // 2, top + tree.own_height
         else:
-            shape.y = top + (tree.height - shape.height) // 2
+            # In a very tall band, keep the root within the first screen.
+            shape.y = top + (min(tree.height, SCREEN_HEIGHT) - shape.height) // 2
             y = top + (tree.height - tree.children_height) // 2
         self.shapes.append(shape)
         for index, child in enumerate(tree.children):
