@@ -52,7 +52,7 @@ def test_ages_are_shown_in_whole_units(seconds_ago: float, text: str) -> None:
     assert format_age(shown) == text
 
 
-def test_missing_time_is_shown_as_empty() -> None:
+def test_missing_time_is_shown_as_a_dash() -> None:
     assert format_age(None) == "-"
     assert format_age(Timestamp()) == "-"
 

@@ -176,7 +176,7 @@ async def test_updates_finished_while_the_agent_was_down_are_reported_once(tmp_p
     assert told == ["1", "2", "3", "4"]
 
 
-async def test_command_fails_if_no_updater_handles_the_component(
+async def test_command_fails_if_the_updater_service_is_not_running(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("souverix.node.work.components.POLL_S", 0.01)

@@ -404,7 +404,7 @@ def test_challenge_of_the_wrong_size_closes_the_stream() -> None:
     assert effects[-1].trigger is LinkTrigger.PROTOCOL_ERROR
 
 
-def test_new_timing_is_acknowledged_immediately_and_then_applied() -> None:
+def test_new_timing_triggers_an_immediate_heartbeat_and_then_applies() -> None:
     link = without_heartbeat(linked())
     timing = nodelink_pb2.HeartbeatTiming(
         heartbeat_interval=duration(40), silence_limit=duration(60)

@@ -137,7 +137,9 @@ def test_file_is_not_overwritten_unless_allowed(tmp_path: Path) -> None:
         write_file(tmp_path / "missing" / "file", b"", private=True)
 
 
-def test_identity_is_written_atomically(certificate_tree: CertificateTree, tmp_path: Path) -> None:
+def test_identity_file_starts_with_the_private_key(
+    certificate_tree: CertificateTree, tmp_path: Path
+) -> None:
     key = new_tls_key()
     zone = certificate_tree.authorities["edge-zone-a1"]
     leaf = zone.issue(key.public_key(), Kind.USER, "alice", certificate_tree.made_at)

@@ -228,7 +228,7 @@ def test_applications_are_limited_in_number_and_cannot_replace_configured_compon
     assert "own" not in node.components
 
 
-def test_version_alone_adds_no_application_and_a_wrong_updater_blocks_no_version(
+def test_version_alone_adds_no_application_and_updater_mismatch_is_ignored(
     node: Node,
 ) -> None:
     node.follow(node.release("1"))

@@ -163,7 +163,7 @@ def test_failed_verb_is_ignored_if_the_version_is_installed(program: Program) ->
     assert program.set_target(Target(version="1")) == [UpdateState.SUCCEEDED]
 
 
-def test_updater_that_kills_its_process_is_not_retried_forever(program: Program) -> None:
+def test_repeatedly_interrupted_update_is_rolled_back(program: Program) -> None:
     program.set_target(Target(version="1"))
     target, previous = Target(version="2"), Target(version="1")
     update = Update(target=target, previous=previous, state=UpdateState.APPLYING)

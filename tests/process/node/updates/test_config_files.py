@@ -211,7 +211,7 @@ def test_a_full_disk_changes_no_file_and_the_update_waits(host: Host) -> None:
 
 
 @pytest.mark.parametrize("directory", ["/srv", "/srv/a", "/srv/a/releases", "/srv/b/x", "/etc/b/x"])
-def test_owner_cannot_allow_paths_that_belong_to_an_updater_or_another_component(
+def test_config_directory_cannot_overlap_updater_or_component_directories(
     directory: str,
 ) -> None:
     components = {

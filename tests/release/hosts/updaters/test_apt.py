@@ -226,7 +226,7 @@ def test_update_and_rollback(updater: Updater, place: Path, old: Target) -> None
     assert running(place) == '1:1.0~rc1{"version": "1:1.0~rc1"}'
 
 
-def test_package_configuration_failure_is_handled(
+def test_half_configured_package_fails_and_can_be_rolled_back(
     updater: Updater, place: Path, old: Target
 ) -> None:
     new = package(place, "2.0", FAILS)
@@ -269,7 +269,7 @@ def test_recovers_from_an_interrupted_dpkg_run(
     assert updater.inspect()["version"] == "2.0"
 
 
-def test_concurrent_package_installation_is_handled(
+def test_update_waits_for_the_dpkg_lock(
     updater: Updater, place: Path, machine: Machine, start_process: ProcessStarter
 ) -> None:
     new = package(place, "2.0")
@@ -300,7 +300,9 @@ def test_corrupt_package_is_reinstalled(updater: Updater, machine: Machine, old:
     assert updater.measure().digest == old.digest
 
 
-def test_same_version_with_different_content(updater: Updater, place: Path, old: Target) -> None:
+def test_same_version_with_different_content_is_installed_and_rolled_back(
+    updater: Updater, place: Path, old: Target
+) -> None:
     other = package(place / "other", old.version, ":")
     updater.do("stage", "apply", target=other)
     assert updater.measure().digest == other.digest

@@ -139,7 +139,7 @@ def test_update_of_a_device_that_requires_a_restart(updater: Updater, webcam: We
     updater.do("rollback", target=webcam.firmware("1.2.2"))
 
 
-def test_missing_devices_and_firmware_are_handled(updater: Updater, webcam: Webcam) -> None:
+def test_missing_device_or_firmware_fails_the_update(updater: Updater, webcam: Webcam) -> None:
     assert updater.call("apply", Target("1.2.4"))[0] not in {DONE, NOT_NOW}
     required = updater.call("rollback", Target("1.2.4"), SOUVERIX_CONTENT_REQUIRED="yes")
     assert required == (REFUSED, "no firmware cabinet file is available for this version\n")

@@ -196,7 +196,7 @@ def test_recovers_from_a_kill_while_stopping_the_old_container(
     wait_until(lambda: machine.call("test", "-e", process).returncode != 0, "the old one is gone")
 
 
-def test_unavailable_images_are_handled(updater: Updater, place: Path) -> None:
+def test_unavailable_image_is_rejected_or_postponed(updater: Updater, place: Path) -> None:
     assert updater.call("stage", Target("2.0", write_config(place / "x")))[0] == REFUSED
     updater.environment["IMAGE"] = "localhost:1/gateway"  # nobody listens there
     refusal = updater.call("stage", Target("2.0"), SOUVERIX_CONTENT_REQUIRED="yes")

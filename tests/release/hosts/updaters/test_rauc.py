@@ -197,7 +197,7 @@ def test_different_bundle_with_the_same_version_is_installed(
     assert updater.inspect() == running(device, "1.0")
 
 
-def test_version_that_fails_to_boot_is_handled(updater: Updater, device: Device) -> None:
+def test_version_that_fails_to_boot_is_rejected(updater: Updater, device: Device) -> None:
     bad = device.bundle("3.0")
     updater.do("stage", target=bad)
     assert updater.call("apply", bad)[0] == NOT_NOW
