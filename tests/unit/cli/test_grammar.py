@@ -81,7 +81,7 @@ def test_an_option_takes_the_same_kind_of_value_everywhere() -> None:
     assert not {name: found for name, found in values.items() if len(found) > 1}
 
 
-def test_no_command_gives_an_option_of_the_program_another_meaning() -> None:
+def test_global_options_have_the_same_meaning_in_every_command() -> None:
     shared = options_of(program)
     del shared["--version"]  # Only valid without a command.
     for path, command in COMMANDS.items():
