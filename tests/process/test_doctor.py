@@ -165,8 +165,15 @@ def test_every_failure_is_reported_with_a_fix(site: Site, tmp_path: Path) -> Non
     stranger = LocalCertificates(tmp_path / "other", [(ROOT, ""), (ZONE, ROOT)])
     foreign = stranger.leaf(ZONE, Kind.NODE, "edge-1")
     named(site.node(tls=foreign), "tls", "not signed by a trusted root CA", "another federation")
-    named(site.node(federation.address(ROOT)), "tls", "global-control of", "correct controllers")
-    named(site.node(federation.enrollment_address(ZONE)), "role", "for enrollment", "the port")
+    named(
+        site.node(federation.address(ROOT)),
+        "tls",
+        "global-control in domain",
+        "correct controllers",
+    )
+    named(
+        site.node(federation.enrollment_address(ZONE)), "role", "serves only enrollment", "the port"
+    )
     (tmp_path / "ahead").write_text("1200")
     bent = [sys.executable, "-m", "tests.process.bent_clock", tmp_path / "ahead", NODE]
     command = [*map(str, (*bent, *site.node_words()))]

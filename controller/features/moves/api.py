@@ -260,7 +260,7 @@ class MoveService(ServicePart):
                 "parent", "must have its own controller and be outside the domain being moved"
             )
         if source.parent == move.parent:
-            raise InvalidField("parent", f"is already the parent of {move.source}")
+            raise InvalidField("parent", f"must differ from the current parent of {move.source}")
         return common_ancestor(table, source.parent, move.parent)
 
     def _check_ids(self, move: DomainMove) -> None:

@@ -113,7 +113,9 @@ async def test_software_shows_measurement_and_verification_status(
     controller.on(node_pb2.ListEventsRequest, node_pb2.ListEventsResponse())
     controller.on(node_pb2.ListNodeEventsRequest, node_pb2.ListNodeEventsResponse())
     shown = (await ctl("describe", "node", "n1", "--server", await serve(controller))).out
-    assert re.search(r"web +container image +2\.0 +a{12} +VERIFIED +signed by build +no: ", shown)
+    assert re.search(
+        r"web +container image +2\.0 +a{12} +VERIFIED +signed by build +not verified: ", shown
+    )
     assert re.search(r"modem +\S* +3\.1 +unknown +UNKNOWN", shown)
     assert re.search(r"the host +firmware +7 +unknown +UNKNOWN", shown)
     assert "modem: not measured" in shown

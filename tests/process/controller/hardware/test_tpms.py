@@ -88,7 +88,7 @@ async def test_pending_tpm_cannot_claim_a_node_that_is_declared_later(site: Site
     await site.stub.CreateNode(
         node_pb2.CreateNodeRequest(node_id="till", spec={"tags": ["payments"]})
     )
-    await refused(machine.enroll(), "the name till is taken")
+    await refused(machine.enroll(), "node name till is already in use")
 
 
 async def test_list_assigns_name_and_location_using_any_endorsement_key(site: Site) -> None:
@@ -118,7 +118,7 @@ async def test_list_assigns_name_and_location_using_any_endorsement_key(site: Si
     await site.bound("above")
     other = await site.machine()
     await site.list(other, "above", 0, "hall")
-    await refused(other.enroll(), "is taken")
+    await refused(other.enroll(), "is already in use")
 
 
 async def test_forged_proofs_are_rejected(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -187,7 +187,7 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
     await refused(forger.enroll(), "has no list")
     await site.trust(genuine)
     await site.list(expected, "n1")
-    await refused(forger.enroll(), "is taken")
+    await refused(forger.enroll(), "is already in use")
     for node in ("n1", expected.subject.partition("/")[2]):
         await refused(site.zone.enroll(await site.zone.token(), node, new_tls_key()), node)
 
@@ -217,7 +217,7 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
     await forger.approve()
     assert not await genuine.enroll()
     assert site.binding("n2").evidence == tpm_pb2.TPM_EVIDENCE_MANUFACTURER
-    await refused(forger.enroll(), "is taken")
+    await refused(forger.enroll(), "is already in use")
 
 
 async def test_token_does_not_prove_hardware_and_enrolled_nodes_are_exempt_from_requirement(
@@ -368,9 +368,9 @@ async def test_revoked_node_needs_a_new_token_to_reenroll(site: Site) -> None:
     assert not await node.link()
 
     await site.transit("START_EMERGENCY_DECOMMISSION")
-    await refused(node.enroll(), "out of service")
+    await refused(node.enroll(), "is decommissioning or retired")
     await site.transit("RETIRE")
-    await refused(node.enroll(), "out of service")
+    await refused(node.enroll(), "is decommissioning or retired")
     node.node = ""
     await site.list(node, "n2")
     assert not await node.enroll()
@@ -380,7 +380,7 @@ async def test_only_a_node_specific_token_unbinds_its_tpm(site: Site) -> None:
     waiting = (await site.zone.token(needs_approval=True), "n1", new_tls_key())
     await site.zone.enroll(*waiting)
     node = await site.bound()
-    await refused(site.zone.enroll(*waiting), "is taken")
+    await refused(site.zone.enroll(*waiting), "is already in use")
     plain = await site.in_files()
     assert not site.binding().endorsement_key
     assert site.zone.audited("node.tpm_released")
@@ -423,7 +423,7 @@ async def test_old_disk_copy_cannot_confirm_a_wipe(site: Site) -> None:
 
     await refused(confirm(copied), NOT_BOUND)
     await confirm(node.own)
-    await refused(node.enroll(), "out of service")
+    await refused(node.enroll(), "is decommissioning or retired")
 
 
 def test_a_binding_moves_with_its_node_and_no_other_site_changes_it() -> None:

@@ -432,7 +432,7 @@ def test_secret_encrypted_for_another_key_changes_nothing(program: Program, tmp_
     program.secrets.load_or_create_key()
     assert program.set_target(Target(version="1", config=config)) == [UpdateState.FAILED]
     reason = program.record.history[0].reason
-    assert reason.startswith("stage: the secret password was encrypted for key ")
+    assert reason.startswith("stage: secret password was encrypted for key ")
     assert reason.endswith("set it again")
 
 

@@ -105,7 +105,7 @@ async def test_unconfirmed_former_parent_is_reported_and_copied_from_until_the_m
     assert "writes by a-control in zone" in await causes(root, kind)
     again = {"domain": "zone-b", "parent": "global", "successor": "zone-c"}
     assert "a-control may still write" in await refusal(root, "StartMove", **again)
-    assert "global-control coordinates" in await refusal(
+    assert "coordinated by global-control" in await refusal(
         unconfirmed["a"], "CloseMove", domain="zone"
     )
 

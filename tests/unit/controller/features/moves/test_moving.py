@@ -209,7 +209,7 @@ async def test_lossy_move_is_rejected_with_all_blockers(tree: Tree) -> None:
     root, zone = tree["global"], tree["zone"]
     assert "a controller upstream of both" in await refusal(tree["a"], "StartMove", **MOVE)
     assert "ALREADY_EXISTS" in await refusal(root, "StartMove", **MOVE | {"successor": "a"})
-    assert "parent of zone already" in await refusal(root, "StartMove", **MOVE | {"parent": "a"})
+    assert "current parent of zone" in await refusal(root, "StartMove", **MOVE | {"parent": "a"})
     await call(zone, "IssueCommand", request_id="1", targets={"nodes": ["n1"]}, action={"ping": {}})
     await call(zone, "CreateDomain", domain_id="rack", spec={"parent": "zone"})
     spec = {"components": app("2"), "strategy": {"max_unavailable": 1}}

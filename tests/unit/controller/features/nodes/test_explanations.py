@@ -180,7 +180,7 @@ async def test_every_drifted_field_can_be_explained_by_its_drift_field_name(
         assert reply.chain[0].note.partition(":")[0] in ("", governed)
     for field, value in (("version.agent", "1.4"), ("target_version.agent", "1.5")):
         assert (await explain(upgraded, field)).value.string_value == value
-    assert "one of agent, app" in (await refusal(explain(upgraded, "target_version")))[2]
+    assert "one of: agent, app" in (await refusal(explain(upgraded, "target_version")))[2]
     code, info, _ = await refusal(explain(upgraded, 'components.app.configuration.stir."a'))
     assert (code, info.metadata["field"]) == (grpc.StatusCode.INVALID_ARGUMENT, "field")
 

@@ -318,7 +318,7 @@ async def test_a_move_out_of_the_domain_of_an_enforced_policy_needs_a_role_there
     ):
         await zone.here.write(Key(*key[:2], EXISTENCE), EXISTS)
         await write(zone.here, key, body)
-    with pytest.raises(AccessDenied, match="enforced domains/hall/policies/pin"):
+    with pytest.raises(AccessDenied, match="enforced policy domains/hall/policies/pin"):
         await move(zone, mover, "yard")
     await move(zone, OPERATOR, "yard")
 
