@@ -28,7 +28,7 @@ class DiskSpace(NamedTuple):
     read_only: bool
 
     def unwritable_reason(self, min_free_bytes: int = MIN_FREE_DISK_BYTES) -> str:
-        """Return an error message if the disk is read-only or has less than `min_free_bytes` free, or else ""."""
+        """Return why the disk is not writable (read-only, or below `min_free_bytes`), or "" if it is writable."""
         if self.read_only:
             return "the file system is read-only: check the disk for errors, then remount it read-write"
         if self.free_bytes < min_free_bytes:

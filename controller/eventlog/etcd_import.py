@@ -82,12 +82,14 @@ class EtcdImporter:
         writes = [put(layout.head, encode_head(head)), delete_range(layout.incoming, b"")]
         if not start.next_offset:
             writes.append(delete_range(layout.start, b""))
-        verified = value_is(layout.incoming, source_identity.encode() + encode_head(head))
+        is_verified_copy = value_is(layout.incoming, source_identity.encode() + encode_head(head))
         with as_log_errors():
-            return (await self._etcd.txn([created_at(layout.head, 0), verified], writes)).succeeded
+            return (
+                await self._etcd.txn([created_at(layout.head, 0), is_verified_copy], writes)
+            ).succeeded
 
     async def _claim(self, claim: bytes, start: Head) -> None:
-        """Claims the prefix, which must be empty or contain an unfinished copy of the same store."""
+        """Reserves the key prefix for this import. The prefix must be empty or contain a partial copy of this log."""
         layout = self._layout
         with as_log_errors():
             await self._etcd.open()
@@ -109,22 +111,28 @@ class EtcdImporter:
                     "this log; nothing was changed. Choose a different log.prefix"
                 )
 
-    async def _copy_batch(self, claim: bytes, before: Head, batch: Sequence[CommitAt]) -> Head:
+    async def _copy_batch(
+        self, claim: bytes, previous_head: Head, batch: Sequence[CommitAt]
+    ) -> Head:
         """Writes a batch of commits, reads it back for verification, and returns the resulting head."""
-        layout, chain_hash, writes = self._layout, before.hash, []
+        layout, chain_hash, writes = self._layout, previous_head.hash, []
         for offset, commit in batch:
             writes.append(put(layout.commit_key(offset), encode_commit(chain_hash, commit)))
             chain_hash = hash_after(chain_hash, commit)
         await self._write(claim, *writes)
-        first, end = before.next_offset, before.next_offset + len(batch)
+        first_offset, end_offset = previous_head.next_offset, previous_head.next_offset + len(batch)
         with as_log_errors():
-            stored = (await self._etcd.range(layout.commit_key(first), layout.commit_key(end))).kvs
-        chain, head = ChainVerifier(first), before
+            stored = (
+                await self._etcd.range(
+                    layout.commit_key(first_offset), layout.commit_key(end_offset)
+                )
+            ).kvs
+        verifier, head = ChainVerifier(first_offset), previous_head
         for kv in stored:
-            head = head.after(chain.verify_next(layout.parse_offset(kv.key), kv.value)[1])
-        if head != Head(end, chain_hash, before.nonce):
+            head = head.after(verifier.verify_next(layout.parse_offset(kv.key), kv.value)[1])
+        if head != Head(end_offset, chain_hash, previous_head.nonce):
             raise LogCorrupt(
-                f"failed to verify the commits copied to etcd, starting at offset {first}"
+                f"failed to verify the commits copied to etcd, starting at offset {first_offset}"
             )
         return head
 

@@ -40,7 +40,7 @@ class KeyLayout:
         return b"%s%016x" % (self.commits, offset)
 
     def incarnation_key(self, cluster_id: int) -> bytes:
-        """Return the key of the highest incarnation that a replica has chosen after a restore into this cluster."""
+        """Return the key that stores the highest incarnation number announced after a restore into this cluster."""
         return f"{self.prefix}/incarnation/{cluster_id:016x}".encode()
 
     def parse_offset(self, key: bytes) -> int:

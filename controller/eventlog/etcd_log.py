@@ -178,16 +178,16 @@ class EtcdLog:
             )
         new_head = expected.after(commit)
         key = self._layout.commit_key(expected.next_offset)
-        stored = encode_commit(expected.hash, commit)
+        encoded_commit = encode_commit(expected.hash, commit)
         compare = [
             self._leadership_condition(leadership),
             value_is(self._layout.head, encode_head(expected)),
         ]
-        success = [put(key, stored), put(self._layout.head, encode_head(new_head))]
+        success = [put(key, encoded_commit), put(self._layout.head, encode_head(new_head))]
         failure = [get(key), get(self._layout.leadership), get(self._layout.head)]
         reply = await self._propose_until_resolved(compare, success, failure)
         if not reply.succeeded:
-            self._raise_unless_stored(reply, leadership, expected, stored)
+            self._raise_unless_stored(reply, leadership, expected, encoded_commit)
         self._reader.record_append(expected.next_offset, len(commit))
         return new_head
 
@@ -354,13 +354,13 @@ class EtcdLog:
         )
 
     async def publish_archived_offset(self, replica: str, offset: int) -> None:
-        """Implements StoredLog.note_archived."""
+        """Implements StoredLog.publish_archived_offset."""
         self._check_disk_space()
         with as_log_errors():
             await self._etcd.put(self._layout.archived + replica.encode(), b"%d" % offset)
 
     async def archived_offsets(self) -> dict[str, int]:
-        """Implements StoredLog.archived."""
+        """Implements StoredLog.archived_offsets."""
         prefix = self._layout.archived
         with as_log_errors():
             reply = await self._etcd.range(prefix, prefix_end(prefix))
@@ -369,12 +369,12 @@ class EtcdLog:
     async def put_record(self, leadership: Leadership, name: str, record: bytes) -> None:
         """Implements Log.put_record."""
         self._check_disk_space()
-        leader = self._layout.leadership
+        leader_key = self._layout.leadership
         with as_log_errors():
             reply = await self._etcd.txn(
                 [self._leadership_condition(leadership)],
                 [put(self._layout.records + name.encode(), record)],
-                [get(leader)],
+                [get(leader_key)],
             )
         if not reply.succeeded:
             self._check_leadership(reply.responses[0].response_range.kvs, leadership)
@@ -412,7 +412,7 @@ class EtcdLog:
     async def token_floor(self) -> int:
         """Return a lower bound for the fencing tokens of the current and all future leaders. Raises `LogError`.
 
-        Only a restore decreases it.
+        The bound decreases only when etcd is restored from a snapshot.
         """
         with as_log_errors():
             reply = await self._etcd.range(self._layout.leadership)
@@ -424,20 +424,20 @@ class EtcdLog:
         return created_at(self._layout.leadership, (leadership.token - self._token_base) or -1)
 
     def _raise_unless_stored(
-        self, reply: pb.TxnResponse, leadership: Leadership, expected: Head, stored: bytes
+        self, reply: pb.TxnResponse, leadership: Leadership, expected: Head, encoded_commit: bytes
     ) -> None:
-        """Raise the reason why an append transaction failed, unless an earlier attempt already stored the commit."""
+        """Raise the error for a failed append transaction, unless an earlier attempt already stored the commit."""
         kvs, leader, head = (response.response_range.kvs for response in reply.responses)
-        if kvs and kvs[0].value == stored:
+        if kvs and kvs[0].value == encoded_commit:
             return
         self._check_leadership(leader, leadership)
         if not head:
             raise LogCorrupt("the log's head key is missing from etcd")
-        actual = decode_head(head[0].value)
-        if actual.nonce != expected.nonce:
+        actual_head = decode_head(head[0].value)
+        if actual_head.nonce != expected.nonce:
             raise LogCorrupt("the log was replaced after it was opened (nonce mismatch)")
         raise HeadMoved(
-            f"the log ends at offset {actual.next_offset}, expected {expected.next_offset}"
+            f"the log ends at offset {actual_head.next_offset}, expected {expected.next_offset}"
         )
 
     def _check_leadership(self, leader: Sequence[pb.KeyValue], leadership: Leadership) -> None:

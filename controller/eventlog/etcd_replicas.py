@@ -72,7 +72,7 @@ class EtcdReplicas:
             await self._etcd.txn([], [delete_range(key + replica.encode(), b"") for key in keys])
 
     async def announce_incarnation(self, incarnation: int) -> None:
-        """Asks every leader to write under this incarnation or a later one. Never lowers the announced value."""
+        """Publishes the minimum incarnation (restore generation) that leaders must use. The value never decreases."""
         key, value = self._layout.incarnation_key(self._etcd.cluster_id), b"%016x" % incarnation
         is_higher = pb.Compare(
             key=key, target=pb.Compare.VALUE, result=pb.Compare.GREATER, value=value

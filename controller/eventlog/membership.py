@@ -56,8 +56,9 @@ class Membership:
 
     @classmethod
     def read(cls, directory: Path) -> Membership | None:
-        """Reads the membership file in `directory`, or returns None if it is missing. Raises `OSError`,
-        `ValueError`.
+        """Reads the membership file in `directory`, or returns None if it is missing.
+
+        Raises `OSError`, `ValueError`.
         """
         try:
             return cls(**json.loads((directory / MEMBERSHIP_FILE).read_bytes()))

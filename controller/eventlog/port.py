@@ -39,7 +39,7 @@ class Head:
     nonce: bytes
 
     def after(self, commit: bytes) -> Head:
-        """Return the head after `commit` is appended here."""
+        """Return the new head that results from appending `commit`."""
         return Head(self.next_offset + 1, hash_after(self.hash, commit), self.nonce)
 
 

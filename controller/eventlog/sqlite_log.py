@@ -196,11 +196,11 @@ class SqliteLog:
         return await self._run(lambda: sqlite_file.measure_usage(self._connection))
 
     async def publish_archived_offset(self, replica: str, offset: int) -> None:
-        """Implements StoredLog.note_archived."""
+        """Implements StoredLog.publish_archived_offset."""
         await self._run(lambda: self._publish_archived_offset(replica, offset))
 
     async def archived_offsets(self) -> dict[str, int]:
-        """Implements StoredLog.archived."""
+        """Implements StoredLog.archived_offsets."""
         query = "SELECT replica, log_offset FROM archived"
         return dict(await self._run(lambda: self._connection.execute(query).fetchall()))
 
@@ -349,10 +349,10 @@ class SqliteLog:
     def _append(self, leadership: Leadership, expected: Head, commit: bytes) -> Head:
         """Append a commit, retrying if the outcome is unknown. The head check prevents duplicates."""
         new_head = expected.after(commit)
-        stored = encode_commit(expected.hash, commit)
+        encoded_commit = encode_commit(expected.hash, commit)
         for attempt in range(1, COMMIT_ATTEMPTS + 1):
             try:
-                self._propose(leadership, expected, new_head, stored)
+                self._propose(leadership, expected, new_head, encoded_commit)
                 return new_head
             except sqlite3.Error as error:
                 is_rejected = attempt == 1 and is_definitely_not_written(error)
@@ -364,12 +364,15 @@ class SqliteLog:
         )
 
     def _propose(
-        self, leadership: Leadership, expected: Head, new_head: Head, stored: bytes
+        self, leadership: Leadership, expected: Head, new_head: Head, encoded_commit: bytes
     ) -> None:
         connection = self._connection
         with transaction(connection):
             head = self._read_head()
-            if head != expected and self._read_stored_commit(expected.next_offset) == stored:
+            if (
+                head != expected
+                and self._read_stored_commit(expected.next_offset) == encoded_commit
+            ):
                 return
             self._check_leadership(leadership)
             if head.nonce != expected.nonce:
@@ -378,7 +381,9 @@ class SqliteLog:
                 raise HeadMoved(
                     f"the log ends at offset {head.next_offset}, expected {expected.next_offset}"
                 )
-            connection.execute("INSERT INTO commits VALUES (?, ?)", (expected.next_offset, stored))
+            connection.execute(
+                "INSERT INTO commits VALUES (?, ?)", (expected.next_offset, encoded_commit)
+            )
             connection.execute("UPDATE log SET head = ?", (encode_head(new_head),))
 
     def _check_leadership(self, leadership: Leadership) -> None:
@@ -472,20 +477,20 @@ class SqliteLog:
             cleanup.callback(os.close, lock)
         return lock
 
-    def _try_lock(self, kind: int) -> int | None:
+    def _try_lock(self, lock_mode: int) -> int | None:
         """Lock the lock file and return its descriptor, or None if another process holds a conflicting lock."""
         try:
-            lock = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            lock_fd = os.open(self._lock_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as error:
             if error.errno != errno.EROFS:
                 raise
-            lock = os.open(self._lock_path, os.O_RDONLY | os.O_CLOEXEC)
+            lock_fd = os.open(self._lock_path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            fcntl.flock(lock, kind | fcntl.LOCK_NB)
+            fcntl.flock(lock_fd, lock_mode | fcntl.LOCK_NB)
         except BlockingIOError:
-            os.close(lock)
+            os.close(lock_fd)
             return None
-        return lock
+        return lock_fd
 
     def _elect(self, candidate: str) -> int:
         """Allocate the next fencing token. The caller must hold the lock."""

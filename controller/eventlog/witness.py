@@ -41,15 +41,15 @@ class Continuity(enum.Enum):
     """The store is different, or the log was recreated."""
 
 
-async def contains_history(log: Log, head: Head, seen: Head) -> bool:
-    """Return whether the log, whose current head is `head`, contains the history that ends at `seen`.
+async def contains_history(log: Log, head: Head, earlier_head: Head) -> bool:
+    """Return whether the log still contains every commit up to `earlier_head`. `head` is the log's current head.
 
     Raises LogUnavailable, LogCorrupt.
     """
-    if head.nonce != seen.nonce or head.next_offset <= seen.next_offset:
-        return head == seen
+    if head.nonce != earlier_head.nonce or head.next_offset <= earlier_head.next_offset:
+        return head == earlier_head
     try:
-        return await log.hash_before(seen.next_offset) == seen.hash
+        return await log.hash_before(earlier_head.next_offset) == earlier_head.hash
     except IndexError:
         return False  # The log was rolled back after its head was read.
     except HashUnknown:
@@ -57,7 +57,7 @@ async def contains_history(log: Log, head: Head, seen: Head) -> bool:
 
 
 async def check_continuity(witness: Witness, log: Log) -> Continuity:
-    """Compare an opened log with the witness. Raises LogUnavailable, LogCorrupt."""
+    """Compare an open log with the last head that this replica recorded. Raises LogUnavailable, LogCorrupt."""
     head = await log.head()
     if witness.head.nonce != head.nonce:
         return Continuity.OTHER_LOG
@@ -66,8 +66,8 @@ async def check_continuity(witness: Witness, log: Log) -> Continuity:
     return Continuity.SAME if witness.identity == log.identity else Continuity.OTHER_LOG
 
 
-async def is_lost(witness: Witness, log: Log) -> bool:
-    """Return whether all witnessed commits are missing from the store.
+async def is_log_lost(witness: Witness, log: Log) -> bool:
+    """Return whether the log recorded in the witness file is now missing, empty, or replaced by a different log.
 
     This never creates the log, because an empty log would block a restore. Raises LogUnavailable, LogRequestRejected,
     LogCorrupt.

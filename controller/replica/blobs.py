@@ -70,9 +70,9 @@ class BlobStore:
         return await asyncio.to_thread(self._read, self._path(digest), digest)
 
     async def get_owned(self, chunk: ContentClaim) -> bytes:
-        """Returns a chunk if the given domain has reported it.
+        """Returns a chunk, provided that the requesting domain has uploaded it.
 
-        Raises `ChunkMissing` if only other domains have reported it, and the same errors as `get`.
+        Raises `ChunkMissing` if only other domains have uploaded the chunk, and the same errors as `get`.
         """
         if await self.owners.reported.unproven([chunk]):
             raise ChunkMissing(f"chunk {chunk.digest} not found")
@@ -104,7 +104,7 @@ class BlobStore:
         )
 
     async def missing_for_owners(self, claimed: Iterable[ContentClaim]) -> list[ContentClaim]:
-        """Returns the claims for which the domain must still upload the chunk. Skips duplicate and invalid claims."""
+        """Returns the (domain, chunk) pairs that still require an upload. Skips duplicate and invalid pairs."""
         claims = [claim for claim in dict.fromkeys(claimed) if claim.is_valid]
         if not claims:
             return []

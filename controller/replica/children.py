@@ -60,7 +60,7 @@ def id_conflict_reason(
 ) -> str:
     """Returns why a new child of `parent` cannot use these IDs, or "" if no conflict is known locally.
 
-    If the child is created by a move, `source` is the domain that it replaces.
+    If the child is created by a domain move, `source` is the ID of the domain being moved.
     """
     if domain in state.authority.retired:
         return f"domain {domain} is retired, and IDs cannot be reused"
@@ -72,7 +72,7 @@ def id_conflict_reason(
 
 
 def successor_id_conflict_reason(state: FederationState, move: DomainMove) -> str:
-    """Returns why the successor domain of `move` cannot use its IDs, or "" if it can."""
+    """Returns why the IDs of the new domain that `move` creates are unavailable, or "" if they are available."""
     controller = controller_id_for_domain(move.successor)
     return id_conflict_reason(state, move.successor, controller, move.parent, move.source)
 

@@ -89,7 +89,7 @@ class ContentFeed:
             follower.is_index_scanned = True
 
     def unscanned_replicas(self) -> set[str]:
-        """Returns the replicas whose index has not been scanned since startup, and which may have missing content."""
+        """Returns the replicas whose content index has not been scanned since startup."""
         return {
             replica
             for replica, follower in self._followers.items()
@@ -146,7 +146,7 @@ class ContentFeed:
         await self._wait_until(is_done, REPLICATION_GRACE_S)
 
     def lagging_replicas(self, for_s: float = -math.inf) -> dict[str, str]:
-        """Returns the replicas that have been behind for more than `for_s` seconds, mapped to the reason."""
+        """Returns the reason for the lag of each replica that has been behind for more than `for_s` seconds."""
         now_s = time.monotonic()
         return {
             replica: "the replica is not polling for new content"

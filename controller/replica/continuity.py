@@ -44,7 +44,7 @@ from controller.eventlog.witness import (
     WitnessFile,
     check_continuity,
     contains_history,
-    is_lost,
+    is_log_lost,
 )
 from federation.state.state import FederationState
 from souverix.trust.durable_files import write_durably
@@ -64,14 +64,14 @@ def get_witness_file(directory: Path) -> WitnessFile:
     return WitnessFile(directory / WITNESS_FILE)
 
 
-async def open_and_check(
+async def open_log_and_check_continuity(
     witness: Witness | None, log: Log, config: ControllerConfig
 ) -> tuple[Head, Continuity]:
-    """Opens the log and compares it with the witness. Raises `LogError`.
+    """Opens the log and checks whether it was rolled back or replaced since `witness` was recorded.
 
     Only a parent can repopulate a lost log, because a child stores only the events that affect its subtree. A root
     controller therefore raises `LogLost` instead of starting with an empty log, which would make revoked certificates
-    valid again.
+    valid again. Can also raise other subclasses of `LogError`.
     """
     data_dir = config.controller.data_dir
     if (
@@ -79,7 +79,7 @@ async def open_and_check(
         and is_shared(config)
         and config.log.abandon != witness.log_id
         and (local_stores := find_local_logs(data_dir))
-        and await is_lost(witness, log)
+        and await is_log_lost(witness, log)
     ):
         raise LogLost(
             f"the etcd cluster configured in [log] does not contain log {witness.log_id}, but the "
@@ -90,7 +90,7 @@ async def open_and_check(
         witness is not None
         and config.parent is None
         and config.log.abandon != witness.log_id
-        and await is_lost(witness, log)
+        and await is_log_lost(witness, log)
     ):
         raise LogLost(
             f"log {witness.log_id} with {witness.head.next_offset} commits is missing from the "
@@ -124,9 +124,9 @@ class ContinuityGuard:
         self._mismatch_found = asyncio.Event()
 
     async def open(self) -> Continuity:
-        """Opens the log, and compares it with the witness. Raises `LogError`."""
+        """Opens the log and checks whether it was rolled back or replaced since the last run. Raises `LogError`."""
         witness = await asyncio.to_thread(self._witness.load)
-        head, continuity = await open_and_check(witness, self._log, self._config)
+        head, continuity = await open_log_and_check_continuity(witness, self._log, self._config)
         self.applied_head = Head(0, EMPTY_HASH, head.nonce)
         if witness is not None and continuity is Continuity.SAME:
             if await self._is_election_rolled_back(witness.fencing_token):
@@ -141,8 +141,9 @@ class ContinuityGuard:
         """
         file_incarnation = await asyncio.to_thread(self.incarnation_file.load)
         log_incarnation = self._state.own_incarnation()
-        # If a rolled-back log contains a later incarnation, it must have started after the restore, because this
-        # replica has applied all of the shared history. For a different store, only an announcement proves this.
+        # If a rolled-back log contains a later incarnation, that incarnation began after the restore, because this
+        # replica has applied all earlier commits. If the store was replaced, rely only on the incarnation announced in
+        # etcd.
         adopted_incarnation = (
             await self.announced_incarnation()
             if continuity is Continuity.OTHER_LOG
@@ -169,7 +170,7 @@ class ContinuityGuard:
         return await self._etcd.replicas.announced_incarnation() if self._etcd else 0
 
     async def check_fencing_token(self) -> None:
-        """Stops `run` if a restore has undone this replica's latest election. Raises `LogError`."""
+        """Makes `run` fail if an etcd restore has rolled back this replica's latest election. Raises `LogError`."""
         if await self._is_election_rolled_back(self.fencing_token):
             self._mismatch = (
                 "the store was restored to a state before the election with fencing token "
@@ -202,7 +203,10 @@ class ContinuityGuard:
         raise LogReplaced(self._mismatch)
 
     async def run(self) -> None:
-        """Updates the witness periodically. On a mismatch, persists it one last time and raises `LogReplaced`."""
+        """Periodically saves the applied log head to the witness file.
+
+        Raises `LogReplaced`, after a final save, if the stored log no longer matches the applied commits.
+        """
         has_mismatch = False
         while not has_mismatch:
             with suppress(TimeoutError):
@@ -212,6 +216,7 @@ class ContinuityGuard:
         raise LogReplaced(self._mismatch)
 
     async def _update_witness(self) -> None:
+        """Saves the applied log head and the fencing token to the witness file if they have changed."""
         witness = Witness(self._log.identity, self.applied_head, self.fencing_token)
         if witness == self._persisted:
             return

@@ -22,7 +22,7 @@ from controller.eventlog.witness import Continuity, Witness
 from controller.features.replicas import log_migration
 from controller.readmodel.store.connections import StoreInUse
 from controller.replica.configured_log import lock_data_dir, open_log, open_store
-from controller.replica.continuity import get_witness_file, open_and_check
+from controller.replica.continuity import get_witness_file, open_log_and_check_continuity
 from tests.contract.log_steps import append_all, read_all
 from tests.etcd_process import EtcdProcess
 from tests.processes import ProcessStarter
@@ -67,7 +67,7 @@ async def serve(config: ControllerConfig, commits: list[bytes]) -> tuple[Head, L
     """Opens a log as a replica does, and appends to it."""
     witness = get_witness_file(config.controller.data_dir)
     async with open_log(config) as log:
-        head, continuity = await open_and_check(witness.load(), log, config)
+        head, continuity = await open_log_and_check_continuity(witness.load(), log, config)
         assert continuity is Continuity.SAME
         lease = await log.campaign("r1", 30)
         head = await append_all(log, lease.leadership, head, commits)

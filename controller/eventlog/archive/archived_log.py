@@ -92,9 +92,9 @@ class LogStorage:
 async def read_segment_commits(
     log: Log, first: int, end: float = math.inf
 ) -> tuple[list[CommitAt], bool]:
-    """Read up to one segment's worth of commits in [`first`, `end`).
+    """Read up to one segment's worth of commits with offsets in [`first`, `end`).
 
-    Return the commits, and whether they fill a segment.
+    Return the commits and a flag that is True if they fill a whole segment.
     """
     commits: list[CommitAt] = []
     size = 0
@@ -252,16 +252,16 @@ class ArchivedLog:
                 return await self.measure_storage()
             self._size_cache = len(segments), commit_bytes, size_bytes
         try:
-            space = await self.store.space()
+            store_usage = await self.store.space()
         except LogRequestRejected:
-            space = None
+            store_usage = None
         usage = LogStorage(
             start=self.start,
             archived_to=self.archived_to,
             segments=len(segments),
             archive_bytes=self._size_cache[2] + self._temporary_bytes,
             archived_commit_bytes=commit_bytes,
-            store=space,
+            store=store_usage,
             limit_bytes=self._limit_bytes,
         )
         self.last_storage, self._is_full = usage, usage.used_fraction >= 1
@@ -301,13 +301,13 @@ class ArchivedLog:
         # The leader may have trimmed commits that are missing from this archive. Fetch them from another replica.
         if self.archived_to < self.start:
             await self.fetch_back_to(self.archived_to)
-        first = self.archived_to
-        commits, is_full = await read_segment_commits(self.store, first)
+        first_offset = self.archived_to
+        commits, is_full = await read_segment_commits(self.store, first_offset)
         if not is_full:
             return None
-        hash_before = await self.hash_before(first)
+        hash_before = await self.hash_before(first_offset)
         segment = await asyncio.to_thread(self._write, hash_before, commits)
-        if self.archived_to == first:
+        if self.archived_to == first_offset:
             self._segments.append(segment)
         return segment
 
@@ -336,7 +336,7 @@ class ArchivedLog:
         await self.store.publish_archived_offset(replica, self.archived_to)
 
     async def delete_replaced_segments(self, only: Container[Segment] | None = None) -> int:
-        """Switch to any new pruned segments and delete the files they replace. Return the number of deleted files.
+        """Delete the segment files that newer, pruned versions have replaced. Return the number of files deleted.
 
         If `only` is given, deletion is restricted to those segments. Raises OSError, LogError.
         """
@@ -355,6 +355,7 @@ class ArchivedLog:
         self._temporary_bytes = await asyncio.to_thread(self.directory.delete_temporary_files)
 
     def _is_replaced(self, segment: Segment) -> bool:
+        """Return whether a more recently pruned segment covers the whole offset range of `segment`."""
         active_segment = self._segment_at(segment.first)
         return (
             active_segment is not None
@@ -379,22 +380,24 @@ class ArchivedLog:
             return await self.read_segment_file(offset)
 
     async def fetch_back_to(self, offset: int) -> None:
-        """Fetch missing segments from other replicas, back to `offset` if they are available. Raises LogError.
+        """Fetch missing segments from other replicas until the archive covers `offset`, or none are available.
 
-        Segments are fetched newest first, because each is verified against the hash chain of its successor.
+        Segments are fetched newest first, because each segment is verified against its successor's hash chain. Raises
+        LogError.
         """
         async with self._fetch_lock:
             while (
-                self._fetch_segment is not None and (first := self._first_available_offset) > offset
+                self._fetch_segment is not None
+                and (first_offset := self._first_available_offset) > offset
             ):
-                if (data := await self._fetch_segment(first - 1)) is None:
+                if (data := await self._fetch_segment(first_offset - 1)) is None:
                     return
                 try:
                     await asyncio.to_thread(self.directory.add, data)
                 except OSError as error:
                     raise LogUnavailable(f"{self.directory.path}: {error}") from error
                 await self._refresh()
-                if self._first_available_offset >= first:
+                if self._first_available_offset >= first_offset:
                     return
 
     @property
@@ -419,6 +422,7 @@ class ArchivedLog:
             return await self._read_content(offset)
 
     async def _read_content(self, offset: int) -> SegmentContent:
+        """Read the segment that contains `offset`, fetching it from another replica if necessary."""
         segment = self._segment_at(offset)
         if segment is None and time.monotonic() - self._refreshed_s > REFRESH_INTERVAL_S:
             await self._refresh()
@@ -469,7 +473,7 @@ class ArchivedLog:
             self._start = await self.store.start()
             newest = await self._find_newest_trusted(on_disk)
         on_disk.sort(key=lambda segment: segment.level)
-        # Among segments with the same end, the one with the highest level wins.
+        # If several segments end at the same offset, use the one that has been pruned most often.
         by_end = {(segment.end, segment.hash_after): segment for segment in on_disk}
         while newest is not None:
             chain.append(newest)
@@ -477,6 +481,7 @@ class ArchivedLog:
         self._segments = chain[::-1]
 
     async def _find_newest_trusted(self, on_disk: Sequence[Segment]) -> Segment | None:
+        """Return the newest segment whose final hash matches the store's hash chain, or None."""
         head = await self.store.head()
         start = self._start
         for segment in sorted(

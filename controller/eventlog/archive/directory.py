@@ -138,7 +138,7 @@ class ArchiveDirectory:
             self.segment_path(segment).unlink(missing_ok=True)
 
     def delete_temporary_files(self) -> int:
-        """Delete temporary files left by killed processes. Return the total size of the others. Raises OSError."""
+        """Delete abandoned temporary files. Return the total size of the remaining temporary files. Raises OSError."""
         remaining_bytes = 0
         for path in list_temporary_files(self.path):
             with suppress(FileNotFoundError):  # The writer has already renamed the file.

@@ -94,13 +94,19 @@ class SegmentContent:
 
 
 def build_pruned_segment(parts: Sequence[Segment], commits: Sequence[CommitAt]) -> Segment:
-    """Build the metadata of the segment that replaces the consecutive `parts` and contains the pruned `commits`."""
-    first, last = parts[0], parts[-1]
-    size = sum(len(commit) for _, commit in commits)
-    # A segment replaces only segments with a lower level.
+    """Build the metadata for a pruned segment that contains `commits` and replaces the adjacent segments `parts`."""
+    first_part, last_part = parts[0], parts[-1]
+    size_bytes = sum(len(commit) for _, commit in commits)
+    # A replacement must have a higher pruning level than every segment that it replaces.
     level = 1 + max(part.level for part in parts)
     return Segment(
-        first.nonce, first.first, last.end, first.hash_before, last.hash_after, size, level
+        first_part.nonce,
+        first_part.first,
+        last_part.end,
+        first_part.hash_before,
+        last_part.hash_after,
+        size_bytes,
+        level,
     )
 
 
@@ -141,9 +147,9 @@ def decode_header(data: bytes) -> Segment:
         is_pruned or data.startswith(_FORMAT)
     ):
         raise LogCorrupt("not a log segment, or unsupported segment format")
-    _, nonce, first, count, size, before, after = _HEADER.unpack_from(data)
+    _, nonce, first_offset, count, size, initial_hash, final_hash = _HEADER.unpack_from(data)
     level = _PRUNED_HEADER.unpack_from(data, HEADER_BYTES)[0] if is_pruned else 0
-    return Segment(nonce, first, first + count, before, after, size, level)
+    return Segment(nonce, first_offset, first_offset + count, initial_hash, final_hash, size, level)
 
 
 def decode_segment(data: bytes) -> SegmentContent:

@@ -53,8 +53,8 @@ allows a range response to be four times its target size of 4 MiB.
 CHANNEL_GRACE_S = 5.0
 """Grace period for in-flight RPCs when a channel is replaced. Only maintenance RPCs take longer."""
 
-_FIRST_LOSSY = (3, 5, 0)
-_LAST_LOSSY = (3, 5, 2)
+_FIRST_DATA_LOSS_VERSION = (3, 5, 0)
+_LAST_DATA_LOSS_VERSION = (3, 5, 2)
 
 _CHANNEL_OPTIONS: list[tuple[str, Any]] = [
     # etcd closes connections that ping more often than every 5 s.
@@ -175,8 +175,8 @@ class EtcdConnection:
     ) -> T:
         """Send a unary request, with a timeout of `attempt_timeout_s` per attempt.
 
-        Reads, and writes that were definitely not proposed, are retried for up to CALL_TIMEOUT_S, on another member if
-        necessary. `write` marks a request that is not safe to retry otherwise.
+        Failed requests are retried for up to CALL_TIMEOUT_S, on another member if necessary. If `write` is True, the
+        request is retried only if it was definitely not proposed to Raft.
 
         Raises:
             OutcomeUnknown: If a write got no response.
@@ -246,7 +246,7 @@ class EtcdConnection:
         return dict(zip(self._addresses, results, strict=True))
 
     async def _probe(self, address: str, key: bytes) -> EndpointHealth:
-        # Learners serve only serializable reads. The metadata makes a partitioned member reject them.
+        # Learners serve only serializable reads. The require-leader flag makes a partitioned member reject the read.
         request, token = pb.RangeRequest(key=key, serializable=True), self._token
         member = self._open_channel(address)
         try:
@@ -436,15 +436,15 @@ async def _read_cluster_id(member: MemberChannel, token: str | None) -> int:
     return (await _await_response(call)).header.cluster_id
 
 
-def is_lossy_version(version: str) -> bool:
+def has_data_loss_bug(version: str) -> bool:
     """Returns whether `version` is etcd 3.5.0 to 3.5.2, which can lose writes when a member is killed under load."""
     numbers = tuple(int(part) for part in re.findall(r"\d+", version)[:3])
-    return _FIRST_LOSSY <= numbers <= _LAST_LOSSY
+    return _FIRST_DATA_LOSS_VERSION <= numbers <= _LAST_DATA_LOSS_VERSION
 
 
 def require_safe_version(version: str) -> None:
     """Raises `LossyVersion` if `version` can lose writes."""
-    if is_lossy_version(version):
+    if has_data_loss_bug(version):
         raise LossyVersion(
             f"etcd {version} can lose acknowledged writes when it is killed; "
             "install 3.5.3 or newer, or accept the risk explicitly"

@@ -33,8 +33,7 @@ class EtcdRequestRejected(EtcdError):
 class SpaceExceeded(EtcdError):
     """etcd's storage quota is exceeded.
 
-    etcd detects this either before proposing a write or while applying it. In the latter case, the write is stored
-    despite the error.
+    If etcd detects this only while applying a write, the write is stored despite the error.
     """
 
 

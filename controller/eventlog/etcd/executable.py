@@ -8,7 +8,7 @@ import shutil
 import subprocess
 
 from controller.eventlog.errors import LogRequestRejected
-from controller.eventlog.etcd.connection import is_lossy_version
+from controller.eventlog.etcd.connection import has_data_loss_bug
 
 #: Learners and several flags that the controller passes were added in this version.
 MIN_VERSION = (3, 4)
@@ -70,7 +70,7 @@ def detect_etcd_version(executable: str) -> tuple[int, int]:
             f"`{executable} --version` did not print an etcd version: {output.strip()[:200]!r}"
         )
     version, major, minor = match.groups()
-    if (int(major), int(minor)) < MIN_VERSION or is_lossy_version(version):
+    if (int(major), int(minor)) < MIN_VERSION or has_data_loss_bug(version):
         raise LogRequestRejected(
             f"{executable} is etcd {version}, but only 3.4.x and 3.5.3 or later are supported"
         )
