@@ -81,9 +81,10 @@ class Assignments:
         return read_revision(self.facts, history, revision_id) if history and revision_id else None
 
     def is_awaited(self, policy: str, revision_id: str) -> bool:
-        """Returns whether a revision has yet to be replicated to this controller.
+        """Returns whether this controller is still waiting for a policy revision to be replicated.
 
-        A revision that was lost in a restore never arrives, so the wait ends when the policy has moved past it.
+        A revision that was lost in a restore never arrives, so the wait also ends when the policy reaches that
+        revision's generation.
         """
         if self.revision(policy, revision_id) is not None:
             return False
@@ -147,7 +148,7 @@ class AssignedNode:
         )
 
     def pin(self, policy: str, revision: str) -> None:
-        """Pins a revision in `record`. No pin is stored if the baseline has the same effect."""
+        """Pins a policy revision in `record`, or clears the pin if the policy's baseline revision is equivalent."""
         baseline = id_or_empty(self.assignments.histories[policy].baseline)
         if self._is_equivalent(policy, revision, baseline):
             self.record.pins.pop(policy, None)
@@ -166,9 +167,7 @@ class AssignedNode:
         return is_match and not stored_revision.is_deletion
 
     def is_at_revision(self, policy: str, revision: str) -> bool:
-        """Returns whether `revision` is assigned to the node, or neither it nor the assigned revision selects
-        the node.
-        """
+        """Returns whether the node is at `revision` or an equivalent revision (see `_is_equivalent`)."""
         return self._is_equivalent(policy, revision, self.pinned_revision(policy))
 
     def policies_behind(self) -> list[str]:
@@ -181,6 +180,7 @@ class AssignedNode:
         ]
 
     def _is_equivalent(self, policy: str, first: str, second: str) -> bool:
+        """Returns whether two revisions are equivalent for the node: they are the same, or neither selects it."""
         return first == second or not any(
             self.is_selected_by(policy, revision) for revision in (first, second)
         )
@@ -189,7 +189,7 @@ class AssignedNode:
 
     @property
     def desired(self) -> EffectiveState:
-        """The merge of the current revisions and the override."""
+        """The node's desired state: the current revision of each policy, merged with the node's override."""
         return self._merge(
             {
                 name: id_or_empty(history.current)
@@ -199,12 +199,12 @@ class AssignedNode:
 
     @property
     def effective(self) -> EffectiveState:
-        """The merge of the pinned revisions and the override."""
+        """The node's assigned state: the pinned revision of each policy, merged with the node's override."""
         return self._merge({})
 
     @property
     def rendered(self) -> RenderedSpec:
-        """The spec to deliver."""
+        """The spec to deliver to the node, without the components that fail a safety check."""
         return self._render(self.effective)
 
     def render_with(self, policy: str, revision: str) -> RenderedSpec:
@@ -213,7 +213,7 @@ class AssignedNode:
 
     @property
     def blocker(self) -> str:
-        """Why this controller cannot compute the node's spec, or an empty string."""
+        """The reason why this controller cannot compute the node's spec, or an empty string if it can."""
         for policy in self.assignments.staged:
             if (pin := self.pinned_revision(policy)) and self.assignments.revision(
                 policy, pin
@@ -224,18 +224,22 @@ class AssignedNode:
     def releases(self) -> set[tuple[str, str]]:
         """Returns the component and version of each release in the current and previous assignments."""
         steps = (step for step in self.record.steps if step.source in self.assignments.staged)
-        previous = (self._merge({step.source: step.previous_revision}) for step in steps)
+        previous_states = (self._merge({step.source: step.previous_revision}) for step in steps)
         return {
             (field.component, version)
-            for state in (self.effective, *previous)
+            for state in (self.effective, *previous_states)
             for field, version in get_declared_versions(state.desired).items()
         }
 
-    def _merge(self, replaced: Mapping[str, str]) -> EffectiveState:
+    def _merge(self, revision_overrides: Mapping[str, str]) -> EffectiveState:
+        """Merges the node's pinned revisions, using `revision_overrides` for the policies that it lists."""
         staged = self.assignments.staged
-        if (record := self.record.SerializeToString()) not in self._pins:
-            self._pins[record] = {name: self.pinned_revision(name) for name in staged}
-        pins = {name: replaced.get(name, pin) for name, pin in self._pins[record].items()}
+        if (record_bytes := self.record.SerializeToString()) not in self._pins:
+            self._pins[record_bytes] = {name: self.pinned_revision(name) for name in staged}
+        pins = {
+            name: revision_overrides.get(name, pin)
+            for name, pin in self._pins[record_bytes].items()
+        }
         if (key := tuple(pins.values())) not in self._merged:
             self._merged[key] = self.assignments.merge(self.declaration, pins)
         return self._merged[key]
@@ -244,6 +248,7 @@ class AssignedNode:
         return render(effective, self.report.actual, self.assignments.supply_policy, self.domain)
 
     def _why_waiting(self) -> str:
+        """Describes the data that has yet to be replicated for this node, or returns an empty string."""
         record = self.record
         if is_in_transit(record, PLACEMENT.read(self.facts, self.domain, self.subject)):
             return "the node has moved, and its assignment has not been replicated yet"
@@ -284,9 +289,9 @@ class AssignedNode:
     def components_to_update(
         self, policy: str, revision: str, in_flight: Iterable[str] = ()
     ) -> list[StepComponent]:
-        """Returns the components that a step to `revision` would update. If there are none, the step needs no slot.
+        """Returns the components that must be updated to move the node to `revision`.
 
-        A component whose reported state already matches is skipped, unless that report is unreliable because the
+        A component whose reported state already matches is skipped, unless the report is unreliable because the
         component is broken or is being updated. `in_flight` lists the components that are being updated.
         """
         names = self.differing_components(policy, revision) | self._components_to_retry(
@@ -306,7 +311,8 @@ class AssignedNode:
             if step.state in BROKEN:
                 step_names = {component.name for component in step.components}
                 unreliable_names |= step_names
-                # Also redeliver the components of another policy's step, if this revision changes all that are down.
+                # If this revision changes every component that is down after a failed step, redeliver all of that
+                # step's components.
                 down_names = {name for name in step_names if is_down(self.report, name)}
                 if down_names and down_names <= self.differing_components(policy, revision):
                     names |= step_names
@@ -317,12 +323,12 @@ class AssignedNode:
             if component.name in unreliable_names or not self.is_running(component)
         ]
 
-    def undelivered_components(self, policy: str, after: EffectiveState) -> set[str]:
-        """Returns the components that a policy's first staged step must deliver even if `after` does not change them.
+    def undelivered_components(self, policy: str, new_state: EffectiveState) -> set[str]:
+        """Returns the components that a policy's first staged rollout must deliver even if their spec is unchanged.
 
-        Without drift correction, a node may never have received the unstaged revision that is assigned to it. A node
-        that overrides the policy is skipped, because it would pass as a canary without having tested the policy's
-        values.
+        Without drift correction, a node may never have received its baseline revision. The result is empty if the
+        policy is overridden in `new_state`, because the node would then pass as a canary without having tested the
+        policy's values.
         """
         history = self.assignments.histories.get(policy)
         if (
@@ -330,18 +336,18 @@ class AssignedNode:
             or history.baseline is None
             or self.pinned_revision(policy) != history.baseline.id
             or effective_drift_correction(self.facts, self.domain) == DRIFT_CORRECTION_CORRECT
-            or _MergeResult(after, guarded={}).overriding_source(policy)
+            or _MergeResult(new_state, guarded={}).overriding_source(policy)
         ):
             return set()
         return {
             name
-            for selected in after.policies
+            for selected in new_state.policies
             if selected.name == policy
             for name in selected.spec.components
         }
 
     def why_blocked(self, policy: str, revision: str) -> str:
-        """Returns why the node cannot step to a revision, or an empty string."""
+        """Returns the reason why the node cannot be updated to `revision`, or an empty string if it can."""
         if reason := self._why_waiting():
             return reason
         before, after = self.effective, self._merge({policy: revision})
@@ -357,8 +363,9 @@ class AssignedNode:
         return describe_exposed_purge(before, after, {policy}).replace(self.subject, OVERRIDE)
 
     def failed_components(self) -> dict[str, str]:
-        """Maps each component that has not recovered from a failed step to the responsible policy, or to an empty
-        string.
+        """Maps each component that is still failing after an update to the policy that caused the failure.
+
+        The value is an empty string if the component had already failed before the update.
         """
         failed: dict[str, str] = {}
         for step in self.record.steps:
@@ -381,25 +388,27 @@ class AssignedNode:
         was lost.
         """
         history, pinned = self.assignments.histories[policy], self.pinned_revision(policy)
-        old, new = (
+        old_revision, new_revision = (
             self.assignments.revision(policy, revision_id) for revision_id in (pinned, revision)
         )
-        if new is None or not pinned or not self.is_selected_by(policy, revision):
+        if new_revision is None or not pinned or not self.is_selected_by(policy, revision):
             return set()
-        is_retried = old is None or any(
+        is_retried = old_revision is None or any(
             candidate.is_retry
-            and history.is_older(old, candidate)
-            and not history.is_older(new, candidate)
+            and history.is_older(old_revision, candidate)
+            and not history.is_older(new_revision, candidate)
             for candidate in history.revisions
         )
         if not is_retried:
             return set()
-        failed = {name for name, source in self.failed_components().items() if source == policy}
+        failed_names = {
+            name for name, source in self.failed_components().items() if source == policy
+        }
         # Skip healthy components that take no values from this policy, because updating them would not test it.
-        after = self._merge({policy: revision})
-        supplied = {
+        new_state = self._merge({policy: revision})
+        affected_names = {
             field.component
-            for field, values in after.contributions.items()
+            for field, values in new_state.contributions.items()
             if field.component
             and any(
                 contribution.source == policy
@@ -407,15 +416,15 @@ class AssignedNode:
             )
         }
         # For the same reason, skip components that would be updated to a version from an overriding source.
-        declared_versions = get_declared_versions(new.spec)
-        overridden = {
+        declared_versions = get_declared_versions(new_revision.spec)
+        overridden_names = {
             field.component
-            for field, version in get_declared_versions(after.desired).items()
+            for field, version in get_declared_versions(new_state.desired).items()
             if field in declared_versions
             and version
             not in (declared_versions[field], self.report.component_state(field.component).version)
         }
-        return failed | (supplied - overridden)
+        return failed_names | (affected_names - overridden_names)
 
     # Policy status.
 
@@ -438,8 +447,9 @@ class AssignedNode:
         return standings.SerializeToString(deterministic=True)
 
     def _policy_status(
-        self, policy: str, assigned: _MergeResult, failed: Iterable[str]
+        self, policy: str, assigned: _MergeResult, failed_names: Iterable[str]
     ) -> Standing:
+        """Builds the node's rollout status for one staged policy."""
         history, pinned = self.assignments.histories[policy], self.pinned_revision(policy)
         pinned_revision, target = (
             self.assignments.revision(policy, pinned),
@@ -456,15 +466,20 @@ class AssignedNode:
                 self.components_to_update(policy, id_or_empty(history.stable))
             )
         if history.target is not None and self.is_selected_by(policy, target):
-            outcome, declared = assigned, history.target.spec.components
+            target_result, declared_components = assigned, history.target.spec.components
             if pinned != target:
                 effective = self._merge({policy: target})
-                outcome = _MergeResult(effective, self._render(effective).guarded)
+                target_result = _MergeResult(effective, self._render(effective).guarded)
             status.guarded = next(
-                (reason for name, reason in outcome.guarded.items() if name in declared), ""
+                (
+                    reason
+                    for name, reason in target_result.guarded.items()
+                    if name in declared_components
+                ),
+                "",
             )
-            status.has_failed = any(name in declared for name in failed)
-            source = outcome.overriding_source(policy)
+            status.has_failed = any(name in declared_components for name in failed_names)
+            source = target_result.overriding_source(policy)
             status.overridden_by = OVERRIDE if source == self.subject else source
         return status
 
@@ -480,7 +495,7 @@ class _MergeResult:
         )
 
     def overriding_source(self, policy: str) -> str:
-        """Returns a source that replaces one of a policy's values with another value, or an empty string."""
+        """Returns the name of a policy or node that overrides a value of `policy`, or an empty string if none does."""
         effective = self._effective
         for field in list_declared_fields(self._specs[policy]) if policy in self._specs else ():
             if not field.component or (policy, field) in effective.held_back:
@@ -493,22 +508,27 @@ class _MergeResult:
             if (
                 policy_contribution is None
             ):  # Another source removes the component, or prevents its removal.
-                related = (
+                component_contributions = (
                     values
-                    for other, values in effective.contributions.items()
-                    if other.component == field.component
+                    for other_field, values in effective.contributions.items()
+                    if other_field.component == field.component
                 )
-                return next((values[-1].source for values in related), "")
-            merged = getattr(field.containing_message(effective.desired), field.name)
-            if policy_contribution is contributions[-1] or policy_contribution.value == merged:
+                return next((values[-1].source for values in component_contributions), "")
+            merged_value = getattr(field.containing_message(effective.desired), field.name)
+            if (
+                policy_contribution is contributions[-1]
+                or policy_contribution.value == merged_value
+            ):
                 continue
             for keys in policy_contribution.key_paths():
-                if not keys or value_at(merged, keys) != value_at(policy_contribution.value, keys):
+                if not keys or value_at(merged_value, keys) != value_at(
+                    policy_contribution.value, keys
+                ):
                     sources: set[str] = {
                         contribution.source for contribution in self._winners(field, keys).values()
                     }
-                    if others := sources - {policy}:
-                        return min(others)
+                    if other_sources := sources - {policy}:
+                        return min(other_sources)
         return ""
 
 

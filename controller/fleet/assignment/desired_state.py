@@ -42,7 +42,7 @@ from souverix.v1 import artifact_pb2, attestation_pb2, command_pb2, domain_pb2
 from souverix.versions import is_downgrade
 
 #: How often to recheck conditions that do not depend on the time, such as a node's battery charge.
-RECHECK_MS = 60_000
+RECHECK_INTERVAL_MS = 60_000
 
 _EMPTY_CONFIG = action_pb2.ResolvedConfig()
 
@@ -56,7 +56,7 @@ class MaintainedState(NamedTuple):
     until_ms: int | None = None
     #: Whether to recompute the state after the node's next report.
     awaits_report: bool = False
-    #: The releases that the node can prefetch while it waits for its maintenance window. See `DesiredStates.upcoming`.
+    #: The releases that the node can prefetch while it waits for its maintenance window, as a serialized frame.
     upcoming: bytes = b""
 
 
@@ -101,21 +101,21 @@ class DesiredStates:
         """
         if (
             action.HasField("apply_desired_state")
-            and (apply := self.resolve_spec(domain, node)).ByteSize()
+            and (config := self.resolve_spec(domain, node)).ByteSize()
         ):
-            apply.is_desired_state = True
-            return action_pb2.ResolvedAction(apply_config=apply)
+            config.is_desired_state = True
+            return action_pb2.ResolvedAction(apply_config=config)
         resolved = _copy_client_fields(action)
         if specifies_software(action):
             self._add_releases(resolved.apply_config, domain, f"nodes/{node}")
         return resolved
 
     def maintained_state(self, domain: str, node: str, now_ms: int) -> MaintainedState:
-        """Returns the state that a node should maintain without a command.
+        """Returns the state that a node should converge to automatically, without receiving a command.
 
-        With drift correction, this is the whole assigned spec. Without it, this is only the components that staged
-        policies are changing. The state is empty during a freeze or outside the maintenance window, but the node still
-        completes an update in progress.
+        With drift correction, the state is the whole assigned spec. Otherwise, it contains only the components that
+        staged rollouts are changing. The state is empty during a freeze or outside the maintenance window, but the node
+        still completes an update in progress.
         """
         assigned = self._node(domain, node)
         names = self._components_to_maintain(assigned)
@@ -125,28 +125,30 @@ class DesiredStates:
         verdict = self._check_change(assigned, now_ms, has_started=bool(steps))
         until_ms = verdict.until_ms
         if verdict.reasons:
-            until_ms = until_ms or now_ms + RECHECK_MS
+            until_ms = until_ms or now_ms + RECHECK_INTERVAL_MS
             exemption = self._check_exemption(assigned, steps[-1], now_ms) if steps else None
             if exemption is not None:
                 until_ms = min(until_ms, exemption.until_ms or until_ms)
             if exemption is None or exemption.reasons:
                 return self._waiting_state(assigned, names, now_ms, until_ms)
             names = {component.name for component in steps[-1].components}
-        apply = self._resolve(assigned, names, steps)
+        config = self._resolve(assigned, names, steps)
         # A release has both a digest and a rejection only if it has no content for the node's platform.
         is_platform_unsupported = any(
             component.release.digest and component.release.rejection
-            for component in apply.components.values()
+            for component in config.components.values()
         )
         if (
             is_platform_unsupported
             and not read_node_platform(self._facts, domain, assigned.subject).architecture
         ):
             return MaintainedState(_EMPTY_CONFIG, awaits_report=True)
-        # The guard depends on the node's report, so its result can change with the next report.
-        is_guarded = not names.isdisjoint(assigned.rendered.guarded)
+        # The safety checks depend on the node's report, so their result can change with the next report.
+        has_withheld_components = not names.isdisjoint(assigned.rendered.guarded)
         return MaintainedState(
-            apply, until_ms, is_platform_unsupported or is_guarded or is_changing(assigned.report)
+            config,
+            until_ms,
+            is_platform_unsupported or has_withheld_components or is_changing(assigned.report),
         )
 
     def upcoming(self, domain: str, node: str, versions: Mapping[str, str]) -> bytes:
@@ -163,10 +165,10 @@ class DesiredStates:
             release = self._release(domain, subject, name, version)
             is_admitted = self._supply_policy.admits(domain, version, name)
             if release and release.content and release.content.digest and is_admitted:
-                part = upcoming.components[name]
-                part.target_version, part.payload_digest = version, release.content.digest
-                part.release.content.CopyFrom(release.content)
-                part.release.content.ClearField("sbom")
+                component = upcoming.components[name]
+                component.target_version, component.payload_digest = version, release.content.digest
+                component.release.content.CopyFrom(release.content)
+                component.release.content.ClearField("sbom")
         serialized = upcoming.SerializeToString(deterministic=True)
         return self._upcoming.setdefault(serialized, serialized)
 
@@ -181,26 +183,30 @@ class DesiredStates:
         return not admission_rejection_reason(self._supply_policy, domain, action.apply_config)
 
     def planned_updates(
-        self, domain: str, node: str, apply: action_pb2.ResolvedConfig
+        self, domain: str, node: str, config: action_pb2.ResolvedConfig
     ) -> Iterator[attestation_pb2.PlannedUpdate]:
         """Yields the expected measurements of each component after a node has applied a spec."""
-        for name, part in sorted(apply.components.items()):
-            version = part.target_version
+        for name, component in sorted(config.components.items()):
+            version = component.target_version
             update = attestation_pb2.PlannedUpdate(
-                component=name, version=version, is_removal=part.updater in REMOVALS
+                component=name, version=version, is_removal=component.updater in REMOVALS
             )
             release = self._release(domain, f"nodes/{node}", name, version)
             artifact = self._supply_policy.artifact(domain, version, name)
-            is_sent = release is not None and not release.rejection
-            if is_sent and artifact and artifact[0].state != artifact_pb2.VERIFICATION_STATE_FAILED:
+            is_deliverable = release is not None and not release.rejection
+            if (
+                is_deliverable
+                and artifact
+                and artifact[0].state != artifact_pb2.VERIFICATION_STATE_FAILED
+            ):
                 coverage, spec, _ = artifact
                 update.artifact = coverage.artifact
                 if spec.HasField("measurements"):
                     update.measurements.CopyFrom(spec.measurements)
-            if part.HasField("document"):
+            if component.HasField("document"):
                 # The node rejects a document that is not valid JSON.
                 with contextlib.suppress(InvalidWrite):
-                    update.config_hash = configuration_hash(part.document)
+                    update.config_hash = configuration_hash(component.document)
             yield update
 
     def _domain(self, domain: str) -> _DomainCache:
@@ -217,16 +223,17 @@ class DesiredStates:
         return self._domain(domain).assignments.read_node(f"nodes/{node}")
 
     def _components_to_maintain(self, node: AssignedNode) -> set[str] | None:
-        """Returns the components to deliver, an empty set to deliver only the policy name, or None to deliver
-        nothing.
+        """Returns the names of the components to deliver to a node.
+
+        An empty set means that only the policy name is delivered. None means that nothing is delivered.
         """
         record, corrects_drift = node.record, self._domain(node.domain).corrects_drift
         updating_names = {
             component.name for step in open_steps(record) for component in step.components
         }
-        is_managed = corrects_drift or record.pins or record.pending_components
+        needs_reconciliation = corrects_drift or record.pins or record.pending_components
         if not (
-            is_managed
+            needs_reconciliation
             and accepts_desired_state(LIFECYCLE.read(self._facts, node.domain, node.subject))
         ):
             return updating_names or None
@@ -246,7 +253,7 @@ class DesiredStates:
         has_started: bool = False,
         obeys_windows: bool = True,
     ) -> ChangeVerdict:
-        # Constraints apply immediately, so they come from the desired state.
+        # Constraints are not rolled out in waves, so read them from the desired state, not the assigned state.
         return check_change_allowed(
             self._facts,
             node.domain,
@@ -272,50 +279,63 @@ class DesiredStates:
     def _waiting_state(
         self, node: AssignedNode, names: Collection[str], now_ms: int, until_ms: int
     ) -> MaintainedState:
-        """Returns an empty state, with the content to prefetch if the node waits only for its window."""
-        waiting, domain = MaintainedState(_EMPTY_CONFIG, until_ms), node.domain
+        """Builds the state for a node that may not be changed yet.
+
+        The spec is empty. If the node is only waiting for its maintenance window, the state lists the releases to
+        prefetch.
+        """
+        empty_state, domain = MaintainedState(_EMPTY_CONFIG, until_ms), node.domain
         specs = node.rendered.components
         versions = {name: spec.target_version for name, spec in specs.items() if name in names}
-        if not any(v and self._supply_policy.digests(domain, v, n) for n, v in versions.items()):
-            return waiting
+        if not any(
+            version and self._supply_policy.digests(domain, version, component)
+            for component, version in versions.items()
+        ):
+            return empty_state
         if not node.report.actual.ByteSize():
-            return waiting._replace(awaits_report=True)
+            return empty_state._replace(awaits_report=True)
         upcoming = self.upcoming(domain, node.subject.partition("/")[2], versions)
         if upcoming and self._check_change(node, now_ms, obeys_windows=False).reasons:
-            return waiting
-        is_known = upcoming or read_node_platform(self._facts, domain, node.subject).architecture
-        return waiting._replace(upcoming=upcoming, awaits_report=not is_known)
+            return empty_state
+        is_platform_known = (
+            upcoming or read_node_platform(self._facts, domain, node.subject).architecture
+        )
+        return empty_state._replace(upcoming=upcoming, awaits_report=not is_platform_known)
 
     def _resolve(
         self, node: AssignedNode, names: Collection[str], steps: list[Step]
     ) -> action_pb2.ResolvedConfig:
-        """Resolves the named components of a node's spec to releases, and attaches the last step's update terms."""
-        apply = action_pb2.ResolvedConfig()
+        """Builds the resolved spec for the named components, with the attempt ID and soak time of the latest step."""
+        config = action_pb2.ResolvedConfig()
         for name, spec in node.rendered.components.items():
             if name in names:
-                part = apply.components[name]
-                part.target_version, part.updater = spec.target_version, spec.updater
+                resolved_component = config.components[name]
+                resolved_component.target_version, resolved_component.updater = (
+                    spec.target_version,
+                    spec.updater,
+                )
                 if spec.HasField("configuration"):
-                    part.document.SetInParent()
-                    part.document.MergeFrom(spec.configuration)
-        self._add_releases(apply, node.domain, node.subject)
+                    resolved_component.document.SetInParent()
+                    resolved_component.document.MergeFrom(spec.configuration)
+        self._add_releases(config, node.domain, node.subject)
         for step in steps[-1:]:
-            if group := [
+            if step_component_names := [
                 component.name
                 for component in step.components
-                if component.name in apply.components
+                if component.name in config.components
             ]:
-                apply.terms.attempt = step.id
-                apply.terms.soak_time.FromMilliseconds(limits_for(step, node.assignments).soak_ms)
-                apply.terms.components.extend(group)
+                config.terms.attempt = step.id
+                config.terms.soak_time.FromMilliseconds(limits_for(step, node.assignments).soak_ms)
+                config.terms.components.extend(step_component_names)
         if (policy := policy_to_follow(node.effective)) is not None:
-            apply.policy, apply.policy_version = policy.policy, policy.spec.version
-        return apply
+            config.policy, config.policy_version = policy.policy, policy.spec.version
+        return config
 
-    def _add_releases(self, apply: action_pb2.ResolvedConfig, domain: str, subject: str) -> None:
+    def _add_releases(self, config: action_pb2.ResolvedConfig, domain: str, subject: str) -> None:
+        """Adds the resolved release and payload digest to each component in `config`."""
         supply_policy = self._supply_policy
         is_enforced = supply_policy.mode(domain) == artifact_pb2.ENFORCEMENT_MODE_ENFORCE
-        for name, component in apply.components.items():
+        for name, component in config.components.items():
             version = component.target_version
             # The agent repeats the irreversibleReason check, because its last report may be out of date.
             for irreversible_version, reason in supply_policy.index.irreversible_versions(

@@ -23,10 +23,10 @@ from souverix.v1 import command_pb2, connectivity_pb2, node_pb2
 #: The time allowed for a connected node to receive its spec and report that an update has started.
 REACTION_MS: Final = 10_000
 
-_ROLLED_BACK: Final = {node_pb2.UPDATE_STATE_ROLLED_BACK, node_pb2.UPDATE_STATE_FAILED}
-_STUCK: Final = {node_pb2.UPDATE_STATE_STUCK, node_pb2.UPDATE_STATE_UNDONE}
+_ROLLED_BACK_STATES: Final = {node_pb2.UPDATE_STATE_ROLLED_BACK, node_pb2.UPDATE_STATE_FAILED}
+_STUCK_STATES: Final = {node_pb2.UPDATE_STATE_STUCK, node_pb2.UPDATE_STATE_UNDONE}
 _AGENT_SOAKING: Final = {node_pb2.UPDATE_STATE_SOAKING, node_pb2.UPDATE_STATE_COMMITTING}
-_CHANGING: Final = {
+_IN_PROGRESS_STATES: Final = {
     node_pb2.UPDATE_STATE_STAGING,
     node_pb2.UPDATE_STATE_APPLYING,
     node_pb2.UPDATE_STATE_VERIFYING,
@@ -34,7 +34,7 @@ _CHANGING: Final = {
 }
 
 #: The known health values, best first.
-_HEALTHS: Final = (
+_KNOWN_HEALTH_VALUES: Final = (
     node_pb2.RUNTIME_HEALTH_OK,
     node_pb2.RUNTIME_HEALTH_DEGRADED,
     node_pb2.RUNTIME_HEALTH_FAILED,
@@ -61,28 +61,30 @@ def observe(
         has_other_content: Whether the installed files differ from the target, even if the version matches.
     """
     is_soaking = step.state == StepPhase.SOAKING.value
-    states = {
+    update_states = {
         update.state for _, update in _updates_for(step, report) if not is_replaced_soak(update)
     }
-    if states.isdisjoint(_CHANGING) and (states or _is_fresh(step, report, now_ms, live_since_ms)):
+    if update_states.isdisjoint(_IN_PROGRESS_STATES) and (
+        update_states or _is_report_current(step, report, now_ms, live_since_ms)
+    ):
         runs_target = report.matches_all(step.components) and not has_other_content
-        if states & _STUCK:
+        if update_states & _STUCK_STATES:
             if not (runs_target and _is_healthy(step, report)):
                 return _classify_failure(step, report, StepObservation.UNHEALTHY)
-        elif states & _ROLLED_BACK and not runs_target:
-            # A repair that fails leaves the component down, so the node must keep its slot.
+        elif update_states & _ROLLED_BACK_STATES and not runs_target:
+            # A failed repair leaves the component down, so the node must still count as unavailable.
             is_left_down = has_failed(step, report) and _is_worse_than_before(step, report)
             failure = StepObservation.UNHEALTHY if is_left_down else StepObservation.FELL_BACK
             return _classify_failure(step, report, failure)
-        if runs_target and report.actual.runtime.health in _HEALTHS:
+        if runs_target and report.actual.runtime.health in _KNOWN_HEALTH_VALUES:
             # While the agent soaks the update, it decides whether a failure is transient or needs a rollback.
-            agent_decides = bool(states & _AGENT_SOAKING)
+            is_agent_soaking = bool(update_states & _AGENT_SOAKING)
             if not _is_healthy(step, report):
-                if not agent_decides:
+                if not is_agent_soaking:
                     return _classify_failure(step, report, StepObservation.UNHEALTHY)
             elif not is_soaking:
                 return StepObservation.TARGET_RUNNING
-            elif live_since_ms is not None and not agent_decides:
+            elif live_since_ms is not None and not is_agent_soaking:
                 has_soaked = now_ms - step.update_time.ToMilliseconds() >= limits.soak_ms
                 return StepObservation.SOAKED if has_soaked else None
     return StepObservation.OVERDUE if now_ms >= overdue_at_ms(step, limits) else None
@@ -90,8 +92,8 @@ def observe(
 
 def overdue_at_ms(step: Step, limits: StepLimits) -> int:
     """Returns when a step times out, in milliseconds since the epoch."""
-    since = step.update_time if step.state == StepPhase.SOAKING.value else step.start_time
-    return since.ToMilliseconds() + limits.timeout_ms + limits.soak_ms
+    start_time = step.update_time if step.state == StepPhase.SOAKING.value else step.start_time
+    return start_time.ToMilliseconds() + limits.timeout_ms + limits.soak_ms
 
 
 def observe_scheduled_node(
@@ -117,9 +119,10 @@ def observe_scheduled_node(
 def last_scheduled_connection(
     step: Step, link: connectivity_pb2.LinkState
 ) -> tuple[int, int] | None:
-    """Returns the `now_ms` and `live_since_ms` arguments for `observe` as of the last completed scheduled connection.
+    """Returns the time of the node's last completed scheduled connection, and the start time of the step.
 
-    Returns None if the node has not completed a scheduled connection since the step started.
+    Callers pass the pair to `observe` as `now_ms` and `live_since_ms`. Returns None if the node has not completed a
+    scheduled connection since the step started.
     """
     start_ms, last_seen_ms = step.start_time.ToMilliseconds(), link.last_seen_time.ToMilliseconds()
     return (
@@ -147,9 +150,9 @@ def observe_command(
         command_pb2.DELIVERY_STATE_PENDING,
         command_pb2.DELIVERY_STATE_DISPATCHED,
     )
-    # A node that received the command and never reconnected may be down because of it.
-    is_lost = delivery.HasField("dispatch_time") and not delivery.late_result and not is_live
-    if is_waiting or (delivery.state == command_pb2.DELIVERY_STATE_EXPIRED and is_lost):
+    # If the node received the command and never reconnected, the command may have brought the node down.
+    is_node_lost = delivery.HasField("dispatch_time") and not delivery.late_result and not is_live
+    if is_waiting or (delivery.state == command_pb2.DELIVERY_STATE_EXPIRED and is_node_lost):
         return StepObservation.OVERDUE if observation is StepObservation.OVERDUE else None
     if observation is StepObservation.UNHEALTHY:
         return observation
@@ -162,12 +165,14 @@ def is_idle(step: Step, report: LatestReport, now_ms: int, live_since_ms: int | 
 
     `live_since_ms` is when the node connected, or None if it is offline. An offline node is never known to be idle.
     """
-    is_known = live_since_ms is not None and _is_fresh(step, report, now_ms, live_since_ms)
+    is_report_current = live_since_ms is not None and _is_report_current(
+        step, report, now_ms, live_since_ms
+    )
     # The agent can still roll back while it soaks the step's target.
     is_soaking = report.matches_all(step.components) and any(
         update.state in _AGENT_SOAKING for _, update in _updates_for(step, report)
     )
-    return is_known and not (
+    return is_report_current and not (
         is_soaking or is_changing(report) or _is_worse_than_before(step, report)
     )
 
@@ -175,7 +180,7 @@ def is_idle(step: Step, report: LatestReport, now_ms: int, live_since_ms: int | 
 def is_changing(report: LatestReport) -> bool:
     """Returns whether the node is updating any component."""
     return any(
-        update.state in _CHANGING
+        update.state in _IN_PROGRESS_STATES
         for component in report.actual.components
         for update in component.updates[:1]
     )
@@ -183,20 +188,20 @@ def is_changing(report: LatestReport) -> bool:
 
 def has_rolled_back(component: node_pb2.ComponentState) -> bool:
     """Returns whether a component's last update was rejected or rolled back."""
-    return any(update.state in _ROLLED_BACK for update in component.updates[:1])
+    return any(update.state in _ROLLED_BACK_STATES for update in component.updates[:1])
 
 
 def is_down(report: LatestReport, name: str) -> bool:
     """Returns whether a component has failed. If its health is unknown, the node's health is used instead."""
     health = report.component_state(name).health
-    effective_health = health if health in _HEALTHS else report.actual.runtime.health
+    effective_health = health if health in _KNOWN_HEALTH_VALUES else report.actual.runtime.health
     return effective_health == node_pb2.RUNTIME_HEALTH_FAILED
 
 
 def has_failed(step: Step, report: LatestReport) -> bool:
     """Returns whether any of a step's components has failed. If none has a known health, the node's health is used."""
     healths = (report.component_state(component.name).health for component in step.components)
-    known_healths = [health for health in healths if health in _HEALTHS]
+    known_healths = [health for health in healths if health in _KNOWN_HEALTH_VALUES]
     return node_pb2.RUNTIME_HEALTH_FAILED in (known_healths or [report.actual.runtime.health])
 
 
@@ -213,8 +218,8 @@ def _classify_failure(
 ) -> StepObservation:
     """Returns ALREADY_FAILED if the failure predates the step and has not worsened, and `observation` otherwise."""
     had_failed = any(component.had_failed for component in step.components)
-    is_excused = had_failed and not _is_worse_than_before(step, report)
-    return StepObservation.ALREADY_FAILED if is_excused else observation
+    is_preexisting = had_failed and not _is_worse_than_before(step, report)
+    return StepObservation.ALREADY_FAILED if is_preexisting else observation
 
 
 def _updates_for(
@@ -234,7 +239,9 @@ def _updates_for(
                 break
 
 
-def _is_fresh(step: Step, report: LatestReport, now_ms: int, live_since_ms: int | None) -> bool:
+def _is_report_current(
+    step: Step, report: LatestReport, now_ms: int, live_since_ms: int | None
+) -> bool:
     """Returns whether a report describes the node after the start of a step."""
     if _time_key(report.actual.report_time) > _time_key(step.known_report_time):
         return True
@@ -253,9 +260,10 @@ def _is_healthy(step: Step, report: LatestReport) -> bool:
 
 
 def _is_worse_than_before(step: Step, report: LatestReport) -> bool:
+    """Returns whether the node or an updated component is less healthy than it was before the step."""
     health = report.actual.runtime.health
     return (
-        health not in _HEALTHS
+        health not in _KNOWN_HEALTH_VALUES
         or _health_rank(health) > _health_rank(step.known_health)
         or any(
             _health_rank(report.component_state(component.name).health)
@@ -267,4 +275,4 @@ def _is_worse_than_before(step: Step, report: LatestReport) -> bool:
 
 def _health_rank(health: node_pb2.RuntimeHealth) -> int:
     """Ranks a health value, where higher is worse. An unknown health ranks as healthy."""
-    return _HEALTHS.index(health) if health in _HEALTHS else 0
+    return _KNOWN_HEALTH_VALUES.index(health) if health in _KNOWN_HEALTH_VALUES else 0

@@ -34,7 +34,10 @@ def render(
     supply_policy: AdmissionPolicy,
     domain: str,
 ) -> RenderedSpec:
-    """Applies the guard to the merged state of a node in `domain`, whose latest report is `actual`."""
+    """Builds the spec to deliver to a node in `domain`, withholding any component that fails a safety check.
+
+    `effective` is the node's merged state, and `actual` is its latest report.
+    """
     components, guarded = dict(effective.desired.components), {}
     for state in actual.components:
         spec = components.get(state.name)
@@ -57,19 +60,20 @@ def render(
 def why_version_blocked(
     version: str, state: node_pb2.ComponentState, supply_policy: AdmissionPolicy, domain: str
 ) -> str:
-    """Returns why installing `version` would cross a release with `irreversibleReason`, or an empty string."""
+    """Returns an explanation if installing `version` would undo an irreversible release, or else an empty string."""
     if state.version in ("", version):
         return ""
     irreversible = supply_policy.index.irreversible_versions(domain, state.name)
-    replaced = [(update.previous_version, update.version) for update in state.updates]
-    return explain_irreversible(state.version, version, irreversible, replaced)
+    version_changes = [(update.previous_version, update.version) for update in state.updates]
+    return explain_irreversible(state.version, version, irreversible, version_changes)
 
 
 def why_values_orphaned(effective: EffectiveState, state: node_pb2.ComponentState) -> str:
-    """Returns why a component must not receive values without a version, or an empty string.
+    """Returns an explanation if a component still has configuration values but no longer has a declared version.
 
     For example, one policy declares a version and a password, and another declares a port. If the first policy is
-    deleted, delivering the port alone would restart the component without its password.
+    deleted, delivering the port alone would restart the component without its password. Returns an empty string if the
+    values are safe to deliver.
     """
     is_declared = any(field.component == state.name for _, field in effective.held_back)
     if is_declared or not state.version_was_declared:

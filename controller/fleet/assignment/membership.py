@@ -53,7 +53,7 @@ def reassign_on_change(
     drafted_record = deepcopy(node.record)
 
     def needs_stable(policy: str) -> bool:
-        # The block copied a late write that includes a pin.
+        # The enclosed block changed the pin itself, by copying a late write.
         if node.pinned_revision(policy) != old.pinned_revision(policy):
             return _is_unapproved(node, policy)
         return is_new or _selection_flags(node, policy, old) != selection[policy]
@@ -61,7 +61,9 @@ def reassign_on_change(
     changed_policies = list(filter(needs_stable, assignments.staged))
     previous_components = set() if is_new else _declared_components(old, changed_policies)
     pin_stable(node, changed_policies)
-    _add_pending(node, previous_components | _declared_components(node, changed_policies))
+    _add_pending_components(
+        node, previous_components | _declared_components(node, changed_policies)
+    )
     if node.record != drafted_record and exists(proposal, domain, subject):
         write_assignment(proposal, domain, subject, node.record, principal, unconfirmed=unconfirmed)
 
@@ -100,12 +102,13 @@ def assignment_after_reparenting(
 def _assignment_after_move(
     facts: Facts, subject: str, old_domain: str, new_domain: str, *, is_successor: bool = False
 ) -> Assignment | None:
-    old = Assignments(facts, old_domain).read_node(subject)
+    """Returns a node's assignment after it moves to `new_domain`, or None if the assignment is unchanged."""
+    old_node = Assignments(facts, old_domain).read_node(subject)
     node = Assignments(facts, new_domain).read_node(subject)
     # The node's records have not been copied to the new domain yet.
-    node.declaration = old.declaration._replace(domain=new_domain)
+    node.declaration = old_node.declaration._replace(domain=new_domain)
     earlier_generation = node.record.generation
-    record = node.record = deepcopy(old.record)
+    record = node.record = deepcopy(old_node.record)
     common_domains = set(path_to(facts, old_domain)) & set(path_to(facts, new_domain))
     if is_successor:
         _rename_policies(record, old_domain, new_domain)
@@ -116,7 +119,9 @@ def _assignment_after_move(
         record, lambda step: not step.command_id and owner_domain(step.source) not in common_domains
     )
     removed_policies = [
-        policy for policy in old.assignments.staged if owner_domain(policy) not in common_domains
+        policy
+        for policy in old_node.assignments.staged
+        if owner_domain(policy) not in common_domains
     ]
     added_policies = [
         policy for policy in node.assignments.staged if owner_domain(policy) not in common_domains
@@ -124,17 +129,18 @@ def _assignment_after_move(
     # The new domain may require an approval that the old one did not.
     added_policies += [policy for policy in record.pins if _is_unapproved(node, policy)]
     pin_stable(node, added_policies)
-    _add_pending(
+    _add_pending_components(
         node,
-        _declared_components(old, removed_policies) | _declared_components(node, added_policies),
+        _declared_components(old_node, removed_policies)
+        | _declared_components(node, added_policies),
     )
     record.required_revisions.clear()
-    for policy, history in old.assignments.histories.items():
+    for policy, history in old_node.assignments.histories.items():
         if policy in node.assignments.histories and any(
-            old.is_selected_by(policy, revision.id) for revision in history.revisions
+            old_node.is_selected_by(policy, revision.id) for revision in history.revisions
         ):
             record.required_revisions[policy] = id_or_empty(history.latest)
-    if record == old.record and not earlier_generation:
+    if record == old_node.record and not earlier_generation:
         return None
     record.generation = max(record.generation, earlier_generation) + 1
     return record
@@ -142,12 +148,14 @@ def _assignment_after_move(
 
 def _rename_policies(record: Assignment, source: str, successor: str) -> None:
     """Updates pins and steps to refer to the policies' copies in the successor domain. Revision IDs do not change."""
-    old, new = f"domains/{source}/policies/", f"domains/{successor}/policies/"
-    pins = {policy.replace(old, new): revision for policy, revision in record.pins.items()}
+    old_prefix, new_prefix = f"domains/{source}/policies/", f"domains/{successor}/policies/"
+    pins = {
+        policy.replace(old_prefix, new_prefix): revision for policy, revision in record.pins.items()
+    }
     record.pins.clear()
     record.pins.update(pins)
     for step in record.steps:
-        step.source = step.source.replace(old, new)
+        step.source = step.source.replace(old_prefix, new_prefix)
 
 
 def _is_unapproved(node: AssignedNode, policy: str) -> bool:
@@ -155,16 +163,17 @@ def _is_unapproved(node: AssignedNode, policy: str) -> bool:
     return revision is not None and not revision.is_approved
 
 
-def _selection_flags(node: AssignedNode, policy: str, old: AssignedNode) -> list[bool]:
-    """Returns, for each revision that `old` is at and for the stable revision, whether that revision selects `node`.
+def _selection_flags(node: AssignedNode, policy: str, old_node: AssignedNode) -> list[bool]:
+    """Returns whether `node` is selected by each of the revisions that `old_node` is at, and by the stable revision.
 
-    The target revision is included because a node that it does not select is at that revision without having a pin.
+    `old_node` is the same node before the change. The target revision is checked too, because a node that the target
+    does not select can be at that revision without having a pin.
     """
     history = node.assignments.histories[policy]
     old_revisions = [
         revision
-        for revision in (old.pinned_revision(policy), id_or_empty(history.target))
-        if old.is_at_revision(policy, revision)
+        for revision in (old_node.pinned_revision(policy), id_or_empty(history.target))
+        if old_node.is_at_revision(policy, revision)
     ]
     return [
         node.is_selected_by(policy, revision)
@@ -183,6 +192,7 @@ def _declared_components(node: AssignedNode, policies: Iterable[str]) -> set[str
     }
 
 
-def _add_pending(node: AssignedNode, components: set[str]) -> None:
+def _add_pending_components(node: AssignedNode, components: set[str]) -> None:
+    """Marks components as awaiting delivery to the node."""
     pending = node.record.pending_components
     pending[:] = sorted(components.union(pending))

@@ -51,26 +51,28 @@ def read_assignment(facts: Facts, domain: str, subject: str) -> Assignment:
         merged.required_revisions.update(record.required_revisions)
         for source in {*record.pins, *(step.source for step in record.steps)}:
             step = find_step(record, source)
-            if source in latest and (step is None or _recency(step) < _recency(latest[source])):
+            if source in latest and (
+                step is None or _recency_key(step) < _recency_key(latest[source])
+            ):
                 continue
             if step is not None:
                 latest[source] = step
             merged.pins.pop(source, None)
             if source in record.pins:
                 merged.pins[source] = record.pins[source]
-    merged.steps.extend(sorted(latest.values(), key=_recency))
+    merged.steps.extend(sorted(latest.values(), key=_recency_key))
     return _normalize_states(merged)
 
 
 def _normalize_states(record: Assignment) -> Assignment:
-    """Replaces step states from a newer Souverix version with SILENT. The node may be down, so it keeps its slot."""
+    """Replaces step states from a newer Souverix version with SILENT, so that the node counts as unavailable."""
     for step in record.steps:
         if step.state not in _KNOWN_STATES:
             step.state = assignment_pb2.STEP_STATE_SILENT
     return record
 
 
-def _recency(step: Step) -> tuple[int, int, str]:
+def _recency_key(step: Step) -> tuple[int, int, str]:
     return step.start_time.ToMilliseconds(), step.update_time.ToMilliseconds(), step.source
 
 
@@ -83,7 +85,7 @@ def write_assignment(
     *,
     unconfirmed: bool = False,
 ) -> None:
-    """Increments the generation of `record`, and drafts it as the node's assignment."""
+    """Increments the generation of `record`, and adds the record to the proposal as the node's assignment."""
     record.generation += 1
     proposal.write(
         domain, subject, NODE_ASSIGNMENT, record, principal=principal, unconfirmed=unconfirmed
@@ -122,7 +124,7 @@ def open_steps(record: Assignment) -> list[Step]:
 
 
 def is_in_transit(record: Assignment, placement: facts_pb2.Placement | None) -> bool:
-    """Returns whether a moved node's placement has arrived ahead of its assignment."""
+    """Returns whether a node's move has been replicated to this controller, but its new assignment has not."""
     return placement is not None and record.generation < placement.assignment_generation
 
 
@@ -178,8 +180,9 @@ def serialize_outline(record: Assignment) -> bytes:
 
 @lru_cache(maxsize=OUTLINE_CACHE_SIZE)
 def has_only_progressed(before: bytes, after: bytes) -> bool:
-    """Returns whether two outlines differ only in steps that advanced normally, which leaves the cache key
-    unchanged.
+    """Returns whether two results of `serialize_outline` differ only in steps that advanced without failing.
+
+    Such a change does not affect `assignment_cache_key`.
     """
     old, new = map(Assignment.FromString, (before, after))
     for earlier, later in zip(old.steps, new.steps, strict=False):

@@ -46,17 +46,18 @@ def start_step(
     has_free_slot: bool,
     now_ms: int,
 ) -> StartResult:
-    """Pins a revision of a staged policy, and starts a step if the node must be updated.
+    """Pins a revision of a staged policy, and starts an update step if the node must be updated.
 
-    Nothing changes if the node is busy with another policy or job, is blocked, or needs a slot when none is free.
+    Does nothing if the node is busy with another policy or job, the update is blocked, or the disruption budget has no
+    free slot for the node.
 
     Args:
         node: The node, whose record is modified in place.
         policy: The policy's resource name.
         revision: The revision ID, from `choose_revision`.
         wave: The zero-based index of the node's wave.
-        is_wave_by_id: Whether that wave has no filter, so it can be recomputed from the node ID.
-        has_free_slot: Whether a budget slot is available for the node.
+        is_wave_by_id: Whether the wave has no filter, so that membership can be recomputed from the node ID.
+        has_free_slot: Whether a disruption budget slot is available for the node.
         now_ms: The current time, in milliseconds since the epoch.
     """
     if (
@@ -152,6 +153,7 @@ def start_job_step(
 
 
 def _is_busy(node: AssignedNode, source: str) -> bool:
+    """Returns whether a policy or job other than `source` is updating the node."""
     return any(step.state in IN_PROGRESS and step.source != source for step in node.record.steps)
 
 
@@ -185,23 +187,26 @@ def _record_health(
     node: AssignedNode, policy: str, components: Sequence[StepComponent], last_step: Step
 ) -> None:
     """Records each component's health from before this policy started to update it."""
-    inherited = {
+    previous_components = {
         component.name: component
         for component in last_step.components
         if last_step.state in UNAVAILABLE
     }
-    failed_by = node.failed_components()
+    failure_sources = node.failed_components()
     for component in components:
         state = node.report.component_state(component.name)
-        if earlier := inherited.get(component.name):
-            component.known_health, component.had_failed = earlier.known_health, earlier.had_failed
+        if previous := previous_components.get(component.name):
+            component.known_health, component.had_failed = (
+                previous.known_health,
+                previous.had_failed,
+            )
             continue
         has_rejected_spec = has_rolled_back(state) and not node.report.matches_all(
             node.expected_components(node.rendered, [component.name])
         )
         has_failed = has_rejected_spec or is_down(node.report, component.name)
         component.known_health = state.health
-        component.had_failed = has_failed and failed_by.get(component.name) != policy
+        component.had_failed = has_failed and failure_sources.get(component.name) != policy
 
 
 def _sort_components(
@@ -218,7 +223,7 @@ def _sort_components(
 def _step_in_former_domain(node: AssignedNode, job: str) -> Step | None:
     """Returns a step that the node's former domain started before it learned of the move."""
     placement = PLACEMENT.read(node.facts, node.domain, node.subject)
-    former = placement.moved_from_domain if placement else ""
-    if former not in committed_state(node.facts).authority.records:
+    former_domain = placement.moved_from_domain if placement else ""
+    if former_domain not in committed_state(node.facts).authority.records:
         return None
-    return find_step(read_assignment(node.facts, former, node.subject), job)
+    return find_step(read_assignment(node.facts, former_domain, node.subject), job)

@@ -35,7 +35,10 @@ MAX_DETAIL_LENGTH: Final = 400
 HEARTBEAT_RECHECK_MS: Final = 2_000
 
 #: The modes in which a node's report is up to date.
-_CONNECTED = (connectivity_pb2.CONNECTIVITY_MODE_LIVE, connectivity_pb2.CONNECTIVITY_MODE_DELAYED)
+_CONNECTED_MODES = (
+    connectivity_pb2.CONNECTIVITY_MODE_LIVE,
+    connectivity_pb2.CONNECTIVITY_MODE_DELAYED,
+)
 
 _STARTS_SOAK = (StepObservation.TARGET_RUNNING, StepObservation.DONE)
 
@@ -89,7 +92,9 @@ def limits_for(step: Step, assignments: Assignments) -> StepLimits:
 
 
 def _is_active(step: Step, assignments: Assignments) -> bool:
-    """Returns whether a step can still change. After a rollout's completion, a new failure is only a health alert."""
+    """Returns whether a step can still change state. Failures after the rollout has completed do not affect
+    the step.
+    """
     if step.state in UNAVAILABLE or step.state == StepPhase.EXCUSED.value:
         return True
     is_success = step.state == StepPhase.SUCCEEDED.value
@@ -131,7 +136,9 @@ class _StepTracker:
                 self._advance(step, self._observe_open(step))
         if record.pending_components and not self._node.blocker:
             self._clear_applied_components()
-        deadline_ms = min((ms for ms in self._deadlines_ms if ms > self._now_ms), default=None)
+        deadline_ms = min(
+            (time_ms for time_ms in self._deadlines_ms if time_ms > self._now_ms), default=None
+        )
         return StepProgress(record, self._is_changed, deadline_ms)
 
     def _clear_applied_components(self) -> None:
@@ -146,6 +153,7 @@ class _StepTracker:
             self._is_changed = True
 
     def _advance(self, step: Step, observation: StepObservation | None) -> None:
+        """Applies the state transition that `observation` triggers, if any."""
         transition = observation and TRANSITIONS.get((StepPhase(step.state), observation))
         if not (observation and transition):
             return
@@ -162,10 +170,11 @@ class _StepTracker:
             step.reason += f": {details[:MAX_DETAIL_LENGTH]}"
 
     def _observe_open(self, step: Step) -> StepObservation | None:
-        """Observes a step that holds a slot and has not succeeded yet."""
+        """Evaluates a step that has not succeeded yet. Returns None if there is nothing new to act on."""
         node, report, now_ms = self._node, self._report, self._now_ms
         for time in (step.start_time, step.update_time):
-            # The writer's clock was ahead. Reset the time, or the step could neither soak nor time out until then.
+            # The timestamp is in the future because the writer's clock was ahead. Reset it so that the soak timer and
+            # the timeout still work.
             if time.ToMilliseconds() > now_ms + MAX_AHEAD_MS:
                 set_time(time, now_ms)
                 self._is_changed = True
@@ -173,53 +182,60 @@ class _StepTracker:
         link = (
             LINK_STATE.read(node.facts, node.domain, node.subject) or connectivity_pb2.LinkState()
         )
-        live_since_ms = link.since.ToMilliseconds() if link.mode in _CONNECTED else None
+        live_since_ms = link.since.ToMilliseconds() if link.mode in _CONNECTED_MODES else None
         if live_since_ms is not None:
             if live_since_ms > now_ms + MAX_AHEAD_MS:
                 live_since_ms = start_ms
             self._deadlines_ms.append(max(live_since_ms, start_ms) + evidence.REACTION_MS)
         if not (step.command_id or self._refresh_expectations(step)):
-            as_of = evidence.last_scheduled_connection(step, link) or (now_ms, live_since_ms)
-            if evidence.is_idle(step, report, *as_of):
+            evaluation_times = evidence.last_scheduled_connection(step, link) or (
+                now_ms,
+                live_since_ms,
+            )
+            if evidence.is_idle(step, report, *evaluation_times):
                 return StepObservation.OVERRIDDEN
-        observed = self._observe_report(step, link, live_since_ms)
+        observation = self._observe_report(step, link, live_since_ms)
         is_live = live_since_ms is not None
         if step.command_id:
-            observed = self._observe_command(step, observed, is_live=is_live)
-        if step.state == StepPhase.SILENT.value and observed in _STARTS_SOAK and not is_live:
+            observation = self._observe_command(step, observation, is_live=is_live)
+        if step.state == StepPhase.SILENT.value and observation in _STARTS_SOAK and not is_live:
             # A report from before the node went silent does not prove that it has recovered.
             has_reconnected = (
                 link.last_seen_time.ToMilliseconds() > step.update_time.ToMilliseconds()
             )
-            return observed if has_reconnected else None
-        return observed
+            return observation if has_reconnected else None
+        return observation
 
     def _observe_report(
         self, step: Step, link: connectivity_pb2.LinkState, live_since_ms: int | None
     ) -> StepObservation | None:
+        """Evaluates a step against the node's latest report, and schedules the next evaluation."""
         report, now_ms = self._report, self._now_ms
-        limits, differs = limits_for(step, self._node.assignments), self._has_other_content(step)
+        limits, has_content_mismatch = (
+            limits_for(step, self._node.assignments),
+            self._has_other_content(step),
+        )
         if link.HasField("sync_interval"):
             # Allow for two scheduled connections: one to deliver the update, and one to confirm that the node is
             # healthy.
             limits = limits._replace(timeout_ms=limits.timeout_ms + 2 * max_connection_gap_ms(link))
-            observed = evidence.observe_scheduled_node(
-                step, report, limits, now_ms, link, has_other_content=differs
+            observation = evidence.observe_scheduled_node(
+                step, report, limits, now_ms, link, has_other_content=has_content_mismatch
             )
         else:
-            observed = evidence.observe(
-                step, report, limits, now_ms, live_since_ms, has_other_content=differs
+            observation = evidence.observe(
+                step, report, limits, now_ms, live_since_ms, has_other_content=has_content_mismatch
             )
-            if observed is StepObservation.SOAKED and not self._has_recent_heartbeat():
+            if observation is StepObservation.SOAKED and not self._has_recent_heartbeat():
                 self._deadlines_ms.append(now_ms + HEARTBEAT_RECHECK_MS)
-                observed = None
+                observation = None
         self._deadlines_ms.append(evidence.overdue_at_ms(step, limits))
         if step.state == StepPhase.SOAKING.value:
             self._deadlines_ms.append(step.update_time.ToMilliseconds() + limits.soak_ms)
-        return observed
+        return observation
 
     def _observe_command(
-        self, step: Step, observed: StepObservation | None, *, is_live: bool
+        self, step: Step, observation: StepObservation | None, *, is_live: bool
     ) -> StepObservation | None:
         """Checks the delivery of a job's command. If the node has moved, the command is still in its former domain."""
         node = self._node
@@ -227,22 +243,24 @@ class _StepTracker:
         domain = node.domain if node.domain in domains or not domains else domains[0]
         target = DeliveryTarget(domain, step.command_id, node.subject.partition("/")[2])
         delivery = get_delivery(node.facts, target)
-        observed = evidence.observe_command(step, delivery, observed, is_live=is_live)
-        is_open = step.state != StepPhase.SOAKING.value and observed in (
+        observation = evidence.observe_command(step, delivery, observation, is_live=is_live)
+        is_awaiting_result = step.state != StepPhase.SOAKING.value and observation in (
             None,
             StepObservation.OVERDUE,
         )
-        if is_open and is_live and node.domain not in domains:
-            lost_ms = (
+        if is_awaiting_result and is_live and node.domain not in domains:
+            result_deadline_ms = (
                 step.start_time.ToMilliseconds() + limits_for(step, node.assignments).timeout_ms
             )
-            if self._now_ms >= lost_ms:
+            if self._now_ms >= result_deadline_ms:
                 return StepObservation.RESULT_LOST
-            self._deadlines_ms.append(lost_ms)
-        return observed
+            self._deadlines_ms.append(result_deadline_ms)
+        return observation
 
     def _observe_succeeded(self, step: Step) -> StepObservation | None:
-        """Looks for a late failure or a recovery. Degraded health is tolerated once the soak time has passed."""
+        """Checks a successful step for a late failure or a recovery. Degraded health is tolerated after the
+        soak time.
+        """
         report, record = self._report, self._node.record
         if step.command_id and step != record.steps[-1]:
             return StepObservation.RECOVERED  # The node's health now reflects a later step.
@@ -256,7 +274,7 @@ class _StepTracker:
             expected = self._node.expected_components(self._node.rendered, _component_names(step))
             if comparable_specs(expected) == comparable_specs(step.components):
                 return StepObservation.TARGET_LOST
-            # Another source has since changed the spec, so a new failure is not attributed to this step.
+            # Another policy or an override has since changed the spec, so a new failure is not attributed to this step.
             if evidence.has_failed(step, report):
                 return None
             return (
@@ -271,7 +289,7 @@ class _StepTracker:
         )
 
     def _observe_failed(self, step: Step) -> StepObservation | None:
-        """Looks for a repair by another source, such as an override of the bad value."""
+        """Checks whether a failed step has since been repaired, for example by an override of the bad value."""
         node = self._node
         is_repaired = all(
             map(node.is_running, node.expected_components(node.rendered, _component_names(step)))
@@ -292,10 +310,10 @@ class _StepTracker:
             return True
         if step.state == StepPhase.STUCK.value or not (expected and self._has_effect(step)):
             return False
-        earlier = {component.name: component for component in step.components}
+        previous_components = {component.name: component for component in step.components}
         for component in expected:
-            component.known_health = earlier[component.name].known_health
-            component.had_failed = earlier[component.name].had_failed
+            component.known_health = previous_components[component.name].known_health
+            component.had_failed = previous_components[component.name].had_failed
         del step.components[:]
         step.components.extend(expected)
         self._is_changed = True
@@ -320,6 +338,7 @@ class _StepTracker:
         return node_pb2.RUNTIME_HEALTH_UNKNOWN not in reported
 
     def _has_other_content(self, step: Step) -> bool:
+        """Returns whether the node's installed software or configuration files differ from the step's target."""
         return not all(map(self._node.is_running, step.components)) or bool(
             self._differing_files(step)
         )

@@ -42,7 +42,7 @@ Update = attestation_pb2.PlannedUpdate
 
 @dataclass(frozen=True, slots=True)
 class Baseline:
-    """A node's accepted measurements and attestation key. Empty until the first are accepted."""
+    """A node's accepted measurements and attestation key. Empty until measurements have been accepted."""
 
     registers: Mapping[str, str] = field(default_factory=dict)
     public_key: bytes = b""
@@ -101,16 +101,18 @@ def add_planned_update(baseline: Baseline, update: Update) -> Baseline:
         return baseline
     if update.version and update.version == previous.version:
         update = _fill_missing_measurements(update, previous.measurements)
-    last = updates[-1] if updates else Update()
-    if _update_target(last) == _update_target(update):
+    last_update = updates[-1] if updates else Update()
+    if _update_target(last_update) == _update_target(update):
         # An artifact can declare its measurements after the update was sent. In that case, replace the update.
-        if last.HasField("accept_time") or last.measurements == update.measurements:
+        if last_update.HasField("accept_time") or last_update.measurements == update.measurements:
             return baseline
         updates = updates[:-1]
     elif not updates and not update.HasField("measurements"):
         return baseline
-    others = (planned for planned in baseline.updates if planned.component != update.component)
-    return replace(baseline, updates=(*others, *[*updates, update][-MAX_UPDATES:]))
+    other_updates = (
+        planned for planned in baseline.updates if planned.component != update.component
+    )
+    return replace(baseline, updates=(*other_updates, *[*updates, update][-MAX_UPDATES:]))
 
 
 def accept_installed_updates(
@@ -130,6 +132,7 @@ def accept_installed_updates(
 def _accept_component_updates(
     component: str, baseline: Baseline, reported: node_pb2.ActualState, now_ms: int
 ) -> Baseline:
+    """Returns the baseline after accepting the measurements of one component's installed updates."""
     updates = baseline.component_updates(component)
     installed_indexes = [
         index for index, update in enumerate(updates) if _is_installed(update, reported)
@@ -137,18 +140,18 @@ def _accept_component_updates(
     if not installed_indexes or updates[installed_indexes[-1]].HasField("accept_time"):
         return baseline
     registers, files = dict(baseline.registers), dict(baseline.files)
-    # There can be several if the version and the configuration were sent separately.
+    # Several updates can be installed at once if the version and the configuration were sent separately.
     newly_installed = [
         updates[index] for index in installed_indexes if not updates[index].HasField("accept_time")
     ]
     configurations = dict(baseline.configurations)
-    for installed in (update.measurements for update in newly_installed):
-        for measurement in installed.registers:
+    for measurements in (update.measurements for update in newly_installed):
+        for measurement in measurements.registers:
             if measurement.register == CONFIGURATION:
                 configurations[component] = measurement.value
             elif measurement.register in registers:
                 registers[measurement.register] = measurement.value
-        files |= {file.name: file.digest for file in installed.files if file.name in files}
+        files |= {file.name: file.digest for file in measurements.files if file.name in files}
     if files != baseline.files:
         registers[FILES] = _compute_register_value(files.values())
     configurations = {name: digest for name, digest in configurations.items() if digest}
@@ -157,13 +160,13 @@ def _accept_component_updates(
     newest = Update()
     newest.CopyFrom(updates[installed_indexes[-1]])
     newest.accept_time.CopyFrom(timestamp(now_ms))
-    others = (update for update in baseline.updates if update.component != component)
+    other_updates = (update for update in baseline.updates if update.component != component)
     return replace(
         baseline,
         registers=registers,
         files=files,
         configurations=configurations,
-        updates=(*others, newest, *updates[installed_indexes[-1] + 1 :]),
+        updates=(*other_updates, newest, *updates[installed_indexes[-1] + 1 :]),
         previous=_record_previous_version(component, baseline, registers, files, reported),
     )
 

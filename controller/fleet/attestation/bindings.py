@@ -20,45 +20,46 @@ def read_active_binding(facts: Facts, domain: str, node: str) -> TpmBinding | No
     return binding_if_active(TPM_BINDING.read(facts, domain, f"nodes/{node}"))
 
 
-def binding_if_active(recorded: TpmBinding | None) -> TpmBinding | None:
-    """Returns `recorded` if it is an active binding, or None if it is missing or released."""
-    return recorded if recorded is not None and recorded.endorsement_key else None
+def binding_if_active(binding: TpmBinding | None) -> TpmBinding | None:
+    """Returns `binding` if it is an active binding, or None if it is missing or released."""
+    return binding if binding is not None and binding.endorsement_key else None
 
 
-def read_binding_record(facts: Facts, node: str, within: str) -> TpmBinding | None:
-    """Returns the binding record from the node's home domain, even if the binding was released.
+def read_binding_record(facts: Facts, node: str, candidate_domain: str) -> TpmBinding | None:
+    """Returns the TPM binding record from the domain that owns the node, even if the binding was released.
 
-    `within` is passed to the home domain lookup.
+    `candidate_domain` is searched in addition to the domains in which the node has committed records.
     """
     subject = f"nodes/{node}"
     domains = committed_state(facts).domains_of_subject.get(subject, ())
-    # This runs on every node RPC, so skip the home domain lookup for nodes that have no TPM.
+    # This runs on every node RPC, so skip the domain lookup for nodes that have no TPM.
     if all(
-        facts.winner(Key(domain, subject, TPM_BINDING)) is None for domain in (within, *domains)
+        facts.winner(Key(domain, subject, TPM_BINDING)) is None
+        for domain in (candidate_domain, *domains)
     ):
         return None
-    home = find_node_home(facts, subject, within)
+    home = find_node_home(facts, subject, candidate_domain)
     return None if home is None else TPM_BINDING.read(facts, home.domain, subject)
 
 
-def former_keys(recorded: TpmBinding | None) -> list[str]:
+def former_keys(binding: TpmBinding | None) -> list[str]:
     """Returns a node's current and former endorsement keys, newest first."""
-    if recorded is None:
+    if binding is None:
         return []
     keys = (
-        recorded.endorsement_key,
-        *recorded.other_endorsement_keys,
-        *recorded.former_endorsement_keys,
+        binding.endorsement_key,
+        *binding.other_endorsement_keys,
+        *binding.former_endorsement_keys,
     )
     return list(filter(None, keys))[:MAX_FORMER_KEYS]
 
 
-def build_released_binding(recorded: TpmBinding, at_ms: int) -> TpmBinding:
-    """Builds the record that releases a TPM binding. Node certificates issued before `at_ms` remain invalid."""
+def build_released_binding(binding: TpmBinding, release_time_ms: int) -> TpmBinding:
+    """Builds the record that releases a TPM binding. Node certificates issued before `release_time_ms` remain invalid."""
     return TpmBinding(
-        time=timestamp(at_ms),
-        former_endorsement_keys=former_keys(recorded),
-        released_tls_key=recorded.tls_key or recorded.released_tls_key,
+        time=timestamp(release_time_ms),
+        former_endorsement_keys=former_keys(binding),
+        released_tls_key=binding.tls_key or binding.released_tls_key,
     )
 
 

@@ -168,6 +168,7 @@ def _appraise_programs(
 
 
 def _rank(program: EfiProgram) -> tuple[bool, bool, bool]:
+    """Returns a sort key that prefers verified programs, then programs awaiting verification, then kernels."""
     return program.coverage.is_verified, not program.coverage.state, program.is_kernel
 
 

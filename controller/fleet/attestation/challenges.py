@@ -26,7 +26,7 @@ MAX_CHALLENGE_AGE_S: Final = 600.0
 MAX_OUTSTANDING: Final = 1024
 
 #: Number of closed challenges retained, to distinguish replayed, late and unsolicited statements.
-MAX_REMEMBERED: Final = 4096
+MAX_CLOSED_CHALLENGES: Final = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +144,7 @@ class Challenges:
         return StatementRejected(reason, detail[reason])
 
     def _remember(self, nonce: bytes, reason: str) -> None:
+        """Records why a challenge was closed, so that a later response can be rejected with that reason."""
         self._closed_reasons[nonce] = reason
-        while len(self._closed_reasons) > MAX_REMEMBERED:
+        while len(self._closed_reasons) > MAX_CLOSED_CHALLENGES:
             self._closed_reasons.popitem(last=False)

@@ -74,22 +74,23 @@ def resolve_attestation_policy(facts: Facts, domain: str) -> EffectiveAttestatio
 
 def effective_policy_spec(facts: Facts, domain: str) -> attestation_pb2.AttestationPolicySpec:
     """Returns a domain's effective attestation policy as a protobuf message."""
-    expected = resolve_attestation_policy(facts, domain)
+    policy = resolve_attestation_policy(facts, domain)
     spec = attestation_pb2.AttestationPolicySpec(
-        pinned_registers=sorted(expected.pinned),
-        interval=timedelta(milliseconds=expected.interval_ms),
-        max_age=timedelta(milliseconds=expected.max_age_ms),
-        on_failure=expected.on_failure,  # type: ignore[arg-type]
+        pinned_registers=sorted(policy.pinned),
+        interval=timedelta(milliseconds=policy.interval_ms),
+        max_age=timedelta(milliseconds=policy.max_age_ms),
+        on_failure=policy.on_failure,  # type: ignore[arg-type]
     )
-    for register, allowed in expected.rules:
+    for register, allowed in policy.rules:
         spec.rules.add(register=register, allowed=sorted(allowed))
-    for name in expected.boot_rules:
+    for name in policy.boot_rules:
         spec.rules.add(register=name)
     return spec
 
 
 @lru_cache(MERGE_CACHE_SIZE)
 def _merge_policies(events: tuple[tuple[str, bytes], ...]) -> EffectiveAttestationPolicy:
+    """Merges (domain, serialized policy event) pairs into one policy, using the strictest value of each setting."""
     boot_rules: dict[str, str] = {}
     rules: list[tuple[str, frozenset[str]]] = []
     pinned: set[str] = set()
@@ -124,7 +125,7 @@ def _merge_policies(events: tuple[tuple[str, bytes], ...]) -> EffectiveAttestati
 #: The pseudo-register name used in findings about the attestation key.
 KEY: Final = "key"
 
-_R = attestation_pb2.FindingReason
+_FindingReason = attestation_pb2.FindingReason
 
 
 Finding = attestation_pb2.RegisterFinding
@@ -224,7 +225,11 @@ def accept_measurements(
         expected: The effective policy. Only the registers that it pins are replaced.
         baseline: The current baseline.
     """
-    retained = {n: v for n, v in baseline.registers.items() if n not in expected.pinned}
+    retained = {
+        register: value
+        for register, value in baseline.registers.items()
+        if register not in expected.pinned
+    }
     accepted_values = {name: registers[name] for name in expected.pinned if name in registers}
     files = baseline.files if accepted_values.get(FILES) == baseline.registers.get(FILES) else {}
     return replace(
@@ -255,21 +260,27 @@ def _collect_findings(
 
     # For a quote, the key has already been checked against the TPM binding.
     if measurements.tpm is None and baseline.public_key not in (b"", measurements.public_key):
-        add(KEY, _R.FINDING_REASON_OTHER_KEY, baseline.public_key.hex())
+        add(KEY, _FindingReason.FINDING_REASON_OTHER_KEY, baseline.public_key.hex())
     for name, allowed in expected.rules:
         if name not in measurements.registers:
-            add(name, _R.FINDING_REASON_MISSING)
+            add(name, _FindingReason.FINDING_REASON_MISSING)
         elif name == CONFIGURATION and uninspected_components(measurements):
             continue
         elif measurements.registers[name] not in allowed:
-            add(name, _R.FINDING_REASON_NOT_ALLOWED, *(allowed if len(allowed) == 1 else ()))
+            add(
+                name,
+                _FindingReason.FINDING_REASON_NOT_ALLOWED,
+                *(allowed if len(allowed) == 1 else ()),
+            )
     for name in sorted(expected.pinned - findings.keys()):
-        pinned = baseline.registers.get(name, "")
+        pinned_value = baseline.registers.get(name, "")
         if name not in measurements.registers:
-            add(name, _R.FINDING_REASON_MISSING, pinned)
+            add(name, _FindingReason.FINDING_REASON_MISSING, pinned_value)
         elif not is_expected(baseline, name, measurements):
-            add(name, _R.FINDING_REASON_BASELINE_MISMATCH, pinned)
+            add(name, _FindingReason.FINDING_REASON_BASELINE_MISMATCH, pinned_value)
             if name == FILES:
                 mismatches = unexpected_files(baseline, measurements.get_parts(FILES)) or ()
-                findings[name].parts.extend(MeasuredPart(name=n, digest=d) for n, d in mismatches)
+                findings[name].parts.extend(
+                    MeasuredPart(name=path, digest=digest) for path, digest in mismatches
+                )
     return tuple(findings[name] for name in sorted(findings))

@@ -108,6 +108,7 @@ def _verify_quote(statement: AttestationStatement, attester: Attester, key: byte
 def _evaluate_boot(
     statement: AttestationStatement, quoted: Attest, previous_boot: MeasuredBoot | None
 ) -> MeasuredBoot:
+    """Checks the boot log against the quoted PCRs, reusing `previous_boot` if the boot is unchanged."""
     # Check the PCR selection before trusting the digest. Anyone can set other PCRs so that they produce a known-good
     # digest.
     if quoted.selection != {"sha256": QUOTED_PCRS}:

@@ -139,11 +139,11 @@ def build_next_record(
             entry.transition_time.FromMilliseconds(now_ms)
         entry.state = int(new_state)  # type: ignore[assignment]
         entry.reason = _verdict_reason(verdict)
-    is_answer = verdict.statement is not None and trigger_ms is not None
+    answers_operator_request = verdict.statement is not None and trigger_ms is not None
     has_new_measurements = entry.measurements_digest != old_entry.measurements_digest
     if (
         has_changed
-        or is_answer
+        or answers_operator_request
         or has_new_measurements
         or _stable_tpm_fields(entry) != _stable_tpm_fields(old_entry)
         or _needs_renewal(old_entry, verdict, expected, now_ms)
@@ -207,17 +207,17 @@ _CONCLUSIVE: Final = frozenset({AttestationEvidence.HOLDS, AttestationEvidence.C
 
 
 def _needs_renewal(
-    old: attestation_pb2.NodeAttestation,
+    old_record: attestation_pb2.NodeAttestation,
     verdict: AttestationVerdict,
-    expected: EffectiveAttestationPolicy,
+    policy: EffectiveAttestationPolicy,
     now_ms: int,
 ) -> bool:
     """Returns whether a verification must be recorded again, because it is old or the policy shortened its lifetime."""
     if verdict.evidence is not AttestationEvidence.HOLDS:
         return False
-    age_ms = now_ms - old.last_verified_time.ToMilliseconds()
-    exceeds_max_age = old.expire_time.ToMilliseconds() > now_ms + expected.max_age_ms
-    return exceeds_max_age or age_ms >= expected.max_age_ms * RENEWAL_FRACTION
+    age_ms = now_ms - old_record.last_verified_time.ToMilliseconds()
+    exceeds_max_age = old_record.expire_time.ToMilliseconds() > now_ms + policy.max_age_ms
+    return exceeds_max_age or age_ms >= policy.max_age_ms * RENEWAL_FRACTION
 
 
 _REASONS: Final = {
@@ -250,8 +250,8 @@ def _stable_tpm_fields(entry: attestation_pb2.NodeAttestation) -> tuple[object, 
     if not entry.HasField("tpm"):
         return ()
     tpm = entry.tpm
-    starts = tpm.counters.reset_count, tpm.counters.restart_count
-    return starts, tpm.boot, tpm.kernel_artifact, tpm.counter_regression
+    boot_counters = tpm.counters.reset_count, tpm.counters.restart_count
+    return boot_counters, tpm.boot, tpm.kernel_artifact, tpm.counter_regression
 
 
 def _fill_statement(
@@ -355,28 +355,26 @@ def decide_attestation(
     home = find_node_home(facts, subject)
     if home is None or home.domain != domain or not exists(facts, domain, subject):
         return None
-    expected = resolve_attestation_policy(facts, domain)
-    if submission.statement is AttestationEvidence.SILENT and not expected.has_expectations:
+    policy = resolve_attestation_policy(facts, domain)
+    if submission.statement is AttestationEvidence.SILENT and not policy.has_expectations:
         return None
     recorded = ATTESTATION.read(facts, domain, subject)
     verdict = (
         AttestationVerdict(submission.statement)
         if isinstance(submission.statement, AttestationEvidence)
-        else _appraise(
-            facts, submission, submission.statement, recorded, expected, released, now_ms
-        )
+        else _appraise(facts, submission, submission.statement, recorded, policy, released, now_ms)
     )
     if verdict is None:
         return None
     trigger_ms = submission.trigger_ms
     if recorded is not None and trigger_ms is not None:
         trigger_ms = trigger_ms if trigger_ms > recorded.trigger_time.ToMilliseconds() else None
-    entry = build_next_record(recorded, verdict, expected, now_ms, verifier, trigger_ms)
+    entry = build_next_record(recorded, verdict, policy, now_ms, verifier, trigger_ms)
     if entry is None and verdict.new_baseline is None:
         return None
     is_fresh = entry is not None and (not entry.renewal or trigger_ms is not None)
     return AttestationDecision(
-        entry, is_fresh, verdict.new_baseline, expected, verdict.updated_registers
+        entry, is_fresh, verdict.new_baseline, policy, verdict.updated_registers
     )
 
 
@@ -385,24 +383,26 @@ def _appraise(
     submission: Submission,
     measurements: Measurements,
     recorded: attestation_pb2.NodeAttestation | None,
-    expected: EffectiveAttestationPolicy,
-    released: ReleasedPrograms,
+    policy: EffectiveAttestationPolicy,
+    released_programs: ReleasedPrograms,
     now_ms: int,
 ) -> AttestationVerdict | None:
     """Appraises a statement against the boot rules and the baseline, including the node's installed updates.
 
     Returns None if the result depends on an artifact whose verification is still pending.
     """
-    domain, subject, quoted = submission.domain, submission.subject, measurements.tpm
+    domain, subject, tpm_quote = submission.domain, submission.subject, measurements.tpm
     stored_baseline = read_baseline(facts, domain, subject)
     updated_baseline = installed_baseline(facts, domain, subject, now_ms)
-    boot = appraise_boot(quoted.boot if quoted else None, expected.boot_rules, domain, released)
+    boot = appraise_boot(
+        tpm_quote.boot if tpm_quote else None, policy.boot_rules, domain, released_programs
+    )
     findings = boot.findings
-    if quoted is not None:
+    if tpm_quote is not None:
         if recorded is None or recorded.public_key != measurements.public_key:
             recorded = attestation_pb2.NodeAttestation()
         regression = find_counter_regression(
-            quoted.counters,
+            tpm_quote.counters,
             submission.last_counters,
             recorded.tpm,
             stored_baseline.counter_regression_ms,
@@ -411,25 +411,27 @@ def _appraise(
         tpm = attestation_pb2.TpmAttestation(
             kernel_artifact=boot.kernel_artifact, counter_regression=regression
         )
-        tpm.MergeFrom(quoted)
+        tpm.MergeFrom(tpm_quote)
         measurements = replace(measurements, tpm=tpm)
         # Skip these checks if there is no policy, because the node could then never leave the FAILED state.
-        if expected.has_expectations:
-            findings = findings or check_boot_log(quoted.boot, stored_baseline.boot_digest)
+        if policy.has_expectations:
+            findings = findings or check_boot_log(tpm_quote.boot, stored_baseline.boot_digest)
             if regression is not None:
                 findings = (build_regression_finding(regression), *findings)
-    verdict = appraise(measurements, expected, updated_baseline, findings)
+    verdict = appraise(measurements, policy, updated_baseline, findings)
     if verdict.evidence is AttestationEvidence.HOLDS and boot.is_pending:
         return None
     if verdict.evidence is not AttestationEvidence.HOLDS or updated_baseline == stored_baseline:
         return verdict
-    updated = (
-        n for n, v in updated_baseline.registers.items() if v != stored_baseline.registers.get(n)
+    changed_registers = (
+        register
+        for register, value in updated_baseline.registers.items()
+        if value != stored_baseline.registers.get(register)
     )
     return replace(
         verdict,
         new_baseline=verdict.new_baseline or updated_baseline,
-        updated_registers=tuple(sorted(updated)),
+        updated_registers=tuple(sorted(changed_registers)),
     )
 
 

@@ -157,7 +157,7 @@ def _write_domain_entries(
                 )
                 continue
             entry.changes_truncated = True
-            # Keep the node searchable. The batch size limits the count.
+            # List the node anyway, so that audit searches find it. The batch size limits the number of nodes.
             if name.startswith("nodes/"):
                 entry.changes.add(resource=name, new_value=TRUNCATED)
         _write_entry(proposal, entry, domain)
@@ -220,6 +220,7 @@ def add_changes(
 
 
 def _collect_replaced_values(proposal: Proposal, mark: Savepoint) -> _ReplacedValues:
+    """Returns the previous values of the audited records that the proposal has written since `mark`."""
     replaced: _ReplacedValues = {}
     for (domain, subject, aspect), siblings in proposal.replaced_since(mark).items():
         if aspect not in UNAUDITED_ASPECTS:
@@ -262,6 +263,7 @@ def _copy(record: audit_pb2.AuditRecord) -> audit_pb2.AuditRecord:
 
 
 def _write_entry(proposal: Proposal, record: audit_pb2.AuditRecord, domain: str) -> None:
+    """Writes an audit entry to `domain`, or to the controller's own domain if `domain` is outside its subtree."""
     identity = proposal.identity
     if domain != identity.domain and not proposal.state.authority.is_within(
         domain, identity.domain

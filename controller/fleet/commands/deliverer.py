@@ -221,7 +221,7 @@ class Deliverer:
         return {target: tracked.link_id for target, tracked in self._open.items()}
 
     def has_served(self, node: str, link_id: bytes, now_ms: int) -> bool:
-        """Returns whether the node has had its turn on the given link and has no resend scheduled."""
+        """Returns whether the node's commands have been processed on the given link, with no resend still scheduled."""
         link = self._links.get(node)
         if link is None or link.link_id != link_id or self._window.is_waiting(node):
             return False
@@ -261,14 +261,15 @@ class Deliverer:
             if target in self._open:
                 self._window.enqueue(target)
         effects: list[Effect] = []
-        for turns, node in enumerate(self._window.dequeue_nodes(now_ms), 1):
+        for processed_count, node in enumerate(self._window.dequeue_nodes(now_ms), 1):
             effects += self._finish_expired_or_cancelled(node, now_ms)
             effects += self._send_due(node, now_ms)
-            if max(turns, len(effects)) >= MAX_WORK_PER_TICK:
+            if max(processed_count, len(effects)) >= MAX_WORK_PER_TICK:
                 break
         return effects
 
     def _on_command_seen(self, command_seen: CommandSeen, now_ms: int) -> Iterator[Effect]:
+        """Starts tracking the unfinished deliveries of a command."""
         command = command_seen.command
         for node in command.nodes:
             target = DeliveryTarget(command.domain, command.command_id, node)
@@ -314,11 +315,12 @@ class Deliverer:
         self._enqueue(link.node)
 
     def _enqueue(self, node: str) -> None:
-        """Adds a node with open deliveries to the shortest of its commands' queues."""
+        """Queues a node that has unfinished deliveries. Each command has its own queue, and the shortest is used."""
         if targets := self._by_node.get(node):
             self._window.enqueue(min(targets, key=self._window.queue_length))
 
     def _on_answer(self, answered: Answered, now_ms: int) -> Iterator[Effect]:
+        """Records and acknowledges a command result from a node."""
         trigger = ANSWER_TRIGGERS.get(answered.answer.state)
         if trigger is None:
             return
@@ -410,21 +412,25 @@ class Deliverer:
     def _send(self, tracked: _OpenDelivery, link: LinkOpened, now_ms: int) -> Iterator[Effect]:
         """Sends a command, unless its semantics, the node's state or a policy forbid it."""
         command, target = tracked.command, tracked.delivery.target
-        is_first = tracked.delivery.state is DeliveryState.PENDING
-        may_repeat = command.semantics is Semantics.AT_LEAST_ONCE
-        if (tracked.due_ms > now_ms) if is_first else not may_repeat:
+        is_first_attempt = tracked.delivery.state is DeliveryState.PENDING
+        may_resend = command.semantics is Semantics.AT_LEAST_ONCE
+        if (tracked.due_ms > now_ms) if is_first_attempt else not may_resend:
             return
-        if is_first and self._is_blocked(tracked):
+        if is_first_attempt and self._is_blocked(tracked):
             yield from self._transition(tracked, DeliveryTrigger.NODE_ISOLATED, now_ms)
         elif not self._admits(command):
             # A command that is already dispatched is not resent, but keeps waiting for its answer.
             yield from self._transition(tracked, DeliveryTrigger.NOT_ADMITTED, now_ms)
-        elif is_first and command.needs_permission and not self._may_change(command, target.node):
+        elif (
+            is_first_attempt
+            and command.needs_permission
+            and not self._may_change(command, target.node)
+        ):
             # Add jitter so that the command's targets are not all rechecked at the same time.
             self._set_due(tracked, now_ms + int(PERMISSION_RECHECK_MS * (0.5 + self._chance())))
             yield from self._set_wait_reason(tracked, MUST_NOT_CHANGE)
         else:
-            trigger = DeliveryTrigger.DISPATCH if is_first else DeliveryTrigger.RESEND
+            trigger = DeliveryTrigger.DISPATCH if is_first_attempt else DeliveryTrigger.RESEND
             yield from self._transition(tracked, trigger, now_ms)
             tracked.link_id = link.link_id
             self._window.acquire(target, now_ms)

@@ -276,22 +276,24 @@ def build_command_view(
     if visible_write is None:
         return None
     # A different command may have been issued with the same ID in another subtree.
-    same_command = [
+    matching_writes = [
         (domain, candidate)
         for domain, candidate in domain_writes
         if candidate.request_digest == visible_write.request_digest
     ]
     subject = command_subject(command_id)
     fact, principal = visible_write.body(), visible_write.principal
-    keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in same_command]
-    cancels = [write for key in keys if can_read(key.domain) and (write := facts.winner(key))]
-    deliveries = [
+    cancel_keys = [Key(domain, subject, COMMAND_CANCEL) for domain, _ in matching_writes]
+    cancels = [
+        write for key in cancel_keys if can_read(key.domain) and (write := facts.winner(key))
+    ]
+    delivery_keys = [
         delivery_key(DeliveryTarget(domain, command_id, node))
-        for domain, write in same_command
+        for domain, write in matching_writes
         for node in write.body().nodes
     ]
-    states = Counter(DeliveryState(get_delivery_state(facts, key)) for key in deliveries)
-    states[DeliveryState.PENDING] += fact.target_count - len(deliveries)
+    states = Counter(DeliveryState(get_delivery_state(facts, key)) for key in delivery_keys)
+    states[DeliveryState.PENDING] += fact.target_count - len(delivery_keys)
     finished_count = sum(states[state] for state in TERMINAL_STATES)
     view = command_pb2.Command(
         name=subject,
@@ -310,7 +312,7 @@ def build_command_view(
         done=finished_count >= fact.target_count,
         reason=fact.reason,
         override_constraints=fact.override_constraints,
-        etag=_compute_etag(facts, [*keys, *deliveries]),
+        etag=_compute_etag(facts, [*cancel_keys, *delivery_keys]),
     )
     if cancels:
         first_cancel = min(cancels, key=lambda write: write.stamp)
@@ -321,10 +323,14 @@ def build_command_view(
     return view
 
 
-def list_command_ids(facts: Facts, covers: Callable[[str], bool]) -> list[tuple[int, str]]:
-    """Returns (timestamp, ID) of every command with targets in a domain that `covers` accepts, newest first."""
+def list_command_ids(facts: Facts, domain_filter: Callable[[str], bool]) -> list[tuple[int, str]]:
+    """Returns the (timestamp, ID) of every command with targets in a domain that passes the filter, newest first."""
     state = committed_state(facts)
-    domains = [d for d, kind in state.table.subjects if kind == "commands" and covers(d)]
+    domains = [
+        domain_id
+        for domain_id, kind in state.table.subjects
+        if kind == "commands" and domain_filter(domain_id)
+    ]
     latest_stamps: dict[str, int] = {}
     for domain in domains:
         for subject in state.subjects_of(domain, "commands"):

@@ -30,7 +30,9 @@ def delivering_controller(table: AuthorityTable, domain: str) -> str | None:
 
 def delivered_domains(table: AuthorityTable, controller: str) -> frozenset[str]:
     """Returns the domains whose nodes a controller serves."""
-    return frozenset(d for d in table.records if delivering_controller(table, d) == controller)
+    return frozenset(
+        domain for domain in table.records if delivering_controller(table, domain) == controller
+    )
 
 
 def resolve_targets(
@@ -142,6 +144,7 @@ def _resolve_domain(
 
 
 def _is_home_domain(scan: StateScan, domain: str, subject: str) -> bool:
+    """Returns whether a node exists and currently belongs to `domain`."""
     flags = scan.state.table.mark(domain, subject)
     if flags is not None:
         if not flags & IS_HOME:
