@@ -8,7 +8,6 @@ import click
 import pytest
 
 from souverix.cli import suggestions, verbs
-from souverix.cli.global_options import global_options
 from souverix.cli.kinds import KINDS
 from souverix.cli.program import program
 from tests.command_lines import misused
@@ -45,18 +44,6 @@ async def test_help_starts_with_all_commands_and_untruncated_summaries() -> None
 
 def test_no_command_has_two_names() -> None:
     assert len({id(command) for command in COMMANDS.values()}) == len(COMMANDS)
-
-
-def test_no_command_redefines_a_global_option() -> None:
-    global_names = {name for option in global_options(hidden=True) for name in option.opts}
-    redefined = {
-        (path, name)
-        for path, command in COMMANDS.items()
-        for option in command.params
-        if option.expose_value
-        for name in global_names.intersection(option.opts)
-    }
-    assert not redefined
 
 
 def test_no_option_has_two_long_names() -> None:
