@@ -12,7 +12,10 @@ from souverix.v1 import authority_pb2
 def create_genesis(
     root: Ed25519Signer, key: Ed25519Signer, controller: str, domain: str
 ) -> facts_pb2.Genesis:
-    """Returns a genesis record, signed by `root`, that assigns the root domain to `controller` with signing `key`."""
+    """Creates the federation's first record, signed with the root key.
+
+    The record assigns the root `domain` to `controller`, and authorizes `key` as the controller's signing key.
+    """
     genesis = facts_pb2.Genesis(
         domain=domain,
         authority=authority_pb2.AuthorityRecord(

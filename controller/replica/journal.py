@@ -64,8 +64,8 @@ MAX_PROPOSED_BYTES = MAX_COMMIT_BYTES - MAX_COMMIT_BYTES // 16
 
 
 #: A batch is closed after this many event loop iterations without a new request. Under load, the server accepts an RPC
-#: every few iterations, and an iteration takes about 10 microseconds. The second value applies if the previous batch
-#: had a single request, so that the journal waits only for RPCs that have already arrived.
+#: every few iterations, and an iteration takes about 10 microseconds. The single-writer limit applies if the previous
+#: batch had only one request, so that the journal waits only for RPCs that have already arrived.
 IDLE_ITERATIONS = 24
 SINGLE_WRITER_IDLE_ITERATIONS = 2
 
@@ -173,11 +173,12 @@ class Journal:
         return len(self._queue)
 
     async def submit(self, decide: Callable[[Proposal], T], trace: str = "") -> CommitResult[T]:
-        """Runs `decide` on the next proposal, and returns once the commit is durable and applied.
+        """Calls `decide` to add events to the next commit, and returns once that commit is durable and applied.
 
-        If `decide` raises an exception, its drafts are discarded and the exception propagates to the caller. If its
-        drafts do not fit in the commit, it runs again for the next one. The commit's span is added or linked to
-        `trace`. Raises `JournalClosed`, `JournalOverloaded`, `WriteOutcomeUnknown`, `LogUnavailable`, `CommitTooLarge`.
+        If `decide` raises an exception, its events are discarded and the exception propagates to the caller. If the
+        events do not fit, `decide` is called again for the following commit. `trace` is the caller's trace context.
+
+        Raises `JournalClosed`, `JournalOverloaded`, `WriteOutcomeUnknown`, `LogUnavailable`, `CommitTooLarge`.
         """
         if self._closed is not None:
             raise self._closed
@@ -245,6 +246,7 @@ class Journal:
                 return
 
     async def _commit_next(self) -> None:
+        """Batches the queued requests into one commit, appends and applies it, and completes the requests."""
         proposal = Proposal(
             self._state,
             self.identity,
@@ -261,11 +263,11 @@ class Journal:
         if proposal.is_empty:
             self._complete_in_flight(None)
             return
-        built = proposal.build(os.urandom(16), self._replica, self.fencing_token)
+        built_commit = proposal.build(os.urandom(16), self._replica, self.fencing_token)
         traces = (result.request.trace for result in self._in_flight)
         try:
-            with self._telemetry.append(len(self._in_flight), len(built.data), traces):
-                self.head = await self._log.append(self._leadership, self.head, built.data)
+            with self._telemetry.append(len(self._in_flight), len(built_commit.data), traces):
+                self.head = await self._log.append(self._leadership, self.head, built_commit.data)
         except (LogUnavailable, CommitTooLarge) as error:
             self._reject_in_flight(error)
             return
@@ -284,18 +286,23 @@ class Journal:
             )
             self._fail(JournalClosed(f"this replica stepped down as leader: {error}"))
             return
-        applied = self._state.apply(built.commit.offset, built.commit, built.prepared)
-        rebuild = self._on_applied(applied, built.commit, len(built.data))
-        if rebuild is None or not rebuild.own:
-            self._complete_in_flight(built.commit.offset)
-        if rebuild is not None:
-            raise rebuild
+        applied_commit = self._state.apply(
+            built_commit.commit.offset, built_commit.commit, built_commit.prepared
+        )
+        rebuild_error = self._on_applied(
+            applied_commit, built_commit.commit, len(built_commit.data)
+        )
+        if rebuild_error is None or not rebuild_error.own:
+            self._complete_in_flight(built_commit.commit.offset)
+        if rebuild_error is not None:
+            raise rebuild_error
 
     async def _fill_proposal(self, proposal: Proposal) -> None:
-        """Runs queued requests until the proposal is full. Requests that do not depend on it complete immediately.
+        """Runs queued requests until the proposal is full.
 
-        Yields to the event loop periodically, so that a large batch does not starve other tasks. The state cannot
-        change in the meantime.
+        A request that writes nothing completes immediately if the proposal is still empty. The method yields to the
+        event loop periodically, so that a large batch does not starve other tasks. The state cannot change in the
+        meantime.
         """
         results = self._in_flight
         slice_end_s = self._loop.time() + TIME_SLICE_S
@@ -308,22 +315,22 @@ class Journal:
             request = self._queue.popleft()
             if request.done.done():
                 continue
-            mark = proposal.request_mark = proposal.mark()
-            is_first = proposal.is_empty
+            savepoint = proposal.request_mark = proposal.mark()
+            is_first_in_batch = proposal.is_empty
             try:
                 value = request.decide(proposal)
             except Exception as error:  # noqa: BLE001 re-raised in the request's caller
-                proposal.revert(mark)
-                if is_first:
+                proposal.revert(savepoint)
+                if is_first_in_batch:
                     _reject_request(request, error)
                 else:
                     results.append(_Result(request, error=error))
                 continue
-            has_drafts = proposal.mark() != mark
+            has_drafts = proposal.mark() != savepoint
             if has_drafts and proposal.size > MAX_PROPOSED_BYTES:
                 size = proposal.size
-                proposal.revert(mark)
-                if not is_first:
+                proposal.revert(savepoint)
+                if not is_first_in_batch:
                     self._queue.appendleft(request)
                     break
                 _reject_request(
@@ -332,7 +339,7 @@ class Journal:
                         f"the request is too large for one commit ({size} bytes); split it into smaller requests"
                     ),
                 )
-            elif is_first and not has_drafts:
+            elif is_first_in_batch and not has_drafts:
                 _complete_request(request, CommitResult(value, None))
             else:
                 results.append(_Result(request, value, has_drafts))
@@ -352,6 +359,7 @@ class Journal:
         self._in_flight = []
 
     def _fail(self, error: JournalError) -> None:
+        """Closes the journal and fails all queued requests with `error`."""
         if self._closed is None:
             self._closed = error
             self._wake.set()

@@ -33,7 +33,10 @@ class LeaderHint:
         self._refreshed_s = -math.inf
 
     async def leader(self) -> str:
-        """Returns the leader as "replica@address", or "" if unknown. During a refresh, others get the cached value."""
+        """Returns the leader as "replica@address", or "" if unknown.
+
+        Concurrent callers get the cached value while it is being refreshed.
+        """
         if time.monotonic() - self._refreshed_s > CACHE_TTL_S:
             self._refreshed_s = time.monotonic()
             with contextlib.suppress(LogError, TimeoutError):

@@ -30,25 +30,25 @@ READ_BYTES = 256 * 1024
 
 
 async def list_losses(replica: Replica) -> list[Loss]:
-    """Returns the audit gaps of the last restore, and the missing content and secret keys of the controller's subtree.
+    """Lists the data lost in the last restore: audit entries, artifact content and secret decryption keys.
 
-    The list can grow while peers are still returning events. The caller must authorize the reader for each loss's
-    domain. Raises `LogError`.
+    The list can grow while events are still being recovered from peers. The caller must filter the list by the user's
+    permissions. Raises `LogError`.
     """
     audit_gaps = await _find_audit_gaps(replica)
     return [*audit_gaps, *_find_missing_content(replica), *undecryptable_secrets(replica)]
 
 
 def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
-    """Yields one loss for each policy or job with secrets whose key this controller has lost."""
+    """Yields a `Loss` for each policy or job whose secrets can no longer be decrypted because the key was lost."""
     state = replica.state
     keys = DomainKeys(replica.keys.store, state, replica.config.controller)
-    is_lost = cache(keys.is_lost)
+    is_key_lost = cache(keys.is_lost)
     for domain in sorted(state.authority.records):
-        secrets = secrets_in_domain(state, domain, is_lost)
+        secrets = secrets_in_domain(state, domain, is_key_lost)
         for resource, group in groupby(secrets, lambda secret: secret.resource):
-            first, *others = group
-            more = f" and {len(others)} more" if others else ""
+            first_secret, *other_secrets = group
+            count_suffix = f" and {len(other_secrets)} more" if other_secrets else ""
             _, _, collection, resource_id = resource.split("/", 3)
             if collection == "policies":
                 advice = "set the value again"
@@ -61,7 +61,7 @@ def undecryptable_secrets(replica: Replica) -> Iterator[Loss]:
                 domain=domain,
                 resource=resource,
                 message=f"{state.controller} has lost the decryption key for secret "
-                f"{first.field[:80]}{more}; {advice}",
+                f"{first_secret.field[:80]}{count_suffix}; {advice}",
                 fix=fix,
             )
 
@@ -81,6 +81,7 @@ def _find_missing_content(replica: Replica) -> Iterator[Loss]:
 
 
 async def _find_audit_gaps(replica: Replica) -> list[Loss]:
+    """Finds writes that were recovered from peers without their audit entries."""
     state, domain = replica.state, replica.config.controller.domain
     origin = Origin(state.controller, max(replica.incarnation, state.own_incarnation()))
     finder = AuditGapFinder(state, domain, [origin])
@@ -103,11 +104,11 @@ async def _find_audit_gaps(replica: Replica) -> list[Loss]:
     ]
 
 
-def _recovered_offsets(state: FederationState, domain: str, current: Origin) -> range:
+def _recovered_offsets(state: FederationState, domain: str, current_origin: Origin) -> range:
     """Returns the log offsets of the events that were recovered or re-appended after the last restore."""
     since_ms, offsets = 0, []
     if (
-        write := state.winner(log_rollback.rollback_record_key(domain, current.controller))
+        write := state.winner(log_rollback.rollback_record_key(domain, current_origin.controller))
     ) is not None:
         record = write.body()
         since_ms = (
@@ -116,8 +117,13 @@ def _recovered_offsets(state: FederationState, domain: str, current: Origin) -> 
         index = state.streams[StreamId(domain, write.origin, write.aspect.lane)].index
         offsets.append(index.require_offset(write.sequence))
     for stream, stream_state in state.streams.items():
-        if stream.origin.controller == current.controller and stream.origin != current:
-            first = stream_state.index.first_after(since_ms)
-            if first <= stream_state.received:
-                offsets += map(stream_state.index.require_offset, (first, stream_state.received))
+        if (
+            stream.origin.controller == current_origin.controller
+            and stream.origin != current_origin
+        ):
+            first_sequence = stream_state.index.first_after(since_ms)
+            if first_sequence <= stream_state.received:
+                offsets += map(
+                    stream_state.index.require_offset, (first_sequence, stream_state.received)
+                )
     return range(min(offsets), max(offsets) + 1) if offsets else range(0)

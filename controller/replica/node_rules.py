@@ -64,9 +64,9 @@ def current_freshness(replica: Replica) -> Freshness:
 
 
 def require_node(facts: Facts, subject: str, within: str = "") -> NodeAt:
-    """Looks up a node, preferring the subtree of the domain `within` if given.
+    """Returns the node named `subject`. If the ID is ambiguous, prefers a node in the subtree of `within`.
 
-    Raises `NotFound`, which includes the node's domain if it is known.
+    Raises `NotFound`. The error includes the node's domain, if known.
     """
     node = find_node(facts, subject, within)
     if node is None:
@@ -142,10 +142,10 @@ def get_autonomy(proposal: Proposal) -> authority_pb2.Autonomy:
 def check_autonomy(
     context: WriteContext, permissions: Sequence[AutonomyPermission], domain: str = ""
 ) -> None:
-    """Checks that a disconnected controller's autonomy includes `permissions`. `domain` defaults to its own.
+    """Checks that the controller may make a change that requires `permissions` while it is disconnected.
 
-    Raises `AuthorityError` for a write on behalf of an unreachable master-of-record, and `InsufficientAutonomy`
-    otherwise.
+    `domain` defaults to the controller's own domain. If a permission is missing, raises `AuthorityError` for a write on
+    behalf of an unreachable master-of-record, and `InsufficientAutonomy` for any other write.
     """
     if not (context.unconfirmed or context.is_autonomy_restricted):
         return
@@ -199,17 +199,17 @@ def draft_enrolled_node(
     principal: str,
     domain: str,
     node: str,
-    granted: node_pb2.NodeSpec,
+    granted_spec: node_pb2.NodeSpec,
     *,
     is_relay: bool = False,
 ) -> None:
-    """Drafts a node for a machine that is enrolling in `domain`, attributing the write to `principal`.
+    """Adds the events that create a node for an enrolling machine to `proposal`.
 
-    `granted` is the spec from the join token or enrollment list. It must never come from the machine, because the spec
-    determines which policies, secrets and rollouts apply. Raises `AlreadyExists` if the ID `node` was ever used.
+    `granted_spec` comes from the join token or enrollment list. It must never come from the machine, because the spec
+    determines which policies, secrets and rollouts apply. Raises `AlreadyExists` if the node ID was ever used.
     """
     spec = node_pb2.NodeSpec(kind=node_pb2.NODE_KIND_RELAY if is_relay else node_pb2.NODE_KIND_EDGE)
-    spec.MergeFrom(granted)
+    spec.MergeFrom(granted_spec)
     record = proposal.state.authority.records.get(domain)
     unconfirmed = record is None or record.master_of_record != proposal.identity.controller
     draft_node(WriteContext(proposal, principal, unconfirmed), domain, f"nodes/{node}", spec, None)

@@ -47,16 +47,16 @@ class OwnerIndex:
         self._additions = additions
         self._directory = directory
 
-    async def add(self, owned: Iterable[ContentClaim]) -> None:
+    async def add(self, new_claims: Iterable[ContentClaim]) -> None:
         """Records owners durably."""
-        claims = [claim for claim in owned if claim.is_valid]
+        claims = [claim for claim in new_claims if claim.is_valid]
         # Publish to the other replicas first, because the thread keeps running if this task is cancelled.
         self._additions.add(Item(kind=self.kind, **claim._asdict()) for claim in claims)
         await asyncio.get_running_loop().run_in_executor(_THREAD, self._add, claims)
 
-    def share(self, owned: Iterable[ContentClaim], domain: str) -> Future[None]:
+    def share(self, source_claims: Iterable[ContentClaim], domain: str) -> Future[None]:
         """Adds `domain` as a co-owner for each recorded claim, in the background. Later queries see the result."""
-        claims = list(owned)
+        claims = list(source_claims)
         return _THREAD.submit(
             lambda: self._add(
                 ContentClaim(domain, claim.digest) for claim in claims if self._is_recorded(claim)
@@ -71,7 +71,7 @@ class OwnerIndex:
         return frozenset(claim.domain for claim in await self._find(f"{name[:2]}/{name}.*"))
 
     async def unproven(self, claimed: Iterable[ContentClaim]) -> set[ContentClaim]:
-        """Returns the claims for which there is no record."""
+        """Returns the claims for which no ownership has been recorded."""
         claims = list(claimed)
         return await self._query(
             lambda: {claim for claim in claims if not self._is_recorded(claim)}
@@ -151,9 +151,9 @@ class Ownership:
         ]
         return "".join(lines).encode()
 
-    async def load(self, dumped: bytes) -> None:
+    async def load(self, data: bytes) -> None:
         """Restores records from a backup, skipping malformed lines."""
-        rows = [line.split() for line in dumped.decode(errors="replace").splitlines()]
+        rows = [line.split() for line in data.decode(errors="replace").splitlines()]
         for kind, owners in self._kinds.items():
             await owners.add(
                 ContentClaim(*row[1:]) for row in rows if len(row) == 3 and row[0] == kind

@@ -80,17 +80,17 @@ def run_job(job: PruningJob) -> int:
         is_report = aspect in REPORTED_ASPECTS
         return time_ms < (cutoff.reports_ms if is_report else cutoff.state_ms)
 
-    superseded = SupersededEventFinder(streams.__contains__, is_expired)
+    finder = SupersededEventFinder(streams.__contains__, is_expired)
     for segment in reversed(segments):
         for commit in reversed(directory.read(segment).commits):
-            superseded.scan(event_pb2.Commit.FromString(commit))
-    for parts, commits in _prune_and_merge(directory, segments, superseded.events):
-        remaining = [
+            finder.scan(event_pb2.Commit.FromString(commit))
+    for source_segments, commits in _prune_and_merge(directory, segments, finder.events):
+        pruned_commits = [
             (pruned_commit.offset, pruned_commit.SerializeToString())
             for pruned_commit in prune_commits(commits, {})
         ]
-        directory.write(build_pruned_segment(parts, remaining), remaining)
-    return sum(map(len, superseded.events.values()))
+        directory.write(build_pruned_segment(source_segments, pruned_commits), pruned_commits)
+    return sum(map(len, finder.events.values()))
 
 
 def _prune_and_merge(
@@ -99,20 +99,20 @@ def _prune_and_merge(
     superseded: Mapping[StreamId, set[int]],
 ) -> Iterator[tuple[list[Segment], list[event_pb2.Commit]]]:
     """Prunes the segments, and yields (source segments, pruned commits) groups that each fit in one segment."""
-    parts: list[Segment] = []
+    source_segments: list[Segment] = []
     commits: list[event_pb2.Commit] = []
-    size = 0
+    size_bytes = 0
     for segment in segments:
         original_commits = map(event_pb2.Commit.FromString, directory.read(segment).commits)
-        remaining = prune_commits(original_commits, superseded)
-        remaining_bytes = sum(commit.ByteSize() for commit in remaining)
-        if parts and size + remaining_bytes > SEGMENT_BYTES:
-            yield parts, commits
-            parts, commits, size = [], [], 0
-        parts.append(segment)
-        commits += remaining
-        size += remaining_bytes
-    yield parts, commits
+        pruned_commits = prune_commits(original_commits, superseded)
+        pruned_bytes = sum(commit.ByteSize() for commit in pruned_commits)
+        if source_segments and size_bytes + pruned_bytes > SEGMENT_BYTES:
+            yield source_segments, commits
+            source_segments, commits, size_bytes = [], [], 0
+        source_segments.append(segment)
+        commits += pruned_commits
+        size_bytes += pruned_bytes
+    yield source_segments, commits
 
 
 if __name__ == "__main__":

@@ -176,8 +176,7 @@ class Replica:
         self._lease: LeadershipLease | None = None
         #: The tasks that run on the leader, mapped to whether they need the signing key.
         self._leader_tasks: dict[LeaderTask, bool] = {}
-        #: The value of `signing_blocked` at the start of the leadership term. A change sets the event and ends the
-        #: term.
+        #: The value of `signing_blocked` at the start of the leadership term. The term ends if that value changes.
         self._blocked_reason = ""
         self._blocked_changed = asyncio.Event()
         self._recent_commits = RecentCommits()
@@ -343,19 +342,22 @@ class Replica:
             await asyncio.sleep(0)
 
     async def _apply_page(self, commits: list[CommitAt]) -> None:
-        end, end_hash = commits[-1][0] + 1, None
-        if isinstance(self.log, ArchivedLog) and end <= self.log.start:
+        """Applies a batch of commits read from the log. Raises `RebuildRequired` if the log must be replayed."""
+        end_offset, end_hash = commits[-1][0] + 1, None
+        if isinstance(self.log, ArchivedLog) and end_offset <= self.log.start:
             # Retention rewrites archived commits, so their bytes may no longer yield the chain's hash.
             with contextlib.suppress(HashUnknown):
-                end_hash = await self.log.hash_before(end)
+                end_hash = await self.log.hash_before(end_offset)
         for offset, data in commits:
             head = self.continuity.applied_head.after(data)
-            if head.next_offset == end and end_hash is not None:
-                head = Head(end, end_hash, head.nonce)
+            if head.next_offset == end_offset and end_hash is not None:
+                head = Head(end_offset, end_hash, head.nonce)
             commit = event_pb2.Commit.FromString(data)
-            rebuild = self._on_applied(self.state.apply(offset, commit), commit, len(data), head)
-            if rebuild is not None:
-                raise rebuild
+            rebuild_error = self._on_applied(
+                self.state.apply(offset, commit), commit, len(data), head
+            )
+            if rebuild_error is not None:
+                raise rebuild_error
         await self.store.wait_for_writer()
 
     def _on_applied(
@@ -402,10 +404,10 @@ class Replica:
         return None
 
     async def handle_log_rollback(self, incarnation: int, peer: str) -> NoReturn:
-        """Starts a new incarnation after `peer` turned out to have more of this controller's events than the local log.
+        """Handles a log rollback, detected because `peer` has events from this controller that the local log lacks.
 
-        That means the log was rolled back, and a new incarnation prevents sequence numbers from being reused. This
-        method never returns. It raises `JournalClosed` if the replica restarts or is behind the log, or `LogError`.
+        Starts a new incarnation, so that sequence numbers are not reused. Always raises: `JournalClosed` if the replica
+        restarts or is behind the log, and `LogError` if the log cannot be read.
         """
         journal, identity = self.journal(), self.config.controller
         if (await self.continuity.read_head()).next_offset != self.state.next_offset:
@@ -485,16 +487,23 @@ class Replica:
             raise
 
     async def _watch_for_restores(self) -> None:
-        """Detects restores that the head does not reveal. Raises `LogReplaced` if another replica announces one."""
+        """Polls for etcd restores that cannot be detected from the log head.
+
+        Raises `LogReplaced` if another replica has reported a restore.
+        """
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             try:
                 await self.continuity.check_fencing_token()
-                announced = await self.continuity.announced_incarnation() if self.is_leader else 0
+                announced_incarnation = (
+                    await self.continuity.announced_incarnation() if self.is_leader else 0
+                )
             except LogError:
                 continue  # `LogFreshness` reports outages.
-            if announced > self.incarnation:
-                raise LogReplaced(f"another replica has announced incarnation {announced}")
+            if announced_incarnation > self.incarnation:
+                raise LogReplaced(
+                    f"another replica has announced incarnation {announced_incarnation}"
+                )
 
     async def _run_as_leader(self, lease: LeadershipLease) -> None:
         """Runs the journal and the leader tasks until the lease is lost or the journal fails."""
@@ -503,8 +512,10 @@ class Replica:
             if self.state.next_offset < head.next_offset:
                 await self._replay()
             # Another replica may have started a new incarnation since this one opened the log.
-            announced = await self.continuity.announced_incarnation()
-            self.incarnation = max(self.incarnation, self.state.own_incarnation(), announced)
+            announced_incarnation = await self.continuity.announced_incarnation()
+            self.incarnation = max(
+                self.incarnation, self.state.own_incarnation(), announced_incarnation
+            )
             await self.keys.fetch()
         except LogUnavailable as error:
             _log.warning(

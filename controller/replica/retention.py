@@ -49,7 +49,7 @@ SEGMENTS_PER_JOB = 16
 
 #: Maximum number of times that a segment is pruned before all its events have expired. A segment at this level can
 #: cover 4,096 original segments.
-EARLY_LEVELS = 3
+MAX_EARLY_PRUNING_LEVEL = 3
 
 #: Above this fraction of the disk limit, history is pruned sooner than configured.
 DISK_PRESSURE_FRACTION = 0.8
@@ -104,7 +104,7 @@ class ArchivePruner:
         await self._log.delete_temporary_files()
         if not self._log.segments:
             return
-        paced_ms = await self._paced_ms(now_ms, boot_ms)
+        expiry_time_ms = await self._paced_ms(now_ms, boot_ms)
         lock = await asyncio.to_thread(self._log.directory.try_lock)
         with lock or nullcontext():
             # Another replica may have pruned events that are under a hold on this replica. Keep the replaced files in
@@ -112,15 +112,17 @@ class ArchivePruner:
             await self._log.delete_replaced_segments(only=() if self._history.has_hold else None)
             if lock is not None:
                 await self.copy_all()
-                await self._prune_released_holds(paced_ms)
-                while await self.prune_next(paced_ms):
+                await self._prune_released_holds(expiry_time_ms)
+                while await self.prune_next(expiry_time_ms):
                     pass
-                # Use the unpaced time, because the paced clock may lag too far behind to free any space.
+                # Use the wall clock, because the rate-limited clock may lag too far behind to free any space.
                 await self.relieve_disk_pressure(now_ms)
 
     async def _paced_ms(self, now_ms: int, boot_ms: int) -> int:
-        """Returns the rate-limited time used for expiry. It starts at an archived commit, in case the clock
-        is wrong.
+        """Returns the time used for expiry decisions.
+
+        This clock starts at the time of an archived commit and advances at a limited rate, so that a wrong system clock
+        cannot expire all history at once.
         """
         if self._clock is None:
             segments = self._log.trimmed_segments() or self._log.segments[:1]
@@ -148,35 +150,37 @@ class ArchivePruner:
         Returns False if there is no such group. Raises `OSError` and `LogError`.
         """
         cutoffs = self._cutoffs(now_ms)
-        times_ms = [
-            ms for cutoff in cutoffs.values() for ms in (cutoff.reports_ms, cutoff.state_ms)
+        cutoff_times_ms = [
+            cutoff_ms
+            for cutoff in cutoffs.values()
+            for cutoff_ms in (cutoff.reports_ms, cutoff.state_ms)
         ]
         segments = self._log.trimmed_segments()
-        for parts in _find_candidate_groups(segments):
-            if await self._last_commit_ms(parts[-1]) < max(times_ms, default=0):
-                await self._prune(parts, cutoffs)
+        for group in _find_candidate_groups(segments):
+            if await self._last_commit_ms(group[-1]) < max(cutoff_times_ms, default=0):
+                await self._prune(group, cutoffs)
                 return True
         finished_to = (await self._load_progress()).finished_to
-        parts = [segment for segment in segments if segment.end > finished_to][:SEGMENTS_PER_JOB]
-        # This is the final pass, so wait until every event has expired. Any that have not would be kept forever.
-        if len(parts) < SEGMENTS_PER_JOB or await self._last_commit_ms(parts[-1]) >= min(
-            times_ms, default=0
+        group = [segment for segment in segments if segment.end > finished_to][:SEGMENTS_PER_JOB]
+        # These segments will not be pruned again, so wait until all of their events have expired.
+        if len(group) < SEGMENTS_PER_JOB or await self._last_commit_ms(group[-1]) >= min(
+            cutoff_times_ms, default=0
         ):
             return False
-        await self._prune(parts, cutoffs)
-        await self._save_progress(replace(await self._load_progress(), finished_to=parts[-1].end))
+        await self._prune(group, cutoffs)
+        await self._save_progress(replace(await self._load_progress(), finished_to=group[-1].end))
         return True
 
     async def _prune_released_holds(self, now_ms: int) -> None:
-        """Prunes previously pruned segments again if a domain's retention hold has been released."""
+        """Prunes the events that earlier passes kept because of a retention hold that has since been released."""
         cutoffs, held_domains = self._cutoffs(now_ms), (await self._load_progress()).held
         if cutoffs.keys().isdisjoint(held_domains):
             return
         segments = self._log.trimmed_segments()
-        for first in range(0, len(segments), SEGMENTS_PER_JOB):
-            parts = segments[first : first + SEGMENTS_PER_JOB]
-            if any(part.level for part in parts):
-                await self._prune(parts, cutoffs)
+        for start in range(0, len(segments), SEGMENTS_PER_JOB):
+            group = segments[start : start + SEGMENTS_PER_JOB]
+            if any(segment.level for segment in group):
+                await self._prune(group, cutoffs)
         # Reset `finished_to`, because the released domain may have a longer retention period than the others.
         await self._save_progress(
             PruningProgress(held=[domain for domain in held_domains if domain not in cutoffs])
@@ -199,13 +203,13 @@ class ArchivePruner:
             return
         for reports_factor, state_factor in _RETENTION_STEPS:
             segments = self._log.trimmed_segments()
-            for first in range(0, len(segments), SEGMENTS_PER_JOB):
+            for start in range(0, len(segments), SEGMENTS_PER_JOB):
                 if (await self._log.measure_storage()).used_fraction < DISK_PRESSURE_FRACTION:
                     return
-                parts = segments[first : first + SEGMENTS_PER_JOB]
-                if not self._fully_pruned.issuperset(parts):
+                group = segments[start : start + SEGMENTS_PER_JOB]
+                if not self._fully_pruned.issuperset(group):
                     cutoffs = self._cutoffs(now_ms, reports_factor, state_factor)
-                    await self._prune(parts, cutoffs)
+                    await self._prune(group, cutoffs)
         end = segments[-1].end if segments else 0
         self._fully_pruned = {segment for segment in self._log.segments if segment.end <= end}
 
@@ -214,7 +218,7 @@ class ArchivePruner:
     ) -> dict[str, RetentionCutoff]:
         """Returns the cutoffs for each domain without a hold, scaling the retention periods by the given factors."""
         if any(section.hold for section in self._unknown_domains()):
-            return {}  # The hold may be a misspelling of any domain.
+            return {}  # The unknown name may be a typo for any domain, so prune nothing.
         state = self._replica.state
         return {
             domain: RetentionCutoff(
@@ -239,7 +243,10 @@ class ArchivePruner:
         [(_, commit)] = await self._log.read(segment.end - 1, 1)
         return event_pb2.Commit.FromString(commit).time_ms
 
-    async def _prune(self, parts: Sequence[Segment], cutoffs: dict[str, RetentionCutoff]) -> None:
+    async def _prune(
+        self, segments: Sequence[Segment], cutoffs: dict[str, RetentionCutoff]
+    ) -> None:
+        """Removes expired events from the segments in a worker process, then deletes the original files."""
         await self.copy_all()  # Segments may have been archived since the last copy.
         state, directory = self._replica.state, self._log.directory
         own_domain = self._replica.config.controller.domain
@@ -251,7 +258,7 @@ class ArchivePruner:
             await self._save_progress(replace(progress, held=[*progress.held, *newly_held_domains]))
         job = PruningJob(
             str(directory.path),
-            [directory.segment_path(part).name for part in parts],
+            [directory.segment_path(segment).name for segment in segments],
             [
                 (stream.domain, *stream.origin, int(stream.lane))
                 for stream in state.streams
@@ -262,10 +269,10 @@ class ArchivePruner:
         removed_count = int(
             await run_module("controller.replica.pruning_worker", stdin=job.to_json())
         )
-        await self._log.delete_replaced_segments(only=parts)
+        await self._log.delete_replaced_segments(only=segments)
         _log.info(
             "pruned expired events",
-            extra={"removed": removed_count, "first": parts[0].first, "end": parts[-1].end},
+            extra={"removed": removed_count, "first": segments[0].first, "end": segments[-1].end},
         )
 
 
@@ -291,7 +298,7 @@ def _find_candidate_groups(segments: Sequence[Segment]) -> list[Sequence[Segment
             start = index
         is_full = index - start + 1 == SEGMENTS_PER_JOB
         if is_full:
-            if segment.level < EARLY_LEVELS:
+            if segment.level < MAX_EARLY_PRUNING_LEVEL:
                 by_level.setdefault(segment.level, segments[start : index + 1])
             start = index + 1
     return list(by_level.values())

@@ -56,7 +56,7 @@ def check_parent(config: ControllerConfig, state: FederationState) -> None:
 
 
 def position_problems(config: ControllerConfig) -> Iterator[str]:
-    """Yields an error message for each mismatch between the configuration and the cached position."""
+    """Yields an error message if the configured parent differs from the parent cached in the data directory."""
     try:
         position = TreePosition(**json.loads(_position_path(config).read_bytes()))
     except (OSError, ValueError, TypeError):

@@ -226,7 +226,7 @@ class Writer:
     async def _forward_and_wait(self, call: WriteCall, master_of_record: str) -> bytes:
         """Forwards the write and returns the response.
 
-        If the client called this controller directly, first waits for the write's events to be applied locally.
+        If the client called this controller directly, waits for the write to replicate back before returning.
         """
         started_s = time.monotonic()
         response = await self._forward(call, master_of_record)
@@ -279,6 +279,7 @@ class Writer:
             )
 
     def _decide(self, call: WriteCall, journal: Journal, proposal: Proposal) -> _Decision:
+        """Authorizes, deduplicates and routes a write. If it runs locally, adds its events to `proposal`."""
         self._check_forwarder(call)
         if self._authorizer is not None:
             self._authorizer.check_domain(call.method, call.caller, call.domain)
@@ -295,7 +296,7 @@ class Writer:
             unconfirmed = decision.route is WriteRoute.LOCAL_UNCONFIRMED
             if unconfirmed:
                 self._check_not_forwarded(call)
-        mark = proposal.mark()
+        savepoint = proposal.mark()
         details: dict[str, str] = {}
         context = WriteContext(
             proposal,
@@ -306,7 +307,7 @@ class Writer:
             add_audit_details=details.update,
         )
         call.decide(context)
-        drafts = proposal.drafts_since(mark)
+        drafts = proposal.drafts_since(savepoint)
         closed_conflicts = tuple(
             _build_closed_conflict(stream.domain, write)
             for stream, write in drafts
@@ -315,19 +316,20 @@ class Writer:
         # Only the last sequence number of each stream is needed: it covers those before it.
         positions = tuple({stream: write.sequence for stream, write in drafts}.items())
         if call.validate_only:
-            proposal.revert(mark)
+            proposal.revert(savepoint)
             return _Decision(unconfirmed=unconfirmed, closed_conflicts=closed_conflicts)
         if positions:
             record = call.caller.audit_record(call.method, call.request, details=details or None)
             record.resource, record.request_id = call.resource, call.request_id
             if unconfirmed:
                 record.reason = "UNCONFIRMED"
-            audit_drafts(proposal, mark, record, call.domain)
+            audit_drafts(proposal, savepoint, record, call.domain)
         return _Decision(
             unconfirmed=unconfirmed, positions=positions, closed_conflicts=closed_conflicts
         )
 
     def _route(self, call: WriteCall, journal: Journal) -> WriteDecision:
+        """Decides whether to execute the write locally or forward it to the master-of-record."""
         table = self._state.authority
         record = table.records.get(call.domain)
         controller = journal.identity.controller
@@ -358,9 +360,9 @@ class Writer:
             )
 
     def _original_outcome(self, call: WriteCall) -> tuple[_Decision, int | None]:
-        """Returns the outcome and commit offset of the original request for a duplicate.
+        """For a retried request, returns the outcome and commit offset of the first attempt.
 
-        The original may be in the same batch as the duplicate.
+        Both attempts may be in the same batch.
         """
         outcome = self._state.requests.get((call.caller.principal, call.request_id))
         if outcome is None:
@@ -369,6 +371,7 @@ class Writer:
         return _Decision(repeated=True, positions=positions), outcome.offset
 
     async def _wait_durable(self, call: WriteCall, positions: Sequence[EventPosition]) -> None:
+        """Waits until the write has replicated to the domain `call.durable_at`, or the timeout expires."""
         if not call.durable_at or call.durable_at == self._own_domain or not positions:
             return
         remaining_s = call.caller.remaining_s
@@ -455,7 +458,7 @@ def require_same_request(earlier_digest: bytes, request_id: str, digest: bytes) 
 def audit_override(
     context: WriteContext, caller: Caller, domains: Iterable[str], resource: str, reason: str
 ) -> None:
-    """Records in the audit log of each of `domains` the caller's `reason` for overriding constraints or a freeze."""
+    """Writes an audit entry in each of `domains` recording why the caller overrode a constraint or freeze."""
     record = caller._replace(justification=reason).audit_record(
         "constraints.overridden", resource=resource, message=reason, request_id=context.request_id
     )

@@ -32,7 +32,7 @@ from controller.errors.status import abort, error_to_status
 from controller.eventlog.errors import LogError
 from controller.fleet.audit.entries import write_audit
 from controller.replica.replica import Replica
-from controller.rpc.current_reads import CurrentReads
+from controller.rpc.current_reads import ReadFreshnessChecker
 from controller.rpc.request_fields import check_times, names_to_ids, reject_unknown_fields
 from controller.scheduling.time_slices import RPC_COUNTER
 from controller.scheduling.token_bucket import TokenBucket
@@ -96,9 +96,11 @@ def get_caller(context: grpc.aio.ServicerContext[Any, Any]) -> Caller:
     )
 
 
-def _parse_principal(claimed: str | bytes) -> str:
+def _parse_principal(header_value: str | bytes) -> str:
     """Validates the principal that a caller claims on a plaintext connection. Raises `ServiceError`."""
-    text = claimed.decode(errors="replace") if isinstance(claimed, bytes) else claimed
+    text = (
+        header_value.decode(errors="replace") if isinstance(header_value, bytes) else header_value
+    )
     if not is_principal(text):
         raise ServiceError(
             grpc.StatusCode.UNAUTHENTICATED,
@@ -127,7 +129,10 @@ def as_rejection(error: Exception) -> RequestRejection | None:
 
 
 def _audits_every_rejection(method: str) -> bool:
-    """Returns False for reads and sessions, which are audited only if authentication or authorization fails."""
+    """Returns whether all rejected calls to `method` are audited.
+
+    Reads and sessions are audited only if authentication or authorization fails.
+    """
     return not (
         method in READ_METHODS or method.startswith(OPEN_SERVICES) or method.endswith("/Connect")
     )
@@ -187,7 +192,7 @@ class Authenticator(Protocol):
         """Returns the verified identity of the caller. Raises `ClientRejected`."""
 
     def track(self, identity: Any, /) -> AbstractAsyncContextManager[None]:
-        """Tracks the RPC during the block. Raises `ClientRejected` if the certificate or token becomes invalid."""
+        """Monitors the caller's credentials during an RPC. Raises `ClientRejected` if they become invalid."""
 
 
 #: Name templates for the resource that a request creates, keyed by the request's ID field.
@@ -205,9 +210,11 @@ def _target_resource(request: Any, own_domain: str) -> str:
     """Returns the name of the resource that a request acts on, or an empty string."""
     if not isinstance(request, Message):
         return ""
-    for field, name in _RESOURCE_NAME_TEMPLATES.items():
-        if id := getattr(request, field, ""):
-            return name.format(domain=getattr(request, "domain", "") or own_domain, id=id)
+    for field, template in _RESOURCE_NAME_TEMPLATES.items():
+        if resource_id := getattr(request, field, ""):
+            return template.format(
+                domain=getattr(request, "domain", "") or own_domain, id=resource_id
+            )
     if request.DESCRIPTOR.name.startswith("Update"):
         request = updated_resource(request)
     names = (getattr(request, field, "") for field in ("name", "node"))
@@ -351,7 +358,7 @@ class CallInterceptor(grpc.aio.ServerInterceptor):
         authenticator: Authenticator | None = None,
         *,
         authorizer: Authorizer | None = None,
-        reads: CurrentReads | None = None,
+        reads: ReadFreshnessChecker | None = None,
     ) -> None:
         self._audit = audit
         #: If None, responses carry no staleness metadata.

@@ -63,7 +63,7 @@ class StalenessCause(StrEnum):
 CONFIRM_TIMEOUT_S = 3.0
 
 #: Timeout for the node index, which serves lists and counts, to catch up with pending changes.
-PENDING_TIMEOUT_S = 3.0
+NODE_INDEX_TIMEOUT_S = 3.0
 
 #: Maximum number of unreachable domains listed in an error or in metadata.
 MAX_LISTED_DOMAINS = 5
@@ -71,7 +71,7 @@ MAX_LISTED_DOMAINS = 5
 
 #: Reads whose results depend on policies inherited from ancestor domains. Other reads return declared or reported data
 #: as it is.
-EVALUATING_METHODS: Final = frozenset(
+POLICY_DEPENDENT_METHODS: Final = frozenset(
     {
         "CountNodes",
         "ExplainNode",
@@ -98,7 +98,7 @@ EVALUATING_METHODS: Final = frozenset(
 )
 
 #: Reads that search or count nodes using an index that can lag behind the log (`controller/readmodel/live_columns.py`).
-COUNTING_METHODS: Final = frozenset(
+NODE_INDEX_METHODS: Final = frozenset(
     {
         "CountNodes",
         "FindAffectedNodes",
@@ -115,7 +115,7 @@ COUNTING_METHODS: Final = frozenset(
 )
 
 #: Node fields that are computed from policies. A read of only other fields is unaffected by stale policies.
-EVALUATED_FIELDS: Final = frozenset(
+POLICY_DERIVED_FIELDS: Final = frozenset(
     {"*", "drift", "effective_desired_state", "governing_policy", "pending_updates", "supply_chain"}
     | {"trust.trust_score", "trust.reasons", "trust.key_storage", "trust.steps"}
 )
@@ -123,7 +123,7 @@ EVALUATED_FIELDS: Final = frozenset(
 _FIELD_PATH_PATTERN = re.compile(r"[a-z_]+(?:\.[a-z_]+)*")
 
 
-class CurrentReads:
+class ReadFreshnessChecker:
     """Checks the freshness of a replica's reads."""
 
     def __init__(self, replica: Replica) -> None:
@@ -186,10 +186,10 @@ class CurrentReads:
         unreachable = freshness.unreachable_domains(sorted(domains))
         if not unreachable:
             return None
-        is_planned = all(freshness.is_between_syncs(domain) for domain in unreachable)
+        is_scheduled_outage = all(freshness.is_between_syncs(domain) for domain in unreachable)
         return (
             min(unreachable.values()),
-            StalenessCause.SCHEDULE if is_planned else StalenessCause.LINK,
+            StalenessCause.SCHEDULE if is_scheduled_outage else StalenessCause.LINK,
             sorted(unreachable),
         )
 
@@ -201,6 +201,7 @@ class CurrentReads:
         can_read: DomainVisibility,
         consistency: str,
     ) -> None:
+        """Waits until this replica is up to date. Raises `ServiceError` if the requested data may be stale."""
         if consistency != CURRENT:
             raise ServiceError(
                 grpc.StatusCode.INVALID_ARGUMENT,
@@ -218,7 +219,7 @@ class CurrentReads:
 
     async def _wait_for_node_index(self) -> None:
         """Waits for the node index to include all pending changes. Raises `ServiceError` on timeout."""
-        deadline_s = time.monotonic() + PENDING_TIMEOUT_S
+        deadline_s = time.monotonic() + NODE_INDEX_TIMEOUT_S
         while pending := (await self._replica.nodes.catch_up()).pending:
             if time.monotonic() >= deadline_s:
                 raise ServiceError(
@@ -231,7 +232,7 @@ class CurrentReads:
     def _check_domains(
         self, method: str, request: Any, scope: ScopeRule, can_read: DomainVisibility
     ) -> None:
-        """Rejects the read if a requested domain, or an ancestor whose policies matter, may have unsynced changes."""
+        """Rejects the read if data from a requested domain, or policies inherited from an ancestor, may be stale."""
         state, freshness = self._replica.state, current_freshness(self._replica)
         requested = requested_domains(
             scope, request, state, self._replica.config.controller.domain, can_read
@@ -275,8 +276,10 @@ def _stale_read_error(reason: str, domains: list[str], message: str) -> ServiceE
 
 
 def _abbreviate(domains: list[str]) -> str:
-    more = len(domains) - MAX_LISTED_DOMAINS
-    return ", ".join(domains[:MAX_LISTED_DOMAINS]) + (f" and {more} more" if more > 0 else "")
+    omitted_count = len(domains) - MAX_LISTED_DOMAINS
+    return ", ".join(domains[:MAX_LISTED_DOMAINS]) + (
+        f" and {omitted_count} more" if omitted_count > 0 else ""
+    )
 
 
 def _has_as_of_time(method: str) -> bool:
@@ -335,7 +338,7 @@ def _uses_node_index(method: str, request: Any) -> bool:
     if getattr(request, "node_filter", ""):
         return True
     is_summary = not _has_domain_view(request) or request.view == domain_pb2.DOMAIN_VIEW_SUMMARY
-    return is_summary and method.rpartition("/")[2] in COUNTING_METHODS
+    return is_summary and method.rpartition("/")[2] in NODE_INDEX_METHODS
 
 
 def _has_domain_view(request: Any) -> bool:
@@ -344,21 +347,21 @@ def _has_domain_view(request: Any) -> bool:
 
 
 def _depends_on_policies(method: str, request: Any) -> bool:
-    if method.rpartition("/")[2] not in EVALUATING_METHODS:
-        return _mentions_evaluated_field(getattr(request, "node_filter", ""))
+    if method.rpartition("/")[2] not in POLICY_DEPENDENT_METHODS:
+        return _references_policy_derived_field(getattr(request, "node_filter", ""))
     if _has_domain_view(request):
         return bool(request.view == domain_pb2.DOMAIN_VIEW_SUMMARY)
     mask = getattr(request, "read_mask", None)
     if mask is None or not mask.paths:
         return True
     selectors = f"{getattr(request, 'filter', '')} {getattr(request, 'order_by', '')}"
-    return any(map(_is_evaluated, mask.paths)) or _mentions_evaluated_field(selectors)
+    return any(map(_is_policy_derived, mask.paths)) or _references_policy_derived_field(selectors)
 
 
-def _mentions_evaluated_field(text: str) -> bool:
+def _references_policy_derived_field(text: str) -> bool:
     fields = (resolve_field(tuple(name.split("."))) for name in _FIELD_PATH_PATTERN.findall(text))
-    return any(_is_evaluated(field.path) for field, _ in filter(None, fields))
+    return any(_is_policy_derived(field.path) for field, _ in filter(None, fields))
 
 
-def _is_evaluated(path: str) -> bool:
-    return bool(EVALUATED_FIELDS & {path, path.partition(".")[0]}) or path.startswith(BACKLOG)
+def _is_policy_derived(path: str) -> bool:
+    return bool(POLICY_DERIVED_FIELDS & {path, path.partition(".")[0]}) or path.startswith(BACKLOG)

@@ -24,14 +24,14 @@ STOP_GRACE_S = 2.0
 
 #: Services that get a separate accept queue, which gRPC maintains per registered method. This keeps operators, relays
 #: and other controllers from queueing behind 10,000 connecting nodes.
-OWN_QUEUE_SERVICES = frozenset({"souverix.agent.v1.NodeLinkService"})
+DEDICATED_QUEUE_SERVICES = frozenset({"souverix.agent.v1.NodeLinkService"})
 
 
 class GenericRegistration:
     """Registers services as generic handlers, which are looked up by name for every RPC.
 
     For registered methods, gRPC's asyncio server sets up one wait per method and repeats this for every RPC. With 70
-    methods, that is a quarter of the cost of an empty RPC. Only the services in `OWN_QUEUE_SERVICES` use registered
+    methods, that is a quarter of the cost of an empty RPC. Only the services in `DEDICATED_QUEUE_SERVICES` use registered
     methods.
     """
 
@@ -48,12 +48,12 @@ class GenericRegistration:
     def add_registered_method_handlers(
         self, service_name: str, handlers: Mapping[str, Any]
     ) -> None:
-        """Records the service name, and registers the handlers only for `OWN_QUEUE_SERVICES`.
+        """Records the service name, and registers the handlers only for `DEDICATED_QUEUE_SERVICES`.
 
         Generated code also adds the same handlers as generic handlers.
         """
         self.names.append(service_name)
-        if service_name in OWN_QUEUE_SERVICES:
+        if service_name in DEDICATED_QUEUE_SERVICES:
             for server in self._servers:
                 server.add_registered_method_handlers(service_name, handlers)
 

@@ -71,10 +71,10 @@ PREFETCH_BATCH_BYTES = 1024 * 1024
 
 #: Maximum number of nodes in a historical list. This is about one zone, and takes a fraction of a second in addition to
 #: reading the log.
-MAX_PAST_NODES = 2_000
+MAX_HISTORICAL_NODES = 2_000
 
 #: Maximum number of subjects in a historical query that needs every record. Allows ten per node.
-MAX_PAST_SUBJECTS = 20_000
+MAX_HISTORICAL_SUBJECTS = 20_000
 
 #: Number of keys to process before yielding to the event loop.
 KEYS_PER_SLICE = 64
@@ -134,12 +134,12 @@ class HistoryReader:
 
     async def read_event(self, ref: EventRef) -> HistoricalEvent | None:
         """Reads an event, or returns None if it is no longer in the log. Raises `ReadLimitExceeded` or `LogError`."""
-        past_event = await self.read_event_at(ref.stream, ref.dot.sequence)
+        event = await self.read_event_at(ref.stream, ref.dot.sequence)
         # The reference is untrusted: it may come from a page token or from a compromised controller's event.
-        if past_event is not None and past_event.ref.key != ref.key:
+        if event is not None and event.ref.key != ref.key:
             self.missing_count += 1
             return None
-        return past_event
+        return event
 
     async def read_event_at(self, stream: StreamId, sequence: int) -> HistoricalEvent | None:
         """Reads an event by stream position, without checking its key. Otherwise the same as `read_event`."""
@@ -160,17 +160,17 @@ class HistoryReader:
 
     async def read_ahead(self, time_ms: int, domains: Collection[str]) -> None:
         """Prefetches the events of `domains` committed after `time_ms`. Raises `ReadLimitExceeded` or `LogError`."""
-        offset, size = await self._find_offset_after(time_ms), 0
+        offset, total_bytes = await self._find_offset_after(time_ms), 0
         while commits := await self._replica.read_commits(offset, PREFETCH_BATCH_BYTES):
             for commit in commits:
-                size += commit.ByteSize()
-                if size > MAX_PREFETCH_BYTES:
+                total_bytes += commit.ByteSize()
+                if total_bytes > MAX_PREFETCH_BYTES:
                     raise ReadLimitExceeded
                 for run in commit.runs:
                     stream = stream_from_message(run.stream)
                     if stream.domain in domains:
-                        for number, raw in enumerate(run.events, run.first_sequence):
-                            self._prefetched[stream, number] = raw
+                        for sequence, encoded_event in enumerate(run.events, run.first_sequence):
+                            self._prefetched[stream, sequence] = encoded_event
             offset = commits[-1].offset + 1
             await asyncio.sleep(0)
 
@@ -284,9 +284,9 @@ class HistoricalView:
 async def nodes_at(
     replica: Replica, subjects: Sequence[str], time_ms: int, *, ahead: bool = False
 ) -> HistoricalView:
-    """Returns a view of the nodes in `subjects` at `time_ms`, with their policies, releases and authority records.
+    """Returns the state of the given nodes at `time_ms`, including their policies, releases and authority records.
 
-    With `ahead`, the log since that time is prefetched once for all nodes. Raises `ServiceError` or `LogError`.
+    If `prefetch` is True, the log is read in a single pass for all nodes. Raises `ServiceError` or `LogError`.
     """
     state = replica.state
     domains = {domain for subject in subjects for domain in subject_domains(state, subject)}
@@ -309,14 +309,14 @@ async def domains_at(replica: Replica, domains: Sequence[str], time_ms: int) -> 
 
 
 async def conflicts_at(
-    replica: Replica, covers: Callable[[str], bool], time_ms: int
+    replica: Replica, domain_filter: Callable[[str], bool], time_ms: int
 ) -> HistoricalView:
-    """Returns a view of the conflicts and conflicting values at `time_ms` in the domains that `covers` accepts.
+    """Returns the conflicts that existed at `time_ms` in the domains that match `domain_filter`.
 
     Raises `ServiceError` or `LogError`.
     """
-    recorded = replica.state.conflicts.recorded.values()
-    keys = dict.fromkeys(key for key, _ in recorded if covers(key.domain))
+    recorded_conflicts = replica.state.conflicts.recorded.values()
+    keys = dict.fromkeys(key for key, _ in recorded_conflicts if domain_filter(key.domain))
     await _require_log_covers(replica, time_ms)
     domains = {key.domain for key in keys}
     return await _build_view(replica, keys, domains, time_ms, "a resource with a conflict")
@@ -331,7 +331,10 @@ async def all_records_at(replica: Replica, domains: Sequence[str], time_ms: int)
     await _require_log_covers(replica, time_ms)
     related_domains = _with_ancestors(state, domains)
     related_domains += [
-        c for d in domains for c in state.authority.children_of(d) if c not in requested_domains
+        child
+        for parent in domains
+        for child in state.authority.children_of(parent)
+        if child not in requested_domains
     ]
     subjects = [
         (domain, subject)
@@ -339,10 +342,10 @@ async def all_records_at(replica: Replica, domains: Sequence[str], time_ms: int)
         if domain in (requested_domains if kind == "nodes" else related_domains)
         for subject in subjects
     ]
-    if sum(subject.startswith("nodes/") for _, subject in subjects) > MAX_PAST_NODES:
-        raise query_too_large_error(f"{MAX_PAST_NODES} nodes")
-    if len(subjects) > MAX_PAST_SUBJECTS:
-        raise query_too_large_error(f"{MAX_PAST_SUBJECTS} resources")
+    if sum(subject.startswith("nodes/") for _, subject in subjects) > MAX_HISTORICAL_NODES:
+        raise query_too_large_error(f"{MAX_HISTORICAL_NODES} nodes")
+    if len(subjects) > MAX_HISTORICAL_SUBJECTS:
+        raise query_too_large_error(f"{MAX_HISTORICAL_SUBJECTS} resources")
     keys = (
         Key(domain, subject, aspect)
         for domain, subject in subjects
@@ -362,15 +365,18 @@ async def _build_view(
     *,
     ahead: bool = False,
 ) -> HistoricalView:
-    """Builds a view of `keys` and the authority over `domains` at `time_ms`. `label` describes the keys in errors."""
+    """Reconstructs the values of `keys` and the authority records of `domains` as of `time_ms`.
+
+    `label` describes the requested resources in error messages.
+    """
     reader, state = HistoryReader(replica), replica.state
     siblings: dict[Key, Siblings] = {}
     try:
         if ahead:
             await reader.read_ahead(time_ms, set(domains))
-        for number, key in enumerate(keys, 1):
+        for count, key in enumerate(keys, 1):
             siblings[key] = await siblings_at(reader, key, time_ms)
-            if number % KEYS_PER_SLICE == 0:
+            if count % KEYS_PER_SLICE == 0:
                 await asyncio.sleep(0)
         own_path = state.authority.path_of(replica.config.controller.domain) or ()
         for domain in {*domains, *own_path}:
@@ -407,8 +413,8 @@ def _conflicts_at(
 
 async def _require_log_covers(replica: Replica, time_ms: int) -> None:
     """Raises `ServiceError` if the log starts after `time_ms`, because an empty result would be misleading."""
-    first = await replica.read_commits(0, 1)
-    if not first or first[0].time_ms > time_ms:
+    first_commits = await replica.read_commits(0, 1)
+    if not first_commits or first_commits[0].time_ms > time_ms:
         raise history_unavailable_error(
             "this controller's event log starts after the requested time"
         )
@@ -417,7 +423,11 @@ async def _require_log_covers(replica: Replica, time_ms: int) -> None:
 def _with_ancestors(state: FederationState, domains: Iterable[str]) -> list[str]:
     """Returns the domains and all their ancestors."""
     return list(
-        dict.fromkeys(ancestor for d in domains for ancestor in state.authority.path_of(d) or (d,))
+        dict.fromkeys(
+            ancestor
+            for domain in domains
+            for ancestor in state.authority.path_of(domain) or (domain,)
+        )
     )
 
 
@@ -456,27 +466,27 @@ async def siblings_at(
         LogError: If the log cannot be read.
     """
     current = later or reader.present.siblings(key)
-    by_dot = {write.dot: write for write in current if write.dot != undone}
+    current_by_dot = {write.dot: write for write in current if write.dot != undone}
     pending = head_refs(key, current)
     visited = set(pending)
     writes: list[Write] = []
     while pending:
         ref = pending.pop()
         commit_ms = reader.time_ms(ref)
-        if commit_ms is not None and commit_ms <= time_ms and ref.dot in by_dot:
-            writes.append(by_dot[ref.dot])
+        if commit_ms is not None and commit_ms <= time_ms and ref.dot in current_by_dot:
+            writes.append(current_by_dot[ref.dot])
             continue
         if len(visited) % KEYS_PER_SLICE == 0:  # Cached reads never yield to the event loop.
             await asyncio.sleep(0)
-        past_event = await reader.read_event(ref)
-        if past_event is None:
+        historical_event = await reader.read_event(ref)
+        if historical_event is None:
             continue
-        if past_event.time_ms <= time_ms and ref.dot != undone:
-            writes.append(past_event.write)
+        if historical_event.time_ms <= time_ms and ref.dot != undone:
+            writes.append(historical_event.write)
             continue
         predecessors = [
             predecessor
-            for predecessor in predecessors_in_domain(ref, past_event.event)
+            for predecessor in predecessors_in_domain(ref, historical_event.event)
             if predecessor not in visited
         ]
         visited.update(predecessors)
@@ -487,7 +497,7 @@ async def siblings_at(
 def _node_and_policy_keys(
     state: FederationState, subjects: Sequence[str], ancestors: Iterable[str]
 ) -> list[Key]:
-    """Returns the nodes' keys in every domain that they have belonged to, plus the governing keys of `ancestors`."""
+    """Returns the keys needed to reconstruct the given nodes and the policies that they inherit from `ancestors`."""
     keys = [
         Key(domain, subject, aspect)
         for subject in subjects
@@ -528,21 +538,21 @@ def history_unavailable_error(message: str) -> ServiceError:
 
 
 def query_too_large_error(
-    limit: str, instead: str = "individual nodes with GetNode"
+    limit: str, alternative: str = "individual nodes with GetNode"
 ) -> ServiceError:
     """Returns the error for a historical query that covers too many resources."""
     return ServiceError(
         grpc.StatusCode.OUT_OF_RANGE,
         "HISTORY_QUERY_TOO_LARGE",
-        f"the historical query may cover more than {limit}; query a child domain or {instead}",
+        f"the historical query may cover more than {limit}; query a child domain or {alternative}",
     )
 
 
 def freshness_at(replica: Replica, facts: HistoricalView, time_ms: int) -> Freshness:
     """Returns the data freshness as it was at `time_ms`, computed from the historical view."""
     own_domain = replica.config.controller.domain
-    unread_ms = max(0, time_ms - current_freshness(replica).known_ms)
-    return Freshness(replica.state, own_domain, time_ms, past=facts, log_age_ms=unread_ms)
+    log_lag_ms = max(0, time_ms - current_freshness(replica).known_ms)
+    return Freshness(replica.state, own_domain, time_ms, past=facts, log_age_ms=log_lag_ms)
 
 
 async def columns_at(
@@ -553,16 +563,20 @@ async def columns_at(
     Raises `ServiceError` or `LogError`.
     """
     subjects = list(
-        dict.fromkeys(s for domain in domains for s in replica.state.subjects_of(domain, "nodes"))
+        dict.fromkeys(
+            node_subject
+            for domain in domains
+            for node_subject in replica.state.subjects_of(domain, "nodes")
+        )
     )
-    if len(subjects) > MAX_PAST_NODES:
-        raise query_too_large_error(f"{MAX_PAST_NODES} nodes")
+    if len(subjects) > MAX_HISTORICAL_NODES:
+        raise query_too_large_error(f"{MAX_HISTORICAL_NODES} nodes")
     facts = await nodes_at(replica, subjects, time_ms, ahead=True)
     columns, analyzer = NodeColumns(facts), DriftAnalyzer(facts, time_ms)
-    for number, subject in enumerate(subjects, 1):
+    for count, subject in enumerate(subjects, 1):
         node = find_node(facts, subject)
         if node is not None:
             columns.put(node.node_id, summarize_node(facts, analyzer, node))
-        if number % KEYS_PER_SLICE == 0:
+        if count % KEYS_PER_SLICE == 0:
             await asyncio.sleep(0)
     return facts, columns

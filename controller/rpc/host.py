@@ -196,7 +196,7 @@ class Host:
             raise self.failure.result()
 
     async def stop(self) -> None:
-        """Stops the components, then streams and RPCs, and the replica last, because in-flight RPCs may still write."""
+        """Stops the components and listeners. The replica stops last, because in-flight RPCs may still write."""
         await cancel_and_wait(*self._tasks)
         for stop in self._on_stop:
             await stop()
@@ -243,12 +243,13 @@ def _create_authenticator(replica: Replica) -> CertificateAuthenticator | None:
 def _create_payload_components(
     replica: Replica, links: Links, blobs: BlobStore
 ) -> tuple[ReplicatedPayloads, PayloadAuthorizer, Carry]:
+    """Creates the payload store, its authorizer, and the bandwidth limiter for tunnel traffic."""
     config, data_dir = replica.config, replica.config.controller.data_dir
     source, fetch_owners, find_delta = None, None, None
-    carry: Carry = carry_unlimited
+    throttle: Carry = carry_unlimited
     if config.parent is not None:
         parent = ParentPayloadClient(replica, links, config.parent)
-        source, find_delta, carry = apply_link_limits(
+        source, find_delta, throttle = apply_link_limits(
             parent.fetch, parent.find_delta, config.uplink, data_dir
         )
         fetch_owners = parent.query_owners
@@ -266,4 +267,4 @@ def _create_payload_components(
     payloads.rollback_payloads = lambda: find_rollback_payloads(
         replica.state, config.controller.domain
     )
-    return payloads, PayloadAuthorizer(replica, blobs.owners.uploaded, fetch_owners), carry
+    return payloads, PayloadAuthorizer(replica, blobs.owners.uploaded, fetch_owners), throttle

@@ -112,7 +112,7 @@ def paginate(
     Raises:
         InvalidWrite: If the page size or token is invalid.
     """
-    page, budget, last = parse_page(request), PageBudget(), ""
+    page, budget, last_key = parse_page(request), PageBudget(), ""
     reply = create_response(request, **fields)
     entries = getattr(reply, reply.DESCRIPTOR.fields_by_number[1].name)
     for item in items:
@@ -120,10 +120,10 @@ def paginate(
         if message is None:
             continue
         if len(entries) == page.size or not budget.try_add(message):
-            reply.next_page_token = page.token(last)
+            reply.next_page_token = page.token(last_key)
             break
         entries.append(message)
-        last = item
+        last_key = item
     return reply
 
 

@@ -55,17 +55,17 @@ def check_times(message: Message, path: str = "") -> None:
 
     The wire format allows any number of seconds, but protobuf's conversion methods fail on such values.
     """
-    kinds = _time_fields(message.DESCRIPTOR)
-    for field, value in message.ListFields() if kinds else ():
-        kind = kinds.get(field.name)
-        if kind is None:
+    field_types = _time_fields(message.DESCRIPTOR)
+    for field, value in message.ListFields() if field_types else ():
+        type_name = field_types.get(field.name)
+        if type_name is None:
             continue
         name = f"{path}{field.name}"
         for element in value if field.is_repeated else (value,):
-            if kind == _TIMESTAMP:
+            if type_name == _TIMESTAMP:
                 if not is_valid_timestamp(element):
                     raise InvalidField(name, "must be a time between the years 1 and 9999")
-            elif kind == _DURATION:
+            elif type_name == _DURATION:
                 if not is_valid_duration(element):
                     raise InvalidField(name, "must be a valid duration of at most 10,000 years")
             else:
@@ -73,27 +73,27 @@ def check_times(message: Message, path: str = "") -> None:
 
 
 @cache
-def _time_fields(kind: Descriptor) -> dict[str, str]:
+def _time_fields(message_type: Descriptor) -> dict[str, str]:
     """Maps each field that is or may contain a Timestamp or Duration to its type name."""
     return {
         field.name: field.message_type.full_name
-        for field in kind.fields
+        for field in message_type.fields
         if field.message_type is not None and _contains_time_fields(field.message_type)
     }
 
 
-def _contains_time_fields(kind: Descriptor) -> bool:
+def _contains_time_fields(message_type: Descriptor) -> bool:
     """Returns whether a message type is or may contain a Timestamp or Duration, ignoring maps."""
-    seen, pending = {kind.full_name}, [kind]
+    seen, pending = {message_type.full_name}, [message_type]
     while pending:
         descriptor = pending.pop()
         if descriptor.full_name in (_TIMESTAMP, _DURATION):
             return True
         for field in () if descriptor.GetOptions().map_entry else descriptor.fields:
-            inner = field.message_type
-            if inner is not None and inner.full_name not in seen:
-                seen.add(inner.full_name)
-                pending.append(inner)
+            field_type = field.message_type
+            if field_type is not None and field_type.full_name not in seen:
+                seen.add(field_type.full_name)
+                pending.append(field_type)
     return False
 
 
@@ -135,11 +135,11 @@ def _check_enums(message: Message, fields: tuple[_EnumField, ...]) -> None:
 
 
 @cache
-def _enum_fields(kind: Descriptor, prefix: str = "") -> tuple[_EnumField, ...]:
+def _enum_fields(message_type: Descriptor, prefix: str = "") -> tuple[_EnumField, ...]:
     """Returns the fields that are or contain enums, excluding maps and output-only fields."""
     enum_fields = []
-    for field in kind.fields:
-        path, inner = f"{prefix}{field.name}", field.message_type
+    for field in message_type.fields:
+        path, field_type = f"{prefix}{field.name}", field.message_type
         options: Any = field.GetOptions().Extensions
         if OUTPUT_ONLY in options[field_behavior]:
             continue
@@ -147,10 +147,12 @@ def _enum_fields(kind: Descriptor, prefix: str = "") -> tuple[_EnumField, ...]:
         subfields: tuple[_EnumField, ...] = ()
         if field.enum_type is not None:
             values = {value.number: value.name for value in field.enum_type.values}
-        elif inner is not None and not inner.GetOptions().map_entry:
+        elif field_type is not None and not field_type.GetOptions().map_entry:
             # Skip the well-known types. They contain no Souverix enums, and some are recursive.
             subfields = (
-                () if inner.file.package == "google.protobuf" else _enum_fields(inner, f"{path}.")
+                ()
+                if field_type.file.package == "google.protobuf"
+                else _enum_fields(field_type, f"{path}.")
             )
         if values or subfields:
             enum_fields.append(_EnumField(field.name, field.is_repeated, path, values, subfields))
@@ -176,21 +178,21 @@ def names_to_ids(message: Any, *, nested: bool = True) -> None:
 
 
 @cache
-def _id_fields(kind: Descriptor) -> tuple[tuple[str, str, bool], ...]:
+def _id_fields(message_type: Descriptor) -> tuple[tuple[str, str, bool], ...]:
     """Returns (name, collection prefix, is repeated) for every ID field of a message type."""
     return tuple(
         (field.name, _COLLECTION_BY_FIELD[field.name], field.is_repeated)
-        for field in kind.fields
+        for field in message_type.fields
         if field.name in _COLLECTION_BY_FIELD and field.type == FieldDescriptor.TYPE_STRING
     )
 
 
 @cache
-def _messages_with_ids(kind: Descriptor) -> tuple[tuple[str, bool], ...]:
+def _messages_with_ids(message_type: Descriptor) -> tuple[tuple[str, bool], ...]:
     """Returns (name, is repeated) for every submessage field that contains ID fields."""
     return tuple(
         (field.name, field.is_repeated)
-        for field in kind.fields
+        for field in message_type.fields
         if field.message_type is not None
         and not field.message_type.GetOptions().map_entry
         and _id_fields(field.message_type)

@@ -52,9 +52,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         return rule is None or bool(rule.permissions)
 
     def handler(self, method: str) -> Handler | None:
-        """Returns the handler for a standard method, such as "CreatePolicy", or for a method defined by the
-        subclass.
-        """
+        """Returns the handler for a method such as "CreatePolicy", or None if this class does not implement it."""
         handler = super().handler(method)
         noun = self.kind.message.DESCRIPTOR.name
         plural = f"{noun[:-1]}ies" if noun[-1] == "y" and noun[-2] != "e" else f"{noun}s"
@@ -71,7 +69,7 @@ class ResourceMethods(ServicePart, Generic[M]):
         """Validates a spec. Raises `InvalidWrite`."""
 
     def preserve_fields(self, request: Any, old: Any, new: Any) -> None:
-        """Copies values from `old` to `new` that an update must not remove implicitly."""
+        """Copies fields that must survive an update from the `old` spec to the `new` spec."""
 
     def fill_computed_fields(self, resource: M, facts: Facts, subject: str) -> None:
         """Populates a resource's computed fields."""
@@ -85,11 +83,11 @@ class ResourceMethods(ServicePart, Generic[M]):
         return self.kind.list_names(self._state, scope.domains())
 
     def subject_for_key(self, key: Key) -> str:
-        """Returns the subject of the resource that a watch sends again when `key` changes."""
+        """Returns the resource that watchers must be notified about when `key` changes."""
         return key.subject
 
     def keys(self, domain: str, subject: str) -> Sequence[Key]:
-        """Returns the keys that a resumed watch checks for changes of a resource."""
+        """Returns the keys under which a resource is stored. A resumed watch checks them for changes."""
         return self.kind.keys(domain, subject)
 
     # The standard methods.
@@ -161,10 +159,10 @@ class ResourceMethods(ServicePart, Generic[M]):
     async def watch(self, request: Any, caller: Caller) -> AsyncIterator[Any]:
         """Yields all resources, then every change."""
         view, replica = _ResourceView(self, self._replica, request), self._replica
-        response = type(create_response(request))
+        response_type = type(create_response(request))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
-        async for step in watch.events(request.resume_token):
-            yield to_watch_response(step, response)
+        async for event in watch.events(request.resume_token):
+            yield to_watch_response(event, response_type)
 
     # Helpers for custom methods in subclasses.
 

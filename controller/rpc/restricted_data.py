@@ -12,7 +12,7 @@ from souverix.v1 import data_policy_pb2, node_pb2
 
 
 def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKind) -> None:
-    """Raises `DataRestricted` if a data policy withholds `kind` from the domain that issued the caller's identity.
+    """Raises `DataRestricted` if a data policy forbids the caller's domain from reading data of this `kind`.
 
     Unauthenticated callers are allowed, because they can only connect over loopback.
     """
@@ -32,8 +32,8 @@ def check_reader(replica: Replica, caller: Caller, kind: data_policy_pb2.DataKin
 def redact_restricted_data(state: FederationState, node: node_pb2.Node, caller: Caller) -> None:
     """Removes a node's observations from the response to a forwarded write if a data policy requires it."""
     for controller in caller.via:
-        reader = state.authority.domain_served_by(controller) or ""
-        restricted_by = restricting_domain(state, OBSERVATIONS, node.domain, reader)
+        reader_domain = state.authority.domain_served_by(controller) or ""
+        restricted_by = restricting_domain(state, OBSERVATIONS, node.domain, reader_domain)
         if restricted_by:
             for field in ("inventory", "observations", "supply_chain"):
                 node.ClearField(field)

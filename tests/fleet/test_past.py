@@ -70,7 +70,7 @@ def test_a_partition_and_its_conflict_can_be_inspected_afterwards(fleet: Fleet) 
 def test_console_suggests_subdomains_when_a_historical_query_is_too_large(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("controller.rpc.history.MAX_PAST_NODES", 20)
+    monkeypatch.setattr("controller.rpc.history.MAX_HISTORICAL_NODES", 20)
     fleet.root.ctl("create domain small --parent global")
     create_nodes(fleet.root, "edge", 21)
     timestamp = mark_time(fleet)

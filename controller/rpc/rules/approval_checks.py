@@ -31,7 +31,7 @@ from souverix.v1 import artifact_pb2, node_pb2
 
 
 def check_node(change: RecordChange) -> None:
-    """Rejects a node spec or override that changes the node's software. Raises `WrongState`.
+    """Raises `WrongState` if a node edit would change its software in a domain that requires approval.
 
     A new node may receive the versions that its policies specify.
     """
@@ -45,13 +45,13 @@ def check_node(change: RecordChange) -> None:
         if added := declared_releases(change.new) - declared_releases(current):
             raise _approval_required_error(approval_domain, f"{subject} would receive {min(added)}")
     if exists(change.before, domain, subject):
-        _check_same_software(change, domain, approval_domain)
+        _require_software_unchanged(change, domain, approval_domain)
 
 
 def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
-    """Rejects a move that changes the node's software.
+    """Rejects a node move that would bypass an approval requirement.
 
-    Raises `AccessDenied` if the node leaves a domain that requires approval and the caller is not its domain-admin.
+    Raises `AccessDenied` if the node leaves a domain that requires approval and the caller is not a domain-admin there.
     """
     source, target = change.key.domain, change.new_value.domain
     if source == target:
@@ -65,11 +65,11 @@ def check_move(change: RecordChange[facts_pb2.Placement]) -> None:
             Role.DOMAIN_ADMIN, ancestor, "moving a node out of a domain that requires approval"
         )
     if approval_domain := _approval_domain(change, target):
-        _check_same_software(change, target, approval_domain)
+        _require_software_unchanged(change, target, approval_domain)
 
 
 def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
-    """Rejects a command that specifies a version, payload or updater. Raises `WrongState`."""
+    """Raises `WrongState` if a command specifies a version, payload or updater in a domain that requires approval."""
     if specifies_software(change.new_value.action) and (
         approval_domain := _approval_domain(change, change.key.domain)
     ):
@@ -79,23 +79,23 @@ def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
 
 
 def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
-    """Rejects an artifact that would give an approved version unapproved content. Raises `WrongState`."""
-    new = change.new
-    if new is None or (
-        change.old is not None and _content_identity(change.old) == _content_identity(new)
+    """Raises `WrongState` if an artifact would change the content of a version that is subject to approval."""
+    artifact = change.new
+    if artifact is None or (
+        change.old is not None and _content_identity(change.old) == _content_identity(artifact)
     ):
         return
     for history in histories_on_path(change.before, change.key.domain):
         for revision in filter(None, (history.current, history.stable)):
             is_protected = revision.is_under_review or _approval_domain(change, change.key.domain)
             if is_protected and any(
-                matches_version(new, component.target_version, name)
-                and revision.record.release_digests.get(name) != new.digest
+                matches_version(artifact, component.target_version, name)
+                and revision.record.release_digests.get(name) != artifact.digest
                 for name, component in revision.spec.components.items()
             ):
                 raise WrongState(
-                    f"revision {revision.id} of {history.name} uses version {new.version} of "
-                    f"{new.component}, but this artifact's content has not been approved; register "
+                    f"revision {revision.id} of {history.name} uses version {artifact.version} of "
+                    f"{artifact.component}, but this artifact's content has not been approved; register "
                     "the artifact under a different version",
                     subject=history.name,
                 )
@@ -113,22 +113,31 @@ def _approval_required_error(approval_domain: str, problem: str) -> WrongState:
     )
 
 
-def _check_same_software(change: RecordChange, target: str, approval_domain: str) -> None:
-    """Rejects a change that gives a node new software or adds it to an approved job.
+def _require_software_unchanged(
+    change: RecordChange, target_domain: str, approval_domain: str
+) -> None:
+    """Rejects a change that would install new software on a node, or add the node to an already approved job.
 
-    `target` is the node's domain after the change.
+    `target_domain` is the node's domain after the change.
     """
-    source, subject, _ = change.key
-    if added := added_releases(change.before, change.after, subject, source, target):
-        raise _approval_required_error(approval_domain, f"{subject} would receive {min(added)}")
+    source_domain, subject, _ = change.key
+    if new_releases := added_releases(
+        change.before, change.after, subject, source_domain, target_domain
+    ):
+        raise _approval_required_error(
+            approval_domain, f"{subject} would receive {min(new_releases)}"
+        )
     now_ms = change.after.wall_ms
     for job in change.memoize(
-        (_approved_jobs, target), lambda: list(_approved_jobs(change.after, target, now_ms))
+        (_approved_jobs, target_domain),
+        lambda: list(_approved_jobs(change.after, target_domain, now_ms)),
     ):
         was_selected, was_eligible = _evaluate_job_filters(
-            change.before, job, source, subject, now_ms
+            change.before, job, source_domain, subject, now_ms
         )
-        is_selected, is_eligible = _evaluate_job_filters(change.after, job, target, subject, now_ms)
+        is_selected, is_eligible = _evaluate_job_filters(
+            change.after, job, target_domain, subject, now_ms
+        )
         if is_selected and (not was_selected or (is_eligible and not was_eligible)):
             raise _approval_required_error(
                 approval_domain, f"{subject} would join {job.name}, which was approved without it"
@@ -137,9 +146,9 @@ def _check_same_software(change: RecordChange, target: str, approval_domain: str
 
 def _approved_jobs(facts: Facts, domain: str, now_ms: int) -> Iterator[Job]:
     """Yields the approved jobs that can still change the software of a domain's nodes."""
-    for owner in path_to(facts, domain):
-        for subject in committed_state(facts).subjects_of(owner, "jobs"):
-            job = read_job(facts, resource_name(owner, subject))
+    for job_domain in path_to(facts, domain):
+        for subject in committed_state(facts).subjects_of(job_domain, "jobs"):
+            job = read_job(facts, resource_name(job_domain, subject))
             if job is None or job.marks.has_abort or job.expire_ms <= now_ms:
                 continue
             if job.marks.approval is not None and specifies_software(job.spec.action):
@@ -150,8 +159,8 @@ def _evaluate_job_filters(
     facts: Facts, job: Job, domain: str, subject: str, now_ms: int
 ) -> tuple[bool, bool]:
     """Returns whether a job selects a node, and whether the node meets the job's condition."""
-    node, owner = find_node(facts, subject, within=domain), job.rollout.owner
-    if node is None or owner not in path_to(facts, domain):
+    node, job_domain = find_node(facts, subject, within=domain), job.rollout.owner
+    if node is None or job_domain not in path_to(facts, domain):
         return False, False
     columns = NodeColumns(facts)
     columns.put(
@@ -159,8 +168,8 @@ def _evaluate_job_filters(
     )
     row = Snapshot(columns, now_ms, {})
     is_selected, is_eligible = (
-        bool(rollout_filter(text, owner)(row, ALL_ROWS)[0])
-        for text in (job.spec.node_filter, job.spec.strategy.condition)
+        bool(rollout_filter(expression, job_domain)(row, ALL_ROWS)[0])
+        for expression in (job.spec.node_filter, job.spec.strategy.condition)
     )
     return is_selected, is_eligible
 

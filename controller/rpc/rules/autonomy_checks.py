@@ -47,35 +47,40 @@ from souverix.v1 import (
 FlagResolver = Callable[[RecordChange], Permissions]
 
 
-def check_change(change: RecordChange, declared: Permissions) -> None:
-    """Checks that the domain's autonomy allows a change. `declared` is the aspect's default set of flags.
+def check_change(change: RecordChange, default_flags: Permissions) -> None:
+    """Checks that the domain's autonomy flags allow a change while the controller is disconnected.
 
-    Raises `AuthorityError` or `InsufficientAutonomy`.
+    `default_flags` are required unless the record type has its own resolver. Raises `AuthorityError` or
+    `InsufficientAutonomy`.
     """
     context, aspect = change.context, change.key.aspect
     if not (context.unconfirmed or context.is_autonomy_restricted):
         return
     resolve_flags = _FLAG_RESOLVERS.get(aspect)
-    check_autonomy(context, resolve_flags(change) if resolve_flags else declared, change.key.domain)
+    check_autonomy(
+        context, resolve_flags(change) if resolve_flags else default_flags, change.key.domain
+    )
 
 
 def permissions_to_run(action: command_pb2.Action) -> Permissions:
-    """Returns the flags that a command or job requires. Reapplying the existing desired state requires none."""
-    apply = action.apply_config
-    changes_configuration = apply.policy or any(
-        component.HasField("document") for component in apply.components.values()
+    """Returns the autonomy flags that a command or job requires. Reapplying the desired state requires no flags."""
+    apply_config = action.apply_config
+    changes_configuration = apply_config.policy or any(
+        component.HasField("document") for component in apply_config.components.values()
     )
-    return (POLICIES if changes_configuration else ()) + _versions_if(specifies_software(action))
+    return (POLICIES if changes_configuration else ()) + _version_flag_if(
+        specifies_software(action)
+    )
 
 
 def permissions_to_roll_out(history: PolicyHistory) -> Permissions:
-    """Returns the flags required to approve, resume, retry or otherwise advance a policy's rollout."""
-    return POLICIES + _versions_if(
+    """Returns the autonomy flags required to approve, resume, retry or otherwise advance a policy's rollout."""
+    return POLICIES + _version_flag_if(
         any(declared_releases(revision.spec) for revision in history.revisions)
     )
 
 
-def _versions_if(is_changed: bool) -> Permissions:
+def _version_flag_if(is_changed: bool) -> Permissions:
     return VERSIONS if is_changed else ()
 
 
@@ -85,29 +90,33 @@ def _sets_versions(change: RecordChange) -> bool:
 
 
 def _flags_for_policy(change: RecordChange[policy_pb2.PolicySpec]) -> Permissions:
-    """Returns the flags for a policy edit.
+    """Returns the autonomy flags required to edit a policy.
 
-    The version flag is required if the edit sets a version, unmasks another policy's version, or may restart a stopped
-    version rollout.
+    `can_deploy_versions` is required if the edit sets a version, lets another policy's version take effect, or may
+    restart a stopped version rollout.
     """
-    old, new = (
+    old_policies, new_policies = (
         written_policies_on_path(facts, change.key.domain)
         for facts in (change.before, change.after)
     )
     history = history_before(change)
-    stable = declared_releases(history.stable.spec) if history.stable else frozenset()
-    is_pending = change.new is not None and not declared_releases(change.new) <= stable
-    return POLICIES + _versions_if(
-        _sets_versions(change) or is_pending or may_change_versions(old, new)
+    stable_releases = declared_releases(history.stable.spec) if history.stable else frozenset()
+    has_pending_releases = (
+        change.new is not None and not declared_releases(change.new) <= stable_releases
+    )
+    return POLICIES + _version_flag_if(
+        _sets_versions(change)
+        or has_pending_releases
+        or may_change_versions(old_policies, new_policies)
     )
 
 
 def _flags_for_desired_state(change: RecordChange[node_pb2.DesiredState]) -> Permissions:
-    """Returns the flags for a node override. Every field except a component version requires the policy flag."""
-    sets_others = change.new is not None and _without_versions(change.old) != _without_versions(
-        change.new
-    )
-    return _versions_if(_sets_versions(change)) + (POLICIES if sets_others else ())
+    """Returns the autonomy flags required to edit a node's desired state."""
+    changes_other_fields = change.new is not None and _without_versions(
+        change.old
+    ) != _without_versions(change.new)
+    return _version_flag_if(_sets_versions(change)) + (POLICIES if changes_other_fields else ())
 
 
 def _without_versions(override: node_pb2.DesiredState | None) -> node_pb2.DesiredState:
@@ -120,19 +129,20 @@ def _without_versions(override: node_pb2.DesiredState | None) -> node_pb2.Desire
 
 
 def _flags_for_baseline(change: RecordChange[attestation_pb2.AttestationBaseline]) -> Permissions:
-    """Returns the flags for a baseline change. Accepting measurements needs the policy flag; removing a key
-    does not.
-    """
+    """Returns the autonomy flags required to change an attestation baseline. Removing its key requires none."""
     return POLICIES if change.new_value.public_key or differs_except("public_key", change) else ()
 
 
-def _flags_for_software(change: RecordChange, target: str = "") -> Permissions:
-    """Returns the version flag if new tags, a new policy or a move to `target` changes a node's software version."""
+def _flags_for_software(change: RecordChange, target_domain: str = "") -> Permissions:
+    """Returns `VERSIONS` if the change results in a different software version on the node.
+
+    `target_domain` is the node's new domain if the change is a move.
+    """
     domain, subject, _ = change.key
     if change.new is None or not exists(change.before, domain, subject):
         return ()
-    return _versions_if(
-        bool(added_releases(change.before, change.after, subject, domain, target or domain))
+    return _version_flag_if(
+        bool(added_releases(change.before, change.after, subject, domain, target_domain or domain))
     )
 
 
@@ -149,7 +159,10 @@ def _flags_for_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> Perm
 
 
 def _flags_for_join_token(change: RecordChange[facts_pb2.JoinTokenRecord]) -> Permissions:
-    """Returns the flags for a join token. Only creating a token that presets node attributes requires autonomy."""
+    """Returns the autonomy flags required to write a join token.
+
+    A flag is required only to create a token that presets node attributes.
+    """
     return OPERATE if change.old is None and change.new_value.spec.HasField("node_spec") else ()
 
 

@@ -33,12 +33,12 @@ class ProposalSnapshot:
         self.replaced = proposal.replaced_since(mark)
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
-        """Returns a key's concurrent values at the mark."""
+        """Returns a key's concurrent values as of the savepoint."""
         siblings = self.replaced.get(key)
         return siblings if siblings is not None else self._proposal.siblings(key)
 
     def winner(self, key: Key[B]) -> Write[B] | None:
-        """Returns a key's winning write at the mark, or None."""
+        """Returns a key's winning write as of the savepoint, or None."""
         siblings = self.siblings(key)
         return pick_winner(key, siblings, self.state.rank) if siblings else None
 
@@ -82,7 +82,7 @@ class RecordChange(NamedTuple, Generic[B]):
 
     @property
     def former_home(self) -> Home | None:
-        """The node's home before the change, or None if it has never been in the key's domain.
+        """The node's placement before the change, or None if the node has never been in `key.domain`.
 
         The domain disambiguates between nodes that have the same ID.
         """

@@ -42,30 +42,33 @@ _OUT_OF_SERVICE: Final = (
 
 def check_binding(change: RecordChange[access_pb2.RoleBindingSpec]) -> None:
     """Prevents callers from granting or revoking roles beyond their own. Raises `AccessDenied` or `InvalidWrite`."""
-    domain, specs = change.key.domain, [s for s in (change.old, change.new) if s is not None]
-    root = find_root_domain(change.after.state, change.after.identity.domain)
-    if domain != root and specs[-1].role == int(Role.FLEET_ADMIN):
+    domain, specs = (
+        change.key.domain,
+        [value for value in (change.old, change.new) if value is not None],
+    )
+    root_domain = find_root_domain(change.after.state, change.after.identity.domain)
+    if domain != root_domain and specs[-1].role == int(Role.FLEET_ADMIN):
         raise InvalidWrite(
             f"fleet-admin can only be granted in the root domain; use domain-admin for {domain} and "
             "its descendants",
             field="spec.role",
         )
-    role = max(Role(spec.role).given_by for spec in specs)
-    if not change.has_role(role, domain):
+    required_role = max(Role(spec.role).given_by for spec in specs)
+    if not change.has_role(required_role, domain):
         raise AccessDenied(
-            f"{change.caller.principal} cannot change this role binding without the {role.label} role "
+            f"{change.caller.principal} cannot change this role binding without the {required_role.label} role "
             f"in domain {domain}",
             principal=change.caller.principal,
-            role=role.label,
+            role=required_role.label,
             domain=domain,
         )
 
 
 def check_measurements(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
-    """Requires domain-admin to write an artifact that has measurements. Raises `AccessDenied`.
+    """Requires the domain-admin role to write an artifact that contains TPM measurements. Raises `AccessDenied`.
 
     Such an artifact pre-approves its measurements, so it needs the same role as accepting a node's measurements.
-    Attaching envelopes needs no additional role.
+    Attaching signature envelopes needs no additional role.
     """
     new = change.new
     if new is not None and new.HasField("measurements") and differs_except("envelopes", change):
@@ -116,11 +119,11 @@ def check_lifecycle(change: RecordChange[lifecycle_pb2.LifecycleState]) -> None:
         get_lifecycle_stage(change.old),
         get_lifecycle_stage(change.new),
     )
-    reachable = {
+    reachable_stages = {
         old_stage,
         *(TRANSITIONS[old_stage, transition].to for transition in allowed_transitions(old_stage)),
     }
-    if old_stage in _OUT_OF_SERVICE and new_stage not in reachable:
+    if old_stage in _OUT_OF_SERVICE and new_stage not in reachable_stages:
         change.require_role(Role.DOMAIN_ADMIN, domain, "reverting a decommissioning")
     if old.requires_attestation and not (
         change.new_value.requires_attestation or new_stage in _OUT_OF_SERVICE
@@ -197,14 +200,14 @@ def check_edge(change: RecordChange[graph_pb2.RelationshipSpec]) -> None:
 
 def endpoint_domains(facts: Facts, spec: graph_pb2.RelationshipSpec) -> tuple[str, str]:
     """Returns the domains of both endpoints. Raises `NotFound` if an endpoint is deleted or unknown."""
-    homes = []
+    domains = []
     for node, domain in ((spec.from_node, spec.from_domain), (spec.to_node, spec.to_domain)):
         if node:
-            homes.append(require_node(facts, f"nodes/{node}").home.domain)
+            domains.append(require_node(facts, f"nodes/{node}").home.domain)
         else:
             check_domain(facts, domain)
-            homes.append(domain)
-    return homes[0], homes[1]
+            domains.append(domain)
+    return domains[0], domains[1]
 
 
 def _check_endpoints(
@@ -218,11 +221,11 @@ def _check_endpoints(
             raise NotFound(
                 f"{endpoint} not found in domain {domain} or its descendants", subject=endpoint
             )
-    for home in endpoint_domains(facts, spec):
-        if not committed_state(facts).authority.is_within(home, domain):
+    for endpoint_domain in endpoint_domains(facts, spec):
+        if not committed_state(facts).authority.is_within(endpoint_domain, domain):
             raise InvalidField(
                 "domain",
-                f"{domain} does not contain both endpoints (one is in {home}); omit the domain to use "
+                f"{domain} does not contain both endpoints (one is in {endpoint_domain}); omit the domain to use "
                 "their nearest common ancestor",
             )
 

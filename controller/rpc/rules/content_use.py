@@ -29,7 +29,7 @@ from souverix.v1 import command_pb2
 
 
 def find_release_use(state: FederationState, release: VersionClaim) -> str:
-    """Describes a policy revision, job or node in the release's subtree that uses it, or returns "" if none does."""
+    """Returns a description of a policy revision, job or node that uses `release`, or "" if the release is unused."""
     domains = live_subtree(state, release.domain)
     uses = (
         find(state, domains, release)
@@ -39,15 +39,16 @@ def find_release_use(state: FederationState, release: VersionClaim) -> str:
 
 
 def find_payload_use(state: FederationState, own_domain: str, digest: str) -> str:
-    """Describes one use of a payload in this domain, its ancestors or its descendants, or returns "" if it is
-    unused.
+    """Returns a description of a resource that uses the payload, or "" if the payload is unused.
+
+    Searches `own_domain`, its ancestors and its descendants.
     """
-    index, needle = ReleaseIndex(state), digest.encode()
+    index, encoded_digest = ReleaseIndex(state), digest.encode()
     artifacts = [
         artifact
         for domain in dict.fromkeys((*index.path(own_domain), *live_subtree(state, own_domain)))
         for artifact in index.all_artifacts(domain)
-        if needle in artifact.write.raw
+        if encoded_digest in artifact.write.raw
         and any(
             digest in required_payloads(content)
             for content in release_contents(artifact.write.body())
@@ -92,16 +93,19 @@ def _uses_in_jobs(
 def _uses_in_nodes(
     state: FederationState, domains: list[str], release: VersionClaim
 ) -> Iterator[str]:
-    facts, needle = StateScan(state), release.version.encode()
+    facts, encoded_version = StateScan(state), release.version.encode()
     for domain in domains:
         for node in nodes_in(facts, domain):
             desired = facts.winner(Key(domain, node.subject, DESIRED_STATE))
             actual = facts.winner(Key(domain, node.subject, ACTUAL_STATE))
             # The version appears verbatim in encoded events, so skip decoding events that do not contain it.
-            if not any(write is not None and needle in write.raw for write in (desired, actual)):
+            if not any(
+                write is not None and encoded_version in write.raw for write in (desired, actual)
+            ):
                 continue
             if actual and any(
-                matches_version(release, c.version, c.name) for c in actual.body().components
+                matches_version(release, component.version, component.name)
+                for component in actual.body().components
             ):
                 yield f"{node.subject} runs version {release.version}"
             if desired and _references_release(desired.body(), release):
@@ -111,15 +115,17 @@ def _uses_in_nodes(
 def _uses_in_assignments(
     state: FederationState, domains: list[str], release: VersionClaim
 ) -> Iterator[str]:
-    """Finds nodes that are pinned to the release or would roll back to it, even through an already pruned revision."""
+    """Yields a description of each node whose current assignment or rollback target uses `release`."""
     facts = StateScan(state)
     # Revision IDs appear literally in the events, so only the assignments that contain one need decoding.
-    needles = [revision_id.encode() for revision_id in _find_revisions_using(facts, release)]
-    for domain in domains if needles else ():
+    encoded_ids = [revision_id.encode() for revision_id in _find_revisions_using(facts, release)]
+    for domain in domains if encoded_ids else ():
         assignments = Assignments(facts, domain)
         for node in nodes_in(facts, domain):
             writes = facts.siblings(Key(domain, node.subject, NODE_ASSIGNMENT))
-            if any(needle in write.raw for write in writes for needle in needles) and any(
+            if any(
+                encoded_id in write.raw for write in writes for encoded_id in encoded_ids
+            ) and any(
                 matches_version(release, version, name)
                 for name, version in assignments.read_node(node.subject).releases()
             ):
@@ -127,9 +133,9 @@ def _uses_in_assignments(
 
 
 def _find_revisions_using(facts: StateScan, release: VersionClaim) -> Iterator[str]:
-    for owner in related_domains(facts, release.domain):
-        for subject in facts.state.subjects_of(owner, "revisions"):
-            record = POLICY_REVISION.read(facts, owner, subject)
+    for domain in related_domains(facts, release.domain):
+        for subject in facts.state.subjects_of(domain, "revisions"):
+            record = POLICY_REVISION.read(facts, domain, subject)
             if record is not None and _references_release(record.spec, release):
                 yield subject.partition(".")[2]
 

@@ -68,9 +68,10 @@ def authorize_emergency(
 
 
 def check_strategy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
-    """Rejects a strategy edit that could extend an emergency override beyond the caller's roles. Raises `AccessDenied`.
+    """Checks that the caller may edit the rollout strategy of a policy that has an emergency override.
 
-    The strategy applies immediately, and decides which nodes the overridden revision reaches.
+    A new strategy takes effect immediately and could extend the override to more nodes, so the edit requires the same
+    role as the override. Raises `AccessDenied`.
     """
     domain, spec = change.key.domain, change.new
     history = read_policy_history(change.before, domain, change.key.subject.partition("/")[2])

@@ -349,7 +349,7 @@ async def test_lifting_a_hold_frees_its_events_in_pruned_segments(
     with monkeypatch.context() as patch:
         patch.setitem(streams, stream._replace(domain="other"), streams[stream])
         await look(held, days)
-    assert leader.log.segments[0].level >= retention.EARLY_LEVELS
+    assert leader.log.segments[0].level >= retention.MAX_EARLY_PRUNING_LEVEL
     assert leader.log.segments[0].commit_bytes > before[0].commit_bytes / 2
 
     lifted = kept(leader)

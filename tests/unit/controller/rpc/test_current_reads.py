@@ -110,7 +110,7 @@ async def test_current_list_waits_for_nodes_that_it_would_otherwise_omit(
 ) -> None:
     top, _ = above
     fleet: Any = Stub(top.channel)
-    monkeypatch.setattr(current_reads, "PENDING_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(current_reads, "NODE_INDEX_TIMEOUT_S", 0.0)
     with monkeypatch.context() as behind:
         behind.setattr(top.replica.nodes, "refresh_slice", lambda most: False)
         behind.setattr(top.replica.nodes, "read_now", lambda subject: None)

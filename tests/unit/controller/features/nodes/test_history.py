@@ -324,7 +324,7 @@ async def test_historical_list_that_is_too_large_or_too_old_is_rejected(
     monkeypatch.setattr(node_past, "MAX_PREFETCH_BYTES", 1)
     code, info, _ = await refusal(upgraded.stub.ListNodes(request))
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_UNAVAILABLE")
-    monkeypatch.setattr(node_past, "MAX_PAST_NODES", 0)
+    monkeypatch.setattr(node_past, "MAX_HISTORICAL_NODES", 0)
     code, info, _ = await refusal(upgraded.stub.ListNodes(request))
     assert (code, info.reason) == (grpc.StatusCode.OUT_OF_RANGE, "HISTORY_QUERY_TOO_LARGE")
     request.as_of_time.FromSeconds(int(time.time()) + 3600)
