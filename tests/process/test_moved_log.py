@@ -131,7 +131,7 @@ async def test_trimmed_log_is_migrated_from_its_start_offset(
     [
         (MovedLog, "write", "old"),
         (EtcdImporter, "publish", "neither"),
-        (log_migration, "_put_away", "new"),
+        (log_migration, "_retire_old_store", "new"),
     ],
 )
 async def test_interrupted_migration_leaves_at_most_one_log_and_can_be_retried(

@@ -23,7 +23,7 @@ PAUSES_S: tuple[tuple[object, str, float], ...] = (
     (attention_feed, "PAUSE_S", 0.02),
     (attention_feed, "SWEEP_S", 0.1),
     (attention_service, "UPDATE_INTERVAL_S", 0.02),
-    (LifecycleReconciler, "pause_s", 0.05),
+    (LifecycleReconciler, "commit_interval_s", 0.05),
     (quarantine, "POLL_INTERVAL_S", 0.05),
     (connectivity, "SWEEP_INTERVAL_S", 0.1),
     (continuity, "WITNESS_INTERVAL_S", 0.1),

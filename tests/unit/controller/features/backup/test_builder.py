@@ -6,9 +6,8 @@ import io
 from dataclasses import replace
 from pathlib import Path
 
-from controller.config.sections import (
-    BackupSection,
-)
+from controller.config.referenced_files import list_referenced_files
+from controller.config.sections import BackupSection, CaSection, TlsSection
 from controller.features.backup.builder import BackupBuilder, BackupSources
 from souverix.formats.backup.reader import BackupReader
 from souverix.payloads.files import RETAINED
@@ -38,6 +37,26 @@ async def test_secrets_are_encrypted_only_to_the_configured_key(
     [left_out] = (await plain.prepare()).omissions
     assert left_out.subject == "trust.signing_key"
     assert secret not in await members(plain, None)
+
+
+async def test_backup_for_a_replica_excludes_configured_ca_tls_and_signing_keys(
+    sources: BackupSources, tmp_path: Path
+) -> None:
+    sources.replica.config = replace(
+        sources.replica.config,
+        tls=TlsSection(directory=str(tmp_path / "tls")),
+        ca=CaSection(directory=str(tmp_path / "ca"), passphrase_file=str(tmp_path / "passphrase")),
+    )
+    secrets = [file for file in list_referenced_files(sources.replica.config) if file.is_secret]
+    for file in secrets:
+        file.path.parent.mkdir(exist_ok=True)
+        file.path.write_text("{}")
+
+    full_backup = await BackupBuilder(sources).prepare()
+    assert {"ca.key", "ca.passphrase_file", "tls.certificate"} <= set(full_backup.files)
+    recipient = OTHER.public_key().public_bytes_raw()
+    replica_backup = await BackupBuilder(sources, recipient, replica_files={}).prepare()
+    assert list(replica_backup.files) == ["keys.shared"]
 
 
 async def test_corrupt_file_on_disk_does_not_fail_the_backup(
