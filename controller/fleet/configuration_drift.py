@@ -245,10 +245,10 @@ def _as_bool(leaf: Leaf) -> bool | None:
 
 
 def _is_same_number(left: Leaf, right: Leaf) -> bool:
-    a, b = _as_number(left), _as_number(right)
-    if a is None or b is None:
+    left_number, right_number = _as_number(left), _as_number(right)
+    if left_number is None or right_number is None:
         return False
-    return a == b or (math.isnan(a) and math.isnan(b))
+    return left_number == right_number or (math.isnan(left_number) and math.isnan(right_number))
 
 
 def _as_number(leaf: Leaf) -> float | None:

@@ -31,9 +31,10 @@ def iter_spec_secrets(spec: PolicySpec | ApplyConfig) -> Iterator[tuple[str, str
 
 
 def find_replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]]) -> dict[str, int]:
-    """Finds which of `secrets`, given as (field, ciphertext) pairs, a retained policy revision has replaced.
+    """Finds the secrets whose value was changed by a later revision of a policy.
 
-    Returns a mapping from each such field to the time, in milliseconds, of the latest revision with a different value.
+    `secrets` contains (field, ciphertext) pairs. Returns a mapping from each changed field to the time, in milliseconds
+    since the epoch, of the latest revision that has a different value.
     """
     if not secrets:
         return {}
@@ -51,7 +52,7 @@ def find_replaced_secrets(history: PolicyHistory, secrets: set[tuple[str, str]])
 def secrets_in_domain(
     state: FederationState, domain: str, matches_key: Callable[[str], bool] = lambda _: True
 ) -> Iterator[Secret]:
-    """Yields the domain secrets in a domain's policies and jobs whose encryption key name satisfies `matches_key`.
+    """Yields the secrets in a domain's policies and jobs, filtered by calling `matches_key` on the encryption key name.
 
     Includes each policy's current and stable revisions, which can still be delivered after the policy is edited.
     """

@@ -14,13 +14,13 @@ from souverix.v1 import domain_pb2
 
 def effective_drift_correction(facts: Facts, domain: str) -> domain_pb2.DriftCorrection:
     """Returns a domain's effective drift correction mode. The default is REPORT."""
-    declared = (spec.drift_correction for spec in _specs_upwards(facts, domain))
+    declared = (spec.drift_correction for spec in _iter_specs_to_root(facts, domain))
     return next(filter(None, declared), domain_pb2.DRIFT_CORRECTION_REPORT)
 
 
 def effective_quarantine_rules(facts: Facts, domain: str) -> domain_pb2.QuarantineRules | None:
     """Returns a domain's effective rules for automatic quarantine, or None if there are none."""
-    specs = _specs_upwards(facts, domain)
+    specs = _iter_specs_to_root(facts, domain)
     return next((spec.quarantine for spec in specs if spec.HasField("quarantine")), None)
 
 
@@ -56,7 +56,7 @@ def _requires_approval(facts: Facts, domain: str) -> bool:
     return existence is None or bool(existence.exists)
 
 
-def _specs_upwards(facts: Facts, domain: str) -> Iterator[domain_pb2.DomainSpec]:
+def _iter_specs_to_root(facts: Facts, domain: str) -> Iterator[domain_pb2.DomainSpec]:
     """Yields the specs of a domain and its ancestors, nearest first."""
     for ancestor in reversed(path_to(facts, domain)):
         spec = DOMAIN_SPEC.read(facts, ancestor, f"domains/{ancestor}")

@@ -23,7 +23,7 @@ class DriftOnset(NamedTuple):
 
 
 def find_drift_onset(drift: NodeDrift) -> DriftOnset:
-    """Returns the onset of the differences between a node's actual and assigned state."""
+    """Returns timing information about the policies and overrides that a node has drifted from."""
     node, violations = drift.node, limit_violations(drift)
     sources = set[str]().union(*find_drift_sources(node.effective, drift.assigned_objects).values())
     times_ms = [policy.time_ms for policy in node.effective.policies if policy.name in sources]
@@ -40,7 +40,9 @@ def find_drift_onset(drift: NodeDrift) -> DriftOnset:
 
 
 def step_times_ms(record: Assignment) -> list[int]:
-    """Returns when a node's policy steps started. Drift from a staged policy starts no earlier."""
+    """Returns the start times of a node's rollout steps. Drift from a staged policy cannot predate the
+    policy's step.
+    """
     return [step.start_time.ToMilliseconds() for step in record.steps if not step.command_id]
 
 

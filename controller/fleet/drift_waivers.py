@@ -122,12 +122,12 @@ def with_waiver(
     Raises:
         WrongState: If the field has not drifted, or the node has too many waivers.
     """
-    others = [
+    other_waivers = [
         existing
         for existing in Waivers(drift_waivers, now_ms).active()
         if existing.field != waiver.field
     ]
-    if len(others) >= MAX_WAIVERS:
+    if len(other_waivers) >= MAX_WAIVERS:
         raise WrongState(
             f"the node has too many waivers (limit {MAX_WAIVERS}); revoke a waiver or change the "
             "node's desired state"
@@ -146,7 +146,7 @@ def with_waiver(
         value = leaf_to_value(actual_values[waiver.field])
         if value is not None:
             new_waiver.accepted_value.CopyFrom(value)
-    return facts_pb2.DriftWaivers(waivers=[*others, new_waiver])
+    return facts_pb2.DriftWaivers(waivers=[*other_waivers, new_waiver])
 
 
 def without_waiver(
@@ -154,13 +154,13 @@ def without_waiver(
 ) -> facts_pb2.DriftWaivers:
     """Returns a node's active waivers without the waiver for `field`. Raises `NotFound` if there is no such waiver."""
     active = Waivers(drift_waivers, now_ms).active()
-    others = [waiver for waiver in active if waiver.field != field]
-    if len(others) == len(active):
+    remaining_waivers = [waiver for waiver in active if waiver.field != field]
+    if len(remaining_waivers) == len(active):
         waived_fields = ", ".join(waiver.field for waiver in active) or "none"
         raise NotFound(
             f"no waiver found for {field[:80]!r} (waived fields: {waived_fields})", field="field"
         )
-    return facts_pb2.DriftWaivers(waivers=others)
+    return facts_pb2.DriftWaivers(waivers=remaining_waivers)
 
 
 def covers(scope: str, field: str) -> bool:

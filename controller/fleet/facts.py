@@ -230,7 +230,7 @@ def select_winners(facts: Facts, values: Sequence[tuple[Key, Siblings]]) -> Winn
 
 
 def effective_time(facts: Facts, key: Key, write: Write) -> Timestamp:
-    """Returns the effective time of a write: its timestamp, limited by `federation/state/timestamp_caps.py`."""
+    """Returns the effective time of a write: its timestamp, capped as in `federation/state/timestamp_caps.py`."""
     return timestamp(effective_ms(facts, key, write))
 
 
@@ -265,7 +265,10 @@ def updated_ms(facts: Facts, domain: str, subject: str, winners: Winners) -> int
     latest_ms = effective_ms(facts, Key(domain, subject, aspect), latest)
     if latest_ms == hlc_to_ms(latest.stamp):
         return latest_ms
-    return max(effective_ms(facts, Key(domain, subject, a), w) for a, w in winners.items())
+    return max(
+        effective_ms(facts, Key(domain, subject, written_aspect), write)
+        for written_aspect, write in winners.items()
+    )
 
 
 def timestamp(wall_ms: int) -> Timestamp:

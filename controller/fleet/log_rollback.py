@@ -80,7 +80,7 @@ def _last_restore(state: FederationState, identity: Identity) -> int:
         return identity.incarnation
     if not revoked_incarnation or identity.incarnation <= revoked_incarnation:
         return 0
-    # A revocation invalidates any restore record that the parent had not seen. That must not end recovery mode.
+    # A revocation invalidates any restore record that the parent had not received, but recovery mode must continue.
     invalidated_incarnations = (
         stream.origin.incarnation
         for stream, stream_state in state.own_streams().items()

@@ -114,6 +114,7 @@ class PendingAudit:
         tally.example = example
 
     def _subtract(self, record: audit_pb2.AuditRecord) -> None:
+        """Subtracts the events that an audit record covers from the pending counts."""
         if record.action not in (SUPERSEDED_WRITE, RUN_QUARANTINED):
             return
         details = record.details

@@ -68,14 +68,16 @@ def descendant_controllers(tree: AuthorityTable, domain: str) -> Iterator[Author
 
 def is_recovering(state: FederationState, identity: Identity) -> bool:
     """Returns whether the controller that owns `state`, and writes as `identity`, is in recovery mode."""
-    is_open = log_rollback.has_unrecorded_restore(state, identity) or unfinished_recovery_record(
-        state, identity.domain
-    )
-    return bool(is_open) and any(descendant_controllers(state.authority, identity.domain))
+    is_unfinished = log_rollback.has_unrecorded_restore(
+        state, identity
+    ) or unfinished_recovery_record(state, identity.domain)
+    return bool(is_unfinished) and any(descendant_controllers(state.authority, identity.domain))
 
 
 def require_not_recovering(state: FederationState, identity: Identity, action: str) -> None:
-    """Raises `InRecoveryMode` if this controller is in recovery mode. `action` completes "it does not ..."."""
+    """Raises `InRecoveryMode` if this controller is in recovery mode. `action` is a verb phrase for the error
+    message.
+    """
     if is_recovering(state, identity):
         raise recovery_mode_error(identity.controller, action)
 
@@ -104,26 +106,24 @@ def recovering_since_ms(facts: Facts, domain: str) -> int | None:
 
 
 def predates_restore(state: FederationState, identity: Identity, incarnation: int) -> bool:
-    """Returns whether `incarnation`, an earlier result of `restored_incarnation`, predates this controller's latest
-    restore.
-    """
+    """Returns whether this controller has been restored again since `restored_incarnation` returned `incarnation`."""
     latest = log_rollback.restored_incarnation(state, identity.domain)
     return incarnation < latest or log_rollback.has_unrecorded_restore(state, identity)
 
 
 def must_resume(state: FederationState, domain: str) -> bool:
-    """Returns whether evidence of a lost exclusion has arrived after the recovery of `domain` ended."""
+    """Returns whether recovery mode must resume because a lost retirement or revocation has been discovered."""
     return unfinished_recovery_record(state, domain) is None and _has_unreviewed_exclusions(
         state, domain
     )
 
 
 def _has_unreviewed_exclusions(state: FederationState, domain: str) -> bool:
-    """Returns whether there is evidence of a lost exclusion that no confirmation has taken into account."""
+    """Returns whether the restore lost a retirement or revocation that no administrator has reviewed yet."""
     record = log_rollback.latest_record(state, domain)
     return (
         record is not None
-        and _generation_before(state, domain, record) > record.reviewed_generation
+        and _key_generation_before_restore(state, domain, record) > record.reviewed_generation
         and lost_exclusion_count(state, domain) > 0
     )
 
@@ -139,7 +139,11 @@ def has_due_records(state: FederationState, identity: Identity) -> bool:
 
 
 def write_due_records(proposal: Proposal) -> None:
-    """Proposes the next recovery record, as a restored controller or its parent. Raises `SigningKeyNotActive`."""
+    """Proposes the next record of the recovery protocol, either for this controller or for a restored child.
+
+    Raises:
+        SigningKeyNotActive: If this controller's signing key is not active.
+    """
     state, identity = proposal.state, proposal.identity
     if log_rollback.has_unrecorded_restore(state, identity):
         record_restore(proposal)
@@ -151,8 +155,8 @@ def write_due_records(proposal: Proposal) -> None:
     elif _has_caught_up(state, identity.domain):
         record = _build_completed_record(proposal, replace_key=False)
         _write_record(proposal, record, "recovery.ended", "caught up with the parent")
-    elif unanswered := next(_children_awaiting_target(state, identity), None):
-        _write_catch_up_target(proposal, *unanswered)
+    elif waiting_child := next(_children_awaiting_target(state, identity), None):
+        _write_catch_up_target(proposal, *waiting_child)
 
 
 def record_restore(proposal: Proposal) -> None:
@@ -188,16 +192,19 @@ def _current_record(proposal: Proposal) -> LogRolledBack:
 
 
 def _build_completed_record(proposal: Proposal, *, replace_key: bool) -> LogRolledBack:
+    """Builds the restore record that ends recovery mode."""
     record, domain = _current_record(proposal), proposal.identity.domain
     record.end_time.FromMilliseconds(proposal.wall_ms)
-    record.reviewed_generation = _generation_before(proposal.state, domain, record)
+    record.reviewed_generation = _key_generation_before_restore(proposal.state, domain, record)
     if replace_key:
         # Use the wall clock, because a plain counter could reuse an epoch that the restore lost.
         record.key_epoch = max(proposal.wall_ms, record.key_epoch + 1)
     return record
 
 
-def _generation_before(state: FederationState, domain: str, record: LogRolledBack) -> int:
+def _key_generation_before_restore(
+    state: FederationState, domain: str, record: LogRolledBack
+) -> int:
     """Returns the highest generation of the domain's keys that were published before a restore."""
     writes = state.siblings(published_key(domain))
     earlier_writes = (write for write in writes if write.origin.incarnation < record.incarnation)
@@ -227,26 +234,38 @@ def _target_key(domain: str) -> Key[CatchUpTarget]:
 def _find_catch_up_targets(
     state: FederationState, domain: str, record: LogRolledBack
 ) -> list[CatchUpTarget]:
+    """Returns the catch-up targets that were written in response to the restore in `record`."""
     targets = (write.body() for write in state.siblings(_target_key(domain)))
-    restore = record.incarnation, record.time.ToMilliseconds()
-    return [t for t in targets if (t.incarnation, t.time.ToMilliseconds()) == restore]
+    restore_id = record.incarnation, record.time.ToMilliseconds()
+    return [
+        target
+        for target in targets
+        if (target.incarnation, target.time.ToMilliseconds()) == restore_id
+    ]
 
 
 def _has_caught_up(state: FederationState, domain: str) -> bool:
+    """Returns whether a restored controller has applied all events up to its parent's catch-up target."""
+
     def is_applied(position: CatchUpTarget.Position) -> bool:
         stream = state.streams.get(stream_from_message(position.stream))
         return stream is not None and stream.applied >= position.sequence
 
     record = unfinished_recovery_record(state, domain)
     targets = _find_catch_up_targets(state, domain, record) if record is not None else []
-    is_reached = any(not t.too_large and all(map(is_applied, t.positions)) for t in targets)
+    is_reached = any(
+        not target.too_large and all(map(is_applied, target.positions)) for target in targets
+    )
     return is_reached and not _has_unreviewed_exclusions(state, domain)
 
 
 def _children_awaiting_target(
     state: FederationState, identity: Identity
 ) -> Iterator[tuple[AuthorityRecord, LogRolledBack]]:
-    """Yields the children that await a catch-up target, least recently written to first so that no child is starved."""
+    """Yields the restored children that are waiting for a catch-up target.
+
+    To avoid starvation, the child whose domain was written to least recently comes first.
+    """
     if is_recovering(state, identity):
         return
     tree, origin = state.authority, Origin(identity.controller, identity.incarnation)
@@ -274,6 +293,7 @@ def _children_awaiting_target(
 def _write_catch_up_target(
     proposal: Proposal, child: AuthorityRecord, record: LogRolledBack
 ) -> None:
+    """Proposes a catch-up target: the stream positions that a restored child must reach to finish its recovery."""
     state, key = proposal.state, _target_key(child.domain)
     # Supersede only our own values. A value written by the child could carry an arbitrarily large causal context.
     own_writes = tuple(

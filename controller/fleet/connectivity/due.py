@@ -34,24 +34,26 @@ def estimate_connect_s(rtt_s: Any) -> Any:
 def find_due_evidence(
     columns: Columns, limits: Columns, now_s: float
 ) -> tuple[tuple[LinkEvidence, Mask], ...]:
-    """Returns each kind of time-based evidence with a mask of the rows that it applies to.
+    """Finds the nodes whose connectivity timers have expired. Returns (evidence, row mask) pairs.
 
     Each array in `limits` has either a single threshold for all rows, or one threshold per row.
     """
     mode = columns["mode"]
     linked = ~np.isnan(columns["linked_at"])
-    absent_s = now_s - columns["disconnected_at"]
+    disconnected_s = now_s - columns["disconnected_at"]
     live, delayed = mode == Mode.LIVE, mode == Mode.DELAYED
-    cached = mode == Mode.EDGE_CACHED
+    edge_cached = mode == Mode.EDGE_CACHED
     reachable = live | delayed | (mode == Mode.RETURNING) | (mode == Mode.REPLAYING)
-    lost = ~linked & reachable & (absent_s >= limits["autonomous_after_s"])
+    lost = ~linked & reachable & (disconnected_s >= limits["autonomous_after_s"])
     if lost.any():
-        lost &= absent_s >= limits["autonomous_after_s"] + estimate_connect_s(columns["rtt"])
-    overdue = ~linked & cached & (now_s >= columns["overdue_at"])
+        lost &= disconnected_s >= limits["autonomous_after_s"] + estimate_connect_s(columns["rtt"])
+    overdue = ~linked & edge_cached & (now_s >= columns["overdue_at"])
     silent_s = now_s - np.fmax(columns["last_seen"], columns["expected_at"])
     silent = ~linked & (mode == Mode.AUTONOMOUS) & (silent_s >= limits["disconnected_after_s"])
-    is_awaited = cached & ~np.isnan(columns["expected_at"])
-    prolonged = is_awaited & (now_s - columns["linked_at"] >= limits["steady_after_s"])
+    has_scheduled_connection = edge_cached & ~np.isnan(columns["expected_at"])
+    prolonged = has_scheduled_connection & (
+        now_s - columns["linked_at"] >= limits["steady_after_s"]
+    )
     high_latency, low_latency = _detect_latency_changes(
         columns, limits, linked, live, delayed, now_s
     )
@@ -110,7 +112,7 @@ def format_measurement(
 def _detect_latency_changes(
     columns: Columns, limits: Columns, linked: Mask, live: Mask, delayed: Mask, now_s: float
 ) -> tuple[Mask, Mask]:
-    """Returns masks of the connected nodes whose latency has stayed high, and stayed low, for the settling time.
+    """Returns two masks of connected nodes: those with sustained high latency, and those whose latency has recovered.
 
     Also updates the `rtt_crossed_at` column, which stores when the round-trip time crossed its threshold.
     """
@@ -121,5 +123,5 @@ def _detect_latency_changes(
     just_crossed = has_crossed & np.isnan(crossed_at)
     crossed_at[just_crossed] = now_s
     crossed_at[~has_crossed] = math.nan
-    settled = has_crossed & (now_s - crossed_at >= limits["rtt_settle_s"])
-    return high_latency & settled, low_latency & settled
+    is_sustained = has_crossed & (now_s - crossed_at >= limits["rtt_settle_s"])
+    return high_latency & is_sustained, low_latency & is_sustained

@@ -195,7 +195,7 @@ class PeerLinks:
 
 
 def _evaluate_contact(
-    link: _Peer, contact: PeerContact, limit_s: float, now_s: float
+    link: _Peer, contact: PeerContact, timeout_s: float, now_s: float
 ) -> tuple[PeerEvidence | None, str]:
     """Updates the link's timers from `contact`. Returns the resulting evidence, if any, and its description."""
     if contact.in_sync is not None:
@@ -209,21 +209,21 @@ def _evaluate_contact(
         link.absent_from_s = None
         if link.linked_from_s is None:
             link.linked_from_s = now_s
-        linked_s = now_s - link.linked_from_s
-        # The two ends of a busy link are rarely in sync at the same moment, so a long-lived session also qualifies. A
-        # periodic session closes as soon as it completes, and is recorded at that point.
-        is_long_lived = linked_s >= limit_s and not link.is_behind
+        connected_s = now_s - link.linked_from_s
+        # The two ends of a busy link are rarely in sync at the same moment, so a long-lived session also counts as in
+        # sync. A periodic session closes as soon as it completes, and is recorded when it closes.
+        is_long_lived = connected_s >= timeout_s and not link.is_behind
         if (contact.in_sync and contact.next_sync is None) or is_long_lived:
-            return PeerEvidence.IN_SYNC, f"sync session established for {linked_s:.1f} s"
+            return PeerEvidence.IN_SYNC, f"sync session established for {connected_s:.1f} s"
         return None, ""
     link.linked_from_s = None
     if link.absent_from_s is None:
         link.absent_from_s = now_s
-    absent_s = now_s - link.absent_from_s
+    disconnected_s = now_s - link.absent_from_s
     next_sync = contact.next_sync
     if next_sync is not None and next_sync != link.next_sync:
         return PeerEvidence.SYNCED, f"syncs every {format_exact_duration(next_sync.interval_s)}"
-    if absent_s < limit_s:
+    if disconnected_s < timeout_s:
         return None, ""
     if next_sync is not None and link.state is PeerLinkState.SCHEDULED:
         if now_s < next_sync.overdue_s:
@@ -233,7 +233,7 @@ def _evaluate_contact(
             PeerEvidence.OVERDUE,
             f"scheduled sync is {overdue_s:.0f} s overdue (interval {interval})",
         )
-    detail = f"no sync session for {absent_s:.1f} s, limit {limit_s:g} s"
+    detail = f"no sync session for {disconnected_s:.1f} s, limit {timeout_s:g} s"
     if link.state is not PeerLinkState.DOWN:
         return PeerEvidence.LOST, detail
     if link.reported_s is None or (link.heard_s is not None and link.heard_s > link.reported_s):
@@ -263,17 +263,19 @@ class InSyncPeriod(NamedTuple):
         return self.until_s - self.since_s
 
 
-def append_period(spans: Iterable[InSyncPeriod], latest: InSyncPeriod) -> list[InSyncPeriod]:
+def append_period(periods: Iterable[InSyncPeriod], latest: InSyncPeriod) -> list[InSyncPeriod]:
     """Returns the periods with `latest` appended, dropping earlier periods that are not longer than `latest`."""
-    longer_spans = [span for span in spans if span.duration_s > latest.duration_s]
-    return [*longer_spans[: MAX_SPANS - 1], latest]
+    longer_periods = [period for period in periods if period.duration_s > latest.duration_s]
+    return [*longer_periods[: MAX_SPANS - 1], latest]
 
 
-def known_until_s(spans: Iterable[InSyncPeriod], report_delay_s: float) -> float | None:
-    """Returns the latest time as of which the peer's reports are known to be complete, or None if there is none.
+def known_until_s(periods: Iterable[InSyncPeriod], report_delay_s: float) -> float | None:
+    """Returns the time up to which the peer's outage reports are known to be complete, or None if unknown.
 
     The peer needs up to `report_delay_s` to detect and report an outage of its own peers, for example after a restart.
-    Shorter in-sync periods are therefore ignored, and the delay is subtracted from the others.
+    In-sync periods shorter than this delay are ignored, and the delay is subtracted from the end of each longer period.
     """
-    ends = [span.until_s - report_delay_s for span in spans if span.duration_s >= report_delay_s]
-    return max(ends, default=None)
+    end_times_s = [
+        period.until_s - report_delay_s for period in periods if period.duration_s >= report_delay_s
+    ]
+    return max(end_times_s, default=None)

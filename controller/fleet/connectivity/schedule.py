@@ -58,8 +58,8 @@ class Schedule(NamedTuple):
         """Returns the time of the first connection at or after `time_ms`, starting from the most recent connection."""
         if time_ms <= self.last_ms:
             return self.last_ms
-        missed = max(0, -((self.next_ms - time_ms) // max(1, self.interval_ms)))
-        return self.next_ms + missed * self.interval_ms
+        interval_count = max(0, -((self.next_ms - time_ms) // max(1, self.interval_ms)))
+        return self.next_ms + interval_count * self.interval_ms
 
 
 def node_schedule(link: connectivity_pb2.LinkState) -> Schedule | None:

@@ -149,7 +149,10 @@ class ConnectivityTable:
         self._disconnects.clear()
         self._free_rows.clear()
         self._domains: dict[str, int] = {"": 0}
-        self._columns = {n: np.full(INITIAL_ROWS, v, k) for n, (k, v) in _COLUMNS.items()}
+        self._columns = {
+            name: np.full(INITIAL_ROWS, default, dtype)
+            for name, (dtype, default) in _COLUMNS.items()
+        }
 
     def apply_timing(self, timing: LinkTiming) -> None:
         """Adapts the thresholds to the heartbeat timing, and keeps the RTT smoothing period constant."""
@@ -157,9 +160,10 @@ class ConnectivityTable:
         self._rtt_weight = 1 - (1 - RTT_WEIGHT) ** (timing.interval_s / timing.min_interval_s)
 
     def _set_profiles(self, profiles: list[Thresholds]) -> None:
+        """Stores the per-domain thresholds, and converts them to arrays for vectorized checks."""
         self._profiles = profiles
         self._limits = {
-            field.name: np.array([getattr(p, field.name) for p in profiles], np.float64)
+            field.name: np.array([getattr(profile, field.name) for profile in profiles], np.float64)
             for field in fields(Thresholds)
         }
 
@@ -353,9 +357,9 @@ class ConnectivityTable:
         total = int(columns["replay_total"][row])
         if not total or not reports:
             return None
-        done = min(total, reports)
-        columns["replay_done"][row] = done
-        evidence = f"received {done} of {total} buffered reports"
+        replayed_count = min(total, reports)
+        columns["replay_done"][row] = replayed_count
+        evidence = f"received {replayed_count} of {total} buffered reports"
         return self._transition(row, LinkEvidence.BACKLOG_ARRIVES, evidence, now_s)
 
     def record_replay_complete(
@@ -425,6 +429,7 @@ class ConnectivityTable:
             first += SWEEP_BATCH_ROWS
 
     def _sweep_rows(self, first: int, end: int, now_s: float) -> list[ModeChange]:
+        """Applies the time-based mode changes to the rows in the range [first, end)."""
         columns = {name: column[first:end] for name, column in self._columns.items()}
         limits = self._limits
         if len(self._profiles) > 1:
@@ -448,7 +453,7 @@ class ConnectivityTable:
             return None
         columns = self._columns
         linked = not math.isnan(columns["linked_at"].item(row))
-        done = columns["replay_done"].item(row)
+        replayed_count = columns["replay_done"].item(row)
         elapsed_s = now_s - columns["replay_at"].item(row)
         return LinkMeasurements(
             Mode(columns["mode"].item(row)),
@@ -460,8 +465,8 @@ class ConnectivityTable:
             _nan_to_none(columns["in_sync_at"].item(row)),
             columns["backlog"].item(row),
             columns["replay_total"].item(row),
-            done,
-            done / elapsed_s if done and elapsed_s > 0 else None,
+            replayed_count,
+            replayed_count / elapsed_s if replayed_count and elapsed_s > 0 else None,
         )
 
     def backlog_by_domain(self) -> dict[str, int]:
@@ -469,7 +474,7 @@ class ConnectivityTable:
         backlog = self._columns["backlog"]
         rows = np.flatnonzero(backlog)
         sums = np.bincount(self._columns["domain"][rows], backlog[rows], len(self._domains))
-        # Codes are assigned in order, so the position of a name is its code.
+        # Domain codes are assigned sequentially, so a domain's index in this list is its code.
         names = list(self._domains)
         return {names[code]: int(sums[code]) for code in np.flatnonzero(sums).tolist()}
 
@@ -491,6 +496,7 @@ class ConnectivityTable:
     def _transition(
         self, row: int, evidence: LinkEvidence, detail: str, now_s: float
     ) -> ModeChange | None:
+        """Applies `evidence` to a node's state machine, and returns the resulting mode change, if any."""
         columns = self._columns
         previous_mode = Mode(columns["mode"][row])
         transition = TRANSITIONS.get((previous_mode, evidence))
@@ -525,9 +531,11 @@ class ConnectivityTable:
     def _set_next_connection(self, row: int, expected_s: float, earliest_s: float) -> None:
         """Sets when the next scheduled connection is due. The grace period starts no earlier than `earliest_s`."""
         columns = self._columns
-        late_s = grace_s(columns["interval"][row]) + estimate_connect_s(columns["rtt"][row])
+        allowed_delay_s = grace_s(columns["interval"][row]) + estimate_connect_s(
+            columns["rtt"][row]
+        )
         columns["expected_at"][row] = expected_s
-        columns["overdue_at"][row] = max(expected_s, earliest_s) + late_s
+        columns["overdue_at"][row] = max(expected_s, earliest_s) + allowed_delay_s
 
     def _get_or_add_row(self, node: str, domain: str) -> int:
         row = self._rows.get(node)
@@ -542,16 +550,16 @@ class ConnectivityTable:
     def _new_row(self) -> int:
         row = len(self._nodes)
         if row == len(self._columns["mode"]):
-            for name, (dtype, empty) in _COLUMNS.items():
-                new_rows = np.full(row, empty, dtype)
+            for name, (dtype, default) in _COLUMNS.items():
+                new_rows = np.full(row, default, dtype)
                 self._columns[name] = np.concatenate([self._columns[name], new_rows])
         self._nodes.append("")
         self._disconnects.append(_CONNECTION_LOST)
         return row
 
     def _reset(self, row: int) -> None:
-        for name, (_, empty) in _COLUMNS.items():
-            self._columns[name][row] = empty
+        for name, (_, default) in _COLUMNS.items():
+            self._columns[name][row] = default
         self._disconnects[row] = _CONNECTION_LOST
 
 

@@ -73,10 +73,10 @@ def inherited_constraints(facts: Facts, domain: str) -> list[ConstraintLevel]:
 def inherited_freezes(
     facts: Facts, domain: str, override_domain: str | None = None
 ) -> list[ConstraintLevel]:
-    """Returns the freezes of a domain and its ancestors, without their other constraints.
+    """Returns the change freezes of a domain and its ancestors, without their other constraints.
 
-    For an emergency change, pass `override_domain`. Only the freezes of its ancestors then apply, and only if they
-    disallow local emergencies.
+    For an emergency change, pass `override_domain`. The result then contains only the freezes that are set by an
+    ancestor of `override_domain` and that disallow local emergencies.
     """
     levels = []
     for ancestor in takewhile(lambda ancestor: ancestor != override_domain, path_to(facts, domain)):
@@ -92,9 +92,7 @@ def inherited_freezes(
 
 
 def without_windows(levels: Iterable[ConstraintLevel]) -> list[ConstraintLevel]:
-    """Returns `levels` with the maintenance windows removed. Content is prefetched once the remaining constraints are
-    met.
-    """
+    """Returns `levels` without the maintenance windows, which do not restrict prefetching."""
     return [level._replace(constraints=_without_window(level.constraints)) for level in levels]
 
 
@@ -139,26 +137,26 @@ def check_change_allowed(
     ]
     levels = levels if obeys_windows else without_windows(levels)
     report = ACTUAL_STATE.read(facts, domain, subject) or node_pb2.ActualState()
-    update_s = 1 if has_started else estimate_update_s(report)
+    update_duration_s = 1 if has_started else estimate_update_s(report)
     reasons = [
         reason
         for level in levels
-        for span, reason in _allowed_periods(level, now_ms)
-        if span.start_ms > now_ms
+        for period, reason in _allowed_periods(level, now_ms)
+        if period.start_ms > now_ms
     ]
-    next_span = find_allowed_period(levels, now_ms, update_s * 1000)
-    if not reasons and (next_span is None or next_span.start_ms > now_ms):
+    next_period = find_allowed_period(levels, now_ms, update_duration_s * 1000)
+    if not reasons and (next_period is None or next_period.start_ms > now_ms):
         reasons.append(
-            f"an update takes about {update_s / 60:.0f} minutes and would not finish within the allowed period"
+            f"an update takes about {update_duration_s / 60:.0f} minutes and would not finish within the allowed period"
         )
     until_ms = None
-    if reasons and next_span is not None:
-        until_ms = next_span.start_ms
-    elif next_span is not None and next_span.end_ms != _NEVER_MS:
-        until_ms = next_span.end_ms - update_s * 1000
+    if reasons and next_period is not None:
+        until_ms = next_period.start_ms
+    elif next_period is not None and next_period.end_ms != _NEVER_MS:
+        until_ms = next_period.end_ms - update_duration_s * 1000
     link = LINK_STATE.read(facts, domain, subject) or connectivity_pb2.LinkState()
-    unmet = [*_unmet_conditions(levels, report.runtime, link.mode)]
-    return ChangeVerdict((*reasons, *unmet), None if unmet else until_ms)
+    unmet_conditions = [*_unmet_conditions(levels, report.runtime, link.mode)]
+    return ChangeVerdict((*reasons, *unmet_conditions), None if unmet_conditions else until_ms)
 
 
 def find_allowed_period(
@@ -169,15 +167,15 @@ def find_allowed_period(
 
     Returns None if there is no such period in the next year. Only time-based constraints are considered.
     """
-    last_ms = at_ms + MAX_AHEAD_MS
+    search_end_ms = at_ms + MAX_AHEAD_MS
     for _ in range(MAX_SEARCH_STEPS):
-        spans = [span for level in levels for span, _ in _allowed_periods(level, at_ms)]
-        start_ms = max([at_ms, *(span.start_ms for span in spans)])
-        end_ms = min([_NEVER_MS, *(span.end_ms for span in spans)])
+        periods = [period for level in levels for period, _ in _allowed_periods(level, at_ms)]
+        start_ms = max([at_ms, *(period.start_ms for period in periods)])
+        end_ms = min([_NEVER_MS, *(period.end_ms for period in periods)])
         if end_ms - start_ms >= needed_ms:
             return AllowedPeriod(start_ms, end_ms)
         at_ms = max(start_ms, end_ms)
-        if at_ms > last_ms:
+        if at_ms > search_end_ms:
             break
     return None
 

@@ -161,16 +161,16 @@ class NodeDeclaration(NamedTuple):
     ) -> EffectiveState:
         """Merges the result of `select` with the override, skipping versions that `supply_policy` does not admit."""
         sources = _order_sources(policies, (self.subject, self.override))
-        held_back = {}
+        blocked_versions = {}
         enforce = artifact_pb2.ENFORCEMENT_MODE_ENFORCE
         if supply_policy is not None and supply_policy.mode(self.domain) == enforce:
-            held_back = {
+            blocked_versions = {
                 (source, governed_field): version
                 for source, declaration in sources
                 for governed_field, version in get_declared_versions(declaration).items()
                 if not supply_policy.admits(self.domain, version, governed_field.component)
             }
-        effective = _merge(sources, policies, held_back)
+        effective = _merge(sources, policies, blocked_versions)
         effective.desired.policy = self.override.policy
         return effective
 
@@ -343,15 +343,18 @@ def _enforced_policies(policies: Sequence[PolicyAtRevision]) -> list[PolicyAtRev
 
 
 def _merge(
-    sources: Sequence[_Source], policies: Sequence[PolicyAtRevision], held_back: BlockedVersions
+    sources: Sequence[_Source],
+    policies: Sequence[PolicyAtRevision],
+    blocked_versions: BlockedVersions,
 ) -> EffectiveState:
+    """Merges `sources`, given from lowest to highest precedence, skipping the blocked versions."""
     contributions: _Contributions = {}
     for source, declaration in sources:
-        merges = declaration.configuration_mode != node_pb2.CONFIGURATION_MODE_REPLACE
+        is_merge_mode = declaration.configuration_mode != node_pb2.CONFIGURATION_MODE_REPLACE
         for governed_field in list_declared_fields(declaration):
-            if (source, governed_field) not in held_back:
+            if (source, governed_field) not in blocked_versions:
                 value = getattr(governed_field.containing_message(declaration), governed_field.name)
-                is_patch = merges and governed_field.name == CONFIGURATION_FIELD
+                is_patch = is_merge_mode and governed_field.name == CONFIGURATION_FIELD
                 contribution = Contribution(source, declaration, value, is_patch)
                 contributions.setdefault(governed_field, []).append(contribution)
     for governed_field in [
@@ -371,31 +374,34 @@ def _merge(
     decided_by = {
         str(governed_field): values[-1].source for governed_field, values in contributions.items()
     }
-    return EffectiveState(desired, decided_by, tuple(policies), held_back, contributions)
+    return EffectiveState(desired, decided_by, tuple(policies), blocked_versions, contributions)
 
 
 def _resolve_removal(
-    contributions: _Contributions, updater: GovernedField, policies: Sequence[PolicyAtRevision]
+    contributions: _Contributions,
+    updater_field: GovernedField,
+    policies: Sequence[PolicyAtRevision],
 ) -> None:
-    """Drops the version and configuration of a removed component. Only the enforcing policy can remove enforced
-    software.
+    """Drops the version and configuration of a component that is marked for removal.
+
+    If a policy enforces the component's version or updater, removals declared by any other source are ignored.
     """
-    software = {updater, updater._replace(name=VERSION_FIELD)}
-    if enforcing := [
+    software_fields = {updater_field, updater_field._replace(name=VERSION_FIELD)}
+    if enforcing_policies := [
         policy.name
         for policy in _enforced_policies(policies)
-        if software & set(list_declared_fields(policy.spec))
+        if software_fields & set(list_declared_fields(policy.spec))
     ]:
-        contributions[updater] = [
+        contributions[updater_field] = [
             contribution
-            for contribution in contributions[updater]
-            if contribution.value not in REMOVALS or contribution.source == enforcing[-1]
+            for contribution in contributions[updater_field]
+            if contribution.value not in REMOVALS or contribution.source == enforcing_policies[-1]
         ]
-    if not contributions[updater]:
-        del contributions[updater]
-    elif contributions[updater][-1].value in REMOVALS:
+    if not contributions[updater_field]:
+        del contributions[updater_field]
+    elif contributions[updater_field][-1].value in REMOVALS:
         for name in (VERSION_FIELD, CONFIGURATION_FIELD):
-            contributions.pop(updater._replace(name=name), None)
+            contributions.pop(updater_field._replace(name=name), None)
 
 
 def _merge_documents(document: Struct, contributions: Sequence[Contribution]) -> None:
@@ -408,5 +414,6 @@ def _merge_documents(document: Struct, contributions: Sequence[Contribution]) ->
 
 
 def _has_only_rules(spec: policy_pb2.PolicySpec) -> bool:
+    """Returns whether a policy contains only drift rules or value limits, and no desired state."""
     has_rules = spec.HasField("drift_rules") or bool(spec.value_limits)
     return has_rules and not list_declared_fields(spec)

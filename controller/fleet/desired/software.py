@@ -110,16 +110,16 @@ def may_change_versions(
     version.
     """
     old, new = _collect_policy_software(before), _collect_policy_software(after)
-    weakest = next((entry for entry in old if not entry.enforced), None)
+    lowest_precedence = next((entry for entry in old if not entry.enforced), None)
     if (
-        weakest is None
+        lowest_precedence is None
         or any(
-            release.updater in REMOVALS for release in weakest.releases
-        )  # Removals mask versions.
-        or [entry.policy for entry in old].count(weakest.policy) > 1
+            release.updater in REMOVALS for release in lowest_precedence.releases
+        )  # Dropping a removal can expose a declared version.
+        or [entry.policy for entry in old].count(lowest_precedence.policy) > 1
     ):
         return new != old
-    return new not in (old, [entry for entry in old if entry is not weakest])
+    return new not in (old, [entry for entry in old if entry is not lowest_precedence])
 
 
 def describe_exposed_purge(
@@ -150,7 +150,7 @@ def describe_exposed_purge(
 
 
 def _collect_policy_software(policies: Sequence[PolicyAtRevision]) -> list[_PolicySoftware]:
-    """Returns the policies that declare software, plus any policy that shadows one of them by using the same ID."""
+    """Returns the policies that declare software, plus any policy that shadows such a policy by reusing its ID."""
     entries: list[_PolicySoftware] = []
     for policy in policies:
         spec, releases = policy.spec, declared_releases(policy.spec)

@@ -214,8 +214,9 @@ def admit(
 def _check_software_key_allowed(
     facts: Facts, token: tokens.Record, applicant: TokenApplicant
 ) -> None:
-    """Raises `EnrollmentRejected` if the node is required to use hardware keys. Relays are exempt because they
-    cannot.
+    """Raises `EnrollmentRejected` if the node is required to use hardware keys.
+
+    Relays are exempt, because they do not support hardware keys.
     """
     own_domain, subject = applicant.token.domain, f"nodes/{applicant.node}"
     home = find_node_home(facts, subject, own_domain)
@@ -241,8 +242,10 @@ def _admit_repeated(
     now_ms: int,
     issue_certificate: IssueCertificate,
 ) -> EnrollmentDecision:
-    """Handles a repeated request with the same token and key. Raises `EnrollmentRejected` if it was rejected or has
-    expired.
+    """Handles a repeated enrollment request with the same token and key.
+
+    Raises:
+        EnrollmentRejected: If the original enrollment was rejected or has expired.
     """
     stage = stage_at(existing_record, now_ms)
     subject = resource_name(applicant.token.domain, applicant.subject)
@@ -366,16 +369,16 @@ class EnrollmentIndex:
             self._index_entry(key)
 
     def is_listed(self, own_domain: str, node: str) -> bool:
-        """Returns whether an endorsement key list in the subtree of `own_domain` reserves the node name."""
+        """Returns whether an endorsement key allowlist in the subtree of `own_domain` reserves the node name."""
         state = self._state
         if self._entries is None:
             self._entries = {}
             for domain, subject in state.subjects_in_all_domains(hardware.ENTRIES):
                 self._index_entry(Key(domain, subject, ENDORSEMENT_KEY))
         keys = (
-            k
-            for k in self._entries.get(node, ())
-            if state.authority.is_within(k.domain, own_domain)
+            entry_key
+            for entry_key in self._entries.get(node, ())
+            if state.authority.is_within(entry_key.domain, own_domain)
         )
         entries = (hardware.read_key_entry(state, key.domain, key.subject) for key in keys)
         return any(entry is not None and entry.node == node for entry in entries)
@@ -393,24 +396,28 @@ class EnrollmentIndex:
         return _prune_and_count(self._pending.get((domain, queue), {}), now_ms)
 
     def _update_counts(self, key: Key) -> None:
+        """Updates the index after a join token or an enrollment has changed."""
         winner = self._state.winner(key)
         if winner is None:
             return
         if key.aspect == JOIN_TOKEN:
             token = winner.body_as(JOIN_TOKEN)
-            is_open = not (tokens.is_used_up(token) or token.revoked)
+            is_active = not (tokens.is_used_up(token) or token.revoked)
             expire_time = token.spec.expire_time
             expiries = self._tokens.setdefault(key.domain, {})
         else:
             record = winner.body_as(ENROLLMENT)
-            is_open, expire_time = record.stage == int(EnrollmentStage.PENDING), record.expire_time
+            is_active, expire_time = (
+                record.stage == int(EnrollmentStage.PENDING),
+                record.expire_time,
+            )
             if previous_queue := self._queues.pop(key, None):
                 self._pending[key.domain, previous_queue].pop(key.subject, None)
-            if not is_open:
+            if not is_active:
                 return
             queue = self._queues[key] = select_queue(record)
             expiries = self._pending.setdefault((key.domain, queue), {})
-        if is_open:
+        if is_active:
             expiries[key.subject] = expire_time.ToMilliseconds()
         else:
             expiries.pop(key.subject, None)

@@ -48,11 +48,11 @@ ID_DIGITS: Final = 20
 
 #: Size of the cache of parsed manufacturer certificates. There are about ten manufacturers, but several domains may
 #: declare each.
-CACHED_MANUFACTURERS: Final = 256
+MANUFACTURER_CACHE_SIZE: Final = 256
 
 
 class TpmListing(NamedTuple):
-    """The domain, node name and node spec that an endorsement key list assigns to a TPM."""
+    """The domain, node name and node spec that an endorsement key allowlist assigns to a TPM."""
 
     domain: str
     node: str
@@ -68,22 +68,22 @@ class Manufacturer(NamedTuple):
 
 
 def entry_subject(fingerprint: str) -> str:
-    """Returns the subject of an endorsement key's list entry."""
+    """Returns the subject under which an endorsement key's allowlist entry is stored."""
     return f"{ENTRIES}/{fingerprint[:ID_DIGITS]}"
 
 
 def read_key_entry(facts: Facts, domain: str, subject: str) -> EndorsementKeySpec | None:
-    """Returns an entry from a domain's endorsement key list, or None if the entry does not exist."""
+    """Returns an entry from a domain's endorsement key allowlist, or None if the entry does not exist."""
     return ENDORSEMENT_KEY.read(facts, domain, subject) if exists(facts, domain, subject) else None
 
 
 def entry_node_spec(entry: EndorsementKeySpec) -> NodeSpec:
-    """Returns the spec of the node that a list entry creates."""
+    """Returns the spec for a node that is created from an allowlist entry."""
     return NodeSpec(tags=entry.tags, labels=entry.labels)
 
 
 def iter_listings(facts: Facts, fingerprint: str) -> Iterator[TpmListing]:
-    """Yields an endorsement key's list entries from all known domains."""
+    """Yields an endorsement key's allowlist entries from all known domains."""
     subject = entry_subject(fingerprint)
     for domain in subject_domains(facts, subject):
         entry = read_key_entry(facts, domain, subject)
@@ -96,7 +96,7 @@ def iter_listings(facts: Facts, fingerprint: str) -> Iterator[TpmListing]:
 
 
 def find_listing(facts: Facts, own_domain: str, fingerprint: str) -> TpmListing | None:
-    """Returns the list entry under which the controller of `own_domain` admits a TPM.
+    """Returns a TPM's allowlist entry, searching the domains whose nodes enroll at the controller of `own_domain`.
 
     Returns None unless exactly one entry matches. Controllers can create duplicate entries during a partition.
     """
@@ -112,7 +112,7 @@ def find_manufacturer(
     DER-encoded.
     """
     now = datetime.fromtimestamp(now_ms / 1000, UTC)
-    for manufacturer_id, cas in _manufacturers(facts, domain):
+    for manufacturer_id, cas in _iter_trusted_manufacturers(facts, domain):
         if root := cas.find_root(certificate, key, now):
             return Manufacturer(manufacturer_id, root)
     return None
@@ -120,14 +120,17 @@ def find_manufacturer(
 
 def trusts_root(facts: Facts, domain: str, root: str) -> bool:
     """Returns whether a domain trusts the manufacturer root certificate whose hex SHA-256 is `root`."""
-    return bool(root) and any(root in cas.roots for _, cas in _manufacturers(facts, domain))
+    return bool(root) and any(
+        root in cas.roots for _, cas in _iter_trusted_manufacturers(facts, domain)
+    )
 
 
 def admits_tpms(facts: Facts, own_domain: str) -> bool:
-    """Returns whether TPMs may request enrollment without a token, which needs a trusted manufacturer or a
-    listed key.
+    """Returns whether TPMs may request enrollment without a token.
+
+    This requires at least one trusted manufacturer or allowlisted endorsement key.
     """
-    return any(_manufacturers(facts, own_domain)) or any(
+    return any(_iter_trusted_manufacturers(facts, own_domain)) or any(
         exists(facts, domain, subject)
         for domain in get_authority_table(facts).subtree_of(own_domain)
         if enrolling_domain(facts, domain) == own_domain and is_known_domain(facts, domain)
@@ -136,8 +139,10 @@ def admits_tpms(facts: Facts, own_domain: str) -> bool:
 
 
 def expects_tpms(facts: Facts, domain: str) -> bool:
-    """Returns whether a domain or an ancestor requires hardware keys, or has ever listed an endorsement key or
-    manufacturer.
+    """Returns whether a domain's nodes are expected to use TPMs.
+
+    This is the case if the domain or an ancestor requires hardware keys, or has ever had an allowlisted endorsement key
+    or a trusted manufacturer.
     """
     return bool(domain_requiring_hardware_keys(facts, domain)) or any(
         facts.winner(Key(ancestor, subject, EXISTENCE))
@@ -154,7 +159,7 @@ def domain_keys(state: FederationState, domain: str) -> Iterator[Key]:
 
 
 def entry_keys(state: FederationState, node_subject: str) -> Iterator[Key]:
-    """Yields the state keys of the list entries for a node's current and former TPMs."""
+    """Yields the state keys of the allowlist entries for a node's current and former TPMs."""
     for home in subject_domains(state, node_subject):
         if binding := TPM_BINDING.read(state, home, node_subject):
             for subject in map(
@@ -168,10 +173,10 @@ def entry_keys(state: FederationState, node_subject: str) -> Iterator[Key]:
 
 
 def listing_domain(facts: Facts, domain: str, node: str, fingerprint: str) -> str:
-    """Returns the domain that lists the TPM of a node in `domain`, or an empty string.
+    """Returns the domain whose allowlist contains the TPM of a node in `domain`, or an empty string.
 
-    Only the domains on the node's path and its former domains under the same controller are considered, because the
-    node's own controller cannot see any other list.
+    Only the allowlists that the node's controller can see are searched: those of the node's domain, its ancestors, and
+    the node's former domains under the same controller.
     """
     for listing in iter_listings(facts, fingerprint):
         if listing.node == node and (
@@ -213,7 +218,7 @@ def read_manufacturer_cas(facts: Facts, domain: str, subject: str) -> Manufactur
     return _parse_manufacturer_cas(write.raw) if write and exists(facts, domain, subject) else None
 
 
-@functools.lru_cache(maxsize=CACHED_MANUFACTURERS)
+@functools.lru_cache(maxsize=MANUFACTURER_CACHE_SIZE)
 def _parse_manufacturer_cas(raw: bytes) -> ManufacturerCas | None:
     try:
         return ManufacturerCas(Event.FromString(raw).tpm_manufacturer.certificates)
@@ -222,14 +227,17 @@ def _parse_manufacturer_cas(raw: bytes) -> ManufacturerCas | None:
 
 
 def _tpm_config_subjects(state: FederationState, domain: str) -> list[str]:
-    """Returns the subjects of a domain's manufacturers, plus one list entry to show that the domain has a key list."""
+    """Returns the subjects of a domain's TPM manufacturers and of its first allowlist entry.
+
+    One entry is enough to tell that the domain has an allowlist.
+    """
     return [
         *state.subjects_of(domain, MANUFACTURERS),
         *islice(state.subjects_of(domain, ENTRIES), 1),
     ]
 
 
-def _manufacturers(facts: Facts, domain: str) -> Iterator[tuple[str, ManufacturerCas]]:
+def _iter_trusted_manufacturers(facts: Facts, domain: str) -> Iterator[tuple[str, ManufacturerCas]]:
     for ancestor in path_to(facts, domain):
         for subject in sorted(committed_state(facts).subjects_of(ancestor, MANUFACTURERS)):
             if cas := read_manufacturer_cas(facts, ancestor, subject):

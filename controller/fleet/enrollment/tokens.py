@@ -92,7 +92,7 @@ def is_used_up(record: Record) -> bool:
 
 
 def record_use(record: Record, name: str, now_ms: int) -> Record:
-    """Returns a copy of a token record with one more use, by `name`, recorded."""
+    """Returns a copy of a token record with the use count incremented and `name` recorded as the last user."""
     updated_record = deepcopy(record)
     updated_record.used_by, updated_record.use_count = name, use_count(record) + 1
     updated_record.use_time.CopyFrom(timestamp(now_ms))

@@ -134,18 +134,18 @@ class TpmAdmission:
     """Evaluates one TPM enrollment request. Both construction and evaluation can raise `EnrollmentRejected`."""
 
     def __init__(
-        self, facts: Facts, site: TpmAdmissionContext, applicant: TpmApplicant, now_ms: int
+        self, facts: Facts, context: TpmAdmissionContext, applicant: TpmApplicant, now_ms: int
     ) -> None:
-        self._facts, self._site, self._applicant, self._now_ms = facts, site, applicant, now_ms
+        self._facts, self._site, self._applicant, self._now_ms = facts, context, applicant, now_ms
         self._listings = {
             key: entry
             for key in applicant.manufacturers
-            if (entry := find_listing(facts, site.domain, key))
+            if (entry := find_listing(facts, context.domain, key))
         }
         self._records = {
             key: record
             for key in applicant.manufacturers
-            if (record := ENROLLMENT.read(facts, site.domain, tpm_enrollment_subject(key)))
+            if (record := ENROLLMENT.read(facts, context.domain, tpm_enrollment_subject(key)))
             is not None
             and record.tpm.endorsement_key == key
         }
@@ -153,10 +153,10 @@ class TpmAdmission:
         self._has_node_token = self._token is not None and bool(self._token.spec.node)
         self._node = self._resolve_node_name()
         self._subject = f"nodes/{self._node}"
-        self._home = find_node_home(facts, self._subject, site.domain)
+        self._home = find_node_home(facts, self._subject, context.domain)
         if self._home is not None:
             self._domain = self._home.domain
-            # A domain's key list cannot admit TPMs for nodes outside that domain's subtree.
+            # A domain's allowlist cannot admit TPMs for nodes outside that domain's subtree.
             self._listings = {
                 key: listing
                 for key, listing in self._listings.items()
@@ -164,13 +164,13 @@ class TpmAdmission:
             }
         else:
             self._domain = next(
-                (listing.domain for listing in self._listings.values()), site.domain
+                (listing.domain for listing in self._listings.values()), context.domain
             )
         self._binding_record = TPM_BINDING.read(facts, self._domain, self._subject)
         self._active_binding = binding_if_active(self._binding_record)
         self._key = max(applicant.manufacturers, key=self._rank_key)
         manufacturer = applicant.manufacturers[self._key]
-        # The manufacturer was looked up in the list entry's domain, which can differ from the node's domain.
+        # The manufacturer was looked up in the allowlist entry's domain, which can differ from the node's domain.
         self._manufacturer = (
             manufacturer
             if manufacturer and trusts_root(facts, self._domain, manufacturer.root)
@@ -206,7 +206,8 @@ class TpmAdmission:
                 self._build_pending_record(wait_reason) if wait_reason else self._build_record("")
             )
             binding = None if wait_reason else self._build_binding("")
-        # The two specs are not merged: together, their tags could select a policy that neither author may read.
+        # Do not merge the node specs from the allowlist and the token: their combined tags could select a policy that
+        # neither author may read.
         node_spec = listing.node_spec if listing else record.node_spec
         return TpmAdmissionDecision(record, self._domain, node_spec, binding, token)
 
@@ -266,37 +267,39 @@ class TpmAdmission:
         )
 
     def _rank_key(self, key: str) -> tuple[bool, ...]:
-        """Returns the rank of an endorsement key. Only the top key is bound, because a real key could be sent with a
-        forged one.
+        """Returns a sort key for choosing which of the TPM's endorsement keys to bind.
+
+        Only the highest-ranked key is bound, because an attacker could present a forged key alongside a genuine key.
         """
         is_bound = self._active_binding is not None and self._active_binding.endorsement_key == key
         has_manufacturer = bool(self._applicant.manufacturers[key])
         return key in self._listings, is_bound, key in self._records, has_manufacturer
 
     def _find_case(self) -> tpm_pb2.TpmCase:
-        facts, has_disk = self._facts, self._applicant.has_disk_key
-        pin = AGENT_KEY.read(facts, self._domain, self._subject)
+        """Classifies the enrollment scenario, such as a new machine, a reinstall or a replaced TPM."""
+        facts, has_disk_key = self._facts, self._applicant.has_disk_key
+        pinned_key = AGENT_KEY.read(facts, self._domain, self._subject)
         if (
             self._active_binding is not None
             and self._active_binding.endorsement_key in self._applicant.manufacturers
         ):
             if self._has_bound_keys():
                 return tpm_pb2.TPM_CASE_SAME
-            if pin is None or not pin.public_key:
+            if pinned_key is None or not pinned_key.public_key:
                 # Enrolling twice in a row must not clear the attention item raised by the first enrollment.
                 return (
                     self._active_binding.case
                     if self._active_binding.case in SAME_TPM
                     else tpm_pb2.TPM_CASE_SAME
                 )
-            return tpm_pb2.TPM_CASE_CLEARED if has_disk else tpm_pb2.TPM_CASE_REINSTALLED
-        if has_disk:
+            return tpm_pb2.TPM_CASE_CLEARED if has_disk_key else tpm_pb2.TPM_CASE_REINSTALLED
+        if has_disk_key:
             return (
                 tpm_pb2.TPM_CASE_MOVE if self._active_binding is None else tpm_pb2.TPM_CASE_REPLACED
             )
         had_keys = (
             self._binding_record is not None
-            or pin is not None
+            or pinned_key is not None
             or read_issued_certificate(facts, self._site.domain, self._node)
         )
         return tpm_pb2.TPM_CASE_OTHER_MACHINE if had_keys else tpm_pb2.TPM_CASE_NEW
@@ -305,8 +308,10 @@ class TpmAdmission:
         return stage_at(record, self._now_ms) in (EnrollmentStage.PENDING, EnrollmentStage.APPROVED)
 
     def _find_open_request(self) -> Record | None:
-        """Returns this TPM's unfinished request if the node and case still match, since an approval covers
-        only those.
+        """Returns this TPM's unfinished enrollment request, or None if there is none.
+
+        An approval applies to one node and one enrollment scenario (`TpmCase`), so a request for a different node or
+        scenario is ignored.
         """
         existing_record = self._existing_record
         if existing_record is None or self._token is not None or not self._is_open(existing_record):
@@ -343,6 +348,7 @@ class TpmAdmission:
         )
 
     def _check_in_service(self) -> None:
+        """Raises `EnrollmentRejected` if the node is out of service, is a relay, or belongs to another controller."""
         facts, node, domain, table = (
             self._facts,
             self._node,
@@ -368,28 +374,32 @@ class TpmAdmission:
 
     def _check_not_revoked(self) -> None:
         """Rejects the request if the node was revoked after an operator last authorised its machine."""
-        facts, site, node = self._facts, self._site, self._node
+        facts, context, node = self._facts, self._site, self._node
         chain = TRUST_CHAIN.read(facts, self._domain, self._subject)
-        token_enrollment = ENROLLMENT.read(facts, site.domain, f"{COLLECTION}/{node}")
-        times = [self._unfinished_request.request_time] if self._unfinished_request else []
+        token_enrollment = ENROLLMENT.read(facts, context.domain, f"{COLLECTION}/{node}")
+        authorization_times = (
+            [self._unfinished_request.request_time] if self._unfinished_request else []
+        )
         if self._active_binding is not None:
-            times.append(self._active_binding.admit_time)
+            authorization_times.append(self._active_binding.admit_time)
         else:
-            times += [self._binding_record.time] if self._binding_record else []
-            times += [chain.lineage_start_time] if chain else []
-            times += (
+            authorization_times += [self._binding_record.time] if self._binding_record else []
+            authorization_times += [chain.lineage_start_time] if chain else []
+            authorization_times += (
                 [token_enrollment.request_time]
                 if token_enrollment and token_enrollment.certificate
                 else []
             )
-        since_ms = max((time.ToMilliseconds() for time in times), default=0)
-        since_ms = self._now_ms if self._has_node_token else since_ms
+        authorized_ms = max((time.ToMilliseconds() for time in authorization_times), default=0)
+        authorized_ms = self._now_ms if self._has_node_token else authorized_ms
         # A node that moved to this domain may have certificates issued by its previous domain.
-        issuers = {site.domain, (chain.issuer_domain if chain else "") or site.domain}
-        is_presented = chain is not None and chain.validate_time.ToMilliseconds() >= since_ms
+        issuers = {context.domain, (chain.issuer_domain if chain else "") or context.domain}
+        is_chain_current = (
+            chain is not None and chain.validate_time.ToMilliseconds() >= authorized_ms
+        )
         if any(
-            site.revocations.has_revoked_since(issuer, f"node:{node}", since_ms)
-            or (is_presented and is_node_revoked(facts, issuer, self._subject, chain))
+            context.revocations.has_revoked_since(issuer, f"node:{node}", authorized_ms)
+            or (is_chain_current and is_node_revoked(facts, issuer, self._subject, chain))
             for issuer in issuers
         ):
             raise EnrollmentRejected(
@@ -401,8 +411,8 @@ class TpmAdmission:
             )
 
     def _check_name_still_free(self) -> None:
-        """Rejects a waiting TPM that chose its own name, if an operator has since declared or listed that name."""
-        facts, site, node = self._facts, self._site, self._node
+        """Rejects a pending TPM if an operator has since created or reserved the node name that the TPM requested."""
+        facts, context, node = self._facts, self._site, self._node
         if (
             self._unfinished_request is None
             or self._case != tpm_pb2.TPM_CASE_NEW
@@ -410,10 +420,10 @@ class TpmAdmission:
         ):
             return
         token = JOIN_TOKEN.read(
-            facts, site.domain, f"{tokens.COLLECTION}/{self._unfinished_request.token}"
+            facts, context.domain, f"{tokens.COLLECTION}/{self._unfinished_request.token}"
         )
-        is_named = token is not None and token.spec.node == node
-        if not is_named and (self._home is not None or site.lists_node(node)):
+        has_node_token = token is not None and token.spec.node == node
+        if not has_node_token and (self._home is not None or context.lists_node(node)):
             raise name_taken_error(node)
 
     def _check_not_rejected(self) -> None:
@@ -431,18 +441,25 @@ class TpmAdmission:
 
     def _wait_reason(self) -> str:
         """Returns why the TPM needs operator approval, or an empty string if it can be admitted immediately."""
-        case, binding, is_listed = self._case, self._active_binding, self._key in self._listings
+        case, binding, is_allowlisted = (
+            self._case,
+            self._active_binding,
+            self._key in self._listings,
+        )
         if self._unfinished_request is not None and self._unfinished_request.tpm.needs_approval:
             return self._unfinished_request.tpm.wait_reason
-        if not (self._has_node_token or is_listed or self._unfinished_request):
+        if not (self._has_node_token or is_allowlisted or self._unfinished_request):
             self._check_request_allowed()
         if self._token is not None and self._token.spec.needs_approval:
             return "the token requires approval"
-        is_invited = self._token is not None and case == tpm_pb2.TPM_CASE_NEW and self._site.is_open
-        if self._has_node_token or is_invited:
+        is_open_enrollment = (
+            self._token is not None and case == tpm_pb2.TPM_CASE_NEW and self._site.is_open
+        )
+        if self._has_node_token or is_open_enrollment:
             return self._hardware_key_wait_reason()
         if binding is not None and case in SAME_TPM:
-            # New keys reset counter tracking, so a clone could clear the finding and lock out the real node.
+            # New keys reset counter tracking, so a clone could re-enroll to hide the regression and lock out the real
+            # node.
             quote = latest_bound_quote(
                 binding, ATTESTATION.read(self._facts, self._domain, self._subject)
             )
@@ -450,40 +467,45 @@ class TpmAdmission:
                 return (
                     "the TPM's counters went backwards, so the request could come from a cloned TPM"
                 )
-            was_listed = binding.evidence == tpm_pb2.TPM_EVIDENCE_LISTED
+            was_allowlisted = binding.evidence == tpm_pb2.TPM_EVIDENCE_LISTED
             return (
                 "the endorsement key is no longer listed"
-                if was_listed and not is_listed
+                if was_allowlisted and not is_allowlisted
                 else self._hardware_key_wait_reason()
             )
-        return self._listed_key_wait_reason() if is_listed else _UNLISTED_REASONS[case]
+        return self._listed_key_wait_reason() if is_allowlisted else _UNLISTED_REASONS[case]
 
     def _check_request_allowed(self) -> None:
         """Rejects a TPM if the domain does not accept TPM requests or the requested name belongs to another machine."""
-        facts, site, node = self._facts, self._site, self._node
+        facts, context, node = self._facts, self._site, self._node
         if self._applicant.has_disk_key or self._case in SAME_TPM or self._awaits_hardware():
             return
-        if self._token is None and not admits_tpms(facts, site.domain):
+        if self._token is None and not admits_tpms(facts, context.domain):
             raise EnrollmentRejected(
                 "TPM_UNKNOWN",
-                f"domain {site.domain} has no listed endorsement keys or trusted TPM manufacturers; "
+                f"domain {context.domain} has no listed endorsement keys or trusted TPM manufacturers; "
                 f"list endorsement key {self._key}, or enroll the machine with a token",
-                domain=site.domain,
+                domain=context.domain,
             )
-        token_enrollment = ENROLLMENT.read(facts, site.domain, f"{COLLECTION}/{node}")
+        token_enrollment = ENROLLMENT.read(facts, context.domain, f"{COLLECTION}/{node}")
         is_enrolling = token_enrollment is not None and (
             token_enrollment.certificate or self._is_open(token_enrollment)
         )
-        if self._home is not None or is_enrolling or site.lists_node(node):
+        if self._home is not None or is_enrolling or context.lists_node(node):
             raise name_taken_error(node)
 
     def _awaits_hardware(self) -> bool:
         """Returns whether an operator has released the node's keys and no replacement machine has enrolled yet."""
-        pin = AGENT_KEY.read(self._facts, self._domain, self._subject)
-        is_released = self._binding_record is not None if pin is None else not pin.public_key
+        pinned_key = AGENT_KEY.read(self._facts, self._domain, self._subject)
+        is_released = (
+            self._binding_record is not None if pinned_key is None else not pinned_key.public_key
+        )
         return self._active_binding is None and is_released
 
     def _hardware_key_wait_reason(self) -> str:
+        """Returns why approval is needed if the domain requires hardware keys and the TPM is unverified, or an
+        empty string.
+        """
         if self._evidence("") or not domain_requiring_hardware_keys(self._facts, self._domain):
             return ""
         return (
@@ -492,7 +514,7 @@ class TpmAdmission:
         )
 
     def _listed_key_wait_reason(self) -> str:
-        """Returns why a listed TPM still needs approval, or an empty string if it does not."""
+        """Returns why an allowlisted TPM still needs approval, or an empty string if it does not."""
         released_keys = (
             self._binding_record.former_endorsement_keys if self._binding_record is not None else ()
         )
@@ -525,6 +547,7 @@ class TpmAdmission:
         return record
 
     def _is_clone(self, request: Record) -> bool:
+        """Returns whether the request comes from a cloned disk, as shown by the original node still being active."""
         # Exclude the requesting agent runs: if a TPM is replaced under a running agent, the agent's old connection
         # stays active.
         runs = (request.tpm.run, self._applicant.run)
@@ -568,14 +591,16 @@ class TpmAdmission:
         )
 
     def _effective_approver(self, approver: str) -> str:
-        """Returns `approver`, or else the current binding's approver, since an approval also covers new keys in the
-        same TPM.
+        """Returns `approver` if set, or else the user who approved the current binding to the same TPM.
+
+        An approval also covers new keys in the same TPM.
         """
         binding = self._active_binding
         is_same_tpm = binding is not None and binding.endorsement_key == self._key
         return approver or (binding.approve_principal if binding and is_same_tpm else "")
 
     def _evidence(self, approver: str) -> tpm_pb2.TpmEvidence:
+        """Returns the strongest available evidence that the TPM is genuine."""
         if self._key in self._listings:
             return tpm_pb2.TPM_EVIDENCE_LISTED
         if self._manufacturer.id:

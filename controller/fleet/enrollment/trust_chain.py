@@ -75,6 +75,7 @@ def fill_trust_chain(node: node_pb2.Node, facts: Facts, now_ms: int) -> None:
 
 
 def _steps_with_tpm(node: node_pb2.Node, facts: Facts, now_ms: int) -> Iterator[_TrustStepFields]:
+    """Yields the chain-of-trust steps for a node that is bound to a TPM."""
     binding = node.trust.tpm
     attestation = ATTESTATION.read(facts, node.domain, node.name)
     quote = latest_bound_quote(binding, attestation)

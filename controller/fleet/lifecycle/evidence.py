@@ -206,9 +206,9 @@ def immediate_transitions(
 def pending_transition(
     evidence: LifecycleEvidence, automation: Automation
 ) -> PendingTransition | None:
-    """Returns the transition that the node's health calls for, or None.
+    """Returns the lifecycle transition that the node's reported health should trigger, or None.
 
-    Good health only reverses a degradation that bad health caused, not one caused by a failed update or an operator.
+    A node recovers automatically only if it was degraded because of its health, not by a failed update or an operator.
     """
     if automation.health != AUTOMATIC or not has_current_report(evidence, evidence.recorded_stamp):
         return None
@@ -239,8 +239,10 @@ def has_current_report(evidence: LifecycleEvidence, stamp: int) -> bool:
 
 
 def will_report_become_current(evidence: LifecycleEvidence) -> bool:
-    """Returns whether the last report predates the lifecycle state, but will become current if the node stays
-    connected.
+    """Returns whether the node's last report will be accepted as current if the node stays connected.
+
+    This applies to a report that predates the last lifecycle transition. Nodes report only changes, so a connected node
+    that sends nothing new confirms its last report.
     """
     is_older = 0 < evidence.report_stamp <= evidence.recorded_stamp
     return (

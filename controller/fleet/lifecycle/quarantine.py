@@ -33,7 +33,7 @@ class Breach(enum.Enum):
 
 
 def grace_period_s(rules: domain_pb2.QuarantineRules, breach: Breach) -> float:
-    """Returns the grace period for a breach, or infinity if no rule covers it."""
+    """Returns the grace period for a rule violation, or infinity if the rule is not enabled."""
     if breach is Breach.HEALTH_FAILED:
         return _seconds(rules.failed_after) or math.inf
     return (_seconds(rules.drift_after) or DRIFT_AFTER_S) if rules.drift_score else math.inf

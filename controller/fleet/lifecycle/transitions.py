@@ -23,24 +23,24 @@ from controller.fleet.lifecycle.updates import display_lifecycle, failed_updates
 from federation.errors import InvalidWrite, WrongState
 from souverix.v1 import lifecycle_pb2, node_pb2, supply_chain_pb2
 
-_T = LifecycleTrigger
+_Trigger = LifecycleTrigger
 
 #: Maximum maintenance duration. A node that is out of service for longer belongs in a different lifecycle phase.
 MAX_MAINTENANCE_S = 90 * 24 * 3600
 
 #: Transitions that require a reason, because other operators rely on it to decide what to do next.
 NEEDS_REASON: Final = frozenset({
-    _T.QUARANTINE, _T.RELEASE_FROM_QUARANTINE, _T.START_DECOMMISSION,
-    _T.START_EMERGENCY_DECOMMISSION,
+    _Trigger.QUARANTINE, _Trigger.RELEASE_FROM_QUARANTINE, _Trigger.START_DECOMMISSION,
+    _Trigger.START_EMERGENCY_DECOMMISSION,
 })  # fmt: skip
 
 #: The extra request field that each transition requires. Unlisted transitions take none.
 _REQUIRED_FIELDS: Final = {
-    _T.ENTER_MAINTENANCE: "expire_time",
-    _T.ENTER_UNSCHEDULED_MAINTENANCE: "expire_time",
-    _T.QUARANTINE: "exit_condition",
-    _T.CONFIRM_DECOMMISSION_STEP: "step",
-    _T.REPLACE_HARDWARE: "hardware",
+    _Trigger.ENTER_MAINTENANCE: "expire_time",
+    _Trigger.ENTER_UNSCHEDULED_MAINTENANCE: "expire_time",
+    _Trigger.QUARANTINE: "exit_condition",
+    _Trigger.CONFIRM_DECOMMISSION_STEP: "step",
+    _Trigger.REPLACE_HARDWARE: "hardware",
 }
 
 #: The graceful decommissioning checklist, in the usual order.
@@ -57,7 +57,7 @@ _WIPED: Final = lifecycle_pb2.DECOMMISSION_STEP_WIPED
 ALLOWED_IN_ISOLATION: Final = frozenset({"ping", "refresh_inventory"})
 
 #: Transitions that end a quarantine. After a hardware replacement, the node must be enrolled and activated again.
-_ENDS_QUARANTINE: Final = frozenset({_T.RELEASE_FROM_QUARANTINE, _T.REPLACE_HARDWARE})
+_ENDS_QUARANTINE: Final = frozenset({_Trigger.RELEASE_FROM_QUARANTINE, _Trigger.REPLACE_HARDWARE})
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ class TransitionRequest:
 
 
 def apply_transition(
-    recorded: lifecycle_pb2.LifecycleState | None, request: TransitionRequest, now_ms: int
+    current_state: lifecycle_pb2.LifecycleState | None, request: TransitionRequest, now_ms: int
 ) -> lifecycle_pb2.LifecycleState:
     """Applies a transition and returns the new lifecycle state.
 
@@ -93,21 +93,27 @@ def apply_transition(
         WrongState: If the node's current state does not allow the transition.
     """
     _validate_request(request, now_ms)
-    accepted_failures = {} if recorded is None else dict(recorded.accepted_failures)
-    if request.transition is _T.RECOVER and recorded is not None and request.report is not None:
+    accepted_failures = {} if current_state is None else dict(current_state.accepted_failures)
+    if (
+        request.transition is _Trigger.RECOVER
+        and current_state is not None
+        and request.report is not None
+    ):
         accepted_failures = {
             name: update.start_time for name, update in failed_updates(request.report).items()
         }
-        displayed_state = display_lifecycle(recorded, request.report)
-        recorded = (
+        displayed_state = display_lifecycle(current_state, request.report)
+        current_state = (
             displayed_state
             if get_lifecycle_stage(displayed_state) is LifecycleStage.DEGRADED
-            else recorded
+            else current_state
         )
-    old_stage = get_lifecycle_stage(recorded)
+    old_stage = get_lifecycle_stage(current_state)
     transition = TRANSITIONS.get((old_stage, request.transition))
     if transition is None:
-        allowed_names = ", ".join(t.name for t in allowed_transitions(old_stage)) or "none"
+        allowed_names = (
+            ", ".join(trigger.name for trigger in allowed_transitions(old_stage)) or "none"
+        )
         raise WrongState(
             f"{request.transition.name} is not allowed from {old_stage.name}; allowed transitions: {allowed_names}",
             phase=old_stage.value[0],
@@ -115,7 +121,7 @@ def apply_transition(
             legal=allowed_names,
         )
     if request.transition in _ENDS_QUARANTINE:
-        _check_attested(recorded, request)
+        _check_attested(current_state, request)
     new_state = lifecycle_pb2.LifecycleState(
         phase=transition.to.phase,
         state=transition.to.state,
@@ -124,37 +130,39 @@ def apply_transition(
         decided_by=request.decided_by,
         accepted_failures=accepted_failures,
     )
-    if recorded is not None:
-        new_state.previous_phase = recorded.phase
-        new_state.previous_state = recorded.state
+    if current_state is not None:
+        new_state.previous_phase = current_state.phase
+        new_state.previous_state = current_state.state
     if request.expire_ms is not None:
         new_state.expire_time.FromMilliseconds(request.expire_ms)
     new_state.exit_condition = request.exit_condition
     new_state.requires_attestation = request.requires_attestation
-    if request.transition is _T.REPLACE_HARDWARE and request.old_hardware is not None:
+    if request.transition is _Trigger.REPLACE_HARDWARE and request.old_hardware is not None:
         new_state.replaced_hardware.CopyFrom(request.old_hardware)
-    if recorded is not None and old_stage is LifecycleStage.DECOMMISSIONING_GRACEFUL:
-        _advance_checklist(new_state, recorded, request)
-    if recorded is not None and old_stage in (
+    if current_state is not None and old_stage is LifecycleStage.DECOMMISSIONING_GRACEFUL:
+        _advance_checklist(new_state, current_state, request)
+    if current_state is not None and old_stage in (
         LifecycleStage.DECOMMISSIONING_EMERGENCY,
         LifecycleStage.RETIRED,
     ):
-        _track_wipe(new_state, recorded, request)
+        _track_wipe(new_state, current_state, request)
     elif transition.to is LifecycleStage.DECOMMISSIONING_EMERGENCY:
         new_state.wipe_not_confirmed = True
     return new_state
 
 
 def end_expired_maintenance(
-    recorded: lifecycle_pb2.LifecycleState | None, now_ms: int
+    lifecycle: lifecycle_pb2.LifecycleState | None, now_ms: int
 ) -> lifecycle_pb2.LifecycleState | None:
     """Returns the new lifecycle state if the node's maintenance has expired, otherwise None."""
-    if recorded is None or get_lifecycle_stage(recorded) not in MAINTENANCE:
+    if lifecycle is None or get_lifecycle_stage(lifecycle) not in MAINTENANCE:
         return None
-    if not recorded.HasField("expire_time") or now_ms < recorded.expire_time.ToMilliseconds():
+    if not lifecycle.HasField("expire_time") or now_ms < lifecycle.expire_time.ToMilliseconds():
         return None
     reason = "maintenance expired without being completed or extended"
-    return apply_transition(recorded, TransitionRequest(_T.LEAVE_MAINTENANCE, reason), now_ms)
+    return apply_transition(
+        lifecycle, TransitionRequest(_Trigger.LEAVE_MAINTENANCE, reason), now_ms
+    )
 
 
 def accepts_command(recorded: lifecycle_pb2.LifecycleState | None, action: str) -> bool:
@@ -162,21 +170,21 @@ def accepts_command(recorded: lifecycle_pb2.LifecycleState | None, action: str) 
     return get_lifecycle_stage(recorded) not in ISOLATED or action in ALLOWED_IN_ISOLATION
 
 
-def accepts_desired_state(recorded: lifecycle_pb2.LifecycleState | None) -> bool:
+def accepts_desired_state(lifecycle: lifecycle_pb2.LifecycleState | None) -> bool:
     """Returns whether a node's stage allows it to converge on its desired state automatically."""
-    return get_lifecycle_stage(recorded) not in COMMAND_ONLY_STAGES
+    return get_lifecycle_stage(lifecycle) not in COMMAND_ONLY_STAGES
 
 
 def _validate_request(request: TransitionRequest, now_ms: int) -> None:
     if not request.reason and request.transition in NEEDS_REASON:
         raise InvalidWrite(f"{request.transition.name} requires a reason", field="reason")
-    details = {
+    provided_fields = {
         "expire_time": request.expire_ms is not None,
         "exit_condition": bool(request.exit_condition),
         "step": bool(request.step),
         "hardware": request.hardware is not None,
     }
-    for name, is_given in details.items():
+    for name, is_given in provided_fields.items():
         is_needed = name == _REQUIRED_FIELDS.get(request.transition)
         if is_needed != is_given:
             text = f"requires {name}" if is_needed else f"does not accept {name}"
@@ -200,13 +208,19 @@ def _validate_request(request: TransitionRequest, now_ms: int) -> None:
 
 
 def _check_attested(
-    recorded: lifecycle_pb2.LifecycleState | None, request: TransitionRequest
+    current_state: lifecycle_pb2.LifecycleState | None, request: TransitionRequest
 ) -> None:
-    """Checks that a node whose attestation failed has been verified since, unless the caller overrides this."""
-    if recorded is None or not recorded.requires_attestation or request.overrides_attestation:
+    """Raises `WrongState` if the node failed attestation and has not passed since, unless the request overrides the
+    check.
+    """
+    if (
+        current_state is None
+        or not current_state.requires_attestation
+        or request.overrides_attestation
+    ):
         return
-    since_ms = recorded.last_transition_time.ToMilliseconds()
-    if request.verified_ms is None or request.verified_ms <= since_ms:
+    quarantined_ms = current_state.last_transition_time.ToMilliseconds()
+    if request.verified_ms is None or request.verified_ms <= quarantined_ms:
         raise WrongState(
             "the node failed attestation and has not been verified since; fix the cause and run "
             "'souverixctl create attestation NODE --wait' before releasing it, or set "
@@ -219,7 +233,7 @@ def _check_attested(
 
 def _advance_checklist(
     new_state: lifecycle_pb2.LifecycleState,
-    recorded: lifecycle_pb2.LifecycleState,
+    current_state: lifecycle_pb2.LifecycleState,
     request: TransitionRequest,
 ) -> None:
     """Carries the completed checklist steps over to `new_state` and adds the requested step.
@@ -228,7 +242,7 @@ def _advance_checklist(
         WrongState: If the step is not on the checklist or is already confirmed, or if the node is retired with steps
             remaining.
     """
-    completed = list(recorded.completed_steps)
+    completed = list(current_state.completed_steps)
     step_enum = lifecycle_pb2.DecommissionStep
     if request.step:
         if request.step == _WIPED:
@@ -240,7 +254,7 @@ def _advance_checklist(
             )
         completed.append(request.step)
     remaining_steps = [step_enum.Name(step) for step in CHECKLIST if step not in completed]
-    if request.transition is _T.RETIRE and remaining_steps:
+    if request.transition is _Trigger.RETIRE and remaining_steps:
         raise WrongState(
             f"cannot retire the node while decommissioning steps remain: {', '.join(remaining_steps)}; "
             "confirm them with CONFIRM_DECOMMISSION_STEP",
@@ -253,7 +267,7 @@ def _advance_checklist(
 
 def _track_wipe(
     new_state: lifecycle_pb2.LifecycleState,
-    recorded: lifecycle_pb2.LifecycleState,
+    current_state: lifecycle_pb2.LifecycleState,
     request: TransitionRequest,
 ) -> None:
     """Carries the pending wipe flag over to `new_state`, and clears the flag if the request confirms the wipe.
@@ -261,11 +275,11 @@ def _track_wipe(
     Raises:
         WrongState: If the request confirms a different step, or no wipe is pending.
     """
-    new_state.completed_steps.extend(recorded.completed_steps)
-    new_state.wipe_not_confirmed = recorded.wipe_not_confirmed
+    new_state.completed_steps.extend(current_state.completed_steps)
+    new_state.wipe_not_confirmed = current_state.wipe_not_confirmed
     if not request.step:
         return
-    if request.step != _WIPED or not recorded.wipe_not_confirmed:
+    if request.step != _WIPED or not current_state.wipe_not_confirmed:
         raise WrongState(
             "after an emergency decommissioning, only DECOMMISSION_STEP_WIPED can be confirmed, and "
             "only once; the other steps apply to graceful decommissioning"

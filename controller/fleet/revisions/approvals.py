@@ -31,10 +31,9 @@ def required_since_ms(facts: Facts, domain: str) -> int | None:
 
 
 def clamp_to_requirements_ms(facts: Facts, owner: str, now_ms: int) -> int:
-    """Returns the timestamp for an edit or promotion: `now_ms`, or the start of an approval requirement if that is
-    later.
+    """Returns `now_ms`, raised if necessary to the time at which the latest approval requirement was enabled.
 
-    This prevents a slow clock from making a change appear older than the requirement, which would exempt it.
+    Changes that predate a requirement are exempt from it, so a slow clock could otherwise bypass approval.
     """
     return max(
         [

@@ -65,7 +65,7 @@ def write_policy(
 def draft_spec(
     facts: Facts, write: Writer, history: PolicyHistory, spec: PolicySpec | None, now_ms: int
 ) -> None:
-    """Drafts the spec of a policy, or its deletion if `spec` is None."""
+    """Writes the spec of a policy, or deletes the policy if `spec` is None."""
     owner, subject = history.owner, history.subject
     if exists(facts, owner, subject) != (spec is not None):
         write(owner, subject, EXISTENCE, Existence(exists=spec is not None, time=timestamp(now_ms)))
@@ -96,15 +96,15 @@ def draft_revision(
         cause: Describes a retry or an undo. If set, a revision is created even if the content is unchanged.
         skip_waves: Whether all waves of the new revision are open from the start.
     """
-    views, latest = domain_views(facts, history), history.latest
-    ids = _retained_ids(views)
+    domain_histories, latest = domain_views(facts, history), history.latest
+    revision_ids = _retained_ids(domain_histories)
     snapshot = _revision_content(history, spec)
-    is_same = (
+    is_unchanged = (
         latest is not None
         and latest.is_deletion == (spec is None)
         and is_same_revision(latest.spec, snapshot)
     )
-    if cause or not is_same:
+    if cause or not is_unchanged:
         record = RevisionRecord(
             spec=snapshot,
             deleted=spec is None,
@@ -113,7 +113,7 @@ def draft_revision(
             cause=cause,
             release_digests=release_digests(facts, history.owner, snapshot),
             skip_waves=skip_waves,
-            is_retry=is_same,
+            is_retry=is_unchanged,
             is_from_upstream=_is_upstream_of(facts, history.owner),
             needs_approval=snapshot.strategy.needs_approval
             or _inherits_approval_requirement(latest),
@@ -123,18 +123,18 @@ def draft_revision(
         )
         record.inherited_revisions.extend(_inherited_revisions(facts, history.owner, snapshot))
         write(history.owner, rollout.subject, POLICY_REVISION, record)
-        ids.insert(0, rollout.revision)
-    authors = [] if _is_reviewed(views) else list(history.index.authors)
+        revision_ids.insert(0, rollout.revision)
+    authors = [] if _is_reviewed(domain_histories) else list(history.index.authors)
     if (cause or spec != history.spec) and author not in authors:
         authors.append(author)
     index = RevisionIndex(
         spec_digest=spec_digest(spec),
-        revisions=ids,
-        losers=[loser for loser in history.index.losers if loser in ids],
+        revisions=revision_ids,
+        losers=[loser for loser in history.index.losers if loser in revision_ids],
         authors=authors[-MAX_AUTHORS:],
     )
     write(history.owner, history.subject, POLICY_HISTORY, index)
-    return ids[0]
+    return revision_ids[0]
 
 
 def extract_snapshot(spec: PolicySpec) -> PolicySpec:
@@ -170,7 +170,10 @@ def domain_views(facts: Facts, history: PolicyHistory) -> list[PolicyHistory]:
     )
     return [
         history,
-        *(read_policy_history(facts, history.owner, history.policy, d) for d in downstream),
+        *(
+            read_policy_history(facts, history.owner, history.policy, descendant)
+            for descendant in downstream
+        ),
     ]
 
 
@@ -183,7 +186,9 @@ def _revision_content(history: PolicyHistory, spec: PolicySpec | None) -> Policy
 
 
 def _inherited_revisions(facts: Facts, owner: str, spec: PolicySpec) -> list[str]:
-    """See `RevisionRecord.inherited_revisions`."""
+    """Returns the stable revision IDs of the ancestor policies that set a version for a component that `spec` also
+    versions.
+    """
     versioned = _versioned_components(spec)
     return [
         history.stable.id
@@ -198,8 +203,9 @@ def _versioned_components(spec: PolicySpec) -> set[str]:
 
 
 def _inherits_approval_requirement(previous: Revision | None) -> bool:
-    """Returns whether the next revision inherits the need for approval. Clearing `needs_approval` must be
-    approved too.
+    """Returns whether the revision after `previous` needs approval.
+
+    A revision that turns off `needs_approval` must itself be approved.
     """
     return previous is not None and (
         previous.spec.strategy.needs_approval
