@@ -91,8 +91,8 @@ def main() -> None:
 @click.option(
     "--abandon-log",
     metavar="ID",
-    help="Start without the lost event log that has this ID, accepting the loss of its data. The "
-    "startup error shows the ID.",
+    help="ID of a lost event log, as shown in the startup error. Starts the controller without that "
+    "log, accepting the data loss.",
 )
 @click.option(
     "--log-level",
@@ -244,7 +244,7 @@ for deferred in (
     DeferredCommand(
         "dev",
         "controller.install.dev:dev_command",
-        short_help="Run a temporary controller and node, for trying Souverix.",
+        short_help="Run a temporary controller and node to try out Souverix.",
     ),
     DeferredCommand(
         "init",
@@ -280,8 +280,7 @@ for deferred in (
     DeferredCommand(
         "move-log",
         "controller.features.replicas.command_line:move_log_command",
-        "Move the log from SQLite, or from the controller's own single etcd, to an etcd that"
-        " replicas can share.",
+        "Move the event log to an etcd cluster that several replicas can share.",
     ),
     DeferredCommand(
         "restore",
@@ -291,7 +290,7 @@ for deferred in (
     DeferredCommand(
         "restore-drill",
         "controller.features.backup.command_line:drill_command",
-        "Restore a backup on trial, read the restored log to its end, and delete everything again.",
+        "Test a backup by restoring it to a temporary directory and verifying the restored log.",
     ),
 ):
     main.add_command(deferred)

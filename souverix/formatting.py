@@ -140,7 +140,7 @@ def format_node_verification(component: Any) -> str:
         return "unknown"
     verification = component.verification
     if verification.problem:
-        return f"unusable pins: {verification.problem}"
+        return f"invalid signer pins: {verification.problem}"
     if not verification.pinned:
         return "not verified: no signer is pinned"
     result = {

@@ -237,8 +237,8 @@ class CertificateAuthenticator:
                 raise ClientRejected(
                     grpc.StatusCode.UNAUTHENTICATED,
                     Reason.WITHDRAWN.value,
-                    f"the CA of domain {client.domain} was compromised; until {client.principal} has "
-                    "the new CA, it may only open a sync link, and must prove possession of its "
+                    f"the CA of domain {client.domain} was compromised; until {client.principal} "
+                    "switches to the new CA, it is restricted to sync links authenticated with its "
                     "signing key",
                 )
         for check in self.checks:
@@ -387,8 +387,8 @@ class CertificateAuthenticator:
             raise CertificateRejected(
                 Reason.WITHDRAWN,
                 f"the certificate of {identity.principal} was issued by a {ca_status} CA of domain "
-                f"{identity.domain}; run `souverix-node recover` on a machine, or ask an "
-                "administrator for a new user certificate",
+                f"{identity.domain}; run `souverix-node recover` on the node, or ask an administrator "
+                "for a new user certificate",
             ) from error
 
     def build_chain(self, client: ClientIdentity) -> list[x509.Certificate]:

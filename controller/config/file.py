@@ -80,7 +80,7 @@ def find_config_problems(config: ControllerConfig) -> Iterator[str]:
         copies
         and Path(copies.removeprefix("file://")).resolve() == config.archive_directory.resolve()
     ):
-        yield "history.copies must not be the archive directory itself"
+        yield "history.copies must differ from the archive directory"
     scheme, is_url, _ = copies.partition("://")
     if is_url and scheme not in _COPY_SCHEMES:
         yield (

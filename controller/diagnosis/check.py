@@ -174,7 +174,9 @@ def _find_runtime_problems(config: ControllerConfig) -> Iterator[Finding]:
                 f"{file.setting}: {file.path} is missing", "restore the file or correct the setting"
             )
     if config.backup.directory and (problem := explain_unwritable(Path(config.backup.directory))):
-        yield _warning(f"backup.directory: {problem}", "make that user the owner of the directory")
+        yield _warning(
+            f"backup.directory: {problem}", "make the service user the owner of the directory"
+        )
 
 
 def _warning(message: str, remedy: str = "") -> Finding:

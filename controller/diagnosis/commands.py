@@ -34,7 +34,7 @@ def _resolve_config_path(
         file for file in sorted(SETTINGS_DIRECTORY.glob("*.toml")) if _is_controller_config(file)
     ]
     if len(config_files) != 1:
-        names = ", ".join(file.name for file in config_files) or "none that is readable"
+        names = ", ".join(file.name for file in config_files) or "no readable configuration"
         raise click.UsageError(
             f"--config is required unless {SETTINGS_DIRECTORY} contains exactly one controller "
             f"configuration; found {names}"

@@ -198,8 +198,8 @@ def _test_parent(
         renewal=_RENEWAL_HINT,
         unknown_ca=(
             f"keep this host's data and certificates. If {parent.controller} was restored "
-            "from a backup, run `souverixctl get attention --kind child-unknown` against "
-            "it to see how to readmit this controller"
+            "from a backup, run `souverixctl get attention --kind child-unknown` on the "
+            "parent to see how to readmit this controller"
         ),
         check_role=partial(check_link_role, fix=remedy),
     )

@@ -137,7 +137,7 @@ class EtcdLog:
                 return decode_head(existing_head.kvs[0].value)
             if (await self._etcd.range(self._layout.incoming)).kvs:
                 raise LogUnavailable(
-                    f"a log is being moved to {self._layout.prefix}; if that was interrupted, run "
+                    f"a log is being moved to {self._layout.prefix}; if the move was interrupted, run "
                     "`souverix-controller move-log` again"
                 )
             orphans = await self._etcd.range(commits, prefix_end(commits), limit=1)

@@ -85,7 +85,7 @@ def require_not_recovering(state: FederationState, identity: Identity, action: s
 def recovery_mode_error(controller: str, action: str) -> InRecoveryMode:
     """Returns the error for an action that `controller` does not perform in recovery mode."""
     return InRecoveryMode(
-        f"{controller} is in recovery mode after a restore, and does not {action}",
+        f"{controller} is in recovery mode after a restore and cannot {action}",
         controller=controller,
         next_step=f"review and confirm the membership on {controller}: {PREVIEW_COMMAND}",
     )

@@ -74,7 +74,7 @@ class TrustConcern(enum.Enum):
     SOFTWARE_UNVERIFIED = 0.25, "a component is not a verified release"
     ATTESTATION_INVALID = (
         0.25,
-        "the attestation has expired, went unanswered, or has no policy to check against",
+        "the attestation has expired, the node did not answer a challenge, or no attestation policy applies",
     )
     BOOT_LOG_CHANGED = 0.25, "the boot log does not match the TPM's measurements"
     UNHEARD = 0.25, "this controller has had no data from the node for more than a day"
@@ -87,7 +87,7 @@ class TrustConcern(enum.Enum):
     KEYS_IN_FILES = 0.75, "the node stores its keys in files, although its domain uses TPMs"
     TPM_UNPROVED = (
         0.75,
-        "the TPM is not listed, certified by a trusted manufacturer, or approved by an operator",
+        "the TPM is not registered, certified by a trusted manufacturer, or approved by an operator",
     )
     BOOT_UNPROVED = 0.9, "the node's boot has not been verified by its TPM"
 

@@ -61,7 +61,7 @@ Try these in another terminal:
 Press Ctrl-C to stop."""
 
 
-@click.command("dev", short_help="Run a temporary controller and node, for trying Souverix.")
+@click.command("dev", short_help="Run a temporary controller and node to try out Souverix.")
 @option("--port PORT", f"API port on {HOST}.", type=click.IntRange(1, 65535), default=7400)
 def dev_command(port: int) -> None:
     """Run a temporary controller with this host as its node, and the console if it is installed.

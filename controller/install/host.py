@@ -388,8 +388,8 @@ class Installation:
             )
         if not log.endpoints and DEBIAN_ETCD_SERVICE.exists():
             print_status(
-                "this controller does not use the system's etcd.service. If nothing else does, disable it with: "
-                "systemctl disable --now etcd"
+                "this controller does not use the system's etcd.service. If nothing else uses it, "
+                "disable it with: systemctl disable --now etcd"
             )
 
     async def _wait_until_ready(self) -> None:

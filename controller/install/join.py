@@ -198,7 +198,7 @@ def _start_replacement(
         ("secrets that must be set again", replacement.lost_secrets),
         ("nodes that must re-enroll with a new token", replacement.nodes_to_enroll),
         (
-            "nodes that recover their certificates once they reach this host",
+            "nodes that will recover their certificates automatically when they connect to this host",
             replacement.recoverable_nodes,
         ),
     ):
@@ -235,11 +235,12 @@ def verify_grant(
         ca = IssuingCa.from_chain(key, chain, roots, utc_now())
     except TrustError as error:
         raise JoinRejected(
-            f"the parent's answer does not match this host's join request, or a clock is wrong: {error}"
+            "the parent's join response does not match this host's join request, or a clock is "
+            f"wrong: {error}"
         ) from error
     if ca.path != (*token.details.path, token.details.name):
         raise JoinRejected(
-            f"the parent's answer is for domain {' > '.join(ca.path)}, which does not match the token"
+            f"the parent's join response is for domain {' > '.join(ca.path)}, which does not match the token"
         )
     return ca, roots
 

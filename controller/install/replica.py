@@ -126,7 +126,7 @@ def join_as_replica(
                 _install(reader, token, installation, log, offline_recipient)
             except (InvalidBackup, DecodeError, LogError, BlobStoreError, PayloadError) as error:
                 raise JoinRejected(
-                    f"failed to install the data from the leader's answer: {error}"
+                    f"failed to install the data from the leader's join response: {error}"
                 ) from error
     elif not installation.was_joined_with(token):
         raise JoinRejected(
@@ -199,7 +199,7 @@ def _install(
     }
     if not files.keys() >= {"configuration", "keys.shared", "keys.roots"}:
         raise JoinRejected(
-            "the answer is not for a replica join: it is missing the configuration or keys"
+            "the join response is not valid for a replica: it is missing the configuration or keys"
         )
     with as_service_user():
         ca = _write_keys(files, token, installation)
@@ -236,7 +236,7 @@ def check_key_possession(ca: IssuingCa, files: dict[str, bytes], recipient: byte
         ca.certificate.public_key(), ORIGIN_LABEL + recipient, files.get(ORIGIN_PROOF, b"")
     ):
         raise JoinRejected(
-            "the answer is not signed by the CA that it contains; request a new answer"
+            "the join response is not signed by the CA that it contains; request a new response"
         )
 
 
@@ -245,8 +245,8 @@ def _write_data(reader: BackupReader, files: dict[str, bytes], config: Controlle
     for directory in (config.archive_directory, config.blob_directory):
         if problem := explain_unwritable(directory):
             raise JoinRejected(
-                f"cannot use data directory {directory}: {problem}; create it with that user as the "
-                "owner and rerun this command"
+                f"cannot use data directory {directory}: {problem}; create it with the service user "
+                "as the owner and rerun this command"
             )
     if config.log.member_address:
         directory = config.controller.data_dir / MEMBER_DIR
@@ -264,7 +264,7 @@ def _write_keys(files: dict[str, bytes], token: Token, installation: Installatio
     store.install(files["keys.shared"])
     ca = store.load_ca(utc_now())
     if ca is None or ca.path != tuple(token.details.path):
-        raise JoinRejected(f"the answer does not contain the CA of domain {token.domain}")
+        raise JoinRejected(f"the join response does not contain the CA of domain {token.domain}")
     store.write_roots(parse_pem(files["keys.roots"]))
     return ca
 

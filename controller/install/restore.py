@@ -152,8 +152,8 @@ def _prepare_directories(config: ControllerConfig, service: Service) -> None:
         for directory in (data_dir, config.archive_directory, config.blob_directory):
             if problem := explain_unwritable(directory):
                 raise RestoreRejected(
-                    f"cannot use data directory {directory}: {problem}; create it with that user as "
-                    "the owner and rerun this command"
+                    f"cannot use data directory {directory}: {problem}; create it with the service "
+                    "user as the owner and rerun this command"
                 )
 
 
@@ -170,10 +170,11 @@ def _print_restored(restored: RestoreResult, config: ControllerConfig) -> None:
         )
         catch_up = "it has caught up with its parent, or " if config.parent else ""
         click.echo(
-            "existing join tokens are no longer valid\n"
-            "certificates and roles that were revoked after the backup work again until a peer returns the revocation\n"
-            "if the controller has children, it starts in recovery mode, and rejects new domain secrets and new "
-            f"controllers until {catch_up}you confirm the membership. Review it with:\n  {PREVIEW_COMMAND}"
+            "existing join tokens are no longer valid\ncertificates and roles that were revoked "
+            "after the backup are valid again until the revocation is recovered from a peer\nif the "
+            "controller has children, it starts in recovery mode, and rejects new domain secrets and "
+            f"new controllers until {catch_up}you confirm the membership. Review it with:\n  "
+            f"{PREVIEW_COMMAND}"
         )
     if config.log.member_address and not restored.later_commits:
         click.echo(

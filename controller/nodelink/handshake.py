@@ -87,7 +87,7 @@ def check_hello(hello: nodelink_pb2.AgentHello) -> None:
     """Raises `ConnectionRejected` if a hello frame is malformed."""
     check_names(hello.node, hello.source, hello.agent_version)
     if not hello.run or len(hello.run.encode()) > MAX_ID_BYTES:
-        _reject(f"invalid hello frame: run must be 1 to {MAX_ID_BYTES} bytes long")
+        _reject(f"invalid hello frame: the run field must be 1 to {MAX_ID_BYTES} bytes long")
     if len(hello.public_key) != PUBLIC_KEY_BYTES:
         _reject(f"invalid hello frame: public_key must be {PUBLIC_KEY_BYTES} bytes long (Ed25519)")
 
@@ -109,7 +109,7 @@ def check_names(node: str, source: str, version: str = "") -> None:
             f"invalid node ID {node[:80]!r}: must be at most 63 lowercase letters, digits or hyphens"
         )
     if not source or len(source.encode()) > MAX_ID_BYTES:
-        _reject(f"source must be 1 to {MAX_ID_BYTES} bytes long")
+        _reject(f"the source field must be 1 to {MAX_ID_BYTES} bytes long")
     if len(version.encode()) > MAX_ID_BYTES:
         _reject(f"agent_version is longer than {MAX_ID_BYTES} bytes")
 

@@ -280,7 +280,8 @@ class ReportIntake:
         if not self._deferred:
             fields = {"node": self._link.node, "error": cause}
             _log.warning(
-                "blob upload postponed: store is full or node is over budget", extra=fields
+                "blob upload postponed: the blob store is full or the node exceeded its upload budget",
+                extra=fields,
             )
             asyncio.get_running_loop().call_later(max(wait_s, CHUNK_RETRY_S), self._request_again)
         self._deferred[digest] = None

@@ -68,7 +68,7 @@ TRANSITIONS: Final[Transitions[SessionState, SessionTrigger]] = {
         _S.REJECTED, "the goodbye frame explains the rejection"
     ),
     (_S.ADMITTED, _T.SLOT_GRANTED): Transition(
-        _S.REPLAYING, "first come, first served, so that no node starves"
+        _S.REPLAYING, "replay slots are granted in arrival order, so that no node starves"
     ),
     (_S.REPLAYING, _T.CHUNK_STAGED): Transition(
         _S.REPLAYING, "staged reports are not applied until the final signature is verified"

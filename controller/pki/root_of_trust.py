@@ -31,9 +31,9 @@ def read_root_chain(trust: TrustSection) -> tuple[signing_key_pb2.RootSuccession
         raise ConfigError(f"trust.root_chain {path}: {error}") from error
     if bytes.fromhex(trust.root_public_key) not in root_keys_in_chain(chain):
         raise ConfigError(
-            f"trust.root_public_key is not in trust.root_chain {path}: they belong to different "
-            "federations, or the chain is outdated; inspect the chain with `souverixctl pki root "
-            "verify`"
+            f"trust.root_public_key is not in trust.root_chain {path}: the key and the chain belong "
+            "to different federations, or the chain is outdated; inspect the chain with `souverixctl "
+            "pki root verify`"
         )
     return tuple(chain)
 

@@ -89,7 +89,7 @@ class SigningQueue:
                 call = needed.args
             completed_calls.append((call, await self.run(*call)))
         raise KeyUnavailable(
-            "the data to be signed kept changing while the PKCS#11 token was signing it"
+            "the data to be signed changed repeatedly while the PKCS#11 token was signing it"
         )
 
     def get_signature(self, sign: Callable[..., T], *arguments: object) -> T:
@@ -101,7 +101,7 @@ class SigningQueue:
         """
         if self._completed_calls is None:
             raise RuntimeError(
-                "a decision that needs a signature must be submitted through Issuer.submit"
+                "a write that needs a signature must be submitted through Issuer.submit"
             )
         results: list[T] = [
             result for call, result in self._completed_calls if call == (sign, *arguments)

@@ -235,7 +235,7 @@ class LiveColumns:
         self.columns.mark_expired(self._now_ms())
         self._spot_check(unread)
         _log.info(
-            "restored node rows",
+            "loaded cached node summaries",
             extra={
                 "rows": len(self.columns),
                 "pending": self.freshness().pending,
@@ -298,7 +298,8 @@ class LiveColumns:
         mismatches = self._read(s for s in self.columns.subjects(probes) if s not in unread)
         if mismatches:
             _log.warning(
-                "stored node rows are outdated; recomputing them", extra={"subject": mismatches[0]}
+                "cached node summaries are outdated; recomputing them",
+                extra={"subject": mismatches[0]},
             )
             self.columns.mark_stale(self.columns.column("present"), READ)
 

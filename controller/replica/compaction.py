@@ -146,7 +146,7 @@ class LogCompactor:
             return min([safe_offset, *lagging_offsets.values()])
         if lagging_offsets.keys() - self._lagging_replicas:
             _log.warning(
-                "compacting past replicas that have not archived the log",
+                "compacting commits that some replicas have not archived yet",
                 extra={"replicas": sorted(lagging_offsets)},
             )
         self._lagging_replicas = frozenset(lagging_offsets)

@@ -225,7 +225,10 @@ class ContinuityGuard:
             self._persisted = witness
         except OSError as error:
             if str(error) != self._logged_error:
-                _log.error("failed to persist the log witness", extra={"error": str(error)})
+                _log.error(
+                    "failed to persist the last known event log position",
+                    extra={"error": str(error)},
+                )
             self._logged_error = str(error)
 
     def _persist(self, witness: Witness, incarnation: int) -> None:
@@ -261,4 +264,6 @@ class IncarnationFile:
         except OSError as error:
             if required:
                 raise
-            _log.warning("failed to persist the incarnation", extra={"error": str(error)})
+            _log.warning(
+                "failed to persist the controller's incarnation number", extra={"error": str(error)}
+            )

@@ -89,7 +89,7 @@ class RebuildRequired(Exception):
     def __init__(
         self, known_invalidations: KnownInvalidations | None, *, own: bool = False
     ) -> None:
-        super().__init__("applied events became invalid")
+        super().__init__("previously applied events were invalidated")
         self.known_invalidations = known_invalidations
         self.own = own
 
@@ -227,7 +227,7 @@ class Journal:
                 )
             )
             # The task also exits if a log operation is cancelled.
-            self._fail(JournalClosed("the journal was interrupted"))
+            self._fail(JournalClosed("the event log writer was interrupted"))
 
     async def _wait_for_batch(self) -> None:
         """Yields to the event loop so that RPCs that have already been received can join the next batch.

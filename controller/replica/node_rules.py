@@ -162,14 +162,15 @@ def check_autonomy(
         master_of_record = record.master_of_record if record is not None else ""
         raise AuthorityError(
             f"{master_of_record}, the master-of-record of domain {domain}, is unreachable, and "
-            f"{identity.controller} does not have the autonomy ({missing_flag}) to write on its behalf",
+            f"{identity.controller} does not have the autonomy flag ({missing_flag}) required to "
+            "write on its behalf",
             domain=domain,
             master_of_record=master_of_record,
             permission=missing_flag,
         )
     raise InsufficientAutonomy(
-        f"{identity.controller} cannot reach its parent and does not have the autonomy ({missing_flag}) to "
-        "make this change while disconnected",
+        f"{identity.controller} cannot reach its parent and does not have the autonomy flag "
+        f"({missing_flag}) required to make this change while disconnected",
         domain=identity.domain,
         permission=missing_flag,
         next_step="retry when `souverixctl get peers` shows that the parent is connected",

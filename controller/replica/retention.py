@@ -98,7 +98,8 @@ class ArchivePruner:
         for section in self._unknown_domains():
             _log.log(
                 logging.ERROR if section.hold else logging.WARNING,
-                "unknown domain in history.domains; if it has a hold, pruning is suspended for all domains",
+                "unknown domain in history.domains; if the entry sets a retention hold, pruning is "
+                "suspended for all domains",
                 extra={"configured_domain": section.domain, "hold": section.hold},
             )
         await self._log.delete_temporary_files()

@@ -175,7 +175,9 @@ class Host:
     def get(self, kind: type[T]) -> T:
         """Returns the installed component of type `kind`. Raises `LookupError` if there is none yet."""
         if kind not in self._components:
-            raise LookupError(f"no {kind.__name__} is installed; list its feature earlier")
+            raise LookupError(
+                f"no {kind.__name__} is installed; move the feature that provides it earlier in the feature list"
+            )
         component: T = self._components[kind]
         return component
 

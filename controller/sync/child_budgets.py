@@ -61,7 +61,7 @@ class ChildBudgets:
             self._stored = children
         except OSError as error:
             fields = {"path": str(self._file), "error": str(error)}
-            _log.warning("failed to persist the quota usage of children", extra=fields)
+            _log.warning("failed to persist the quota usage of child controllers", extra=fields)
 
     def _create_budget(
         self, controller: str, used: Mapping[LimitMeasure, float], since_ms: int
@@ -98,4 +98,4 @@ class ChildBudgets:
             return
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             fields = {"path": str(self._file), "error": str(error)}
-            _log.warning("failed to load the quota usage of children", extra=fields)
+            _log.warning("failed to load the quota usage of child controllers", extra=fields)

@@ -86,7 +86,10 @@ class PendingGrants:
         if existing is None or _event_count(grant) > _event_count(existing):
             await asyncio.to_thread(self._store, grant)
             self._grants[grant.controller] = grant
-            _log.warning("an unknown child presented a grant", extra={"peer": grant.controller})
+            _log.warning(
+                "an unknown child controller presented a membership grant",
+                extra={"peer": grant.controller},
+            )
         if (
             incarnation := lost_incarnation(self._replica.state, grant)
         ) >= self._replica.incarnation:

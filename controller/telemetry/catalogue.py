@@ -80,7 +80,7 @@ LOG_STORE_SIZE = Metric(
     "souverix.log.store.size",
     "gauge",
     "By",
-    "Size of the log backend's database file, which stores recent commits, by used and free space",
+    "Used and free space in the event log's database file, which stores recent commits",
     ("souverix.log.store.state",),
 )
 LOG_ARCHIVE_SIZE = Metric(
@@ -198,7 +198,10 @@ RECEIVER_DELAY = Metric(
     ("souverix.receiver",),
 )
 CONFLICTS_OPEN = Metric(
-    "souverix.conflicts.open", "gauge", "{conflict}", "Number of keys with an unresolved conflict"
+    "souverix.conflicts.open",
+    "gauge",
+    "{conflict}",
+    "Number of replicated records with an unresolved conflict",
 )
 LEADERSHIP = Metric(
     "souverix.leadership.held", "gauge", "{lease}", "1 if this replica is the leader, otherwise 0"

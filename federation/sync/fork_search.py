@@ -384,7 +384,7 @@ def _compare_revoked(
     if common == received or not (yield from _fetch_revoked(state, stream, common, end)):
         return
     if not (yield from _fetch_revoked(state, stream, common, end, adopt_into=result)):
-        raise PeerError(f"the peer changed its version of {stream} during the comparison")
+        raise PeerError(f"the peer switched to a different fork of {stream} during the comparison")
     result.local_truncations[stream] = common
 
 
@@ -536,7 +536,7 @@ def plan_parent_truncations(
             for own_domain in own_domains
         ):
             raise PeerError(
-                f"the parent may not truncate {stream}, which was written in this subtree"
+                f"the parent is not allowed to truncate {stream}, which was written in this subtree"
             )
         stream_state = state.streams.get(stream)
         if stream_state is not None and stream_state.received > position.sequence:

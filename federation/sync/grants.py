@@ -93,14 +93,16 @@ def read_grant(state: FederationState, domain: str, parent: str) -> LogQuery[syn
 def verify_grant(state: FederationState, own_domain: str, signed: sync_pb2.SignedGrant) -> Grant:
     """Verifies that this controller signed an untrusted grant for a child of `own_domain`. Raises `GrantRejected`."""
     if _is_too_large(signed):
-        raise GrantRejected(f"the grant exceeds {MAX_GRANT_RUNS} runs or {MAX_GRANT_BYTES} bytes")
+        raise GrantRejected(
+            f"the membership grant exceeds {MAX_GRANT_RUNS} event batches or {MAX_GRANT_BYTES} bytes"
+        )
     try:
         writes = list(_verified_writes(state, own_domain, signed.runs))
     except InvalidWrite as error:
-        raise GrantRejected("the grant is malformed") from error
+        raise GrantRejected("the membership grant is malformed") from error
     keys = [write.body() for write in writes if write.aspect == KEY_GRANT]
     if not keys or writes[0].aspect != AUTHORITY or writes[0].body().parent != own_domain:
-        raise GrantRejected(f"the grant does not declare a child of {own_domain}")
+        raise GrantRejected(f"the membership grant does not declare a child of {own_domain}")
     seals = (write.body() for write in writes if write.aspect == STREAM_SEALED)
     revoked_incarnation = max((seal.incarnation for seal in seals), default=0)
     return Grant(keys[-1], tuple(signed.runs), revoked_incarnation)

@@ -36,9 +36,9 @@ class SyncTrigger(enum.Enum):
 #: The frame kinds allowed in each phase, with their purposes. Any other frame is a protocol error that closes the
 #: session. The fixed order ensures that a peer's digests, positions and runs build on its earlier frames.
 ALLOWED_FRAMES: Final[Mapping[SyncPhase, Mapping[str, str]]] = {
-    SyncPhase.HANDSHAKE: {"hello": "each side sends a hello first"},
+    SyncPhase.HANDSHAKE: {"hello": "each side sends a hello message first"},
     SyncPhase.COMPARING: {
-        "have_digests": "digests follow the handshake",
+        "have_digests": "stream digests are exchanged after the handshake",
         "heartbeat": "keeps the session alive during a long comparison",
     },
     SyncPhase.POSITIONING: {
@@ -54,10 +54,10 @@ ALLOWED_FRAMES: Final[Mapping[SyncPhase, Mapping[str, str]]] = {
         "want_chunks": "requests chunks of blobs that events refer to",
         "chunk": "returns a blob chunk",
         "find_fork": "searches for the last common event of a forked stream",
-        "fork_found": "returns the last common event",
-        "truncate": "tells the child to drop its version of a forked stream",
-        "show_run": "requests the peer's version of a stream during fork repair",
-        "run_shown": "returns a run from the requested version",
+        "fork_found": "returns the position of the last event that both forks share",
+        "truncate": "tells the child to discard its fork of an event stream",
+        "show_run": "requests the peer's fork of an event stream during fork repair",
+        "run_shown": "returns a batch of events from the requested fork",
         "flush": "asks the parent to send changes now instead of at the next scheduled time",
         "tunnel": "asks the child for a tunnel to a node",
         "feeds": "notifies the child that the advisory feeds have changed",

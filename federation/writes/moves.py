@@ -61,8 +61,8 @@ class MovePhase(enum.IntEnum):
 class MoveTrigger(enum.Enum):
     """A condition that lets the coordinator advance a move."""
 
-    PARENT_OFFERS = "the new parent has replied with an offer"
-    SOURCE_CLOSED = "the source has stopped writing, and the coordinator has all its events"
+    PARENT_OFFERS = "the new parent has offered to accept the domain"
+    SOURCE_CLOSED = "the source domain has stopped writing, and the coordinator has all its events"
     ALL_COPIED = "all nodes and declarations have been copied"
     SUCCESSOR_SERVES = "the successor's controller has received all copied data"
     CANCEL = "an operator cancels the move"
@@ -73,15 +73,15 @@ _P, _T = MovePhase, MoveTrigger
 #: The allowed transitions. A move cannot be cancelled once the successor exists.
 TRANSITIONS: Final[Transitions[MovePhase, MoveTrigger]] = {
     (_P.ORDERED, _T.PARENT_OFFERS): Transition(
-        _P.OFFERED, "the new parent's offer is forwarded to the source"
+        _P.OFFERED, "the new parent's offer is forwarded to the source domain"
     ),
     (_P.OFFERED, _T.SOURCE_CLOSED): Transition(_P.COPYING, "the successor domain is created"),
     (_P.COPYING, _T.ALL_COPIED): Transition(
-        _P.COPIED, "the source's controller may abandon its log"
+        _P.COPIED, "the source domain's controller can discard its event log"
     ),
-    (_P.COPIED, _T.SUCCESSOR_SERVES): Transition(_P.DONE, "the source is retired"),
+    (_P.COPIED, _T.SUCCESSOR_SERVES): Transition(_P.DONE, "the source domain is retired"),
     (_P.ORDERED, _T.CANCEL): Transition(_P.CANCELLED, "nothing has changed yet"),
-    (_P.OFFERED, _T.CANCEL): Transition(_P.CANCELLED, "the source resumes accepting writes"),
+    (_P.OFFERED, _T.CANCEL): Transition(_P.CANCELLED, "the source domain resumes accepting writes"),
 }
 
 #: The non-terminal phases.

@@ -263,15 +263,15 @@ def validate_run(stream: StreamId, run: event_pb2.Run) -> None:
     """Raises `InvalidWrite` if a run is empty, does not end at its seal, or is too large."""
     if not run.events or run.first_sequence < 1:
         raise InvalidWrite(
-            f"invalid event run for {stream}: no events, or the first sequence number is 0"
+            f"invalid event batch for {stream}: no events, or the first sequence number is 0"
         )
     if run.seal.sequence != run.first_sequence + len(run.events) - 1:
         raise InvalidWrite(
-            f"invalid event run for {stream}: the seal does not match the last sequence number"
+            f"invalid event batch for {stream}: the signature is not for the last sequence number"
         )
     if (size := sum(map(len, run.events[:]))) > MAX_RUN_BYTES:
         raise InvalidWrite(
-            f"event run for {stream} is too large ({size} bytes, limit {MAX_RUN_BYTES})"
+            f"event batch for {stream} is too large ({size} bytes, limit {MAX_RUN_BYTES})"
         )
 
 

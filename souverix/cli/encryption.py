@@ -80,7 +80,7 @@ def _verify_domain_key(
     Raises BadInput unless the key is signed by the controller of `domain` or `holder`.
     """
     public_key = X25519PublicKey.from_public_bytes(key.key.public_key)
-    problem = f"key name {key.name} does not match the domain or the key ID {encryption_key_id(public_key)}"
+    problem = f"unexpected key name {key.name}: expected domain {domain} and key ID {encryption_key_id(public_key)}"
     if parse_key_domain(key.name) == domain and key.name.endswith(encryption_key_id(public_key)):
         if (roots := _read_trusted_roots(session)) is None:
             return _NO_TLS
@@ -96,7 +96,7 @@ def _verify_domain_key(
     raise BadInput(
         f"failed to verify the encryption key for domain {domain}: {problem}",
         f"if {domain} has no controller of its own, set --key-holder to the nearest ancestor domain "
-        "that has one; otherwise do not send the secret",
+        "that has a controller; otherwise do not send the secret",
     )
 
 

@@ -111,9 +111,9 @@ _GLOBAL_OPTIONS = {
         "OTLP endpoint to export this command's span to, such as http://127.0.0.1:4317. Default: no export."
     ),
     "--current": (
-        "Fail reads that may be stale because the replica is disconnected from its event log, or because "
-        "the domain or a domain whose policies apply is unreachable. By default, such reads succeed and "
-        "report the age of the data."
+        "Fail instead of returning data that may be stale. Data may be stale if the replica cannot "
+        "reach its event log, the queried domain, or a domain whose policies apply. By default, "
+        "stale reads succeed and report the age of the data."
     ),
     "--no-color": "Disable coloured output. Equivalent to setting NO_COLOR.",
 }

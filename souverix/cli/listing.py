@@ -102,7 +102,8 @@ def reject_selector(option_values: Mapping[str, Any]) -> None:
     """Raises `BadInput` if a selector or filter is set. Called by commands that were given a resource name."""
     if any(map(option_values.get, ("selector", "filter", "node_filter"))):
         raise BadInput(
-            "a name cannot be combined with -l, --filter or another filter", "remove one of them"
+            "a name cannot be combined with -l, --filter or another filter",
+            "remove either the name or the filter",
         )
 
 
@@ -255,7 +256,7 @@ def _to_watch_request(request: Any, only_name: str) -> Any:
     for name in fields.keys() - watch_type.DESCRIPTOR.fields_by_name.keys():
         parameters = click.get_current_context().command.params
         flag = next((parameter.opts[0] for parameter in parameters if parameter.name == name), name)
-        raise BadInput(f"{flag} and --watch cannot be combined", "remove one of them")
+        raise BadInput(f"{flag} and --watch cannot be combined", "remove one of the two options")
     # Narrow the watch, so that most other resources are filtered out on the server.
     collection, _, rest = only_name.partition("/")
     if collection == "domains":

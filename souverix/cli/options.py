@@ -44,8 +44,8 @@ write_options = combined(
     option("--dry-run", "Validate the request without applying it.", "validate_only"),
     option(
         "--wait-durable DOMAIN",
-        "Wait until the write is durable at this domain, such as global. Default: wait only for the "
-        "controller that commits the write.",
+        "Wait until the write is durably stored by this domain's controller, such as global. "
+        "Default: wait only for the controller that commits the write.",
         "durable_at",
     ),
     option(
@@ -163,8 +163,9 @@ limit_option = option(
 #: Passed to `encryption.domain_encryptor`.
 key_holder_option = option(
     "--key-holder DOMAIN",
-    "If the domain has no controller of its own, the nearest ancestor domain that has one. That "
-    "controller will be able to decrypt the secrets.",
+    "Ancestor domain whose controller holds the decryption key and can read the secrets. Use when "
+    "the target domain has no controller of its own; specify the nearest ancestor that has a "
+    "controller.",
 )
 #: Options that restrict when nodes may be changed.
 constraint_options = combined(
@@ -190,8 +191,8 @@ constraint_options = combined(
 #: Help text for `override_constraints`.
 OVERRIDE_HELP = (
     "Emergency override: change nodes regardless of maintenance windows, other constraints and "
-    "freezes. The reason is recorded in the audit log. Only operators of a freeze's own domain can "
-    "override it, unless the freeze allows local emergencies."
+    "freezes. The reason is recorded in the audit log. Overriding a freeze requires the operator "
+    "role in the domain that declared it, unless the freeze allows local emergency overrides."
 )
 as_of_option = option(
     "--as-of TIME",
@@ -205,7 +206,7 @@ as_of_option = option(
 def reject_as_of(option_values: Mapping[str, Any]) -> None:
     """Raises BadInput if --as-of is set. Called before starting a watch."""
     if option_values["as_of_time"]:
-        raise BadInput("--as-of and --watch cannot be combined", "remove one of them")
+        raise BadInput("--as-of and --watch cannot be combined", "remove one of the two options")
 
 
 def wait_timeout_option(default: str) -> Decorator:
@@ -233,7 +234,8 @@ def reject_other_options(subject: str, *allowed: str) -> None:
             and is_given(str(parameter.name))
         ):
             raise BadInput(
-                f"{subject} and {parameter.opts[-1]} cannot be combined", "remove one of them"
+                f"{subject} and {parameter.opts[-1]} cannot be combined",
+                "remove one of the conflicting arguments",
             )
 
 

@@ -78,11 +78,12 @@ def follow_rotations(context: Context, note: Callable[[str], None]) -> bool:
                 _sync_trust_bundle(context, credentials)
             except ClientError as error:
                 note(
-                    f"failed to apply the rotation to the certificate of {credentials.identity.principal}: {error}"
+                    "failed to apply the CA rotation to the certificate of "
+                    f"{credentials.identity.principal}: {error}"
                 )
             return files.read() != credentials
     except (ClientError, TrustError) as error:
-        note(f"failed to apply the rotation to the certificate in {context.tls}: {error}")
+        note(f"failed to apply the CA rotation to the certificate in {context.tls}: {error}")
         return False
 
 

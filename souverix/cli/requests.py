@@ -99,7 +99,7 @@ def unset_option(spec: Any, spec_options: Sequence[Decorator]) -> Decorator:
         paths["strategy"] = "strategy"
     return option(
         "--unset OPTION",
-        f"Clear the field that an option sets, such as {next(iter(paths), 'tag')}. Repeatable.",
+        f"Clear a field, specified by its option name, such as {next(iter(paths), 'tag')}. Repeatable.",
         multiple=True,
         type=click.Choice(sorted(paths)),
         callback=lambda context, _, names: [paths[name] for name in dict.fromkeys(names)],

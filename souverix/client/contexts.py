@@ -130,14 +130,14 @@ class Context:
         if (self.token or self.token_file) and (cert or not ca):
             raise BadInput(
                 "token authentication requires TLS and cannot be combined with a client certificate",
-                "set `ca` to the trusted root certificates, and remove `tls` and `cert`",
+                "set `ca` to the root CA file, and remove `tls` and `cert`",
             )
         if not ca and self.server_name:
             raise BadInput("`server_name` requires TLS", "also set `tls` or `ca`")
         if not bool(cert) == bool(key) <= bool(ca):
             raise BadInput(
                 "a client certificate requires `cert`, `key` and `ca`",
-                "set all three, or use `tls`",
+                "set all three options, or use `tls`",
             )
         if not ca:
             return None
@@ -310,5 +310,5 @@ def _login_name() -> str:
         return getpass.getuser()
     except (OSError, KeyError) as error:  # The UID has no entry in the password database.
         raise BadInput(
-            "failed to determine your login name", "set `principal`, such as user:alice"
+            "failed to determine your login name", "set `principal` to a value such as user:alice"
         ) from error

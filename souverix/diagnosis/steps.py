@@ -246,7 +246,7 @@ class RouteTest:
                 fix,
             )
         if attempts.LOCAL_CLOCK_SUFFIX in cause:
-            fix = f"{_SET_CLOCK}; if they are correct, replace the CA that issued the server certificate"
+            fix = f"{_SET_CLOCK}; if the clocks are correct, replace the CA that issued the server certificate"
             return CheckFailed(CheckStep.CLOCK, cause, fix)
         if tls.chain_pem is None:
             fix = "provide a client certificate, or connect to the controller's listen.user_address to use a token"

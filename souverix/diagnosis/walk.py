@@ -174,7 +174,9 @@ def check_link_role(answer: Answer, fix: str) -> Finding:
         return Finding(
             CheckStep.ROLE, CheckOutcome.UNTESTED, "this check is not available through a relay"
         )
-    return Finding(CheckStep.ROLE, CheckOutcome.OK, "the leader would accept the link")
+    return Finding(
+        CheckStep.ROLE, CheckOutcome.OK, "the leader would accept a connection from this host"
+    )
 
 
 def _route_rank(test: RouteTest) -> tuple[int, ...]:

@@ -50,12 +50,16 @@ class Scenario:
 
 SCENARIOS: Mapping[str, Scenario] = {
     "calm": Scenario("every node works normally"),
-    "outages": Scenario("half of the nodes are cut off now and then", outage_share=0.5),
-    "slow": Scenario("a third of the nodes are a long way off", slow_share=0.33),
-    "upgrades": Scenario("versions that are declared come into force", upgrades=True),
-    "unruly": Scenario("a tenth of the nodes break the protocol", unruly_share=0.1),
+    "outages": Scenario("half of the nodes are disconnected intermittently", outage_share=0.5),
+    "slow": Scenario("a third of the nodes have high-latency links", slow_share=0.33),
+    "upgrades": Scenario("nodes upgrade to their desired versions", upgrades=True),
+    "unruly": Scenario("a tenth of the nodes violate the protocol", unruly_share=0.1),
     "mixed": Scenario(
-        "some of everything", outage_share=0.2, slow_share=0.1, unruly_share=0.03, upgrades=True
+        "a mix of all other scenarios",
+        outage_share=0.2,
+        slow_share=0.1,
+        unruly_share=0.03,
+        upgrades=True,
     ),
 }
 

@@ -60,8 +60,8 @@ def _read_text_files(file: IO[bytes], names: Collection[str]) -> dict[str, str]:
             size_bytes += member.size
             if size_bytes > MAX_TEXT_BYTES:
                 raise ValueError(
-                    f"{name} exceeds the size limit: the manifest, and all templates combined, may each "
-                    f"have {MAX_TEXT_BYTES} bytes"
+                    f"{name} exceeds the size limit: {MAX_TEXT_BYTES} bytes for the manifest, and the "
+                    "same for all templates combined"
                 )
             content = archive.extractfile(member) if member.isreg() else None
             if content is None:

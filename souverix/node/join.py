@@ -204,7 +204,7 @@ def _read_pins(file: Path) -> bytes:
         text = file.read_bytes()
         read_pins(text)
     except (OSError, ValueError) as error:
-        raise SettingsInvalid(f"cannot load pins from {file}: {error}") from error
+        raise SettingsInvalid(f"cannot load signer pins from {file}: {error}") from error
     return text
 
 
@@ -276,7 +276,8 @@ def _has_joined(files: TrustFiles, token: Token, node: str, enrollment: Sequence
         )
     if _is_ca_replaced(credentials, enrollment):
         click.echo(
-            f"the CA that issued {node}'s certificate was replaced; requesting a new certificate with the token"
+            f"the CA that issued {node}'s certificate has been rotated out; requesting a new "
+            "certificate with the token"
         )
         return False
     click.echo(f"{node} already has a certificate; pass --replace to get a new one")

@@ -257,7 +257,7 @@ def relay(config: Path | None, log_level: str, **options: Any) -> None:
     "--check",
     "Run a health check: exit with code 1 unless the installed agent is running and is either "
     "connected or between scheduled connections. When run by an updater (SOUVERIX_COMPONENT is set), "
-    "having connected once is enough.",
+    "the check passes if the agent has connected at least once.",
     "only_check",
 )
 @option(

@@ -59,7 +59,7 @@ class LinkBudget:
         if max_mib and self.used_bytes >= max_mib * MIB:
             midnight = datetime.combine(now.astimezone(self._zone), time(), self._zone)
             resume_time = midnight + timedelta(days=1)
-            reason = f"the daily transfer limit of {max_mib:g} MiB is used up"
+            reason = f"the daily transfer limit of {max_mib:g} MiB has been reached"
         else:
             resume_time, reason = now, f"transfers are allowed only during {self._limits.window}"
         if self._windows:

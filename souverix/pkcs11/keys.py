@@ -64,8 +64,8 @@ class Pkcs11Key(NamedKey):
             self._public_key.verify(signature, data, *scheme)
         except InvalidSignature:
             raise KeyUnavailable(
-                f"{self.uri.name}: the PKCS#11 token returned an invalid signature; it has a "
-                "different key under this name, or is faulty"
+                f"{self.uri.name}: the PKCS#11 token returned an invalid signature; the token is "
+                "faulty or stores a different key under this name"
             ) from None
         return signature
 

@@ -154,7 +154,10 @@ def _replay(events: Sequence[_Event], quoted_values: Sequence[bytes]) -> Measure
     if mismatched_firmware_pcrs := [pcr for pcr in mismatched_pcrs if pcr < len(FIRMWARE_PCRS)]:
         raise _classify_mismatch(events, mismatched_firmware_pcrs)
     if mismatched_pcrs:
-        message += f"; the log does not match {_format_pcrs(mismatched_pcrs)}, which Linux may extend and no rule uses"
+        message += (
+            f"; the log does not match {_format_pcrs(mismatched_pcrs)}, which Linux may extend after boot "
+            "and attestation rules ignore"
+        )
     programs = dict.fromkeys(
         digest for digest in digests[PROGRAMS_PCR] if digest not in _NON_PROGRAM_DIGESTS
     )

@@ -195,7 +195,7 @@ class Flow(Generic[Out, In]):
         fragment = Fragment(part.digest, part.total_bytes, part.offset, part.data)
         if is_last != (fragment.offset + len(fragment.data) == fragment.total_bytes):
             raise FragmentError(
-                "the last fragment, and only the last fragment, must be attached to its frame"
+                "invalid fragment: a frame must accompany the last fragment and no other fragment"
             )
         # A single-fragment message is not progress, because a relay could attach one to any unsigned frame.
         if fragment.offset or not is_last:

@@ -168,8 +168,8 @@ class ArchivedLog:
         """Implements Log.append. Raises LogUnavailable if the log has reached its limit."""
         if self._is_full:
             raise LogUnavailable(
-                "the event log has reached its disk space limit; increase history.max_gib or retain "
-                "less history"
+                "the event log has reached its disk space limit; increase history.max_gib or shorten "
+                "the history retention"
             )
         return await self.store.append(leadership, expected, commit)
 

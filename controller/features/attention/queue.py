@@ -442,7 +442,7 @@ def _build_group_item(
     count = len(bucket.members)
     since = datetime.fromtimestamp(since_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     relay_note = (
-        f"; {counted(len(relayed_severities), 'more node')} behind them cannot be reached"
+        f"; {counted(len(relayed_severities), 'more node')} behind these relays cannot be reached"
         if relayed_severities
         else ""
     )

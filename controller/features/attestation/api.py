@@ -244,8 +244,8 @@ def check_register(register: str, field: str) -> None:
     if not REGISTER_PATTERN.fullmatch(register):
         raise InvalidField(
             field,
-            f"{register[:80]!r} is not a valid register name, such as agent.program (see "
-            "docs/security/hardware.md)",
+            f"{register[:80]!r} is not a valid register name; expected a name such as agent.program "
+            "(see docs/security/hardware.md)",
         )
 
 

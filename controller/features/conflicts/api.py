@@ -209,8 +209,8 @@ class ConflictService(ServicePart):
             )
         if not is_winner:
             raise WrongState(
-                f"{key.subject} has moved to domain {home.domain}; make the change there, and restore "
-                "the winning value to resolve this conflict",
+                f"{key.subject} has moved to domain {home.domain}; make the change in that domain, "
+                "and restore the winning value to resolve this conflict",
                 subject=key.subject,
                 domain=home.domain,
             )

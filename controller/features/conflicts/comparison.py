@@ -74,7 +74,7 @@ _VALIDATORS: Final[dict[Aspect, Callable[[Any], None]]] = {
     DOMAIN_SPEC: check_domain_spec,
 }
 
-_NOT_RETAINED: Final = "the common version is not retained at this controller"
+_NOT_RETAINED: Final = "the common base version is not retained on this controller"
 
 
 class ComparisonResult(NamedTuple):
@@ -168,7 +168,7 @@ class _KeyHistory:
         # The context of a write copied from another domain does not identify the version that its author edited.
         if any(event_pb2.Event.FromString(side.raw).HasField("moved_from") for side in sides):
             raise _MergeBlocked(
-                "the common version is unknown, because the node moved between domains"
+                "the common base version is unknown because the node moved between domains"
             )
         return sides
 
@@ -216,7 +216,7 @@ async def _describe_resolution(
     """Describes how the current value relates to the values of a resolved conflict."""
     for side in sides:
         if side.body() == current:
-            return f"the current value is the one written at {side.origin.controller}"
+            return f"the current value was written at {side.origin.controller}"
     with contextlib.suppress(_MergeBlocked):
         document, overlaps = await _merge_sides(history, sides)
         merged = await asyncio.to_thread(

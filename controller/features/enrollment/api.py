@@ -186,8 +186,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             if spec.kind == enrollment_pb2.ENROLLMENT_KIND_REPLICA:
                 if not authorizer.enforced:
                     raise WrongState(
-                        "replica tokens require RBAC, because otherwise any node could create one "
-                        f'and obtain the private keys of {domain}; set access.mode = "enforce" first',
+                        "replica tokens require RBAC, because otherwise any node could create a "
+                        f"replica token and obtain the private keys of {domain}; set access.mode = "
+                        '"enforce" first',
                         domain=domain,
                     )
                 require_shared_etcd(self._replica)
@@ -307,7 +308,7 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
             raise AlreadyExists(
                 f"domain {child} is an existing child, but this controller lost its membership in a restore",
                 subject=subject,
-                next_step=f"readmit the child with its data: {admit_command(controller)}",
+                next_step=f"to readmit the child and keep its data, run: {admit_command(controller)}",
             )
         if spec.replace:
             if blocker:

@@ -85,7 +85,7 @@ def draft_replacement(
         raise EnrollmentRejected(
             "REPLACEMENT_REJECTED",
             f"{controller} has used this signing key or CA key before; join with an empty data "
-            "directory, and with a new --ca-key if you use that flag",
+            "directory, and use a new key if you pass --ca-key",
             domain=domain,
         )
     streams = streams_in_subtree(state, controller, domain)

@@ -36,10 +36,10 @@ class ParsedTpmClaim:
         try:
             self.message = claim = join_pb2.TpmClaim.FromString(encoded)
         except DecodeError as error:
-            raise _invalid_proof_error("the claim is malformed") from error
+            raise _invalid_proof_error("the enrollment claim is malformed") from error
         if not 0 < len(claim.endorsement_keys) <= MAX_ENDORSEMENT_KEYS:
             raise _invalid_proof_error(
-                f"a claim must contain 1 to {MAX_ENDORSEMENT_KEYS} endorsement keys"
+                f"an enrollment claim must contain 1 to {MAX_ENDORSEMENT_KEYS} endorsement keys"
             )
         self.endorsement_keys = [
             _parse_key(key.public, KeyKind.ENDORSEMENT) for key in claim.endorsement_keys

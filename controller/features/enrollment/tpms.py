@@ -342,7 +342,7 @@ def _draft_binding(
         )
     elif not applicant.has_disk_key:
         draft_key_release(
-            context, domain, subject, "the node re-enrolled by TPM with a different disk"
+            context, domain, subject, "the node re-enrolled with the same TPM but a different disk"
         )
     context.write(domain, subject, TPM_BINDING, binding)
     entry = _build_audit_record(

@@ -248,7 +248,7 @@ class MoveService(ServicePart):
                 raise NotFound(
                     f"domain {domain} not found, or you do not have permission to read it; a move "
                     "must be started at a controller upstream of both parents, and requires the "
-                    "domain-admin role there",
+                    "domain-admin role on that controller",
                     domain=domain,
                 )
         source, parent = table.records[move.source], table.records[move.parent]
@@ -310,14 +310,14 @@ class MoveService(ServicePart):
             change.field.endswith(("target_version", "updater")) for change in changes
         ):
             yield (
-                f"node versions would change, and {approval_domain} requires approval for that (first set "
-                "versions that are not inherited from the parent)"
+                f"node versions would change, and {approval_domain} requires approval for version "
+                "changes (first declare the versions in the domain being moved)"
             )
         if unapproved_policies := find_policies_released_by_move(state, move):
             yield (
-                f"{move.source} would lose an inherited approval requirement, which would release the "
-                f"unapproved changes of {', '.join(unapproved_policies)} (approve them, or revert them and "
-                "approve the revert)"
+                f"{move.source} would lose an inherited approval requirement, which would roll out "
+                f"the unapproved changes of {', '.join(unapproved_policies)} (approve them, or revert "
+                "them and approve the revert)"
             )
         if self._replica.credentials is not None and not published_cas(state, move.source):
             yield (

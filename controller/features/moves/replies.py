@@ -117,7 +117,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         addresses = (await ReplicaDirectory(self.replica).addresses()).controllers
         if not addresses:
             raise WrongState(
-                "it has no address to advertise to other controllers (set listen.host)"
+                "the controller has no address to advertise to other controllers (set listen.host)"
             )
         offer = ParentOffer(controller=self.controller_id, addresses=addresses)
         if self.replica.credentials is not None:
@@ -208,6 +208,6 @@ class MoveResponder(Reconciler[tuple[str, int]]):
         """Returns the certificate issuer. Raises `WrongState` if this controller has no CA."""
         if self._issuer is None:
             raise WrongState(
-                f"it has no CA for {self._domain} (add a [ca] section to its configuration file)"
+                f"the controller has no CA for {self._domain} (add a [ca] section to its configuration file)"
             )
         return self._issuer

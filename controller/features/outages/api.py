@@ -164,7 +164,7 @@ class OutageService(ServicePart):
             sorted(other_domains)
         )
         if period.end_ms == NEVER:
-            yield f"the outage is ongoing, so changes made at or beyond {far} may be missing"
+            yield f"the outage is ongoing, so changes made at {far} or on its side of the link may be missing"
         elif stale_domains := {
             domain for domain, since_ms in disconnected_since.items() if since_ms < period.end_ms
         }:
@@ -193,8 +193,8 @@ class OutageService(ServicePart):
             )
         if hidden_ancestors:
             yield (
-                f"inherited changes from {_format_names(hidden_ancestors)} are not shown; viewing them requires the "
-                "operator role there"
+                f"inherited changes from {_format_names(hidden_ancestors)} are not shown; viewing "
+                "them requires the operator role in those domains"
             )
         if not history.is_end:
             yield (

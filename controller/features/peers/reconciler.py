@@ -258,8 +258,8 @@ def _build_drop_audit_record(dropped: facts_pb2.DroppedEvents) -> audit_pb2.Audi
         action="events.dropped",
         resource=resource,
         reason="EVENTS_DROPPED",
-        message="events were dropped after a restore; they are lost unless the controller that wrote "
-        "them appends them again",
+        message="events were dropped after a restore and can be recovered only from the controller "
+        "that wrote them",
         details={"count": log_rollback.format_dropped_count(dropped), **examples},
     )
 

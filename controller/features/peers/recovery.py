@@ -330,7 +330,8 @@ def _check_replacements_decided(members: Iterable[Member]) -> None:
             raise WrongState(
                 f"{member.controller} was replaced after the backup was taken, so confirming the "
                 "membership would trust its old host again",
-                next_step=f"add --admit {member.controller} to trust only the new host, or exclude it",
+                next_step=f"add --admit {member.controller} to trust only the new host, or exclude the "
+                "controller",
             )
 
 

@@ -280,7 +280,7 @@ def _advise(
         return advice_pb2.ADVICE_UNKNOWN, list(stale_reasons)
     if not counts.node_count:
         return advice_pb2.ADVICE_WAIT, [
-            "the policy applies to no nodes: it matches none, or other policies override it"
+            "the policy applies to no nodes: its selector matches no nodes, or other policies override it"
         ]
     out_of_spec_count = counts.node_count - counts.following_count
     if out_of_spec_count:

@@ -73,8 +73,8 @@ def removal_warnings(history: PolicyHistory) -> Iterator[str]:
     """Yields a warning if removing a policy's strategy would skip the rest of an unfinished or aborted rollout."""
     if (current := history.current) and not (current.is_stable or current.is_deletion):
         yield (
-            f"revision {current.id} has not finished rolling out; without a strategy, its values reach "
-            "all nodes with no canary"
+            f"revision {current.id} has not finished rolling out; without a strategy, it will apply "
+            "to all nodes at once, with no canary"
         )
 
 
@@ -98,8 +98,8 @@ def secret_warnings(history: PolicyHistory, spec: policy_pb2.PolicySpec) -> Iter
     )
     if restored := find_replaced_secrets(history, added):
         yield (
-            f"the edit restores a replaced secret: {format_name_list(sorted(restored))}; "
-            "set a new value if the earlier one must no longer be used"
+            f"the edit restores a replaced secret: {format_name_list(sorted(restored))}; set a new "
+            "value if the earlier value must no longer be used"
         )
 
 

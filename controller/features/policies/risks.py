@@ -102,7 +102,7 @@ class NodeUpdate:
         ):
             yield f"{no_rollback}: it has no artifact, and the node has pinned signers"
         elif not (previous and previous.target_version) and name not in self._before.guarded:
-            yield f"{no_rollback}: no policy or override declares it"
+            yield f"{no_rollback}: no policy or override declares that version"
 
     def _configuration_warnings(self, name: str) -> Iterator[str]:
         state, previous = self._node.report.component_state(name), self._before.components.get(name)

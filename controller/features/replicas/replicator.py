@@ -197,7 +197,7 @@ class ContentReplicator:
             if problem != logged_error:
                 logged_error = problem
                 fields = {"source": source, "error": problem}
-                _log.warning("failed to copy from another replica", extra=fields)
+                _log.warning("failed to copy content from another replica", extra=fields)
             await asyncio.sleep(retry_delay_s)
 
     async def _copy_additions(

@@ -139,5 +139,5 @@ def _why_starved(run: RolloutRun, rollout: Rollout) -> str:
     if run.used >= disruption_budget(rollout.strategy) and count_nodes(
         run.waves, "stuck", "silent", "deferred"
     ):
-        return "the disruption budget is used up by nodes that are down; repair them or raise maxUnavailable"
+        return "the disruption budget is exhausted by nodes that are down; repair them or raise maxUnavailable"
     return ""

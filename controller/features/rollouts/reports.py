@@ -278,7 +278,7 @@ class _DomainReport(NamedTuple):
         if active_step is not None and active_step.source != rollout.run.name:
             reasons.append(f"{active_step.source} is updating the node")
         if not reasons and rollout.strategy.condition:
-            return "the node does not match the condition"
+            return "the node does not match the strategy's condition"
         return "; ".join(dict.fromkeys(reasons))
 
     def _step_reason(self, node: rollout_pb2.RolloutNode) -> str:

@@ -67,7 +67,7 @@ def _check_waves(waves: Sequence[RolloutWave], field: str) -> None:
             raise InvalidField(f"{path}.max_failed_percent", "must be at most 100")
         if any(_contains(earlier, wave) for earlier in waves[:index]):
             problem = (
-                "selects no nodes, because an earlier wave already includes all of them; percentages "
+                "selects no nodes, because an earlier wave already includes all nodes; percentages "
                 "are cumulative"
             )
             raise InvalidField(path, problem)

@@ -107,7 +107,7 @@ class RotationReconciler(Reconciler[str]):
             outcome = await (self._move_keys_to_token() if key == OWN_KEYS else self._rotate(key))
         except KeyUnavailable as error:
             effect = (
-                "ca.key has not been fully applied"
+                "the ca.key setting has not been fully applied"
                 if key == OWN_KEYS
                 else "a CA rotation is blocked"
             )

@@ -229,9 +229,7 @@ class StragglerSearch:
             record = ENROLLMENT.read(state, self._domain, subject) or enrollments.Record()
             node = record.tpm.node or subject.partition("/")[2]
             if self._is_stranded(requirements, node, record.certificate):
-                reason = (
-                    "has never connected, so it has no pinned key; start it, or enroll it again"
-                )
+                reason = "has never connected, so it has no pinned key; start the agent, or re-enroll the node"
                 yield _StragglerEntry(_straggler(self._domain, f"node:{node}", MANUAL, reason))
 
     def _check_node(
@@ -273,7 +271,10 @@ class StragglerSearch:
         if compromised_ms is not None and not is_pinned_before(
             self._state, domain, node, compromised_ms
         ):
-            return MANUAL, "its key was pinned after the compromise, so enroll it again"
+            return (
+                MANUAL,
+                "its key was pinned after the compromise, so the node must be re-enrolled",
+            )
         if is_connected:
             return WAITING, "the node is connected and will update automatically"
         if not self._replica.config.listen.enrollment_address:

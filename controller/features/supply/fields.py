@@ -91,7 +91,8 @@ def check_artifact_spec(spec: artifact_pb2.ArtifactSpec) -> None:
     if spec.purl and read_purl(spec.purl) is None:
         raise InvalidField(
             "spec.purl",
-            f"{spec.purl[:80]!r} is not a valid package URL, such as pkg:deb/debian/openssl@3.0.11-1",
+            f"{spec.purl[:80]!r} is not a valid package URL; expected a value such as "
+            "pkg:deb/debian/openssl@3.0.11-1",
         )
     if spec.HasField("sbom"):
         _check_sbom(spec.sbom, "spec.sbom")

@@ -322,8 +322,8 @@ def _prove_sbom(
     }
     if None in digests or media_types != {sbom_media_type}:
         message = (
-            "cannot compare the attestation with the artifact's SBOM, because it has no references, "
-            "or a reference has no SHA-256 digest or a different media type"
+            "cannot compare the attestation with the artifact's SBOM: the attestation must list SBOM "
+            "references, each with a SHA-256 digest and a matching media type"
         )
         raise BadDocument("SBOM_NOT_COMPARABLE", message)
     raise BadDocument(

@@ -85,8 +85,8 @@ def why_values_orphaned(effective: EffectiveState, state: node_pb2.ComponentStat
         for contribution in contributions
     }
     return (
-        f"the version of {state.name} is no longer declared, but values remain in "
-        f"{', '.join(sorted(sources))}; declare a version or remove these values"
+        f"the version of {state.name} is no longer declared, but other settings for the component "
+        f"remain in {', '.join(sorted(sources))}; declare a version or remove those settings"
     )
 
 

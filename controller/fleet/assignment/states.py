@@ -45,7 +45,7 @@ class StepObservation(enum.Enum):
     RECOVERED = "the node has recovered"
 
 
-_SOAKING = Transition(StepPhase.SOAKING, "some failures only appear later")
+_SOAKING = Transition(StepPhase.SOAKING, "a failure can appear after the update has succeeded")
 _REPAIRED = Transition(StepPhase.SOAKING, "the node was repaired or reconnected late")
 _RECOVERED = Transition(StepPhase.SUCCEEDED, "the node had already completed its soak time")
 _FAILED = Transition(

@@ -149,7 +149,7 @@ def _appraise_programs(
     """
     for number, digest in enumerate(boot.programs, 1):
         if digest not in declared_programs:
-            reason = f"no artifact in {rule_domain} or its ancestors declares the program"
+            reason = f"no artifact in {rule_domain} or its ancestors declares this EFI program"
         elif (coverage := declared_programs[digest].coverage).state and not coverage.is_verified:
             reason = coverage.message
         else:

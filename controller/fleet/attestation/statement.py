@@ -139,7 +139,7 @@ def validate_statement(statement: nodelink_pb2.AttestationStatement) -> None:
     events = sum(len(register.events) for register in registers)
     if events > MAX_EVENTS:
         _reject(
-            "OVERSIZED", f"the statement has too many measured parts ({events}, limit {MAX_EVENTS})"
+            "OVERSIZED", f"the statement has too many measurements ({events}, limit {MAX_EVENTS})"
         )
     if statement.scheme not in (SOFTWARE_SCHEME, QUOTE_SCHEME):
         scheme = statement.scheme[:MAX_QUOTED_CHARS]
@@ -160,17 +160,17 @@ def _check_register(register: nodelink_pb2.MeasurementRegister) -> None:
         if not event.name or len(event.name.encode()) > MAX_EVENT_NAME_BYTES:
             _reject(
                 "MALFORMED",
-                f"register {register.name} has a measured part whose name is empty or too long",
+                f"register {register.name} has a measurement whose name is empty or too long",
             )
         if len(event.digest) != DIGEST_BYTES:
             _reject(
                 "MALFORMED",
-                f"register {register.name} has a measured part whose digest is not {DIGEST_BYTES} bytes long",
+                f"register {register.name} has a measurement whose digest is not {DIGEST_BYTES} bytes long",
             )
     if register.value != extend_register(event.digest for event in register.events):
         _reject(
             "PARTS_CONTRADICT",
-            f"the value of register {register.name} does not match its measured parts",
+            f"the value of register {register.name} does not match its measurements",
         )
 
 

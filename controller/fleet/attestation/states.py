@@ -25,10 +25,10 @@ class Integrity(enum.IntEnum):
 class AttestationEvidence(enum.Enum):
     """The observations that can change a node's attestation state."""
 
-    HOLDS = "a statement satisfies the policy"
-    CONTRADICTS = "a statement violates the policy"
-    NOT_EVALUATED = "a statement was received, but the policy is empty"
-    SILENT = "a challenge was not answered"
+    HOLDS = "an attestation statement satisfies the policy"
+    CONTRADICTS = "an attestation statement violates the policy"
+    NOT_EVALUATED = "an attestation statement was received, but the policy is empty"
+    SILENT = "the node did not answer an attestation challenge"
     AGED = "the last verification has expired"
 
 
@@ -37,11 +37,15 @@ _I, _E = Integrity, AttestationEvidence
 #: The transition table. Unlisted combinations leave the state unchanged.
 TRANSITIONS: Final[Transitions[Integrity, AttestationEvidence]] = {
     **{
-        (state, _E.HOLDS): Transition(_I.VERIFIED, "the latest statement takes precedence")
+        (state, _E.HOLDS): Transition(
+            _I.VERIFIED, "the latest attestation statement takes precedence"
+        )
         for state in _I
     },
     **{
-        (state, _E.CONTRADICTS): Transition(_I.FAILED, "the latest statement takes precedence")
+        (state, _E.CONTRADICTS): Transition(
+            _I.FAILED, "the latest attestation statement takes precedence"
+        )
         for state in _I
     },
     **{

@@ -69,15 +69,15 @@ SAME_TPM = (tpm_pb2.TPM_CASE_CLEARED, tpm_pb2.TPM_CASE_REINSTALLED, tpm_pb2.TPM_
 #: Why an unlisted TPM needs approval. In the first three cases, an operator must identify the requesting machine.
 _UNLISTED_REASONS = {
     tpm_pb2.TPM_CASE_MOVE: (
-        "the endorsement key is not listed, and the request could come from a clone of the node's disk"
+        "the endorsement key is not registered, and the request could come from a clone of the node's disk"
     ),
     tpm_pb2.TPM_CASE_REPLACED: (
         "the node's disk is paired with a different TPM: either the TPM was replaced or the disk was cloned"
     ),
     tpm_pb2.TPM_CASE_OTHER_MACHINE: (
-        "the endorsement key is not listed, and this machine would replace the node's previous hardware"
+        "the endorsement key is not registered, and this machine would replace the node's previous hardware"
     ),
-    tpm_pb2.TPM_CASE_NEW: "the endorsement key is not listed",
+    tpm_pb2.TPM_CASE_NEW: "the endorsement key is not registered",
 }
 
 _CLONE_REASON = "the machine has a clone of the node's disk: the original node was still active after this request"
@@ -228,7 +228,7 @@ class TpmAdmission:
     def _resolve_node_name(self) -> str:
         """Returns the node ID for this TPM. All sources must agree, so that one TPM never becomes two nodes."""
         applicant, records = self._applicant, self._records.values()
-        claims = {listing.node: "is listed for" for listing in self._listings.values()}
+        claims = {listing.node: "is registered for" for listing in self._listings.values()}
         for node in (*(record.tpm.node for record in records), applicant.node):
             if node and self._is_bound_to(node):
                 claims[node] = "is bound to"
@@ -359,11 +359,11 @@ class TpmAdmission:
         if delivering_controller(table, domain) != delivering_controller(table, self._site.domain):
             problem = f"belongs to domain {domain}; point the machine at that domain's controller"
         elif subject_domains(facts, self._subject) and not exists(facts, domain, self._subject):
-            problem = "was deleted, and node IDs cannot be reused; list the TPM under a new name"
-        elif lifecycle is not None and lifecycle.phase in _OUT_OF_SERVICE_PHASES:
             problem = (
-                "is decommissioning or retired; once it is retired, list the TPM under a new name"
+                "was deleted, and node IDs cannot be reused; register the TPM under a new name"
             )
+        elif lifecycle is not None and lifecycle.phase in _OUT_OF_SERVICE_PHASES:
+            problem = "is decommissioning or retired; once it is retired, register the TPM under a new name"
         elif certificate_owner(facts, domain, self._subject)[0] != f"node:{node}":
             problem = (
                 "is a relay, and relays must store their TLS key in a file; enroll it with a token"
@@ -469,7 +469,7 @@ class TpmAdmission:
                 )
             was_allowlisted = binding.evidence == tpm_pb2.TPM_EVIDENCE_LISTED
             return (
-                "the endorsement key is no longer listed"
+                "the endorsement key is no longer registered"
                 if was_allowlisted and not is_allowlisted
                 else self._hardware_key_wait_reason()
             )
@@ -483,8 +483,9 @@ class TpmAdmission:
         if self._token is None and not admits_tpms(facts, context.domain):
             raise EnrollmentRejected(
                 "TPM_UNKNOWN",
-                f"domain {context.domain} has no listed endorsement keys or trusted TPM manufacturers; "
-                f"list endorsement key {self._key}, or enroll the machine with a token",
+                f"domain {site.domain} has no registered endorsement keys or trusted TPM "
+                f"manufacturers; register endorsement key {self._key}, or enroll the machine with a "
+                "token",
                 domain=context.domain,
             )
         token_enrollment = ENROLLMENT.read(facts, context.domain, f"{COLLECTION}/{node}")
@@ -509,8 +510,8 @@ class TpmAdmission:
         if self._evidence("") or not domain_requiring_hardware_keys(self._facts, self._domain):
             return ""
         return (
-            f"{self._domain} requires hardware keys, but this TPM is neither listed nor certified by a "
-            "trusted manufacturer"
+            f"{self._domain} requires hardware keys, but this TPM is neither registered nor certified "
+            "by a trusted manufacturer"
         )
 
     def _listed_key_wait_reason(self) -> str:
@@ -519,21 +520,17 @@ class TpmAdmission:
             self._binding_record.former_endorsement_keys if self._binding_record is not None else ()
         )
         if any(key in released_keys for key in self._applicant.manufacturers):
-            return (
-                "the endorsement key is listed, but this TPM was previously released from the node"
-            )
+            return "the endorsement key is registered, but this TPM was previously released from the node"
         if self._active_binding is not None:
             current_listing = find_listing(
                 self._facts, self._site.domain, self._active_binding.endorsement_key
             )
             if current_listing is not None and current_listing.node == self._node:
-                return (
-                    "the endorsement key is listed, but the node's current TPM is still listed too"
-                )
+                return "the endorsement key is registered, but the node's current TPM is also still registered"
         elif self._case == tpm_pb2.TPM_CASE_OTHER_MACHINE and not self._awaits_hardware():
             return (
-                "the endorsement key is listed, but this machine has not proved that it has the node's "
-                "existing software keys"
+                "the endorsement key is registered, but this machine has not proved that it has the "
+                "node's existing software keys"
             )
         return ""
 

@@ -129,9 +129,9 @@ def _describe_origin(node: node_pb2.Node, facts: Facts) -> Iterator[str]:
     """
     binding = node.trust.tpm
     if domain := hardware.listing_domain(facts, node.domain, node.id, binding.endorsement_key):
-        yield f"endorsement key listed in {domain}"
+        yield f"endorsement key registered in {domain}"
     else:
-        yield "endorsement key not listed for this node"
+        yield "endorsement key not registered for this node"
     if hardware.trusts_root(facts, node.domain, binding.manufacturer_root):
         yield f"certified by the manufacturer {binding.manufacturer}"
     elif binding.manufacturer:

@@ -110,7 +110,9 @@ def explain_unknown(view: connectivity_pb2.Connectivity, domain: str) -> None:
     if not is_domain_unreachable and not view.HasField("link"):
         return
     is_offline = not is_domain_unreachable and not is_linked(link)
-    leader_only_reason = f"only available from the leader of {domain}, which does not replicate it"
+    leader_only_reason = (
+        f"only available from the leader of {domain}, because the value is not replicated"
+    )
     if not view.HasField("last_seen_time") and not is_offline:
         view.unknown["last_seen_time"] = (
             f"{leader_only_reason}; last_heartbeat_time may be much older"
@@ -124,7 +126,9 @@ def explain_unknown(view: connectivity_pb2.Connectivity, domain: str) -> None:
         if not view.HasField("return_eta"):
             view.unknown["return_eta"] = reason
         if not view.HasField("next_sync_time"):
-            view.unknown["next_sync_time"] = "a link on the route is down, overdue or unscheduled"
+            view.unknown["next_sync_time"] = (
+                "a sync link on the route to the node is down, overdue or has no schedule"
+            )
     elif is_offline:
         view.unknown["sync_debt.estimated_duration"] = (
             "the backlog is unknown until the node reconnects"

@@ -54,7 +54,8 @@ class DepositHandler:
         batch = deposit.batch
         if not 0 < len(batch.reports) <= MAX_CUSTODY_REPORTS:
             raise LinkProtocolError(
-                f"a relay deposit must contain 1 to {MAX_CUSTODY_REPORTS} reports, got {len(batch.reports)}"
+                f"a batch of reports buffered by a relay must contain 1 to {MAX_CUSTODY_REPORTS} "
+                f"reports, got {len(batch.reports)}"
             )
         ack = relay_pb2.DepositAck(node=deposit.node, source=deposit.source)
         try:

@@ -218,7 +218,8 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
                 case "deposit":
                     if stream.deposits >= MAX_CONCURRENT_DEPOSITS:
                         raise LinkProtocolError(
-                            f"too many concurrent deposits from the relay (limit {MAX_CONCURRENT_DEPOSITS})"
+                            "too many concurrent report batches from the relay (limit "
+                            f"{MAX_CONCURRENT_DEPOSITS})"
                         )
                     stream.deposits += 1
                     deposits.create_task(self._handle_deposit(stream, journal, request.deposit))

@@ -178,16 +178,16 @@ class Store:
             nonce, self._state.controller, roots.fingerprint, MERGE_RULES_DIGEST
         )
         position = await self._run_in_thread(lambda: self._file.open(provenance))
-        rebuild_reason = "" if position is not None else "no compatible store found"
+        rebuild_reason = "" if position is not None else "no compatible state store found"
         if position is not None and not await _is_in_log(position, hash_before):
-            rebuild_reason = "store does not match the log"
+            rebuild_reason = "state store does not match the event log"
         if rebuild:
             rebuild_reason = "full replay of the log required"
         if not rebuild_reason:
             try:
                 await self._restore()
             except (CorruptStore, DecodeError, sqlite3.Error, ValueError) as error:
-                rebuild_reason = f"failed to read the store: {error}"
+                rebuild_reason = f"failed to read the state store: {error}"
         if rebuild_reason:
             await self._run_in_thread(lambda: self._file.recreate(provenance))
             position = None
@@ -199,7 +199,7 @@ class Store:
         if position is not None:
             self._position, self._written_offset = position, position.next_offset
         _log.info(
-            "opened the store",
+            "opened the state store",
             extra={
                 "commits": self._written_offset,
                 "subjects": sum(map(len, self._state.table.subjects.values())),
@@ -371,7 +371,7 @@ class Store:
                 break
             except sqlite3.OperationalError as error:
                 _log.error(
-                    "failed to write the store",
+                    "failed to write the state store",
                     extra={"path": str(self._file.path), "error": str(error)},
                 )
                 if self._closing:

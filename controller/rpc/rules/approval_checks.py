@@ -140,7 +140,8 @@ def _require_software_unchanged(
         )
         if is_selected and (not was_selected or (is_eligible and not was_eligible)):
             raise _approval_required_error(
-                approval_domain, f"{subject} would join {job.name}, which was approved without it"
+                approval_domain,
+                f"{subject} would join {job.name}, which was approved without this node",
             )
 
 

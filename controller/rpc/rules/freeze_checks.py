@@ -28,7 +28,7 @@ from souverix.v1 import policy_pb2
 #: The role required to override a domain's freezes.
 OVERRIDING_ROLE = Role.OPERATOR
 
-_OVERRIDE_ACTION = "overriding a freeze that does not allow local emergencies"
+_OVERRIDE_ACTION = "overriding a freeze that does not allow local emergency overrides"
 
 
 def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:

@@ -75,9 +75,10 @@ _RUN_ERRORS = {
     RunStatus.ROLLBACK: (
         "BUNDLE_CHAIN_CONFLICT",
         (
-            "contains events that conflict with local events with the same sequence numbers, so one of "
-            "the two logs was rolled back. Nothing was imported. Export a bundle for the restored "
-            "controller with --full, import it there, and then bring a new bundle back"
+            "contains events that conflict with local events with the same sequence numbers, so one "
+            "of the two logs was rolled back. Nothing was imported. Export a bundle for the restored "
+            "controller with --full, import it there, and then import a new bundle from that "
+            "controller"
         ),
     ),
     RunStatus.FORGED: (
@@ -105,8 +106,8 @@ _ROOT_CHAIN_ERRORS = {
     RootChainMismatch.FORKED: (
         "BUNDLE_ROOT_CHAIN_FORKED",
         (
-            "has a root key chain that diverges from this controller's chain. One of the two was signed "
-            "with a stolen root key; determine which one before you exchange more bundles"
+            "has a root key chain that diverges from this controller's chain. One of the chains was "
+            "signed with a stolen root key; determine which one before you exchange more bundles"
         ),
     ),
     RootChainMismatch.NEEDED_HERE: (

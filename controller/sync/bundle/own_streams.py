@@ -158,9 +158,9 @@ async def drop_rejected_versions(replica: Replica, manifest: bundle_pb2.Manifest
 def full_bundle_required_error(peer: str) -> ServiceError:
     """Builds the error for a bundle that starts after the point at which a stream forked."""
     return _chain_conflict_error(
-        f"{peer} has a different version of this controller's events, and the bundle does not include "
-        "the point where the versions diverge. Nothing was imported; export the bundle again with "
-        "--full"
+        f"{peer} has a different fork of this controller's event stream, and the bundle does not "
+        "include the point where the forks diverge. Nothing was imported; export the bundle again "
+        "with --full"
     )
 
 
@@ -185,7 +185,7 @@ async def _truncate(
     with suppress(JournalClosed, WriteOutcomeUnknown):
         await journal.submit(lambda proposal: truncate(proposal, streams, peer, adopted_offset))
     _raise_log_rolled_back(
-        "the bundle contains a different version of some events, which replaces the local version"
+        "the bundle contains a different fork of an event stream, which replaces the local fork"
     )
 
 

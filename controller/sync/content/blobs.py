@@ -241,7 +241,7 @@ class BlobExchange:
             )
             return False
         if chunk.missing:
-            _log.warning("blob missing at the peer", extra=fields)
+            _log.warning("blob not found on peer", extra=fields)
             return False
         if driver.is_child:
             self._budgets.for_child(driver.session.peer).charge(

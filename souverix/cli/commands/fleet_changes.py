@@ -138,7 +138,7 @@ def plan_changes(
     if prune and not owner:
         raise BadInput(
             "--prune requires the files to declare an owner",
-            "add a file with a line such as `owner: network-team`, and apply it once",
+            "add a file with a line such as `owner: network-team`, and run `apply` once before pruning",
         )
     changes = []
     with session.output.progress() as progress:

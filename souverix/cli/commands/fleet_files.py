@@ -68,8 +68,8 @@ _diff_options = combined(
     ),
     option(
         "--prune",
-        "Delete resources that belong to the files' owner but are no longer declared. By default, "
-        "nothing is deleted.",
+        "Delete resources that have the owner declared in the files but no longer appear in them. By "
+        "default, nothing is deleted.",
     ),
     option(
         "--take-over",

@@ -55,7 +55,8 @@ def preview_policy_change(
         ):
             raise
         raise BadInput(
-            f"{change.subject} is invalid: {error.message}", "fix its file; nothing was changed"
+            f"{change.subject} is invalid: {error.message}",
+            "fix the resource file; nothing was changed",
         ) from error
 
 

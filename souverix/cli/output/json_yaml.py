@@ -53,7 +53,7 @@ def read_flag_value(text: str, source: str) -> Any:
         stored_form = str(int(number)) if number.is_integer() else repr(number)
         if stored_form != text.strip():
             raise BadInput(
-                f"{source}, {text}, would be stored as the number {stored_form}", next_step
+                f"{source} ({text}) would be stored as the number {stored_form}", next_step
             )
     return value
 

@@ -200,7 +200,8 @@ def verify_audit(
     if not state.authority.records:
         raise InvalidBundle(
             BundleErrorReason.ROOT_UNKNOWN,
-            "the file contains no genesis signed by this root key; the key may belong to another federation",
+            "the file contains no genesis record signed by this root key; the key may belong to "
+            "another federation",
         )
     signature.check(state, manifest.exporter_domain)
     checker = _ChainChecker()

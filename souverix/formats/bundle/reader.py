@@ -237,7 +237,7 @@ def read_unverified_grant(
         return sync_pb2.SignedGrant.FromString(data)
     except DecodeError as error:
         raise InvalidBundle(
-            BundleErrorReason.MALFORMED, "the exporter's grant cannot be parsed"
+            BundleErrorReason.MALFORMED, "the exporter's membership grant cannot be parsed"
         ) from error
 
 

@@ -166,7 +166,7 @@ class BundleWriter:
         if len(serialized) > MAX_CONTENT_BYTES:
             raise InvalidBundle(
                 BundleErrorReason.TOO_LARGE,
-                f"an event run or blob is too large for a bundle segment ({len(serialized)} bytes)",
+                f"an event batch or blob is too large for a bundle segment ({len(serialized)} bytes)",
             )
         data = self._compressor.compress(serialized)
         volume = self._select_volume(len(data))

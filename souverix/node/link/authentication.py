@@ -74,10 +74,12 @@ class Authenticator:
         frame = _parse_frame(sealed.frame)
         if frame.challenge.hello.SerializeToString(deterministic=True) != self._hello:
             raise NotAuthentic(
-                "the controller's challenge does not match the hello that this agent sent"
+                "the controller's challenge does not match the hello message that this agent sent"
             )
         if frame.fence.controller != chain.identity.name:
-            raise NotAuthentic(f"{chain.identity.principal} presented another controller's fence")
+            raise NotAuthentic(
+                f"{chain.identity.principal} presented another controller's fencing token"
+            )
         try:
             self._tags = FrameTags(self._own_key, frame.challenge.exchange_key, sealed.frame)
         except ValueError as error:
@@ -111,4 +113,4 @@ def _parse_frame(raw: bytes) -> Response:
     try:
         return Response.FromString(raw)
     except DecodeError as error:
-        raise NotAuthentic("cannot parse a sealed frame") from error
+        raise NotAuthentic("cannot parse an authenticated frame") from error

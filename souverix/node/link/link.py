@@ -225,12 +225,10 @@ class Link:
         if kind not in UNFENCED:
             if not frame.HasField("fence"):
                 return self.close_stream(
-                    LinkTrigger.PROTOCOL_ERROR, "received a frame without a fence", now_s
+                    LinkTrigger.PROTOCOL_ERROR, "received a frame without a fencing token", now_s
                 )
             if self._fence is not None and is_stale_fence(frame.fence, self._fence):
-                detail = (
-                    f"fence {format_fence(frame.fence)} is lower than {format_fence(self._fence)}"
-                )
+                detail = f"fencing token {format_fence(frame.fence)} is lower than {format_fence(self._fence)}"
                 return self.close_stream(LinkTrigger.STALE_FENCE, detail, now_s)
             if frame.fence != self._fence:
                 effects.append(StoreFence(frame.fence))

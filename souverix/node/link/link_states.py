@@ -51,19 +51,19 @@ ESTABLISHED = frozenset({_RETURNING, _LINKED, _ISOLATED})
 
 TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
     (_DISCONNECTED, LinkTrigger.DIAL_DUE): Transition(
-        _HANDSHAKE, "the backoff has expired, so the agent connects and sends a hello"
+        _HANDSHAKE, "the backoff has expired, so the agent connects and sends a hello message"
     ),
     (_DISCONNECTED, LinkTrigger.STOP_REQUESTED): Transition(
-        _STOPPED, "no stream is open, so no goodbye is needed"
+        _STOPPED, "no stream is open, so no goodbye message is needed"
     ),
     (_HANDSHAKE, LinkTrigger.WELCOMED): Transition(
-        _LINKED, "the controller accepted the hello and presented a valid fence"
+        _LINKED, "the controller accepted the hello message and presented a valid fencing token"
     ),
     (_HANDSHAKE, LinkTrigger.STREAM_ENDED): Transition(
-        _DISCONNECTED, "the connection failed or closed before the welcome"
+        _DISCONNECTED, "the connection failed or closed before the welcome message arrived"
     ),
     (_HANDSHAKE, LinkTrigger.SILENCE): Transition(
-        _DISCONNECTED, "no welcome within the handshake timeout"
+        _DISCONNECTED, "no welcome message arrived within the handshake timeout"
     ),
     (_HANDSHAKE, LinkTrigger.STALE_FENCE): Transition(
         _DISCONNECTED, "the sender is not the current leader"
@@ -72,7 +72,7 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
         _DISCONNECTED, "the sender failed to authenticate as the node's controller"
     ),
     (_HANDSHAKE, LinkTrigger.GOODBYE_RECEIVED): Transition(
-        _DISCONNECTED, "the controller sent a goodbye instead of a welcome"
+        _DISCONNECTED, "the controller rejected the handshake with a goodbye message"
     ),
     (_HANDSHAKE, LinkTrigger.PROTOCOL_ERROR): Transition(
         _DISCONNECTED, "the controller violated the handshake protocol"
@@ -81,7 +81,7 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
         _DISCONNECTED, "a write to the state directory failed; the agent retries later"
     ),
     (_HANDSHAKE, LinkTrigger.STOP_REQUESTED): Transition(
-        _STOPPED, "the link is not established, so no goodbye is needed"
+        _STOPPED, "the link is not established, so no goodbye message is needed"
     ),
     (_HANDSHAKE, LinkTrigger.WELCOMED_LOCKED): Transition(
         _RETURNING, "the backlog must be reconciled before normal operation resumes"
@@ -90,7 +90,7 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
         _CUSTODY, "a relay offered to store a copy of the oldest reports"
     ),
     (_CUSTODY, LinkTrigger.STOP_REQUESTED): Transition(
-        _STOPPED, "no controller is connected, so no goodbye is needed"
+        _STOPPED, "no controller is connected, so no goodbye message is needed"
     ),
     **{
         (_CUSTODY, trigger): Transition(_DISCONNECTED, because)
@@ -105,7 +105,10 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
                 LinkTrigger.GOODBYE_RECEIVED,
                 "the relay reconnected to its controller or cannot store more reports",
             ),
-            (LinkTrigger.PROTOCOL_ERROR, "only a goodbye may follow the offer"),
+            (
+                LinkTrigger.PROTOCOL_ERROR,
+                "only a goodbye message is valid after the relay's offer to store reports",
+            ),
             (LinkTrigger.LOCAL_ERROR, "reading the reports failed; the agent retries later"),
         )
     },
@@ -123,7 +126,7 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
             (LinkTrigger.SILENCE, "the idle timeout expired; the leader may have changed"),
             (LinkTrigger.STALE_FENCE, "the sender is no longer the leader"),
             (LinkTrigger.NOT_AUTHENTIC, "an intermediary forged, modified or withheld frames"),
-            (LinkTrigger.GOODBYE_RECEIVED, "the controller sent a goodbye"),
+            (LinkTrigger.GOODBYE_RECEIVED, "the controller sent a goodbye message"),
             (
                 LinkTrigger.PROTOCOL_ERROR,
                 "the controller violated the protocol or disagrees on the report sequence",
@@ -136,7 +139,7 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
     },
     **{
         (state, LinkTrigger.STOP_REQUESTED): Transition(
-            _CLOSING, "the agent sends a goodbye before stopping"
+            _CLOSING, "the agent sends a goodbye message before stopping"
         )
         for state in (_RETURNING, _LINKED, _ISOLATED)
     },
@@ -146,11 +149,11 @@ TRANSITIONS: Final[Transitions[LinkState, LinkTrigger]] = {
         )
         for state in (_LINKED, _ISOLATED)
     },
-    (_CLOSING, LinkTrigger.GOODBYE_SENT): Transition(_STOPPED, "the goodbye was sent"),
+    (_CLOSING, LinkTrigger.GOODBYE_SENT): Transition(_STOPPED, "the goodbye message was sent"),
     (_CLOSING, LinkTrigger.STREAM_ENDED): Transition(
-        _STOPPED, "the stream closed before the goodbye was sent"
+        _STOPPED, "the stream closed before the goodbye message was sent"
     ),
-    (_CLOSING, LinkTrigger.SILENCE): Transition(_STOPPED, "sending the goodbye timed out"),
+    (_CLOSING, LinkTrigger.SILENCE): Transition(_STOPPED, "sending the goodbye message timed out"),
     (_CLOSING, LinkTrigger.LOCAL_ERROR): Transition(
         _STOPPED, "a local error does not prevent shutdown"
     ),

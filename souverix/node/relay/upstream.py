@@ -136,7 +136,7 @@ class Upstream:
         except RelaySessionBroken as error:
             return str(error), None
         except (TimeoutError, asyncio.InvalidStateError):
-            return "timed out waiting for the controller's welcome", None
+            return "timed out waiting for the controller's welcome message", None
         finally:
             self.channel = None
             self._end_session()
@@ -165,7 +165,7 @@ class Upstream:
         if first.HasField("goodbye"):
             return parse_goodbye(first.goodbye)
         if not first.HasField("welcome"):
-            raise RelaySessionBroken("the first frame was not a welcome")
+            raise RelaySessionBroken("the first frame was not a welcome message")
         now_s = self._now_s()
         flow.path.record_round_trip(now_s - sent_s, now_s)
         session = RelaySession(first.welcome, now_s, self._wake.set, flow)

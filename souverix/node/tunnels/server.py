@@ -64,7 +64,9 @@ class NodeTunnels:
     ) -> None:
         node, name = self._settings.node, request.port or request.logs.component
         if not has_capacity:
-            message = f"{node} has too many open tunnels (limit {MAX_TUNNELS}); close one and retry"
+            message = (
+                f"{node} has too many open tunnels (limit {MAX_TUNNELS}); close a tunnel and retry"
+            )
             raise TunnelError(message, StatusCode.RESOURCE_EXHAUSTED)
         target = f"{request.WhichOneof('target')} {name}".rstrip()
         self._log.info("tunnel_requested", target=target, principal=request.principal)

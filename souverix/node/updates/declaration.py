@@ -109,8 +109,8 @@ def _are_directories_disjoint(components: dict[str, ComponentSettings]) -> bool:
 
 
 _DISJOINT_DIRECTORIES = Rule(
-    "configured so that no config_directory overlaps with another one or with a DIRECTORY, except "
-    "for the component's own DIRECTORY/config",
+    "configured with non-overlapping directories: a config_directory must not overlap another "
+    "config_directory or a DIRECTORY (the component's own DIRECTORY/config is allowed)",
     _are_directories_disjoint,
 )
 

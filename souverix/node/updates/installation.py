@@ -118,7 +118,7 @@ class Installation:
             name for name in self._application_settings.list_added() if name != self._name
         ]
         if len(other_names) >= MAX_APPLICATIONS:
-            yield f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge one first"
+            yield f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge an application first"
         for name in other_names if unit else ():
             setups = Installation(name, self._service_settings).read()
             if unit == (setups.staged or setups.current).environment.get("UNIT"):

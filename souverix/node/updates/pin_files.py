@@ -46,5 +46,5 @@ def parse_successions(content: bytes) -> tuple[str, ...]:
     if not isinstance(documents, list) or not all(
         isinstance(document, str) for document in documents
     ):
-        raise ValueError("expected a list of key successions")
+        raise ValueError("expected a list of signer pin updates")
     return tuple(documents)

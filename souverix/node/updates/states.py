@@ -42,7 +42,7 @@ TRANSITIONS: Final[Transitions[UpdateState, StateOutcome]] = {
         _S.UNDONE, "the change keeps being reverted on the node; retrying within an hour"
     ),
     (_S.APPLYING, _O.DONE): Transition(
-        _S.VERIFYING, "an inspection must confirm that the update works"
+        _S.VERIFYING, "the component must be inspected to confirm that the update succeeded"
     ),
     (_S.APPLYING, _O.FAILED): Transition(_S.ROLLING_BACK, "the component may be partially changed"),
     (_S.VERIFYING, _O.DONE): Transition(
@@ -65,7 +65,7 @@ TRANSITIONS: Final[Transitions[UpdateState, StateOutcome]] = {
     ),
     (_S.COMMITTING, _O.DONE): Transition(_S.SUCCEEDED, "the rollback target is no longer needed"),
     (_S.COMMITTING, _O.FAILED): Transition(
-        _S.SUCCEEDED, "the update works, and leftover files are harmless"
+        _S.SUCCEEDED, "the update succeeded, and leftover files are harmless"
     ),
     (_S.ROLLING_BACK, _O.DONE): Transition(
         _S.ROLLED_BACK, "the previous state is restored, and is healthy or degraded"

@@ -349,7 +349,7 @@ class ReleaseGate:
                 self._store(self._accepted_file, encode_successions((*accepted, *new_successions)))
             except OSError as error:
                 raise VerificationUnavailable(
-                    f"failed to store a key succession: {error.strerror}"
+                    f"failed to store a signer pin update: {error.strerror}"
                 ) from error
         if self.is_application and not response.pins.is_pinned:
             refusal = f"no signer is pinned for {self._component}"

@@ -149,8 +149,8 @@ def _verify_signatures(
         else:
             reason = (
                 f"downgrade not allowed: release counter {statement.counter} is below "
-                f"{request.highest_counter}, the release has not run on this node recently, and its "
-                "statement does not permit this rollback"
+                f"{request.highest_counter}; a rollback requires a release that ran on this node "
+                "recently, or a release statement that permits it"
             )
     if pins.requires_statement(component):
         raise _Rejected(reason or f"no release statement from a signer pinned for {component}")

@@ -69,7 +69,8 @@ class ApplicationNames:
             raise UpdateFailed("invalid or reserved application name")
         if len(self.names) >= MAX_APPLICATIONS:
             raise UpdateFailed(
-                f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge one first"
+                f"the node has reached its limit of {MAX_APPLICATIONS} applications; purge an "
+                "application first"
             )
         directory = self._state_dir / COMPONENTS_DIRECTORY / name
         try:

@@ -115,7 +115,7 @@ class Pins:
 def read_pins(text: bytes) -> Pins:
     """Parses pins, and checks their keys. Raises `ValueError`."""
     if len(text) > MAX_PINS_BYTES:
-        raise ValueError(f"the pins exceed the size limit of {MAX_PINS_BYTES} bytes")
+        raise ValueError(f"the signer pins exceed the size limit of {MAX_PINS_BYTES} bytes")
     try:
         table = tomllib.loads(text.decode())
     except (ValueError, RecursionError) as error:
@@ -147,7 +147,7 @@ def read_succession(document: bytes) -> tuple[Envelope, Pins]:
     """Parses a succession. Its signatures are not verified. Raises `ValueError`."""
     envelope = read_envelope(document)
     if envelope.payload_type != SUCCESSION_TYPE:
-        raise ValueError("the envelope is not a pin succession")
+        raise ValueError("the envelope is not a signer pin update")
     return envelope, read_pins(envelope.payload)
 
 

@@ -209,7 +209,9 @@ class FeedDistributor:
 
     async def _find_parent_packs(self, parent: ParentPayloadClient, request: Request) -> list[str]:
         if effective_sync_strategy(self._host.replica).mode == SYNC_MODE_MANUAL:
-            raise PayloadUnavailable("feeds are updated only by bundles in manual sync mode")
+            raise PayloadUnavailable(
+                "in manual sync mode, advisory feeds can be updated only by importing bundles"
+            )
         await self._host.carry(0)  # Skip the request while the link does not allow payloads.
         return await find_packs(
             await parent.addresses(), tls_to_parent(self._host.replica), request

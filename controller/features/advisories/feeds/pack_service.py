@@ -127,8 +127,8 @@ class FeedPackService(ServicePart):
         )
         if domain is None or not (identity_matches or self._replica.credentials is None):
             raise AccessDenied(
-                f"{caller.principal} is not a child or replica of this controller, or does not match "
-                "the controller ID in the request",
+                f"{caller.principal} is not a child or replica of this controller, or its identity "
+                "does not match the controller ID in the request",
                 principal=caller.principal,
             )
 

@@ -258,7 +258,10 @@ class FeedStore:
             except sqlite3.DatabaseError as error:
                 if error.sqlite_errorcode not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
                     raise
-                _log.error("feeds are corrupt; starting without them", extra={"error": str(error)})
+                _log.error(
+                    "advisory feed database is corrupt; starting without feeds",
+                    extra={"error": str(error)},
+                )
                 for suffix in ("-wal", "-shm", ""):
                     self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
                 self._db = self._open()

@@ -90,9 +90,12 @@ class FixFinder:
                         "to include the SBOM)"
                     )
             elif not is_verified:
-                blocker = f"{name} would fix it, but is not verified"
+                blocker = f"{name} would fix the vulnerability, but is not verified"
             elif unsupported := await self._unsupported_platforms(release.spec, affected):
-                blocker = f"{name} would fix it, but is not available for {format_list(unsupported, MAX_IN_ITEM)}"
+                blocker = (
+                    f"{name} would fix the vulnerability, but is not available for "
+                    f"{format_list(unsupported, MAX_IN_ITEM)}"
+                )
             elif reason := await find_severity_violation(self._state, release, self._get_findings):
                 blocker = reason
             else:
@@ -113,7 +116,7 @@ class FixFinder:
                     f"{text}, but is affected by {format_list(other_ids, MAX_IN_ITEM)}", command
                 )
         return fallback or FixSuggestion(
-            blocker or f"no later release of {component} is known to fix it"
+            blocker or f"no later release of {component} is known to fix the vulnerability"
         )
 
     def _later_releases(

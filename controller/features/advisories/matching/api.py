@@ -113,7 +113,8 @@ class VulnerabilityQueries(ServicePart):
         """Finds the nodes affected by a vulnerability. Raises `InvalidWrite` if the ID is malformed."""
         if not _ID.fullmatch(id_ := request.vulnerability):
             raise InvalidField(
-                "vulnerability", f"{id_[:80]!r} is not a valid ID, such as CVE-2021-44228"
+                "vulnerability",
+                f"{id_[:80]!r} is not a valid vulnerability ID; expected an ID such as CVE-2021-44228",
             )
         page, domains = parse_page(request), DomainScope(self._replica, request).domains()
         async with self._query_slots:

@@ -58,7 +58,7 @@ _WITHOUT_DOCUMENT: Final = {
     ),
 }
 _NOT_MATCHED: Final = Gap(
-    artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ, "the SBOM has not been matched yet"
+    artifact_pb2.EXPOSURE_UNKNOWN_NOT_READ, "the SBOM has not been matched against advisories yet"
 )
 
 

@@ -98,7 +98,7 @@ def read_advisory(content: bytes) -> Advisory:
     id_ = _get_field(record, "id", str)
     if not _ID.fullmatch(id_):
         raise InvalidAdvisory(
-            f"id: {id_[:40]!r} is not a valid advisory ID, such as 'GHSA-jfh8-c2jp-5v3q'"
+            f"id: {id_[:40]!r} is not a valid advisory ID; expected an ID such as 'GHSA-jfh8-c2jp-5v3q'"
         )
     schema = _get_field(record, "schema_version", str)
     if schema.partition(".")[0] not in ("", "1"):
@@ -226,7 +226,7 @@ def _parse_time_ms(record: dict[str, Any], name: str) -> int:
         time = time.astimezone(UTC) if time.tzinfo else time.replace(tzinfo=UTC)
     except (ValueError, OverflowError) as error:
         raise InvalidAdvisory(
-            f"{name}: {text[:40]!r} is not a valid timestamp, such as '2026-01-01T00:00:00Z'"
+            f"{name}: {text[:40]!r} is not a valid timestamp; expected a value such as '2026-01-01T00:00:00Z'"
         ) from error
     # The Go database uses year 1 for unset timestamps.
     return max(0, int(time.timestamp()) * 1000 + time.microsecond // 1000)

@@ -249,7 +249,7 @@ def check_transfer(context: CheckContext, domain: str) -> CheckResult:
         Severity.MEDIUM,
         since_ms,
         f"{record.master_of_record} has not transferred authority to {record.next_master}; writes are "
-        "blocked until it does",
+        "blocked until the transfer completes",
         f"souverixctl federation transfer-authority {domain} --to {record.next_master} --force --reason TEXT",
     )
     return CheckResult((condition,))

@@ -126,7 +126,7 @@ COMPONENT_GUARDED = AttentionKind(
 def check_guarded(node: CheckedNode) -> Iterator[Condition]:
     """Reports components that are omitted from the node's spec because changing them would be unsafe."""
     if guarded := sorted(node.drift.guarded.items()):
-        message = "; ".join(f"{name} keeps running unchanged: {reason}" for name, reason in guarded)
+        message = "; ".join(f"{name} was left unchanged: {reason}" for name, reason in guarded)
         yield node.condition(COMPONENT_GUARDED, node.now_ms, message, f"get drift {node.subject}")
 
 

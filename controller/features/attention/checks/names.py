@@ -85,8 +85,9 @@ def _node_collision_condition(
         subject,
         Severity.HIGH,
         collision.time.ToMilliseconds(),
-        f"node ID {node} is already used by another node, which hides this node from their common "
-        f"upstream controllers; enroll this machine under a new ID, then delete {node} on {controller}",
+        f"node ID {node} is already used by another node, so this node is not visible to controllers "
+        f"upstream of both nodes; enroll this machine under a new ID, then delete {node} on "
+        f"{controller}",
         f"souverixctl describe domain {home.domain}",
         nodes=1,
     )

@@ -126,8 +126,8 @@ def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
         since_ms = max(restored.values())
         message = (
             f"revision {history.target.id} delivers an earlier value of "
-            f"{summarize_names(sorted(restored), MAX_LISTED_SECRETS)}; "
-            "set a new value if the earlier one must no longer be used"
+            f"{summarize_names(sorted(restored), MAX_LISTED_SECRETS)}; set a new value if the earlier "
+            "value must no longer be used"
         )
         yield _policy_condition(
             SECRET_RESTORED, history, Severity.HIGH, since_ms, message, "rollout history"
@@ -185,7 +185,10 @@ def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Conditio
             return
         since_ms = max(since_ms, *inherited_ms)
     version_list = ", ".join(f"{field.component} {version}" for field, version in versions.items())
-    message = f"the inherited policies now provide at least {version_list}; delete this policy to follow them again"
+    message = (
+        f"the inherited policies now provide at least {version_list}; delete this policy to use the "
+        "inherited versions again"
+    )
     yield _policy_condition(
         ZONE_PATCH_OBSOLETE, history, Severity.LOW, since_ms, message, "delete policy"
     )

@@ -60,8 +60,8 @@ def check_rejected_release(node: CheckedNode) -> Iterator[Condition]:
 ARTIFACT_HELD_BACK = AttentionKind(
     attention_pb2.ATTENTION_KIND_ARTIFACT_HELD_BACK,
     weight=12,
-    title="An artifact in {domain} is held back",
-    group_title="{count} artifacts in {domain} are held back",
+    title="An artifact in {domain} is blocked",
+    group_title="{count} artifacts in {domain} are blocked",
     group_next_step="get artifacts --domain {domain}",
     has_start_time=False,
 )

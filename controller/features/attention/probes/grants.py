@@ -46,9 +46,9 @@ def probe_unknown_children(context: ProbeContext) -> Iterator[Condition]:
     for grant in context.signals.read(Grant):
         causes[grant.controller] = (
             (
-                f"the child presented a valid grant for domain {grant.domain} (key {grant.key.key_id}) "
-                "that this controller lost in a restore; admit the child only if it has not been retired "
-                "or revoked since"
+                f"the child presented a valid grant for domain {grant.domain} (key "
+                f"{grant.key.key_id}) that this controller lost in a restore; admit the child only if "
+                "it has not been retired or revoked in the meantime"
             ),
             admit_command(grant.controller),
         )

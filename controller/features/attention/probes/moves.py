@@ -19,8 +19,8 @@ CONFIRM_WITHIN_MS = 60_000
 MOVE_NOT_CLOSED = AttentionKind(
     attention_pb2.ATTENTION_KIND_MOVE_NOT_CLOSED,
     weight=15,
-    title="The move of {id} to {domain} is not closed",
-    group_title="{count} moves in {domain} are not closed",
+    title="The move of {id} to {domain} has not been finalized",
+    group_title="{count} domain moves in {domain} have not been finalized",
     group_next_step="get attention --kind move-not-closed --domain {domain}",
     from_log=False,
 )
@@ -54,8 +54,9 @@ def _check_open_writers(context: ProbeContext, move: DomainMove) -> Iterator[Con
             Severity.MEDIUM,
             end_ms,
             f"writes by {', '.join(move.open_writers)} in {move.source} are still being copied to "
-            f"{move.successor}; reconnect that controller so that it can confirm the move. If it is "
-            f"lost or untrusted, run `souverixctl federation move {move.source} --close`",
+            f"{move.successor}; reconnect each listed controller so that it can confirm the move. If "
+            f"a controller is lost or untrusted, run `souverixctl federation move {move.source} "
+            "--close`",
             f"souverixctl get move {move.source}",
         )
 

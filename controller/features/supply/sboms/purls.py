@@ -177,7 +177,9 @@ def read_range(text: str, package: Package) -> VersionRange:
         scheme_name, _, constraints = text[len("vers:") :].lower().partition("/")
         constraints, parse = text[len(text) - len(constraints) :], parse_constraints
         if not scheme_name or not constraints:
-            raise InvalidRange(f"{text[:80]!r} is not a valid vers URI, such as 'vers:deb/<1.2.3'")
+            raise InvalidRange(
+                f"{text[:80]!r} is not a valid vers URI; expected a value such as 'vers:deb/<1.2.3'"
+            )
     if constraints in ("", "*"):
         return every_version(scheme)
     if scheme_name != package.type:

@@ -23,7 +23,10 @@ def parse_components(document: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     """Yields the packages as CycloneDX components: one for each package URL. Raises `BadDocument`."""
     if document["spdxVersion"] != SPEC_VERSION:
         version = str(document["spdxVersion"])[:20]
-        raise BadDocument("SBOM_VERSION_UNKNOWN", f"spdxVersion {version!r} is not {SPEC_VERSION}")
+        raise BadDocument(
+            "SBOM_VERSION_UNKNOWN",
+            f"spdxVersion {version!r} is not supported; expected {SPEC_VERSION}",
+        )
     for path, package in _iter_objects(document, "packages", ""):
         # SPDX purposes match CycloneDX type names. Tools use both "-" and "_" as separators.
         purpose = _get_string(package, "primaryPackagePurpose", path, required=False)

@@ -220,7 +220,9 @@ class _RangeParser:
         """Parses one VERS constraint: an optional comparator, and a version that may be percent-encoded."""
         match = _CONSTRAINT.fullmatch(text)
         if match is None or (match[1] or "=") not in _COMPARISONS:
-            raise InvalidRange(f"{text[:80]!r} is not a valid constraint, such as '<1.2.3'")
+            raise InvalidRange(
+                f"{text[:80]!r} is not a valid constraint; expected a value such as '<1.2.3'"
+            )
         comparator, version = match[1] or "=", unquote(match[2])
         if self._notation.partial and _is_partial(version) and comparator in ("<", ">="):
             version = _format_version(_parse_numbers(version))
@@ -234,7 +236,8 @@ class _RangeParser:
             if not comma:
                 if not low or high or (opening, closing) != ("[", "]"):
                     raise InvalidRange(
-                        f"{match[0][:80]!r} is not a valid interval, such as '[1.0,2.0)' or '[1.5]'"
+                        f"{match[0][:80]!r} is not a valid interval; expected a value such as "
+                        "'[1.0,2.0)' or '[1.5]'"
                     )
                 yield (self._parse_bound("=", low),)
             else:
@@ -251,7 +254,8 @@ class _RangeParser:
             position = separator.end()
         if text[position:].strip():
             raise InvalidRange(
-                f"{text[position:].strip()[:80]!r} is not a valid interval, such as '[1.0,2.0)'"
+                f"{text[position:].strip()[:80]!r} is not a valid interval; expected a value such as "
+                "'[1.0,2.0)'"
             )
 
     def parse_conjunction(self, text: str) -> Conjunction:
@@ -268,7 +272,7 @@ class _RangeParser:
             match = _CONSTRAINT.match(text, position)
             if match is None:
                 raise InvalidRange(
-                    f"{text[position:][:80]!r} is not a valid constraint, such as '<1.2.3'"
+                    f"{text[position:][:80]!r} is not a valid constraint; expected a value such as '<1.2.3'"
                 )
             bounds.extend(self._expand_operator(match[1] or "", match[2]))
             position = match.end()

@@ -196,9 +196,7 @@ def get_audit(session: Session, **option_values: Any) -> None:
             raise BadInput("--on cannot be combined with --since or --until")
         option_values["start_time"], option_values["end_time"] = option_values["day"]
         day = f" on {option_values['start_time'].ToDatetime():%A, %Y-%m-%d} (UTC)"
-    empty_note = (
-        f"no matching audit entries{day}; the parent controller, if there is one, may have more"
-    )
+    empty_note = f"no matching audit entries{day}; the parent controller, if there is one, may have matching entries"
     request = audit_pb2.ListAuditEntriesRequest()
     if not send_list(session, request, option_values, COLUMNS, empty_note).entries:
         _check_spelling(session, request)
@@ -269,8 +267,8 @@ def export(session: Session, path: Path) -> None:
 )
 @option(
     "--accept-gap ID",
-    "Accept this gap from a known restore. The gap is still reported, but does not fail "
-    "verification. Repeatable.",
+    "ID of an audit log gap to accept, if a known restore caused it. The gap is still reported, but "
+    "does not fail verification. Repeatable.",
     "accepted_gaps",
     multiple=True,
 )

@@ -237,7 +237,9 @@ def _confirm_retirement(name: str) -> None:
 @click.command("transfer-authority", cls=Verb)
 @click.argument("domain", metavar="DOMAIN")
 @option("--to CONTROLLER", "The new master-of-record.", "to_controller", required=True)
-@option("--force", "Do not wait for the current master-of-record to release the domain.")
+@option(
+    "--force", "Do not wait for the current master-of-record to hand over authority for the domain."
+)
 @option("--reason TEXT", "Reason for the transfer. Required with --force.")
 @option("--wait", "Wait until the transfer is complete.")
 @options.wait_timeout_option("5m")

@@ -35,7 +35,7 @@ _quarantine_options = combined(
     option(
         "--quarantine-drift-score SCORE",
         "Quarantine nodes whose drift score reaches this value; 0 disables the rule. A domain that "
-        "sets any quarantine rule does not inherit the others.",
+        "sets any quarantine rule does not inherit any quarantine rules.",
         "quarantine__drift_score",
         type=click.IntRange(0, 2**32 - 1),
     ),
@@ -172,8 +172,8 @@ DOMAINS = Resource(
         ),
         option(
             "--conflict-strategy",
-            "How future conflicts are decided: in favour of the later write or of the "
-            "master-of-record. Default for a new domain: last-write-wins.",
+            "Conflict resolution strategy: either the latest write or the master-of-record's write "
+            "wins. Applies to future conflicts. Default for a new domain: last-write-wins.",
             type=options.EnumChoice(domain_pb2.ConflictStrategy),
         ),
         _quarantine_options,

@@ -66,14 +66,14 @@ def list_outages(session: Session, **option_values: Any) -> None:
 @domain_argument
 @option(
     "--started-before TIME",
-    "Show the last outage that started by this time: 2026-02-27T03:45:00Z, or a relative duration "
-    "such as 3d. Default: the most recent outage.",
+    "Show the last outage that started at or before this time: 2026-02-27T03:45:00Z, or a relative "
+    "duration such as 3d. Default: the most recent outage.",
     "time",
     type=time_ago,
 )
 @option(
     "--limit N",
-    "Maximum number of decisions; 0 means all.",
+    "Maximum number of decisions to show; 0 means all.",
     type=click.IntRange(min=0),
     default=1000,
 )
@@ -104,8 +104,8 @@ def _show_report(session: Session, report: outage_pb2.ExplainOutageResponse) -> 
     for gap in report.gaps:
         print_line(f"incomplete: {gap}")
     for is_upstream, side in (
-        (False, f"{outage.controller} and downstream"),
-        (True, f"{outage.parent_controller} and upstream"),
+        (False, f"{outage.controller} and its downstream controllers"),
+        (True, f"{outage.parent_controller} and its upstream controllers"),
     ):
         decisions = [decision for decision in report.decisions if decision.upstream == is_upstream]
         print_heading(f"Decisions at {side}", decisions)

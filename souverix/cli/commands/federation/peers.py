@@ -232,9 +232,9 @@ def _format_retention(retention: controller_pb2.RetainedHistory, domains: Contai
     """Formats a history retention setting, flagging a domain that is not in `domains` as a possible typo."""
     subject = f"history of {retention.domain}" if retention.domain else "history"
     if retention.domain and retention.domain not in domains:
-        subject += " (not in the tree below)"
+        subject += " (not in the domain tree)"
     if retention.hold:
-        return f"{subject}: retention hold, nothing is deleted"
+        return f"{subject}: retention hold in effect; deletion is suspended"
     return f"{subject}: reports {retention.reports_days:g}d, state {retention.state_days:g}d"
 
 

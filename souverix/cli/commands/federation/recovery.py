@@ -29,12 +29,13 @@ MEMBER_COLUMNS: Columns = {
 @click.command("confirm-membership", cls=Verb)
 @option(
     "--admit CONTROLLER",
-    "Trust a child that joined after the backup, and has presented its grant. Repeatable.",
+    "Admit a child controller that joined after the backup was taken. The child must have presented "
+    "its membership grant. Repeatable.",
     multiple=True,
 )
 @option(
     "--exclude CONTROLLER",
-    "Retire this controller's domain and its subtree. This cannot be undone. Repeatable.",
+    "Retire the specified controller's domain and its subtree. This cannot be undone. Repeatable.",
     multiple=True,
 )
 @option(

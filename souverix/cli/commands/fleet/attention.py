@@ -63,7 +63,7 @@ ATTENTION_ITEMS = Resource(
     example="0123456789abcdef",
 )
 ATTENTION_ITEMS.add_describe(
-    "This includes examples, a score breakdown, and who acknowledged the item."
+    "The output includes example resources, a score breakdown, and who acknowledged the item."
 )
 add_wait(ATTENTION_ITEMS, "delete")
 
@@ -126,7 +126,8 @@ def get_attention(session: Session, name: str, **option_values: Any) -> None:
                 enum_name(attention_pb2.AttentionKind.DESCRIPTOR, k) for k in reply.unknown_kinds
             )
             session.output.note(
-                f"these kinds are not available in a point-in-time view: {', '.join(map(options.to_kebab_case, kinds))}"
+                "these attention item kinds are not available in a point-in-time view: "
+                f"{', '.join(map(options.to_kebab_case, kinds))}"
             )
 
 

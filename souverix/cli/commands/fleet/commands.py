@@ -173,9 +173,9 @@ _issue_options = combined(
     ),
     option(
         "--ttl DURATION",
-        "Time until the command expires, up to 30d. Default: 5m, plus the wait for any syncs and "
-        "scheduled connections needed to reach the targets within the next 25h (1h with "
-        "--at-most-once).",
+        "Time until the command expires, up to 30d. Default: 5m plus the expected delivery delay "
+        "from periodic syncs and scheduled connections. Delays over 25h (1h with --at-most-once) are "
+        "ignored.",
         type=parse_duration,
     ),
     option(

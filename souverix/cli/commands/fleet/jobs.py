@@ -57,7 +57,7 @@ JOBS = Resource(
         strategy_options,
         option(
             "--ttl DURATION",
-            "Stop starting the job on additional nodes after this long. Default: 7d.",
+            "Time until the job expires. An expired job does not start on any more nodes. Default: 7d.",
             type=parse_duration,
         ),
         option("--override-constraints REASON", options.OVERRIDE_HELP),

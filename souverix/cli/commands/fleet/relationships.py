@@ -71,7 +71,7 @@ RELATIONSHIPS = Resource(
 RELATIONSHIPS.add_get()
 RELATIONSHIPS.add_describe()
 RELATIONSHIPS.add_set("--description 'primary path'")
-RELATIONSHIPS.add_delete("Its ID can be reused.")
+RELATIONSHIPS.add_delete("The relationship ID can be reused.")
 add_edit(RELATIONSHIPS)
 add_label(RELATIONSHIPS)
 add_wait(RELATIONSHIPS, "delete")

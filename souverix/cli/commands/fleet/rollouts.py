@@ -54,7 +54,7 @@ ROLLOUTS = Resource(
         Wide("STABLE"): "stable_revision",
     },
 )
-ROLLOUTS.add_get("A rollout is named after its policy.")
+ROLLOUTS.add_get("Each rollout has the same name as its policy.")
 ROLLOUTS.add_describe()
 add_wait(ROLLOUTS, "state=COMPLETED")
 
@@ -179,7 +179,10 @@ def _add_action(
     @group.command(verb, help=f"{help_text}\n\n\b\n{example}")
     @POLICIES.argument
     @_job_option
-    @option("--revision REVISION", "Fail unless the command applies to this revision.")
+    @option(
+        "--revision REVISION",
+        "Expected revision. The command fails if it would apply to a different revision.",
+    )
     @reason
     @options.change_options
     def run(session: Session, name: str, targets_job: bool, **option_values: Any) -> None:
@@ -238,8 +241,9 @@ _add_action(
 _add_action(
     "override",
     "marked as an emergency",
-    "Let the latest revision ignore maintenance windows, constraints and freezes. Overriding a freeze requires the"
-    " operator role in its domain, unless it allows local emergencies.",
+    "Let the latest revision ignore maintenance windows, constraints and freezes. Overriding a "
+    "freeze requires the operator role in the domain that declared the freeze, unless the freeze "
+    "allows local emergency overrides.",
     options.required_reason_option,
 )
 
@@ -248,7 +252,8 @@ _add_action(
 @POLICIES.argument
 @option(
     "--to-revision REVISION",
-    "The revision to restore. Default: the previous one that has different content and was not aborted.",
+    "The revision to restore. Default: the most recent earlier revision that has different content "
+    "and was not aborted.",
     "revision",
 )
 @option(

@@ -435,7 +435,8 @@ def write_summary(session: Session, name: str, path: str) -> None:
     _, artifact = ARTIFACTS.fetch(session, name)
     if not artifact.verdict.summary or artifact.verdict_stale:
         raise BadInput(
-            f"{options.short_name(name)} has no valid summary: its state is {_format_verdict_state(artifact.verdict)}",
+            f"{options.short_name(name)} has no valid verification summary: its state is "
+            f"{_format_verdict_state(artifact.verdict)}",
             f"for details, run: souverixctl get verdict {options.short_name(name)}",
         )
     if path == "-":
@@ -522,7 +523,7 @@ POLICIES = Resource(
 )
 POLICIES.add_describe(
     "A supply policy defines a domain's trusted signers and required evidence. It is combined with "
-    "the policies of ancestor domains: the strictest gate and all requirements apply."
+    "the policies of ancestor domains: the strictest enforcement mode and all requirements apply."
 )
 add_edit(POLICIES)
 POLICIES.add_set(

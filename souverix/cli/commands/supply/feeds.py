@@ -47,7 +47,10 @@ def list_feeds(session: Session, **option_values: Any) -> None:
     \b
     souverixctl get feeds
     """
-    empty_note = "no feeds; import one on this controller or upstream with `souverixctl create advisories FILE`"
+    empty_note = (
+        "no advisory feeds; import advisories on this controller or upstream with `souverixctl create "
+        "advisories FILE`"
+    )
     reply = listing.send_list(
         session, advisory_feed_pb2.ListFeedsRequest(), option_values, FEED_COLUMNS, empty_note
     )

@@ -65,9 +65,13 @@ VEX_DOCUMENTS = Resource(
     },
     warning=lambda document, option_values: _format_problems(document),
 )
-VEX_DOCUMENTS.add_get("PROBLEM explains why a document or some of its statements are ignored.")
+VEX_DOCUMENTS.add_get(
+    "The PROBLEM column explains why a document or some of its statements are ignored."
+)
 VEX_DOCUMENTS.add_describe()
-VEX_DOCUMENTS.add_delete("Earlier statements in other documents take effect again.")
+VEX_DOCUMENTS.add_delete(
+    "After deletion, any statements that this document superseded take effect again."
+)
 
 
 @verbs.create.command("vex-document")
@@ -148,4 +152,4 @@ EXEMPTIONS.add_get(
 EXEMPTIONS.add_describe()
 EXEMPTIONS.add_create("--vulnerability CVE-2021-44228 --reason 'lookups disabled' --duration 30d")
 EXEMPTIONS.add_set("--duration 14d --reason 'fix is being tested'")
-EXEMPTIONS.add_delete("The vulnerability is reported again.")
+EXEMPTIONS.add_delete("After deletion, the vulnerability is no longer suppressed.")

@@ -130,7 +130,7 @@ def create_binding(session: Session, name: str, **option_values: Any) -> None:
 BINDINGS.add_get()
 BINDINGS.add_describe()
 BINDINGS.add_set("--member user:alice --member group:noc@corp")
-BINDINGS.add_delete("All of its members lose the role.")
+BINDINGS.add_delete("All members of the binding lose the role.")
 add_edit(BINDINGS)
 add_label(BINDINGS)
 add_wait(BINDINGS, "delete")

@@ -121,7 +121,7 @@ def set_baseline(session: Session, name: str, digest: str | None, **option_value
     if not measurements_digest:
         raise BadInput(
             f"no attestation recorded for node {id}",
-            f"request one with `souverixctl create attestation {id} --wait`",
+            f"request an attestation with `souverixctl create attestation {id} --wait`",
         )
     request = attestation_pb2.AcceptMeasurementsRequest(
         name=name, measurements_digest=measurements_digest
@@ -149,13 +149,14 @@ add_edit(POLICIES)
 @POLICIES.argument
 @option(
     "--pin REGISTER",
-    "Trust the first value of this register on each node, and expect it from then on. Repeatable.",
+    "Pin this measurement register to the first value that each node reports (trust on first use). "
+    "Repeatable.",
     "pinned_registers",
     multiple=True,
 )
 @option(
     "--allow REGISTER=DIGEST",
-    "Allow this value for a register. Only the allowed values are accepted. Repeatable.",
+    "Allow this value for a measurement register. All other values are rejected. Repeatable.",
     "allowed",
     multiple=True,
 )
@@ -262,7 +263,7 @@ def _wait_for_attestation(session: Session, name: str, requested_ns: int, timeou
         raise ClientError(
             f"node {options.short_name(name)} is UNKNOWN: no attestation policy defines its expected "
             "measurements",
-            "define one with `souverixctl set attestation-policy`",
+            "define a policy with `souverixctl set attestation-policy`",
         )
     if entry.state != supply_chain_pb2.INTEGRITY_STATE_VERIFIED:
         raise ClientError(

@@ -52,7 +52,7 @@ def format_renewal_warning(revocation: revocation_pb2.Revocation) -> str:
         consequence = (
             "renewals of this certificate are also revoked if they list it as a predecessor. A "
             "certificate lists only the original and its last 15 predecessors, so an attacker who "
-            "has renewed it more often may still have a valid certificate"
+            "has renewed it more than 15 times may still have a valid certificate"
         )
     return (
         f"{consequence}; to revoke all certificates for this identity, run: souverixctl pki revoke "

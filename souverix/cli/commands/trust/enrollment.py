@@ -218,8 +218,8 @@ TOKENS.add_delete(
     method="Revoke",
 )
 ENROLLMENTS.add_get(
-    "KEY shows the start of the machine's key fingerprint (for a TPM, the endorsement key). A "
-    "machine that is awaiting approval prints the same digits."
+    "The KEY column shows the start of the machine's key fingerprint (for a TPM, the endorsement "
+    "key). A machine that is awaiting approval prints the same digits."
 )
 ENROLLMENTS.add_describe()
 add_wait(ENROLLMENTS, "stage=PENDING")
@@ -230,8 +230,8 @@ def add_approval_commands(group: Verbs) -> None:
     ENROLLMENTS.add_action(
         group,
         "Approve",
-        "The machine then receives its certificate. Before approving, check that the key in `get "
-        "enrollments` matches the key printed on the machine.",
+        "Once approved, the machine receives its certificate. Before approving, check that the key "
+        "in `get enrollments` matches the key printed on the machine.",
     )
     ENROLLMENTS.add_action(
         group,

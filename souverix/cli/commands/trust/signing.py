@@ -92,7 +92,7 @@ _key_options = combined(
 @option("--digest DIGEST", "Release digest, such as an image digest, instead of --payload.")
 @option(
     "--rollback-from N",
-    "Allow nodes whose highest counter is at most N to roll back to this release.",
+    "Allow a node to roll back to this release if its highest anti-rollback counter is at most N.",
     type=_COUNTER,
 )
 @_key_options
@@ -169,11 +169,11 @@ group = Verbs(
 
 @group.command("sign", short_help="Sign the next generation of pins. Works offline.")
 @click.argument("file", metavar="FILE", type=options.FILE)
-@_file_option("--previous FILE", "Pins file of the previous generation.", required=True)
+@_file_option("--previous FILE", "Signer pins file from the previous generation.", required=True)
 @_key_options
 @_file_option(
     "--out FILE",
-    "Output file for the signed succession. If the file exists, your signature is added to it.",
+    "Output file for the signed pin update. If the file exists, your signature is added to it.",
     required=True,
 )
 def sign_pins(
