@@ -211,15 +211,16 @@ async def explain_value(
     reply = await client.call(
         node_pb2.ExplainNodeRequest(name=f"nodes/{path['node']}", field=query.get("field", "mode"))
     )
+    node = (await client.call(node_pb2.GetNodeRequest(name=f"nodes/{path['node']}"))).node
     values = {
-        "node": path["node"],
+        "node": node.id,
         "reply": reply,
         "value": MessageToDict(reply.value) if reply.HasField("value") else "not set",
         "chain": [
             (enum_label(link, "role"), event_row(link.event), link.note) for link in reply.chain
         ],
     }
-    return PageView("why", "Value origin", values)
+    return PageView("why", "Value origin", values, node.domain)
 
 
 def _build_timelines(
