@@ -53,10 +53,14 @@ def test_skipped_signature_check_is_detected(
     [
         # A node is shown live that did not prove itself, or whose backlog is not what it recorded.
         ("link", "tests.hostile.links.Ed25519Verifier.verify", lambda *_: True),
-        ("link", "controller.nodelink.staging.Staging.verify_final_signature", lambda *_: None),
+        (
+            "link",
+            "controller.nodelink.staging.StagedBacklog.verify_final_signature",
+            lambda *_: None,
+        ),
         (
             "deposit",
-            "controller.nodelink.staging.Staging.verify_custody_signature",
+            "controller.nodelink.staging.StagedBacklog.verify_custody_signature",
             lambda *_: None,
         ),
         ("token", "jwt.api_jws.PyJWS._verify_signature", lambda *_, **__: None),
