@@ -63,7 +63,7 @@ class TrustConcern(enum.Enum):
     CERTIFICATE_REVOKED = 0.0, "the node's latest certificate is revoked"
     AUTHORITY_REVOKED = 0.0, "a CA in the node's certificate chain is revoked or withdrawn"
     ISOLATED = 0.0, "the node is quarantined, in emergency decommissioning, or retired"
-    AGENT_REFUSED = (
+    AGENT_REJECTED = (
         0.25,
         (
             "an agent claiming to be this node was rejected (duplicate agent, wrong key or altered backlog)"
@@ -166,7 +166,7 @@ def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> T
     if get_lifecycle_stage(bodies.get(LIFECYCLE)) in ISOLATED:
         concerns |= TrustConcern.ISOLATED.bit
     if incident is not None and not incident.HasField("resolve_time"):
-        concerns |= TrustConcern.AGENT_REFUSED.bit
+        concerns |= TrustConcern.AGENT_REJECTED.bit
     chain = bodies.get(TRUST_CHAIN)
     issuer = node_certificate_issuer(facts, domain, subject, chain)
     if is_node_revoked(facts, issuer.partition("/")[0] or domain, subject, chain):

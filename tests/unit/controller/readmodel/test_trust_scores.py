@@ -105,7 +105,7 @@ def scene(certificate_tree: CertificateTree) -> Scene:
             aspects.RECONNECT_INCIDENT,
             {"kind": "INCIDENT_KIND_DUPLICATE_AGENT"},
             0.25,
-            "AGENT_REFUSED",
+            "AGENT_REJECTED",
         ),
         (aspects.INVENTORY, {"hardware": {"serial": "S-2"}}, 0.25, "HARDWARE_MISMATCH"),
         (aspects.INVENTORY, {}, 0.75, "HARDWARE_UNKNOWN"),
