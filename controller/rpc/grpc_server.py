@@ -31,8 +31,7 @@ class GenericRegistration:
     """Registers services as generic handlers, which are looked up by name for every RPC.
 
     For registered methods, gRPC's asyncio server sets up one wait per method and repeats this for every RPC. With 70
-    methods, that is a quarter of the cost of an empty RPC. Only the services in `DEDICATED_QUEUE_SERVICES` use registered
-    methods.
+    methods, that is a quarter of the cost of an empty RPC. Only `DEDICATED_QUEUE_SERVICES` use registered methods.
     """
 
     def __init__(self, servers: Sequence[grpc.aio.Server]) -> None:

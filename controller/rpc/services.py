@@ -49,8 +49,9 @@ class Services:
         self._methods: dict[str, tuple[MethodDescriptor, Handler]] = {}
 
     def add(self, file: FileDescriptor, *parts: ServicePart, to: Sequence[grpc.aio.Server]) -> None:
-        """Adds the service in `file` to the servers in `to`. Raises `NotImplementedError` if a method has no
-        handler.
+        """Registers the service defined in `file` with the servers in `to`.
+
+        Raises `NotImplementedError` if a method has no handler.
         """
         handlers = {}
         (service,) = file.services_by_name.values()

@@ -1,12 +1,12 @@
-"""Binds the resume tokens of all watches to the history of the log, so that no token survives a restore.
+"""Ties watch resume tokens to the log's history, so that a restore invalidates them.
 
 A restored log reuses offsets. If a client has seen commits up to 120, and a log that was restored to 100 grows to 130,
-resuming at 120 would skip 20 new commits and keep 20 lost ones. Every token therefore ends with an anchor: the
-incarnation, length and chain hash of the log when the token was sent. All replicas share these, so failovers and
-restarts keep tokens valid.
+resuming at 120 would skip 20 new commits and keep 20 lost ones. Every token therefore ends with an anchor: a suffix
+with the incarnation, length and chain hash of the log when the token was sent. These values are the same on all
+replicas, so tokens remain valid across failovers and restarts.
 
-The hash also distinguishes two restores of one backup, which can have the same incarnation. The anchor is the head,
-and not the token's own position, because a watch that lags already sends the latest state of each item.
+The hash also distinguishes two restores of one backup, which can have the same incarnation. The anchor describes the
+log head rather than the token's own position, because even a lagging watch sends the latest state of each item.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from controller.rpc.watches import token_expired_error
 
 _ANCHORED_TOKEN = re.compile(r"([^.]+)\.([0-9]{1,20}\.([0-9]{1,20})\.[0-9a-f]+)")
 
-#: An anchor detects accidents and grants nothing, so a prefix of the hash is enough.
+#: The anchor is not a security mechanism, so a short hash prefix is enough.
 _HASH_PREFIX_BYTES = 8
 
 
@@ -42,7 +42,8 @@ class TokenAnchors:
         request: Any,
         caller: Caller,
     ) -> AsyncGenerator[Any, None]:
-        """Yields the responses of a watch `handler`, which only sees tokens without anchors.
+        """Wraps a watch handler, verifying the log anchor of the incoming resume token and adding one to outgoing
+        tokens.
 
         Raises `InvalidField` for a malformed token, `ServiceError` for a token from a different log history, or
         `LogError`.
@@ -51,13 +52,13 @@ class TokenAnchors:
             request.resume_token = await self._verify(request.resume_token)
         async with aclosing(handler(request, caller)) as responses:
             async for response in responses:
-                holder = response if hasattr(response, "resume_token") else response.bookmark
-                if holder.resume_token:
-                    holder.resume_token += f".{self._current_anchor()}"
+                token_message = response if hasattr(response, "resume_token") else response.bookmark
+                if token_message.resume_token:
+                    token_message.resume_token += f".{self._current_anchor()}"
                 yield response
 
     async def _verify(self, token: str) -> str:
-        """Verifies a token's anchor and returns the token without it."""
+        """Checks that a resume token belongs to this log's history, and returns the token without its anchor suffix."""
         match = _ANCHORED_TOKEN.fullmatch(token)
         if match is None:
             raise invalid_token_error("resume_token")

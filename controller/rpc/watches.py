@@ -57,8 +57,8 @@ class WatchEvent(Generic[R]):
 
 def to_watch_response(event: WatchEvent[Any], response: type[Reply]) -> Reply:
     """Converts a watch event to a response with `resume_token` and one of `bookmark`, `deleted` or `changed`."""
-    kind: Any = response
-    reply: Any = kind(resume_token=event.token)
+    response_class: Any = response
+    reply: Any = response_class(resume_token=event.token)
     if not event.item:
         reply.bookmark = True
     elif event.resource is None:
@@ -193,7 +193,7 @@ class Watch(Generic[R]):
     def _is_newer(self, key: Key, offset: int) -> bool:
         """Returns whether a key may have changed at or after `offset`.
 
-        Always True for concurrent values, because a timestamp cap can change their winner without a write.
+        Always True for a key with concurrent values, because a clock skew correction can change which value wins.
         """
         siblings = self._state.siblings(key)
         if len(siblings) > 1:
@@ -266,8 +266,12 @@ def fully_applied_offset(state: FederationState, lanes: Collection[Lane] = tuple
     """
     offset = state.next_offset
     for stream, stream_state in state.streams.items():
-        is_awaited = stream_state.waiting and not stream_state.quarantine_reason
-        if is_awaited and stream.lane in lanes and stream.domain not in state.authority.retired:
+        has_pending_events = stream_state.waiting and not stream_state.quarantine_reason
+        if (
+            has_pending_events
+            and stream.lane in lanes
+            and stream.domain not in state.authority.retired
+        ):
             first_pending = stream_state.index.find_offset(stream_state.applied + 1)
             if first_pending is not None and first_pending < offset:
                 offset = first_pending

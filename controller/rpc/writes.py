@@ -117,14 +117,14 @@ def _add_receipts(reply: Any, receipt: WriteReceipt, *, is_preview: bool) -> Non
 async def _execute(
     replica: Replica, reviews: dict[ReviewedRelease, str], call: WriteCall
 ) -> LocalWriteResult | ForwardedWriteResult:
-    """Executes a write, retrying after each required release review. Every retry adds at least one review."""
+    """Executes a write. If it needs vulnerability reviews, runs them and retries the write."""
     while True:
         try:
             return await replica.writer.execute(call)
-        except ReviewNeeded as needed:
-            review = replica.release_review
-            for release in needed.releases:
-                reviews[release] = await review.rejection_reason(release) if review else ""
+        except ReviewNeeded as review_request:
+            reviewer = replica.release_review
+            for release in review_request.releases:
+                reviews[release] = await reviewer.rejection_reason(release) if reviewer else ""
 
 
 async def write_as_parent(
@@ -156,14 +156,14 @@ async def write_as_parent(
     return await write(replica, request, caller, parent, resource, decide_with_authority, show)
 
 
-def generate_id(caller: Caller, request_id: str, digits: int, *more: object) -> str:
+def generate_id(caller: Caller, request_id: str, digits: int, *discriminators: object) -> str:
     """Returns an ID of `digits` hex digits, derived from `request_id` if it is set and random otherwise.
 
-    `more` distinguishes multiple IDs for the same request.
+    `discriminators` distinguish multiple IDs generated for the same request.
     """
     if not request_id:
         return secrets.token_hex(digits // 2)
-    preimage = "\0".join(map(str, (caller.principal, request_id, *more)))
+    preimage = "\0".join(map(str, (caller.principal, request_id, *discriminators)))
     return hashlib.sha256(preimage.encode()).hexdigest()[:digits]
 
 

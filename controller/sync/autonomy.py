@@ -19,7 +19,7 @@ from federation.rules.authority import AutonomyPermission
 def is_autonomy_restricted(
     replica: Replica, permissions: Iterable[AutonomyPermission] = AutonomyPermission
 ) -> bool:
-    """Returns whether this controller is missing any of `permissions` and is overdue for contact with its parent."""
+    """Returns whether this controller is unexpectedly disconnected from its parent and lacks any of `permissions`."""
     config, table = replica.config, replica.state.authority
     record = table.records.get(config.controller.domain)
     if record is None or not record.parent:

@@ -53,12 +53,14 @@ class ChildBudgets:
         finally:
             self._store(self._encode_usage())
 
-    def _store(self, children: bytes) -> None:
-        if children == self._stored:
+    def _store(self, encoded_usage: bytes) -> None:
+        if encoded_usage == self._stored:
             return
         try:
-            write_durably(self._file, b'{"time_ms": %d, "children": %s}' % (wall_ms(), children))
-            self._stored = children
+            write_durably(
+                self._file, b'{"time_ms": %d, "children": %s}' % (wall_ms(), encoded_usage)
+            )
+            self._stored = encoded_usage
         except OSError as error:
             fields = {"path": str(self._file), "error": str(error)}
             _log.warning("failed to persist the quota usage of child controllers", extra=fields)
@@ -78,7 +80,7 @@ class ChildBudgets:
         now_ms = monotonic_ms()
         return json.dumps(
             {
-                controller: [(*use.measure, round(use.used)) for use in budget.usage(now_ms)]
+                controller: [(*usage.measure, round(usage.used)) for usage in budget.usage(now_ms)]
                 for controller, budget in self._budgets.items()
             }
         ).encode()
@@ -88,10 +90,10 @@ class ChildBudgets:
         try:
             stored = json.loads(self._file.read_bytes())
             since_ms = monotonic_ms() - max(0, wall_ms() - stored["time_ms"])
-            for controller, uses in stored["children"].items():
+            for controller, entries in stored["children"].items():
                 usage = {
-                    LimitMeasure(DataCategory(data), in_bytes): float(amount)
-                    for data, in_bytes, amount in uses
+                    LimitMeasure(DataCategory(category), in_bytes): float(amount)
+                    for category, in_bytes, amount in entries
                 }
                 self._budgets[controller] = self._create_budget(controller, usage, since_ms)
         except FileNotFoundError:

@@ -56,7 +56,7 @@ MAX_MESSAGE_BYTES = 4 * 1024 * 1024
 #: Delay before retrying the switch to a renewed certificate.
 CERTIFICATE_SWITCH_RETRY_S = 15.0
 
-#: Timeout for presenting the grant, in seconds. The largest one takes almost five minutes at 9.6 kbit/s.
+#: Timeout for sending the membership grant to the parent. The largest grant takes almost five minutes at 9.6 kbit/s.
 PRESENT_GRANT_TIMEOUT_S = 300.0
 
 #: With TLS, the parent rejects the certificate before a session exists, so these errors are mapped to goodbye reasons.
@@ -114,7 +114,7 @@ class ParentDialer:
         return [self._notice] if self._notice is not None else []
 
     def rejections(self) -> list[UnknownToParent]:
-        """Returns why the parent last rejected this controller as unknown, unless it has recognized it since."""
+        """Returns the last "unknown controller" rejection from the parent, or an empty list if it no longer applies."""
         is_connected = self._links.link_up(self._parent.controller)
         return [] if is_connected or self._rejection is None else [self._rejection]
 
@@ -185,8 +185,8 @@ class ParentDialer:
             await cancel_and_wait(current.task)
 
     def _start_attempt(self, journal: Journal, strategy: EffectiveSyncStrategy) -> _SessionAttempt:
-        reloaded = self._replica.credentials
-        credentials = reloaded.current if reloaded is not None else None
+        credential_source = self._replica.credentials
+        credentials = credential_source.current if credential_source is not None else None
         self._renewed.clear()
         driver = self._create_driver(journal, strategy)
         return _SessionAttempt(
@@ -200,17 +200,18 @@ class ParentDialer:
 
         If the new session fails, the current one is kept and the switch is retried later.
         """
-        successor = self._start_attempt(journal, strategy)
-        live = asyncio.create_task(successor.driver.live.wait())
+        new_attempt = self._start_attempt(journal, strategy)
+        established_task = asyncio.create_task(new_attempt.driver.live.wait())
         try:
             # No timeout is needed, because the new session closes itself if the parent does not respond.
             await asyncio.wait(
-                {live, successor.task, current.task}, return_when=asyncio.FIRST_COMPLETED
+                {established_task, new_attempt.task, current.task},
+                return_when=asyncio.FIRST_COMPLETED,
             )
         finally:
-            live.cancel()
-        if not successor.driver.live.is_set():
-            await cancel_and_wait(successor.task)
+            established_task.cancel()
+        if not new_attempt.driver.live.is_set():
+            await cancel_and_wait(new_attempt.task)
             await asyncio.wait({current.task}, timeout=CERTIFICATE_SWITCH_RETRY_S)
             self._renewed.set()
             return current
@@ -218,7 +219,7 @@ class ParentDialer:
         _log.info("switched the parent link to the renewed certificate")
         current.driver.close(sync_pb2.GOODBYE_REASON_REPLACED, "the certificate was renewed")
         await cancel_and_wait(current.task)
-        return successor
+        return new_attempt
 
     def _create_driver(self, journal: Journal, strategy: EffectiveSyncStrategy) -> SessionDriver:
         config = self._replica.config
@@ -311,7 +312,7 @@ class ParentDialer:
         )
 
     async def _present_grant(self, channel: grpc.aio.Channel) -> str:
-        """Presents the grant to a parent that does not know this controller. Returns the outcome, for operators."""
+        """Sends proof of membership to a parent that does not recognize this controller. Returns a status message."""
         controller, parent = self._replica.config.controller, self._parent.controller
         grant = await search_log(
             self._replica, read_grant(self._replica.state, controller.domain, parent)

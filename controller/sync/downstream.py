@@ -89,14 +89,16 @@ class DownstreamBatcher:
         frequency_s, now_s = self._section.frequency_s, time.monotonic()
         if not frequency_s:
             return False
-        is_open = now_s < self._open_until_s or self.session.last_in_sync_ms is None
-        if is_open or now_s >= self._due_s:
+        is_batching_suspended = now_s < self._open_until_s or self.session.last_in_sync_ms is None
+        if is_batching_suspended or now_s >= self._due_s:
             self._due_s = now_s + frequency_s
             return False
         return self.session.debt(0).events > 0
 
     def due_in_s(self, behind_ms: int) -> float | None:
-        """Returns the seconds until the next batch, or None if batching does not account for a lag of `behind_ms`."""
+        """Returns the seconds until the next batch, or None if the child's lag (`behind_ms`) is not caused by
+        batching.
+        """
         frequency_s = self._section.frequency_s
         is_planned = frequency_s and 0 < behind_ms / 1000 <= frequency_s + grace_s(frequency_s)
         return max(0.0, self._due_s - time.monotonic()) if is_planned else None

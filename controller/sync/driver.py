@@ -183,7 +183,7 @@ class SessionDriver:
 
     @property
     def peer_clock_ms(self) -> int | None:
-        """The estimate of the peer's clock that is closest to the local clock, in Unix milliseconds, or None."""
+        """The peer's estimated time in Unix milliseconds, assuming the smallest possible skew, or None if unknown."""
         return self.session.heartbeats.peer_clock_ms(monotonic_ms(), wall_ms())
 
     @property
@@ -192,10 +192,10 @@ class SessionDriver:
         in_sync_ms = self.session.last_in_sync_ms
         return None if in_sync_ms is None else wall_ms() - (monotonic_ms() - in_sync_ms)
 
-    def inherit_in_sync_period(self, earlier: SessionDriver) -> None:
-        """Carries over the in-sync period from a session with the same replica, since the link never went down."""
-        if earlier.session.peer_replica == self.session.peer_replica:
-            self.in_sync_period = earlier.in_sync_period
+    def inherit_in_sync_period(self, previous_driver: SessionDriver) -> None:
+        """Copies the in-sync period from the session that this one replaces, if both have the same peer replica."""
+        if previous_driver.session.peer_replica == self.session.peer_replica:
+            self.in_sync_period = previous_driver.in_sync_period
 
     def send(self, frame: sync_pb2.Frame) -> None:
         """Sends a frame that is not part of event replication."""
@@ -219,7 +219,9 @@ class SessionDriver:
         self._schedule_wake()
 
     def request_flush(self) -> None:
-        """Asks a batching parent to flush, and treats it as out of sync until it reports otherwise."""
+        """Asks the parent to send its batched changes now. The parent is considered out of sync until it has
+        done so.
+        """
         if self.live.is_set() and self.session.peer_hello.batches_changes:
             self.session.peer_in_sync = False
             self.send(sync_pb2.Frame(flush={}))
@@ -247,6 +249,7 @@ class SessionDriver:
         self._mark_closed()
 
     def _execute(self, effects: Iterable[Effect]) -> None:
+        """Performs the I/O actions that the session state machine has requested."""
         for effect in effects:
             if isinstance(effect, Send):
                 self._enqueue(effect.frame, is_backlog=effect.is_backlog)
@@ -324,16 +327,16 @@ class SessionDriver:
             self._execute(self.session.tick(monotonic_ms(), self._read_clock()))
             self._announce_in_sync()
 
-    async def _read(self, reading: ReadLog) -> None:
+    async def _read(self, read_request: ReadLog) -> None:
         try:
             commits = await self._replica.read_commits(
-                reading.first_offset, READ_BYTES, control_only=reading.control_only
+                read_request.first_offset, READ_BYTES, control_only=read_request.control_only
             )
         except LogError as error:
             self._fail(f"failed to read the event log: {error}")
             return
         if not commits:
-            self._fail(f"the log is missing commit {reading.first_offset}")
+            self._fail(f"the log is missing commit {read_request.first_offset}")
             return
         self._execute(self.session.on_log_read(commits, monotonic_ms()))
         self._announce_in_sync()
@@ -345,7 +348,12 @@ class SessionDriver:
         """
         scope = self.session.scope
         self._links.on_runs_received(
-            self, [r for r in effect.runs if scope.is_unambiguous(r.stream.domain)]
+            self,
+            [
+                received_run
+                for received_run in effect.runs
+                if scope.is_unambiguous(received_run.stream.domain)
+            ],
         )
         verified_runs = [self._verifier.verify_run(run) for run in effect.runs]
 
@@ -426,6 +434,7 @@ class SessionDriver:
             asyncio.get_running_loop().call_soon(self._wake)
 
     def _wake(self) -> None:
+        """Notifies the session of the commits applied since the last wake-up."""
         self._wake_scheduled = False
         tree_changed, self._tree_changed = self._tree_changed, False
         only_reports, self._only_reports = self._only_reports, True

@@ -1,7 +1,7 @@
 """Detects and repairs forked event streams during a sync session.
 
-`federation/sync/fork_search.py` contains the algorithm that finds where two versions diverge. This module performs its
-I/O: it reads the log, exchanges frames with the peer, and commits the resulting truncations.
+`federation/sync/fork_search.py` contains the algorithm that finds where two copies of a stream diverge. This module
+performs its I/O: it reads the log, exchanges frames with the peer, and commits the resulting truncations.
 """
 
 from __future__ import annotations
@@ -123,6 +123,7 @@ class StreamComparison:
             )
 
     async def _run_search(self, search: Generator[Any, Any, Any]) -> Any:
+        """Runs a fork search generator to completion, serving its log reads, log writes and peer requests."""
         reply: Any = None
         try:
             while True:

@@ -389,10 +389,14 @@ class Links:
         )
         if role is PeerRole.CHILD:
             budget, now_ms = self.budgets.for_child(controller), monotonic_ms()
-            uses, waits = budget.usage(now_ms), budget.throttles(now_ms)
-            view = replace(view, uses=uses, waits=[_to_wall_time(wait) for wait in waits])
+            usage, throttles = budget.usage(now_ms), budget.throttles(now_ms)
+            view = replace(
+                view, uses=usage, waits=[_to_wall_time(throttle) for throttle in throttles]
+            )
         elif driver is not None:
-            view = replace(view, waits=[_to_wall_time(wait) for wait in driver.session.throttles])
+            view = replace(
+                view, waits=[_to_wall_time(throttle) for throttle in driver.session.throttles]
+            )
         if driver is None:
             due_in_s, error = (None, view.last_error)
             if not error:
@@ -437,10 +441,10 @@ class Links:
         )
 
     def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
-        """Returns the monotonic time up to which the data from the next hop towards `controller` is complete.
+        """Returns the monotonic time up to which all changes from the direction of `controller` have been received.
 
-        `report_delay_s` is the longest that the peer takes to report a change. Returns None if the data has not been
-        complete at any time since this process started.
+        `report_delay_s` is the peer's maximum delay in reporting a change. Returns None if the link has not caught up
+        since this process started.
         """
         domain = self._replica.state.authority.domain_served_by(controller)
         periods = [
@@ -459,6 +463,7 @@ class Links:
         return await self._forwarder.forward(controller, method, request, caller)
 
     def _next_hop(self, controller: str) -> SessionDriver | None:
+        """Returns the established session through which `controller` can be reached, or None."""
         replica = self._replica
         table = replica.state.authority
         own_domain = replica.config.controller.domain
@@ -492,9 +497,9 @@ class Links:
         return is_downstream and peer_domain is not None and table.is_within(domain, peer_domain)
 
 
-def _to_wall_time(wait: ChildThrottle) -> ChildThrottle:
-    """Converts the end time of `wait` from the monotonic clock to Unix milliseconds."""
-    return wait._replace(until_ms=wait.until_ms - monotonic_ms() + wall_ms())
+def _to_wall_time(throttle: ChildThrottle) -> ChildThrottle:
+    """Converts a throttle's end time from the monotonic clock to Unix milliseconds."""
+    return throttle._replace(until_ms=throttle.until_ms - monotonic_ms() + wall_ms())
 
 
 def _wall_ms_after(seconds: float | None) -> int | None:

@@ -32,7 +32,7 @@ def admit_command(controller: str) -> str:
 
 
 def lost_children(replica: Replica) -> list[AuthorityRecord]:
-    """Returns the children that joined after the backup according to other peers, with or without a pending grant."""
+    """Returns the children that are missing after a restore but that, according to peers, joined after the backup."""
     own_domain = replica.config.controller.domain
     return [
         member for member in replica.membership_copies.lost_members() if member.parent == own_domain
@@ -68,19 +68,19 @@ class PendingGrants:
             if not admission_blocker(state, grant)
         }
 
-    def verify(self, signed: SignedGrant) -> Grant:
+    def verify(self, signed_grant: SignedGrant) -> Grant:
         """Verifies an untrusted grant and returns it. Raises `GrantRejected` if it is invalid or inadmissible."""
         state = self._replica.state
-        grant = verify_grant(state, self._replica.config.controller.domain, signed)
+        grant = verify_grant(state, self._replica.config.controller.domain, signed_grant)
         if reason := admission_blocker(state, grant):
             raise GrantRejected(reason)
         return grant
 
     async def add(self, grant: Grant) -> None:
-        """Stores a verified grant, unless a more complete one is stored. Raises `OSError`.
+        """Stores a verified membership grant, unless a more complete grant is already stored. Raises `OSError`.
 
-        A grant from the current incarnation reveals a rollback of the log. The replica then restarts, and this method
-        raises `JournalClosed`.
+        If the grant contains lost events from the current incarnation, the log was rolled back. The replica then
+        restarts, and this method raises `JournalClosed`.
         """
         existing = self._grants.get(grant.controller)
         if existing is None or _event_count(grant) > _event_count(existing):

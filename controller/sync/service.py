@@ -163,7 +163,9 @@ class SyncService(sync_pb2_grpc.SyncServiceServicer):
         return sync_pb2.PresentGrantResponse()
 
     def _allowed_peers(self) -> dict[str, str]:
-        """Returns the children that the caller may identify as. With TLS, this is only the certificate's subject."""
+        """Returns the child controllers that the caller may claim to be. With TLS, only its certificate identity is
+        allowed.
+        """
         children = child_controllers(self._replica.config, self._replica.state)
         client = current_client()
         if client is None:

@@ -90,27 +90,27 @@ def check_node_spec(change: RecordChange[node_pb2.NodeSpec]) -> None:
 
 
 def check_join_token(change: RecordChange[facts_pb2.JoinTokenRecord]) -> None:
-    """Creating a token requires the same permissions as creating its nodes. Revoking a token does not."""
+    """Checks that the caller may create the nodes that a new join token would enroll."""
     if change.old is None and change.new_value.spec.HasField("node_spec"):
         _check_future_node(change, change.new_value.spec.node_spec)
 
 
 def check_endorsement_key(change: RecordChange[endorsement_pb2.EndorsementKeySpec]) -> None:
-    """Registering a TPM requires the same permissions as creating its node."""
+    """Checks that the caller may create the node that a newly registered TPM would enroll."""
     if change.new is not None and change.new.tags:
         _check_future_node(change, entry_node_spec(change.new))
 
 
 def _check_future_node(change: RecordChange, spec: node_pb2.NodeSpec) -> None:
-    """Checks the spec of a node that an enrollment will create, by drafting the spec and reverting the draft."""
+    """Runs the policy checks on a node that does not exist yet, by temporarily adding its spec to the proposal."""
     # A random ID prevents the caller from preparing a node whose desired state would hide policies from the check.
     key = Key(change.key.domain, f"nodes/{secrets.token_hex(16)}", NODE_SPEC)
-    mark = change.after.mark()
+    savepoint = change.after.mark()
     try:
         change.context.write(key.domain, key.subject, NODE_SPEC, spec)
         _check_node(change._replace(key=key, old=None, new=spec), None, key.domain)
     finally:
-        change.after.revert(mark)
+        change.after.revert(savepoint)
 
 
 def check_desired_state(change: RecordChange[node_pb2.DesiredState]) -> None:
@@ -134,11 +134,11 @@ def check_command(change: RecordChange[facts_pb2.CommandFact]) -> None:
     """Rejects a command whose version or configuration contradicts an enforced policy."""
     if change.new_value.action.HasField("apply_config"):
         nodes = [(change.key.domain, f"nodes/{node}") for node in change.new_value.nodes]
-        _check_apply(change, change.new_value.action.apply_config, nodes)
+        _check_apply_config(change, change.new_value.action.apply_config, nodes)
 
 
 def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
-    """Rejects an artifact for an enforced version unless its digest matches an artifact in the policy's domain."""
+    """Prevents the caller from substituting different content for a version that an ancestor's policy enforces."""
     new, supply_policy = change.new, AdmissionPolicy(change.before, 0)
     if new is None:
         return
@@ -163,13 +163,21 @@ def check_supply_policy(change: RecordChange) -> None:
 
 
 def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
-    """Checks a policy creation or deletion that shadows or unmasks an ancestor's policy that nodes select by ID."""
+    """Checks the creation or deletion of a policy that has the same ID as a policy in an ancestor domain.
+
+    For nodes that select the policy by ID, creating it hides the ancestor's policy, and deleting it exposes that
+    policy.
+    """
     old, new = change.old, change.new
     policy_id = change.key.subject.partition("/")[2]
     for policy in _policies_on_path(change, change.key.domain):
         if policy.policy != policy_id or not policy.spec.tags:
             continue
-        if old is None and _is_guarded(change, policy) and _is_selected_by_id(change, policy):
+        if (
+            old is None
+            and _is_protected_from_caller(change, policy)
+            and _is_selected_by_id(change, policy)
+        ):
             _require_operator(change, policy)
         is_hidden = not change.has_role(Role.VIEWER, policy.domain)
         if new is None and is_hidden and _is_selected_by_id(change, policy):
@@ -179,59 +187,73 @@ def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
 def check_job(change: RecordChange[job_pb2.JobSpec]) -> None:
     """Checks a job against all nodes in its subtree, because its filter may match additional nodes later."""
     if change.new is not None and change.new.action.HasField("apply_config"):
-        _check_apply(change, change.new.action.apply_config)
+        _check_apply_config(change, change.new.action.apply_config)
 
 
-def _check_node(change: RecordChange, source: str | None, target: str | None) -> None:
-    """Checks how a change affects the policies that apply to a node.
+def _check_node(change: RecordChange, old_domain: str | None, new_domain: str | None) -> None:
+    """Checks that the caller is allowed to change which policies apply to a node.
 
-    `source` and `target` are the node's domains before and after the change, or None if it does not exist at that
-    point.
+    `old_domain` is None if the node is being created, and `new_domain` is None if it is being deleted.
     """
-    if not any(_has_foreign_policy(change, domain) for domain in (source, target) if domain):
+    if not any(
+        _has_policy_caller_cannot_edit(change, domain)
+        for domain in (old_domain, new_domain)
+        if domain
+    ):
         return
     subject = change.key.subject
     current_policies = (
-        select_node_policies(change.before, source, subject, _policies_on_path(change, source))
-        if source
+        select_node_policies(
+            change.before, old_domain, subject, _policies_on_path(change, old_domain)
+        )
+        if old_domain
         else []
     )
-    if target is None:
+    if new_domain is None:
         # Deleting and recreating a node cannot evade a policy without tags, so only tagged policies are checked.
         for policy in current_policies:
             if policy.spec.enforced and policy.spec.tags:
                 _require_operator(change, policy)
         return
     # The node may receive any of these revisions, and their selectors can differ.
-    for read in (*_EFFECTIVE_REVISIONS, written_policies_on_path):
+    for select_revisions in (*_EFFECTIVE_REVISIONS, written_policies_on_path):
         old_policies = (
             select_node_policies(
-                change.before, source, subject, _policies_on_path(change, source, read)
+                change.before,
+                old_domain,
+                subject,
+                _policies_on_path(change, old_domain, select_revisions),
             )
-            if source
+            if old_domain
             else []
         )
-        path_policies = _policies_on_path(change, target, read)
-        for policy in select_node_policies(change.after, target, subject, path_policies):
+        path_policies = _policies_on_path(change, new_domain, select_revisions)
+        for policy in select_node_policies(change.after, new_domain, subject, path_policies):
             if policy.spec.tags and all(policy.name != previous.name for previous in old_policies):
-                _check_policy_visible(change, policy, target, path_policies)
-    guarded_policies = {
-        policy.name: policy for policy in current_policies if _is_guarded(change, policy)
+                _check_policy_visible(change, policy, new_domain, path_policies)
+    protected_policies = {
+        policy.name: policy
+        for policy in current_policies
+        if _is_protected_from_caller(change, policy)
     }
-    if source and guarded_policies:
-        for read in _EFFECTIVE_REVISIONS:
-            old_effects = _policy_effects(change, change.before, source, read)
-            lost_effects = old_effects - _policy_effects(change, change.after, target, read)
-            for name in sorted(guarded_policies.keys() & {name for name, _ in lost_effects}):
-                _require_operator(change, guarded_policies[name])
+    if old_domain and protected_policies:
+        for select_revisions in _EFFECTIVE_REVISIONS:
+            old_effects = _policy_effects(change, change.before, old_domain, select_revisions)
+            lost_effects = old_effects - _policy_effects(
+                change, change.after, new_domain, select_revisions
+            )
+            for name in sorted(protected_policies.keys() & {name for name, _ in lost_effects}):
+                _require_operator(change, protected_policies[name])
 
 
 def _policy_effects(
-    change: RecordChange, facts: Facts, domain: str, read: _RevisionSelector
+    change: RecordChange, facts: Facts, domain: str, select_revisions: _RevisionSelector
 ) -> set[tuple[str, str]]:
     """Returns the effects of policies on the node, as pairs of a policy name and a description."""
     subject = change.key.subject
-    effective = effective_state(facts, domain, subject, _policies_on_path(change, domain, read))
+    effective = effective_state(
+        facts, domain, subject, _policies_on_path(change, domain, select_revisions)
+    )
     node, effects = node_declaration(facts, domain, subject), set()
     for policy in effective.policies:
         effects.add((policy.name, "applies"))
@@ -240,17 +262,17 @@ def _policy_effects(
     for field, values in effective.contributions.items():
         winning_values = [
             *winning_contributions(values).items(),
-            *(((), e) for e in values[-1:] if not e.is_patch),
+            *(((), contribution) for contribution in values[-1:] if not contribution.is_patch),
         ]
         effects |= {(value.source, f"{field} {keys}") for keys, value in winning_values}
     return effects
 
 
 def _may_be_shadowed(facts: Facts, policy: PolicyAtRevision, domain: str) -> bool:
-    """Returns whether a policy with the same ID was ever written further down the path to `domain`.
+    """Returns whether a domain between the policy's domain and `domain` has ever had a policy with the same ID.
 
-    An approval or rollback can activate that policy without passing these checks. It would then shadow `policy` for the
-    nodes that select the ID.
+    An approval or rollback could activate the other policy without these checks, and it would then take precedence for
+    nodes that select the policy by ID.
     """
     path = path_to(facts, domain)
     downstream = path[path.index(policy.domain) + 1 :]
@@ -280,49 +302,60 @@ def _check_policy_visible(
         _require_viewer(change, policy)
 
 
-def _check_apply(
-    change: RecordChange, apply: command_pb2.ApplyConfig, nodes: Iterable[_NodeRef] | None = None
+def _check_apply_config(
+    change: RecordChange,
+    apply_config: command_pb2.ApplyConfig,
+    nodes: Iterable[_NodeRef] | None = None,
 ) -> None:
-    """Checks an apply action against the enforced policies of `nodes`, or of the whole subtree if that is None."""
-    for policy, _ in _find_governed_nodes(change, _current_at_owners, nodes):
-        if _contradicts(apply, policy):
+    """Rejects an ApplyConfig action that contradicts an enforced policy, unless the caller may override the policy.
+
+    `nodes` defaults to all nodes in the subtree.
+    """
+    for policy, _ in _find_governed_nodes(change, _current_inherited_policies, nodes):
+        if _contradicts(apply_config, policy):
             _require_operator(change, policy)
 
 
 def _find_governed_nodes_in_any_revision(change: RecordChange) -> Iterator[_GovernedNode]:
     """Like `_find_governed_nodes`, but includes older revisions that nodes keep during a rollout or after an abort."""
-    return (node for read in _EFFECTIVE_REVISIONS for node in _find_governed_nodes(change, read))
+    return (
+        node
+        for select_revisions in _EFFECTIVE_REVISIONS
+        for node in _find_governed_nodes(change, select_revisions)
+    )
 
 
 def _find_governed_nodes(
-    change: RecordChange, read: _RevisionSelector, nodes: Iterable[_NodeRef] | None = None
+    change: RecordChange,
+    select_revisions: _RevisionSelector,
+    nodes: Iterable[_NodeRef] | None = None,
 ) -> Iterator[_GovernedNode]:
     """Yields the enforced policies on `nodes` that the caller may not override.
 
     If `nodes` is None, representative nodes from the whole subtree are used.
     """
-    guarded_names = {policy.name for policy in _guarded_policies(change)}
+    protected_names = {policy.name for policy in _protected_policies(change)}
     if nodes is None:
-        path_policies = _policies_on_path(change, change.key.domain, read)
+        path_policies = _policies_on_path(change, change.key.domain, select_revisions)
         nodes = (
             node
             for candidate in path_policies
-            if candidate.name in guarded_names
+            if candidate.name in protected_names
             for node in _sample_subtree_nodes(change, candidate)
         )
     facts = StateScan(change.after.state)
-    for domain, subject in nodes if guarded_names else ():
+    for domain, subject in nodes if protected_names else ():
         for policy in select_node_policies(
-            facts, domain, subject, _policies_on_path(change, domain, read)
+            facts, domain, subject, _policies_on_path(change, domain, select_revisions)
         ):
-            if policy.name in guarded_names:
+            if policy.name in protected_names:
                 yield _GovernedNode(policy, domain)
 
 
-def _contradicts(apply: command_pb2.ApplyConfig, policy: PolicyAtRevision) -> bool:
+def _contradicts(apply_config: command_pb2.ApplyConfig, policy: PolicyAtRevision) -> bool:
     """Returns whether a command's version, payload, configuration or updater contradicts a policy."""
-    for name in set(apply.components) & set(policy.spec.components):
-        requested, enforced = apply.components[name], policy.spec.components[name]
+    for name in set(apply_config.components) & set(policy.spec.components):
+        requested, enforced = apply_config.components[name], policy.spec.components[name]
         if requested.updater not in ("", enforced.updater) and (
             enforced.updater or requested.updater in REMOVALS
         ):
@@ -367,22 +400,25 @@ def _sample_subtree_nodes(change: RecordChange, policy: PolicyAtRevision) -> Ite
     )
 
 
-def _has_foreign_policy(change: RecordChange, domain: str) -> bool:
+def _has_policy_caller_cannot_edit(change: RecordChange, domain: str) -> bool:
     """Returns whether `domain` is subject to a policy from a domain in which the caller is not an operator."""
     return change.authorizer.enforced and change.memoize(
-        (_has_foreign_policy, domain),
+        (_has_policy_caller_cannot_edit, domain),
         lambda: (
             not all(
                 change.has_role(Role.OPERATOR, policy.domain)
-                for read in _EFFECTIVE_REVISIONS
-                for policy in _policies_on_path(change, domain, read)
+                for select_revisions in _EFFECTIVE_REVISIONS
+                for policy in _policies_on_path(change, domain, select_revisions)
             )
         ),
     )
 
 
-def _current_at_owners(facts: Facts, domain: str) -> list[PolicyAtRevision]:
-    """Like `policies_on_path`, but ignores downstream approval requirements, which must not suspend enforcement."""
+def _current_inherited_policies(facts: Facts, domain: str) -> list[PolicyAtRevision]:
+    """Returns the policies inherited by `domain`, each at the revision that is current in the policy's own domain.
+
+    Unlike `policies_on_path`, this ignores downstream approval requirements, which must not suspend enforcement.
+    """
     histories = (
         history for owner in path_to(facts, domain) for history in histories_in(facts, owner)
     )
@@ -391,7 +427,7 @@ def _current_at_owners(facts: Facts, domain: str) -> list[PolicyAtRevision]:
 
 #: Selectors for the revisions that nodes have, or can receive without further approval.
 _EFFECTIVE_REVISIONS: Final[tuple[_RevisionSelector, ...]] = (
-    _current_at_owners,
+    _current_inherited_policies,
     policies_on_path,
     stable_policies_on_path,
 )
@@ -400,19 +436,23 @@ _EFFECTIVE_REVISIONS: Final[tuple[_RevisionSelector, ...]] = (
 def _policies_on_path(
     change: RecordChange,
     domain: str,
-    read: _RevisionSelector = _current_at_owners,
+    select_revisions: _RevisionSelector = _current_inherited_policies,
 ) -> list[PolicyAtRevision]:
-    return change.memoize((read, domain), lambda: read(change.before, domain))
+    return change.memoize(
+        (select_revisions, domain), lambda: select_revisions(change.before, domain)
+    )
 
 
-def _guarded_policies(change: RecordChange) -> list[PolicyAtRevision]:
+def _protected_policies(change: RecordChange) -> list[PolicyAtRevision]:
     """Returns the enforced policies on the changed domain's path that the caller may not override."""
     domain = change.key.domain
-    path_policies = _policies_on_path(change, domain) if _has_foreign_policy(change, domain) else []
-    return [policy for policy in path_policies if _is_guarded(change, policy)]
+    path_policies = (
+        _policies_on_path(change, domain) if _has_policy_caller_cannot_edit(change, domain) else []
+    )
+    return [policy for policy in path_policies if _is_protected_from_caller(change, policy)]
 
 
-def _is_guarded(change: RecordChange, policy: PolicyAtRevision) -> bool:
+def _is_protected_from_caller(change: RecordChange, policy: PolicyAtRevision) -> bool:
     """Returns whether a policy is enforced and the caller may not override it."""
     return policy.spec.enforced and not change.has_role(Role.OPERATOR, policy.domain)
 

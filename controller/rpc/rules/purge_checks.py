@@ -26,29 +26,33 @@ from souverix.v1 import policy_pb2
 
 
 def check_node(change: RecordChange) -> None:
-    """Checks a change to a node's spec, desired state or placement. Raises `WrongState`."""
+    """Raises `WrongState` if a node change would let a previously overridden component purge take effect."""
     domain, subject, aspect = change.key
     if change.new is None or not exists(change.before, domain, subject):
         return
     override = DESIRED_STATE.read(change.before, domain, subject)
-    target = change.new.domain if aspect == PLACEMENT else domain
-    for read in (policies_on_path, stable_policies_on_path):
-        path_policies = change.memoize((read, domain), partial(read, change.before, domain))
+    target_domain = change.new.domain if aspect == PLACEMENT else domain
+    for select_revisions in (policies_on_path, stable_policies_on_path):
+        path_policies = change.memoize(
+            (select_revisions, domain), partial(select_revisions, change.before, domain)
+        )
         if any(_has_purge(policy.spec) for policy in path_policies) or (
             override is not None and _has_purge(override)
         ):
-            old = effective_state(change.before, domain, subject, path_policies)
-            new = effective_state(change.after, target, subject, read(change.after, target))
+            old_state = effective_state(change.before, domain, subject, path_policies)
+            new_state = effective_state(
+                change.after, target_domain, subject, select_revisions(change.after, target_domain)
+            )
             if reason := describe_exposed_purge(
-                old, new, [subject] if aspect == DESIRED_STATE else []
+                old_state, new_state, [subject] if aspect == DESIRED_STATE else []
             ):
                 raise WrongState(reason, subject=subject)
 
 
 def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
-    """Checks a policy against every other policy on its path, assuming a node with the tags of both.
+    """Raises `WrongState` if a policy edit would let a previously overridden component purge take effect.
 
-    Raises `WrongState`.
+    The edited policy is paired with each other policy that applies to the domain, assuming a node that matches both.
     """
     domain, subject, _ = change.key
     name = resource_name(domain, subject)
@@ -80,5 +84,5 @@ def check_policy(change: RecordChange[policy_pb2.PolicySpec]) -> None:
                     raise WrongState(reason, subject=name)
 
 
-def _has_purge(level: StateDeclaration) -> bool:
-    return any(component.updater == PURGED for component in level.components.values())
+def _has_purge(spec: StateDeclaration) -> bool:
+    return any(component.updater == PURGED for component in spec.components.values())

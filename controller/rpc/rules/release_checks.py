@@ -19,7 +19,7 @@ _IMMUTABILITY_HINT = "releases are immutable, so use a different version for thi
 def check_artifact(change: RecordChange[ArtifactSpec]) -> None:
     """Rejects different content for an existing version, and the deletion of a release that is in use.
 
-    Also drafts the claim for a new version. Raises `WrongState`.
+    For a new version, also records the digest that the version is bound to. Raises `WrongState`.
     """
     supply_policy = AdmissionPolicy(change.before, 0)
     if change.new is None:
@@ -51,6 +51,7 @@ def _check_edit(change: RecordChange[ArtifactSpec]) -> None:
 
 
 def _check_version(change: RecordChange[ArtifactSpec], supply_policy: AdmissionPolicy) -> None:
+    """Raises `WrongState` if the artifact's version already exists with different content."""
     new, domain, index = change.new_value, change.key.domain, supply_policy.index
     for version in (new.version, f"{new.component}-{new.version}"):
         declared_artifacts = list(index.declared_artifacts(domain, version, new.component))
@@ -75,6 +76,9 @@ def _check_version(change: RecordChange[ArtifactSpec], supply_policy: AdmissionP
 
 
 def _check_deletion(change: RecordChange[ArtifactSpec], supply_policy: AdmissionPolicy) -> None:
+    """Raises `WrongState` if the artifact is in use, unless the deletion is forced or an equivalent artifact
+    remains.
+    """
     if change.old is None:
         return
     domain, subject, _ = change.key
@@ -94,6 +98,7 @@ def _check_deletion(change: RecordChange[ArtifactSpec], supply_policy: Admission
 
 
 def _record_claim(change: RecordChange, spec: ArtifactSpec) -> None:
+    """Binds the artifact's version to its digest, unless the version is already bound in this domain."""
     domain, subject = change.key.domain, claim_subject(spec.component, spec.version)
     if RELEASE_CLAIM.read(change.after, domain, subject) is None:
         claim = facts_pb2.ReleaseClaim(
@@ -115,7 +120,7 @@ def _immutable_fields(spec: ArtifactSpec) -> tuple[tuple[object, ...], dict[str,
         format_platform(content.platform): (
             content.digest,
             content.image_id,
-            *(p.digest for p in content.payloads),
+            *(payload.digest for payload in content.payloads),
         )
         for content in release_contents(spec)
     }
@@ -124,8 +129,8 @@ def _immutable_fields(spec: ArtifactSpec) -> tuple[tuple[object, ...], dict[str,
 
 def _platforms_match(spec: ArtifactSpec, other: ArtifactSpec) -> bool:
     """Returns whether two artifacts with the same digest have the same content for all platforms that they share."""
-    first, second = _immutable_fields(spec)[1], _immutable_fields(other)[1]
+    contents, other_contents = _immutable_fields(spec)[1], _immutable_fields(other)[1]
     is_same_form = bool(spec.platforms) == bool(other.platforms)
     return is_same_form and all(
-        first[name] == second[name] for name in first.keys() & second.keys()
+        contents[name] == other_contents[name] for name in contents.keys() & other_contents.keys()
     )

@@ -24,12 +24,12 @@ def history_before(change: RecordChange[policy_pb2.PolicySpec]) -> PolicyHistory
 
 
 def record_revision(change: RecordChange[policy_pb2.PolicySpec]) -> None:
-    """Records an edit in the policy's history, unless the request has already done so (as an undo does).
+    """Records a policy edit as a new revision, unless the request has already updated the revision history.
 
     This must be the last admission step, because writes drafted by a step are visible in `change.before`.
     """
-    index = Key(*change.key[:2], POLICY_HISTORY)
-    if change.before.siblings(index) == change.after.siblings(index):
+    history_key = Key(*change.key[:2], POLICY_HISTORY)
+    if change.before.siblings(history_key) == change.after.siblings(history_key):
         draft_revision(
             change.before,
             change.context.write,
@@ -54,8 +54,8 @@ def record_requirement(change: RecordChange[domain_pb2.DomainSpec]) -> None:
     known_domain = change.new.parent if is_new else domain
     times_ms = (
         max(revision.time_ms, revision.stable_ms or 0) + 1
-        for owner in related_domains(facts, known_domain)
-        for history in histories_in(facts, owner)
+        for related_domain in related_domains(facts, known_domain)
+        for history in histories_in(facts, related_domain)
         for revision in history.revisions
     )
     start_ms = required_since_ms(facts, known_domain) or max([change.after.wall_ms, *times_ms])

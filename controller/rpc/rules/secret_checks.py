@@ -24,23 +24,32 @@ def check_domains(change: RecordChange) -> None:
     Retired and unknown domains are allowed, because a site that has moved keeps the secrets of its former domain.
     """
     tree, target_domain = change.after.state.authority, change.key.domain
-    for names, ciphertext in sorted(_collect_secrets(change.new) - _collect_secrets(change.old)):
+    for field_path, ciphertext in sorted(
+        _collect_secrets(change.new) - _collect_secrets(change.old)
+    ):
         domain = parse_key_domain(parse_key_name(ciphertext))
         is_related = tree.is_within(target_domain, domain) or tree.is_within(domain, target_domain)
         if domain in tree.records and not is_related:
             raise InvalidWrite(
-                f"secret {'.'.join(names)[:80]} is encrypted for domain {domain}; set the secret "
+                f"secret {'.'.join(field_path)[:80]} is encrypted for domain {domain}; set the secret "
                 f"again for domain {target_domain}",
                 field="configuration",
             )
 
 
 def check_recovery_mode(change: RecordChange) -> None:
-    """Raises `InRecoveryMode` for a new domain secret during recovery, when an excluded controller may have the key."""
+    """Raises `InRecoveryMode` if the change adds a domain secret while the controller is recovering from a restore.
+
+    During recovery, the encryption key may still be known to a controller that has been excluded from the federation.
+    """
     secrets = _collect_secrets(change.new)
-    if secrets and any(parse_key_name(text) for _, text in secrets - _collect_secrets(change.old)):
-        after = change.after
-        recovery.require_not_recovering(after.state, after.identity, "accept new domain secrets")
+    if secrets and any(
+        parse_key_name(ciphertext) for _, ciphertext in secrets - _collect_secrets(change.old)
+    ):
+        proposal = change.after
+        recovery.require_not_recovering(
+            proposal.state, proposal.identity, "accept new domain secrets"
+        )
 
 
 def _collect_secrets(spec: Message | None) -> set[tuple[SecretPath, str]]:

@@ -27,7 +27,7 @@ from souverix.v1 import artifact_pb2, job_pb2, rollout_pb2
 
 
 class ReviewNeeded(Exception):
-    """Tells the caller to review these releases and rerun the decision, which cannot itself wait for an SBOM."""
+    """Raised when releases need a vulnerability review. The caller must review them and then retry the write."""
 
     def __init__(self, releases: list[ReviewedRelease]) -> None:
         super().__init__()
@@ -39,7 +39,7 @@ def check_artifact(change: RecordChange[artifact_pb2.ArtifactSpec]) -> None:
 
     Adding an SBOM to an existing artifact is always allowed. Rejecting it would only hide the vulnerabilities.
     """
-    if change.new is None or not _has_limit(change):
+    if change.new is None or not _has_severity_limit(change):
         return
     domain, subject, _ = change.key
     name = resource_name(domain, subject)
@@ -55,7 +55,7 @@ def check_versions(change: RecordChange[Any]) -> None:
 
     Rolling back to a stable revision is always allowed.
     """
-    if change.new is None or not _has_limit(change):
+    if change.new is None or not _has_severity_limit(change):
         return
     supply_policy, domain = _supply_policy(change), change.key.domain
     # Any of the conflicting values may be in effect somewhere.
@@ -78,7 +78,11 @@ def check_versions(change: RecordChange[Any]) -> None:
 
 def check_command(change: RecordChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
     """Rejects a new command or job that specifies a version exceeding the severity limit."""
-    if change.old is None and specifies_software(change.new_value.action) and _has_limit(change):
+    if (
+        change.old is None
+        and specifies_software(change.new_value.action)
+        and _has_severity_limit(change)
+    ):
         supply_policy, domain = _supply_policy(change), change.key.domain
         versions = requested_versions(supply_policy, domain, change.new_value.action)
         _check_releases(change, resolve_releases(supply_policy, domain, versions))
@@ -87,7 +91,10 @@ def check_command(change: RecordChange[facts_pb2.CommandFact | job_pb2.JobSpec])
 def _check_releases(
     change: RecordChange, releases: Iterable[ReviewedRelease], suffix: str = ""
 ) -> None:
-    """Raises `ReviewNeeded`, or `SeverityLimitExceeded` with a message that ends in `suffix`."""
+    """Raises `SeverityLimitExceeded` if a release failed its vulnerability review, appending `suffix` to the message.
+
+    Raises `ReviewNeeded` if any release has not been reviewed yet.
+    """
     unreviewed = []
     for release in releases:
         if release not in change.reviews:
@@ -109,10 +116,11 @@ def _sbom_references(spec: artifact_pb2.ArtifactSpec) -> set[bytes]:
     return {sbom.SerializeToString(deterministic=True) for sbom in sboms if sbom.digest}
 
 
-def _has_limit(change: RecordChange) -> bool:
+def _has_severity_limit(change: RecordChange) -> bool:
     domain = change.key.domain
     return change.memoize(
-        (_has_limit, domain), lambda: bool(effective_policy(change.after, domain).severity_limit)
+        (_has_severity_limit, domain),
+        lambda: bool(effective_policy(change.after, domain).severity_limit),
     )
 
 

@@ -15,7 +15,7 @@ from souverix.v1 import job_pb2
 
 
 def check_command(change: RecordChange[facts_pb2.CommandFact | job_pb2.JobSpec]) -> None:
-    """Rejects a command or job with a version or payload that its domain does not admit. Raises `NotVerified`."""
+    """Raises `NotVerified` if a command or job uses a version or payload that the supply policy does not allow."""
     if change.new is not None and specifies_software(change.new.action):
         domain, apply = change.key.domain, change.new.action.apply_config
         if reason := admission_rejection_reason(_supply_policy(change), domain, apply):
@@ -23,7 +23,7 @@ def check_command(change: RecordChange[facts_pb2.CommandFact | job_pb2.JobSpec])
 
 
 def check_versions(change: RecordChange[StateDeclaration]) -> None:
-    """Rejects a new version in a policy or override that its domain does not admit. Raises `NotVerified`.
+    """Raises `NotVerified` if a policy or node override adds a version that the supply policy does not allow.
 
     A version that is already in the spec may remain there, but is not delivered to nodes.
     """

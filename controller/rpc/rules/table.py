@@ -237,14 +237,14 @@ def _changed_keys(proposal: Proposal, before: ProposalSnapshot) -> Iterator[Key]
     A move is checked once, as a placement change in the source domain. Its writes in the target domain are only copies
     and are skipped.
     """
-    arrivals = {
-        (target, key.subject)
+    moved_nodes = {
+        (target_domain, key.subject)
         for key in before.replaced
         if key.aspect == PLACEMENT
-        and (target := PLACEMENT.require(proposal, *key[:2]).domain) != key.domain
+        and (target_domain := PLACEMENT.require(proposal, *key[:2]).domain) != key.domain
     }
     for key in before.replaced:
-        if key[:2] not in arrivals:
+        if key[:2] not in moved_nodes:
             for aspect in aspects_to_check(key):
                 yield key if aspect == key.aspect else Key(key.domain, key.subject, aspect)
 

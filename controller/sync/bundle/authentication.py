@@ -22,10 +22,10 @@ async def open_bundle(
     Raises `InvalidBundle`, `OSError`.
     """
     bundle = await asyncio.to_thread(UnverifiedBundle, file)
-    known_key = partial(_find_public_key, state, parent)
-    proof = bundle.key_proof(lambda key: bool(known_key(key)))
+    find_public_key = partial(_find_public_key, state, parent)
+    proof = bundle.key_proof(lambda key: bool(find_public_key(key)))
     _check_trusted(state, proof)
-    return await asyncio.to_thread(bundle.open, proof, known_key(proof.anchor))
+    return await asyncio.to_thread(bundle.open, proof, find_public_key(proof.anchor))
 
 
 def _find_public_key(state: FederationState, parent: ParentSection | None, key: KeyName) -> bytes:
@@ -43,14 +43,14 @@ def _find_public_key(state: FederationState, parent: ParentSection | None, key: 
 
 
 def _check_trusted(state: FederationState, proof: KeyProof) -> None:
-    """Raises `InvalidBundle` unless the proof's anchor is still trusted, and all its endorsers were authorized."""
+    """Raises `InvalidBundle` if the key chain starts at a revoked key or contains an unauthorized endorsement."""
     controller, domain, key_id = proof.anchor
     if state.keys.is_revoked(controller, domain, key_id, state.authority):
         raise InvalidBundle(
             BundleErrorReason.KEY_REVOKED,
             f"the bundle relies on key {key_id} of {controller}, which is revoked",
         )
-    # A replaced key can still be the signer itself, because bundles may arrive out of order.
+    # A rotated-out key may still sign the bundle directly, because bundles can arrive out of order.
     if proof.endorsements and state.keys.is_retired(controller, key_id):
         raise InvalidBundle(
             BundleErrorReason.KEY_REVOKED,

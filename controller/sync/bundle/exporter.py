@@ -1,6 +1,4 @@
-"""Exports one bundle, in one or more volumes. `federation/sync/bundles.py` selects the events, and `airgap` writes the
-format.
-"""
+"""Exports a bundle as one or more volumes. `federation/sync/bundles.py` selects the events."""
 
 from __future__ import annotations
 
@@ -55,7 +53,7 @@ class ExportOptions:
     sboms: SbomSelection = field(default_factory=SbomSelection)
     #: None if the recipient is not the parent, or if this controller does not subscribe to advisory feeds.
     wanted_feeds: feeds_pb2.WantedFeeds | None = None
-    #: The versions of forked streams that the recipient, a child, must discard.
+    #: The stream forks that the recipient (a child) must discard.
     rejected_versions: Sequence[bundle_pb2.RejectedVersion] = ()
 
 
@@ -117,11 +115,11 @@ class BundleExporter:
         # Selected runs are compressed and written while the next part of the log is read.
         write_task = asyncio.create_task(self._write([]))
         try:
-            while (reading := selection.next_read()) is not None:
+            while (read_request := selection.next_read()) is not None:
                 commits = await self._replica.read_commits(
-                    reading.first_offset, READ_BYTES, control_only=reading.control_only
+                    read_request.first_offset, READ_BYTES, control_only=read_request.control_only
                 )
-                selection.add_commits(reading, commits)
+                selection.add_commits(read_request, commits)
                 runs = list(selection.runs())
                 await write_task
                 write_task = asyncio.create_task(self._write(runs))
@@ -244,8 +242,10 @@ def _new_manifest(replica: Replica, options: ExportOptions, key_id: str) -> bund
             manifest.acknowledged_upstream.add(
                 durable_at=domain,
                 positions=[
-                    sync_pb2.StreamPosition(stream=stream_to_message(s), sequence=n)
-                    for s, n in sorted(subtree_positions.items())
+                    sync_pb2.StreamPosition(
+                        stream=stream_to_message(stream_id), sequence=last_sequence
+                    )
+                    for stream_id, last_sequence in sorted(subtree_positions.items())
                 ],
             )
     return manifest

@@ -29,7 +29,7 @@ from controller.sync.bundle.authentication import open_bundle
 from controller.sync.bundle.ledger import BundleLedger
 from controller.sync.bundle.own_streams import (
     OwnStreamChecker,
-    drop_rejected_versions,
+    drop_rejected_forks,
     full_bundle_required_error,
     repair_from_child,
 )
@@ -155,7 +155,7 @@ class BundleImporter:
         #: Digests of the parent's advisory packs that this volume completes. Set after the import.
         self.feed_packs: list[str] = []
         self._wanted_feeds: feeds_pb2.WantedFeeds | None = None
-        #: The versions of forked streams that the exporter, a child, must discard.
+        #: The stream forks that the exporter (a child) must discard.
         self._rejected_versions: dict[StreamId, bundle_pb2.RejectedVersion] = {}
         self._replica = replica
         self._blobs = blobs
@@ -176,20 +176,22 @@ class BundleImporter:
             peer = self._check_manifest(manifest)
             scope = get_link_scope(self._replica.config, self._replica.state, peer.controller)
             self._check_roots(manifest)
-            own_streams = versions = None
+            own_stream_checker = child_forks = None
             if peer.is_parent and not check_only:
-                own_streams = OwnStreamChecker(self._replica, peer.controller)
-                await own_streams.check_positions(manifest.held)
-                # A replaced key may be stolen, and must not be able to remove its own succession.
+                own_stream_checker = OwnStreamChecker(self._replica, peer.controller)
+                await own_stream_checker.check_positions(manifest.held)
+                # A rotated-out key may have been stolen, so it must not be able to truncate the event that rotated it.
                 if not self._replica.state.keys.is_retired(peer.controller, reader.key_id):
-                    await drop_rejected_versions(self._replica, manifest)
+                    await drop_rejected_forks(self._replica, manifest)
             elif not check_only:
-                versions = ChildVersions(scope, self._replica.incarnation)
+                child_forks = ChildVersions(scope, self._replica.incarnation)
                 previously_rejected = self._ledger.rejected_versions(peer.controller)
-                await search_log(self._replica, versions.start(manifest.held, previously_rejected))
+                await search_log(
+                    self._replica, child_forks.start(manifest.held, previously_rejected)
+                )
             checker = BundleChecker(scope)
             result = self.imported = await self._verify(
-                reader, peer, checker, own_streams, versions
+                reader, peer, checker, own_stream_checker, child_forks
             )
             if check_only or result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
                 return result
@@ -211,7 +213,9 @@ class BundleImporter:
                 result.payloads.extend(await self._stat_payloads(manifest))
         if peer.is_parent:
             completed_digests = {
-                p.digest for p in manifest.payloads if p.offset + p.length == p.size_bytes
+                payload.digest
+                for payload in manifest.payloads
+                if payload.offset + payload.length == payload.size_bytes
             }
             self.feed_packs = [
                 digest for digest in manifest.feed_packs if digest in completed_digests
@@ -249,13 +253,14 @@ class BundleImporter:
         return peer
 
     def _check_roots(self, manifest: bundle_pb2.Manifest) -> None:
-        """Checks that both sides use the same root key chain.
+        """Checks that the exporter and this controller use the same root key chain.
 
-        Missing key successions are not adopted from the manifest, because they arrive as regular events.
+        Root key rotations that are missing locally are not taken from the manifest, because they arrive as regular
+        events.
         """
-        difference = self._replica.state.keys.roots.find_mismatch(manifest.root_chain)
-        if difference is not None:
-            reason, message = _ROOT_CHAIN_ERRORS[difference]
+        mismatch = self._replica.state.keys.roots.find_mismatch(manifest.root_chain)
+        if mismatch is not None:
+            reason, message = _ROOT_CHAIN_ERRORS[mismatch]
             raise ServiceError(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 reason,
@@ -281,8 +286,8 @@ class BundleImporter:
         reader: BundleReader,
         peer: BundlePeer,
         checker: BundleChecker,
-        own_streams: OwnStreamChecker | None,
-        versions: ChildVersions | None,
+        own_stream_checker: OwnStreamChecker | None,
+        child_forks: ChildVersions | None,
     ) -> controller_pb2.ImportResult:
         """Reads the whole volume and checks it against the log, without applying its events."""
         manifest = reader.manifest
@@ -306,15 +311,15 @@ class BundleImporter:
             for run in content.runs:
                 status = _classify(checker, run)
                 if (
-                    own_streams is not None
-                    and own_streams.is_own_run(run)
+                    own_stream_checker is not None
+                    and own_stream_checker.is_own_run(run)
                     and status is not RunStatus.DECLINED
                 ):
-                    await own_streams.add_run(run)
+                    await own_stream_checker.add_run(run)
                     status = RunStatus.APPLIED if status is RunStatus.ROLLBACK else status
-                if versions is not None:
-                    await search_log(self._replica, versions.add_run(run))
-                    if status is RunStatus.ROLLBACK and versions.covers(
+                if child_forks is not None:
+                    await search_log(self._replica, child_forks.add_run(run))
+                    if status is RunStatus.ROLLBACK and child_forks.covers(
                         stream_from_message(run.stream)
                     ):
                         continue
@@ -328,13 +333,13 @@ class BundleImporter:
                         f"{run.first_sequence} to {run.seal.sequence})",
                     )
             self.done = reader.read_bytes
-        if own_streams is not None:
-            await own_streams.repair()
-        if versions is not None:
-            await repair_from_child(self._replica, versions, peer.controller)
-            if versions.needs_full_bundle and manifest.volume == manifest.volumes:
+        if own_stream_checker is not None:
+            await own_stream_checker.repair()
+        if child_forks is not None:
+            await repair_from_child(self._replica, child_forks, peer.controller)
+            if child_forks.needs_full_bundle and manifest.volume == manifest.volumes:
                 raise full_bundle_required_error(peer.controller)
-            self._rejected_versions = versions.rejected
+            self._rejected_versions = child_forks.rejected
         gaps = (
             gap for gap in checker.missing.values() if gap.stream not in self._rejected_versions
         )
@@ -433,9 +438,9 @@ class BundleImporter:
             await run_uninterrupted(_drain_proposals(in_flight, result))
 
     def _is_awaiting_key(self, run: event_pb2.Run) -> bool:
-        """Returns whether this controller signed `run` with a key that is missing from its own log.
+        """Returns whether `run` is this controller's own, but its signing key is not in the local log yet.
 
-        Such a run is accepted only after the earlier runs that introduce the key have been committed.
+        Such a run is accepted only after the events that introduce the key have been committed.
         """
         state, writer = self._replica.state, run.stream.controller
         return writer == state.controller and not state.keys.has_key(writer, run.seal.key_id)
@@ -443,7 +448,7 @@ class BundleImporter:
     async def _propose(
         self, scope: LinkScope, second_pass: SecondPassVerifier, runs: Sequence[event_pb2.Run]
     ) -> CommitResult[list[_RunResult]]:
-        """Submits runs to the journal as a sync session would, skipping runs that are already in the log."""
+        """Submits event runs to the journal, skipping those that are already in the log."""
         state = self._replica.state
         verified_runs = []
         for run in runs:
@@ -510,17 +515,19 @@ class BundleImporter:
         state, durability = self._replica.state, self._replica.durability
         positions = clamp_peer_positions(manifest.held, state)
         positions |= {
-            stream: version.last_sequence for stream, version in self._rejected_versions.items()
+            stream: fork.last_sequence for stream, fork in self._rejected_versions.items()
         }
         own_positions = {
-            s: sequence
-            for s, sequence in positions.items()
-            if s.origin.controller == state.controller
+            stream_id: sequence
+            for stream_id, sequence in positions.items()
+            if stream_id.origin.controller == state.controller
         }
         result.events_acknowledged = sum(own_positions.values())
         await durability.advance(manifest.exporter_domain, positions)
-        for level in manifest.acknowledged_upstream:
-            await durability.advance(level.durable_at, clamp_peer_positions(level.positions, state))
+        for upstream_ack in manifest.acknowledged_upstream:
+            await durability.advance(
+                upstream_ack.durable_at, clamp_peer_positions(upstream_ack.positions, state)
+            )
         await asyncio.to_thread(
             self._ledger.record_import,
             manifest,

@@ -52,7 +52,7 @@ class BundleLedger:
         return 0 if peer is None else peer.imported_incarnation
 
     def rejected_versions(self, controller: str) -> list[bundle_pb2.RejectedVersion]:
-        """Returns the forked stream versions that a child must discard, as of its newest imported bundle."""
+        """Returns the stream forks that a child must discard, based on its most recently imported bundle."""
         peer = self._load_peers().get(controller)
         return [] if peer is None else list(peer.rejected_versions)
 
@@ -97,10 +97,13 @@ class BundleLedger:
     ) -> None:
         """Records the import of a peer's bundle and the stream `positions` that it acknowledges.
 
-        An older bundle never lowers the recorded positions, but `rejected_versions` do.
+        Importing an older bundle never lowers the recorded positions. Streams listed in `rejected_versions` are reset
+        to the point at which they forked.
         """
         peer = self._get_or_create_peer(manifest.exporter)
-        peer_positions = {stream_from_message(p.stream): p.sequence for p in peer.held}
+        peer_positions = {
+            stream_from_message(position.stream): position.sequence for position in peer.held
+        }
         if manifest.incarnation > peer.imported_incarnation:
             # The peer's log was rolled back, so its earlier acknowledgements are no longer valid.
             peer_positions = {}
@@ -120,10 +123,8 @@ class BundleLedger:
         peer.import_time.FromMilliseconds(now_ms)
         for stream, sequence in positions.items():
             peer_positions[stream] = max(sequence, peer_positions.get(stream, 0))
-        for rejected_version in peer.rejected_versions:
-            peer_positions[stream_from_message(rejected_version.head.stream)] = (
-                rejected_version.last_sequence
-            )
+        for fork in peer.rejected_versions:
+            peer_positions[stream_from_message(fork.head.stream)] = fork.last_sequence
         del peer.held[:]
         peer.held.extend(
             sync_pb2.StreamPosition(stream=stream_to_message(stream), sequence=sequence)

@@ -53,8 +53,9 @@ class OwnStreamChecker:
         self._unverifiable_streams: set[StreamId] = set()
 
     async def check_positions(self, positions: Iterable[sync_pb2.StreamPosition]) -> None:
-        """Starts a new incarnation and raises `ServiceError` if the exporter has events that this controller
-        has lost.
+        """Checks whether the exporter has events from this controller that are missing from the local log.
+
+        If so, the log was rolled back: starts a new incarnation and raises `ServiceError`.
         """
         lost_incarnation = 0
         for position in positions:
@@ -96,7 +97,7 @@ class OwnStreamChecker:
         self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
 
     async def repair(self) -> None:
-        """Truncates every stream that diverges from the bundle's version.
+        """Truncates every local stream that diverges from the copy in the bundle.
 
         If any stream diverges, raises `ServiceError` to request that the bundle be imported again.
         """
@@ -111,12 +112,12 @@ class OwnStreamChecker:
             raise full_bundle_required_error(self._peer)
 
 
-async def repair_from_child(replica: Replica, versions: ChildVersions, child: str) -> None:
+async def repair_from_child(replica: Replica, child_forks: ChildVersions, child: str) -> None:
     """Repairs any forks between the local log and a child's bundle.
 
     Raises `ServiceError` if the child's events cannot be verified, or if the bundle must be imported again.
     """
-    search = versions.compare()
+    search = child_forks.compare()
     reply: Any = None
     try:
         while True:
@@ -137,10 +138,10 @@ async def repair_from_child(replica: Replica, versions: ChildVersions, child: st
         await _truncate(replica, result.local_truncations, child, result.adopted_offset)
 
 
-async def drop_rejected_versions(replica: Replica, manifest: bundle_pb2.Manifest) -> None:
-    """Truncates the streams whose local version the parent has rejected.
+async def drop_rejected_forks(replica: Replica, manifest: bundle_pb2.Manifest) -> None:
+    """Truncates the local stream forks that the parent has rejected.
 
-    If there are any, raises `ServiceError` to request that the bundle be imported again.
+    If any stream is truncated, raises `ServiceError` to request that the bundle be imported again.
     """
     parent = manifest.exporter
     try:
@@ -169,6 +170,7 @@ def _chain_conflict_error(message: str) -> ServiceError:
 
 
 async def _start_incarnation(replica: Replica, lost_incarnation: int, peer: str) -> NoReturn:
+    """Starts a new incarnation after a log rollback, and raises an error that asks for a new import."""
     try:
         await replica.handle_log_rollback(lost_incarnation, peer)
     except JournalClosed:
@@ -180,6 +182,7 @@ async def _start_incarnation(replica: Replica, lost_incarnation: int, peer: str)
 async def _truncate(
     replica: Replica, streams: dict[StreamId, int], peer: str, adopted_offset: int | None = None
 ) -> NoReturn:
+    """Truncates forked streams, and raises an error that asks for the bundle to be imported again."""
     journal = replica.journal()
     # The commit restarts this replica, which closes the journal.
     with suppress(JournalClosed, WriteOutcomeUnknown):

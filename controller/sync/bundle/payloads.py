@@ -44,10 +44,10 @@ def collect_payload_digests(contents: Iterable[ReleaseContent]) -> set[str]:
 
 
 def select_images(
-    contents: Iterable[ReleaseContent], choice: PayloadSelection
+    contents: Iterable[ReleaseContent], selection: PayloadSelection
 ) -> list[release_pb2.ImagePayloads]:
-    """Returns the container images in `contents` that have an included or missing payload in `choice`."""
-    selected_digests = {payload.digest for payload in (*choice.included, *choice.missing)}
+    """Returns the container images in `contents` that have at least one payload listed in `selection`."""
+    selected_digests = {payload.digest for payload in (*selection.included, *selection.missing)}
     images = {
         (release.digest, content.digest): release_pb2.ImagePayloads(
             digest=release.digest,
@@ -79,25 +79,25 @@ async def select_payloads(
         NotFound: If a requested payload is unavailable.
         OSError: If the store cannot be read.
     """
-    choice, may_fetch = PayloadSelection(), True
+    selection, may_fetch = PayloadSelection(), True
     for digest in sorted({*requested, *needed} - set(excluded)):
         payload = await payloads.stat(digest)
         if may_fetch and digest in needed and payload.state != payload_pb2.PAYLOAD_STATE_PRESENT:
             may_fetch = await _try_fetch(payloads, digest)
             payload = await payloads.stat(digest)
         if payload.state == payload_pb2.PAYLOAD_STATE_PRESENT and payload.size_bytes:
-            choice.included.append(payload)
+            selection.included.append(payload)
         elif digest in requested:
             raise NotFound(
                 f"payload {digest} is not stored at this controller; upload it first", digest=digest
             )
         else:
-            choice.missing.append(payload)
-    return choice
+            selection.missing.append(payload)
+    return selection
 
 
 async def _try_fetch(payloads: Payloads, digest: str) -> bool:
-    """Tries to fetch a payload. Returns False if further fetches are likely to fail too, each after a timeout."""
+    """Tries to fetch a payload. Returns False if the source is unavailable and further fetches should be skipped."""
     try:
         await payloads.fetch(digest)
     except PayloadError as error:

@@ -46,7 +46,7 @@ class BundlePeer:
     #: Empty if the peer is the parent and its domain is not known yet.
     domain: str
     scope: BundleScope
-    #: A parent's version of this controller's own streams is accepted; a child's version is not.
+    #: If this controller's own streams have forked, a parent's copy takes precedence, but a child's copy does not.
     is_parent: bool = False
 
 
@@ -63,7 +63,7 @@ def get_bundle_peer(
 
 
 def resolve_peer_id(config: ControllerConfig, state: FederationState, name: str) -> str:
-    """Returns the controller ID of the peer whose domain is `name`, or else `name`. Controller IDs take precedence."""
+    """Resolves a peer's controller ID or domain name to its controller ID. Unknown names are returned unchanged."""
     domains = dict(child_controllers(config, state))
     if config.parent is not None:
         record = state.authority.records.get(config.controller.domain)

@@ -74,9 +74,9 @@ async def find_required_content(state: FederationState, root_domain: str) -> lis
     for domain in domains:
         inherited_policies, domain_platforms = policies_on_path(state, domain), set[_NodePlatform]()
         changing_components = {
-            f.component
+            field.component
             for target in _iter_target_revisions(state, domain)
-            for f in get_declared_versions(target)
+            for field in get_declared_versions(target)
         }
         async for node, platform in _iter_nodes(state, domain, supply_policy):
             domain_platforms.add(platform)
@@ -84,14 +84,15 @@ async def find_required_content(state: FederationState, root_domain: str) -> lis
                 node.facts, domain, node.subject, inherited_policies, supply_policy
             ).desired
             releases = node.releases() | {
-                (f.component, v) for f, v in get_declared_versions(desired).items()
+                (field.component, target_version)
+                for field, target_version in get_declared_versions(desired).items()
             }
             # A disconnected zone reports rollout progress late, so include the running version, which will become the
             # rollback target.
             releases |= {
-                (c.name, c.version)
-                for c in node.report.actual.components
-                if c.name in changing_components
+                (component.name, component.version)
+                for component in node.report.actual.components
+                if component.name in changing_components
             }
             requirements.update(
                 _ReleaseRequirement(domain, *release, platform) for release in releases
@@ -101,11 +102,11 @@ async def find_required_content(state: FederationState, root_domain: str) -> lis
     requirements |= {
         _ReleaseRequirement(domain, declared.component, version, platform)
         for domain in domains
-        for level in (
+        for spec in (
             merge_untagged_policies(policies_on_path(state, domain)).desired,
             *_iter_target_revisions(state, domain),
         )
-        for declared, version in get_declared_versions(level).items()
+        for declared, version in get_declared_versions(spec).items()
         for platform in platforms[domain] or [_NodePlatform()]
     }
     return _deduplicate(
@@ -116,7 +117,7 @@ async def find_required_content(state: FederationState, root_domain: str) -> lis
 
 
 async def find_rollback_payloads(state: FederationState, root_domain: str) -> dict[str, str]:
-    """Returns the digests of the payloads needed for rollbacks in a subtree, mapped to the dependent policy or node."""
+    """Returns the payloads needed for rollbacks in a subtree, as a map from digest to the policy or node using it."""
     supply_policy, requirements = AdmissionPolicy(state, 0), dict[_ReleaseRequirement, str]()
     for domain in list(state.authority.subtree_of(root_domain)):
         histories, platforms = histories_on_path(state, domain), set[_NodePlatform]()

@@ -46,7 +46,7 @@ async def select_sboms(
     )
     sboms = {*filter(None, requested_sboms), *_iter_default_sboms(scope, peer_positions, payloads)}
     included = await exchange.wait_for_available(
-        sorted(s for s in sboms if may_send(scope, s.domain))
+        sorted(sbom for sbom in sboms if may_send(scope, sbom.domain))
     )
     return SbomSelection(included, await exchange.wanted_from(scope))
 
@@ -54,6 +54,7 @@ async def select_sboms(
 def _iter_default_sboms(
     scope: LinkScope, peer_positions: Mapping[StreamId, int], payloads: Collection[str]
 ) -> Iterator[DeclaredSbom]:
+    """Yields the SBOMs of the exported payloads and, for a parent, of artifacts that it has not received yet."""
     is_for_parent = scope.peer_role is PeerRole.PARENT
     for domain in {*scope.ancestors, *scope.table.subtree_of(scope.child_domain)}:
         for write in iter_artifacts(scope.state, domain):

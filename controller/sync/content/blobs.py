@@ -121,10 +121,12 @@ class BlobExchange:
             restart_on_failure(lambda: self._request_missing(driver, requests, all_chunks))
         )
 
-    def on_chunk_request(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
+    def on_chunk_request(self, driver: SessionDriver, request: sync_pb2.WantChunks) -> None:
         """Handles a chunk request from a peer."""
-        claims = [ContentClaim(want.domain, digest) for digest in want.digests[:MAX_IN_FLIGHT]]
-        spawn(self._serve_chunks(driver, want.domain, claims), on_failure=driver.abort)
+        claims = [
+            ContentClaim(request.domain, digest) for digest in request.digests[:MAX_IN_FLIGHT]
+        ]
+        spawn(self._serve_chunks(driver, request.domain, claims), on_failure=driver.abort)
 
     def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
         """Handles a chunk response, which contains either the data or a notice that the chunk is missing."""
@@ -133,6 +135,7 @@ class BlobExchange:
             spawn(self._receive_chunk(driver, requests, chunk), on_failure=driver.abort)
 
     async def _scan_inventories(self, driver: SessionDriver) -> None:
+        """Requests the chunks that the child's node inventories reference but that are not stored locally."""
         state, requests = self._replica.state, self._requests[driver]
         peer_domain = driver.session.peer_domain
         domains = state.authority.subtree_of(peer_domain) if driver.is_child else ()
@@ -201,14 +204,14 @@ class BlobExchange:
         requests.in_flight.update(batch)
         if driver in self._requests:
             for domain, domain_chunks in groupby(batch, attrgetter("domain")):
-                want = sync_pb2.WantChunks(
+                request = sync_pb2.WantChunks(
                     domain=domain, digests=[chunk.digest for chunk in domain_chunks]
                 )
-                driver.send(sync_pb2.Frame(want_chunks=want))
+                driver.send(sync_pb2.Frame(want_chunks=request))
 
     def _is_rate_limited(self, driver: SessionDriver) -> bool:
-        waits = self._budgets.for_child(driver.session.peer).throttles(monotonic_ms())
-        return any(wait.data is DataCategory.BLOBS for wait in waits)
+        throttles = self._budgets.for_child(driver.session.peer).throttles(monotonic_ms())
+        return any(throttle.data is DataCategory.BLOBS for throttle in throttles)
 
     async def _request_later(self, driver: SessionDriver, requests: _ChunkRequests) -> None:
         await asyncio.sleep(RETRY_S)
@@ -258,6 +261,7 @@ class BlobExchange:
     async def _serve_chunks(
         self, driver: SessionDriver, domain: str, chunks: Sequence[ContentClaim]
     ) -> None:
+        """Sends the requested chunks. A parent's request is deferred if a child may still deliver the chunk."""
         if chunks and (restricted_by := self._restricting_domain(driver, domain)):
             await self._deny_request(driver, chunks, restricted_by)
             return

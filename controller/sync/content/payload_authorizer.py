@@ -62,13 +62,15 @@ class PayloadAuthorizer:
 
     async def owners_within(self, domain: str, digest: str) -> list[str]:
         """Returns the locally known owners of a payload in the subtree of `domain`. Raises `OSError`."""
-        within = self._state.authority.is_within
+        is_within = self._state.authority.is_within
         return sorted(
-            owner for owner in await self.owners.owning_domains(digest) if within(owner, domain)
+            owner for owner in await self.owners.owning_domains(digest) if is_within(owner, domain)
         )
 
     async def fetch_upstream_owners(self, digest: str) -> str:
-        """Fetches and stores a payload's upstream owners. Returns an error message if they may be incomplete, or ""."""
+        """Asks the parent which domains own a payload, and stores the result. Returns an error message, or "" on
+        success.
+        """
         if self._ask_parent is None:
             return ""
         query = self._queries.get(digest)

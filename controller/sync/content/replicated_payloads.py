@@ -39,10 +39,10 @@ class ReplicatedPayloads(DeltaPayloads):
         store: PayloadStore,
         source: Source | None,
         records: Path,
-        find_above: FindDelta | None = None,
+        find_upstream_delta: FindDelta | None = None,
         other_releases: Callable[[str], Collection[str]] | None = None,
     ) -> None:
-        super().__init__(store, source, find_above, other_releases)
+        super().__init__(store, source, find_upstream_delta, other_releases)
         self.additions = ContentFeed()
         self._records = records
         #: Serializes copies, because several replicas may offer the same payload.

@@ -49,16 +49,22 @@ MAX_BACKOFF_S = 300.0
 FETCH_WAIT_S = 10.0
 
 
-def sbom_restricting_domain(state: FederationState, holder: str, domain: str, reader: str) -> str:
-    """Returns the domain whose data policy withholds an SBOM from the domain `reader`, or "" if there is none.
+def sbom_restricting_domain(
+    state: FederationState, storing_domain: str, domain: str, reader_domain: str
+) -> str:
+    """Returns the domain whose data policy withholds an SBOM from `reader_domain`, or "" if there is none.
 
-    `domain` declares the artifact, and `holder` is the domain that stores the SBOM. An SBOM is a blob that describes a
-    payload's contents, so both blob and payload restrictions apply.
+    `domain` declares the artifact, and `storing_domain` has the SBOM. An SBOM is a blob that describes a payload's
+    contents, so both blob and payload restrictions apply.
     """
     rules = (
-        (kind, source_domain) for kind in (BLOBS, PAYLOADS) for source_domain in (holder, domain)
+        (kind, source_domain)
+        for kind in (BLOBS, PAYLOADS)
+        for source_domain in (storing_domain, domain)
     )
-    return next(filter(None, (restricting_domain(state, *rule, reader) for rule in rules)), "")
+    return next(
+        filter(None, (restricting_domain(state, *rule, reader_domain) for rule in rules)), ""
+    )
 
 
 def may_send(scope: LinkScope, domain: str) -> bool:
@@ -154,11 +160,11 @@ class SbomExchange:
             for task in filter(None, (peer.fetch_task, peer.serve_task)):
                 task.cancel()
 
-    def on_chunk_request(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
+    def on_chunk_request(self, driver: SessionDriver, request: sync_pb2.WantChunks) -> None:
         """Handles an SBOM request from a peer. It is ignored if the previous request is still being served."""
         peer = self._peers.get(driver)
         if peer is not None and (peer.serve_task is None or peer.serve_task.done()):
-            peer.serve_task = spawn(self._serve_request(driver, want), on_failure=driver.abort)
+            peer.serve_task = spawn(self._serve_request(driver, request), on_failure=driver.abort)
 
     def on_chunk(self, driver: SessionDriver, chunk: sync_pb2.Chunk) -> None:
         """Handles a chunk response, which contains either the data or a notice that the SBOM is missing."""
@@ -180,7 +186,7 @@ class SbomExchange:
             self._forget(sbom)
             return []
         return await find_missing_chunks(
-            self._blobs, (ContentClaim(sbom.domain, c) for c in sbom.chunks)
+            self._blobs, (ContentClaim(sbom.domain, digest) for digest in sbom.chunks)
         )
 
     def _next_due(
@@ -194,12 +200,12 @@ class SbomExchange:
         return None
 
     def _is_rate_limited(self, driver: SessionDriver) -> bool:
-        waits = (
+        throttles = (
             self._budgets.for_child(driver.session.peer).throttles(monotonic_ms())
             if driver.is_child
             else ()
         )
-        return any(wait.data is DataCategory.BLOBS for wait in waits)
+        return any(throttle.data is DataCategory.BLOBS for throttle in throttles)
 
     def _fetch_if_due(self, driver: SessionDriver, sboms: Iterable[DeclaredSbom]) -> None:
         peer = self._peers[driver]
@@ -230,8 +236,8 @@ class SbomExchange:
         if not digests:
             return
         peer.expected = set(digests)
-        want = sync_pb2.WantChunks(domain=sbom.domain, digests=digests, sbom=sbom.digest)
-        driver.send(sync_pb2.Frame(want_chunks=want))
+        request = sync_pb2.WantChunks(domain=sbom.domain, digests=digests, sbom=sbom.digest)
+        driver.send(sync_pb2.Frame(want_chunks=request))
         try:
             while peer.expected or not peer.chunks.empty():
                 chunk = await peer.chunks.get()
@@ -249,25 +255,26 @@ class SbomExchange:
                 await peer.chunks.get()
             raise
 
-    async def _serve_request(self, driver: SessionDriver, want: sync_pb2.WantChunks) -> None:
+    async def _serve_request(self, driver: SessionDriver, request: sync_pb2.WantChunks) -> None:
         state, scope = self._replica.state, driver.session.scope
-        digests = list(dict.fromkeys(want.digests[:MAX_IN_FLIGHT]))
+        digests = list(dict.fromkeys(request.digests[:MAX_IN_FLIGHT]))
         sbom = (
-            find_declared_sbom(state, want.domain, want.sbom)
-            if may_send(scope, want.domain)
+            find_declared_sbom(state, request.domain, request.sbom)
+            if may_send(scope, request.domain)
             else None
         )
         responses = [sync_pb2.Chunk(digest=digest, missing=True) for digest in digests[:1]]
         try:
             if sbom is not None and set(digests) <= set(sbom.chunks) and await self.read(sbom):
                 responses = [
-                    sync_pb2.Chunk(digest=d, data=await self._blobs.get(d)) for d in digests
+                    sync_pb2.Chunk(digest=chunk_digest, data=await self._blobs.get(chunk_digest))
+                    for chunk_digest in digests
                 ]
         except (BlobStoreError, OSError):
             pass  # Report the SBOM as missing. The peer will retry.
         if not driver.is_child and (
             restricted_by := sbom_restricting_domain(
-                state, scope.child_domain, want.domain, scope.peer_domain
+                state, scope.child_domain, request.domain, scope.peer_domain
             )
         ):
             detail = f"artifact SBOMs are restricted to {restricted_by} by its data policy"
@@ -275,5 +282,5 @@ class SbomExchange:
                 driver, "WantChunks", DataRestricted(detail, domain=restricted_by)
             )
         for chunk in responses:
-            chunk.domain, chunk.sbom = want.domain, want.sbom
+            chunk.domain, chunk.sbom = request.domain, request.sbom
             driver.send(sync_pb2.Frame(chunk=chunk))

@@ -1,7 +1,7 @@
 """Stores artifact SBOMs and controls which domains can read them.
 
-Referencing a digest does not grant access. A domain can read an SBOM if it has access to an upload of it, or if a peer
-has sent all its chunks on behalf of that domain. In the latter case, the domain becomes an owner.
+Referencing a digest does not grant access. A domain can read an SBOM that was uploaded for it or shared with it. A
+domain also becomes an owner once a peer has sent all of the SBOM's chunks on its behalf.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ async def read_stored_sbom(replica: Replica, blobs: BlobStore, sbom: DeclaredSbo
         state, own_domain, readers, sbom.digest, owners
     )
     if not is_uploaded and await upload_owners.unproven(
-        ContentClaim(sbom.domain, c) for c in sbom.chunks
+        ContentClaim(sbom.domain, digest) for digest in sbom.chunks
     ):
         return None
     try:
