@@ -483,7 +483,7 @@ class TpmAdmission:
         if self._token is None and not admits_tpms(facts, context.domain):
             raise EnrollmentRejected(
                 "TPM_UNKNOWN",
-                f"domain {site.domain} has no registered endorsement keys or trusted TPM "
+                f"domain {context.domain} has no registered endorsement keys or trusted TPM "
                 f"manufacturers; register endorsement key {self._key}, or enroll the machine with a "
                 "token",
                 domain=context.domain,
