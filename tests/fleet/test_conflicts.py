@@ -116,7 +116,7 @@ def test_audit_log_records_the_winner_and_the_loser(fleet: Fleet, zone: Controll
     ("command", "resolution"),
     [
         ("set conflict {} --keep-both", "merges the changes of all sides"),
-        ("set conflict {} --winner global-control", "the one written at global-control"),
+        ("set conflict {} --winner global-control", "was written at global-control"),
         ("set policy zone/sip --config app:a=2", "a later write replaced"),
     ],
 )

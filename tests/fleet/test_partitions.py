@@ -160,7 +160,10 @@ def test_both_sides_report_the_decisions_of_an_outage_despite_clock_skew(fleet: 
     justification = ("--reason", "odd traffic", "--exit-condition", "checked")
     zone.ctl("set lifecycle edge-1 quarantine", *justification)
     root.ctl("create policy global/base --version app=3.0")
-    assert "zone-control and downstream: none known" in root.ctl("describe outage zone").out
+    assert (
+        "zone-control and its downstream controllers: none known"
+        in root.ctl("describe outage zone").out
+    )
     page = "/domains/zone/outages"
     assert "Incomplete: the outage is ongoing" in text_of(console_page(fleet, page))
 
@@ -173,7 +176,7 @@ def test_both_sides_report_the_decisions_of_an_outage_despite_clock_skew(fleet: 
 
     for controller in (root, zone):
         report = controller.ctl("describe outage zone").out
-        downstream, _, upstream = report.partition("global-control and upstream")
+        downstream, _, upstream = report.partition("global-control and its upstream controllers")
         assert "incomplete" not in report
         assert "target_version: (none) -> 2.0" in downstream
         assert "reason: odd traffic" in downstream

@@ -116,7 +116,7 @@ def test_losses_are_listed_and_nodes_keep_their_twins(fleet: Fleet) -> None:
 
     assert "set again: 1\n  domains/zone/policies/db: app:password\n" in output
     assert "re-enroll with a new token: 1\n  revoked\n" in output
-    assert "once they reach this host: 1\n  pinned\n" in output
+    assert "when they connect to this host: 1\n  pinned\n" in output
     files = ("--config", revoked.settings_file, "--state-dir", revoked.data_dir)
     assert "JOIN_TOKEN_REVOKED" in run_command(souverix_node, ("join", old_token, *files), None).err
     run_command(souverix_node, ("join", zone.create_token("--node", "revoked"), *files))

@@ -26,4 +26,4 @@ def test_a_retired_zone_is_locked_out_and_continues_within_its_autonomy(fleet: F
     assert "site closed" in zone.ctl("get attention -o json").out
     zone.ctl("create policy zone/local --config app:level=debug")
     deployment = zone.ctl("set desired-state edge-1 --version app=2.0", code=4)
-    assert "does not have the autonomy (can_deploy_versions)" in deployment.err
+    assert "does not have the autonomy flag (can_deploy_versions)" in deployment.err

@@ -202,12 +202,12 @@ def test_daily_quota_survives_restarts_and_the_zone_reports_pending_downloads(tr
     config.write_text(f"{without_limits}\n[uplink]\nmax_mib_per_day = 8\n")
     for _ in range(2):
         tree.restart_zone()
-        with pytest.raises(PayloadUnavailable, match="is used up; postponed until"):
+        with pytest.raises(PayloadUnavailable, match="has been reached; postponed until"):
             tree.fetch(digest, "n1")
         assert 8 * MIB <= tree.stored_bytes(digest) < 9 * MIB
         [missing] = tree.zone.stub.GetStatus(controller_pb2.GetStatusRequest()).missing_payloads
         assert missing.digest == digest
-        assert "is used up; postponed until" in missing.reason
+        assert "has been reached; postponed until" in missing.reason
     config.write_text(without_limits)
     tree.restart_zone()
     tree.fetch(digest, "n1")

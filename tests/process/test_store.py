@@ -93,7 +93,7 @@ def test_killed_controller_recovers_all_acknowledged_writes(
     federation.processes[f"{DOMAIN}/r1"].stop()
     federation.start_controller(DOMAIN)
     federation.wait_for_leader(DOMAIN)
-    last = told(federation, "opened the store")[-1]
+    last = told(federation, "opened the state store")[-1]
     assert last["rebuild_reason"] == ""
     assert last["subjects"] > KILLS * NODES_A_LIFE
     with federation.clients(DOMAIN) as client:
@@ -102,5 +102,5 @@ def test_killed_controller_recovers_all_acknowledged_writes(
         reply = client.stub.ListNodes(everywhere, timeout=DEADLINE_S)
         assert reply.total_size == NODES_A_LIFE
         assert reply.read_model.pending_node_count == 0
-    restored = told(federation, "restored node rows")[-1]
+    restored = told(federation, "loaded cached node summaries")[-1]
     assert (restored["rows"], restored["pending"]) == (KILLS * NODES_A_LIFE, 0)

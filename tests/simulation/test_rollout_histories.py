@@ -395,7 +395,7 @@ def test_rollout_over_its_reduced_budget_reports_why_it_is_waiting(story: Story)
     story.users.strategies[TRIAL.name] = strategy(budget=2, max_failures=3)
     story.roll_out(TRIAL, {"sip.version": CRASHES})
     story.users.set_budget(TRIAL, 1)
-    assert "budget is used up by nodes that are down" in AtRest(story).statuses[TRIAL.name].reason
+    assert "budget is exhausted by nodes that are down" in AtRest(story).statuses[TRIAL.name].reason
 
 
 def test_a_zone_rolls_back_without_its_master_of_record(story: Story) -> None:

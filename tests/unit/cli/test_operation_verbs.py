@@ -255,7 +255,7 @@ async def test_federation_status_draws_the_tree_with_authority_and_debt(
         "4% of the 2 GiB limit",
         "history: reports 30d, state 400d",
         "history of a1: retention hold",
-        "history of al (not in the tree below): retention hold",
+        "history of al (not in the domain tree): retention hold",
     ):
         assert part in ran.out
     assert max(map(len, ran.out.splitlines())) <= 80

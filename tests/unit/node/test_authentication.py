@@ -128,7 +128,7 @@ def another_controller(tree: CertificateTree) -> Credentials:
         (sibling, "not from the controller of global > region-a > edge-zone-a1"),
         (namesake_below_a_sibling, "edge-zone-a2 > edge-zone-a1, not from"),
         (expired, "the certificate expired at"),
-        (another_controller, "another controller's fence"),
+        (another_controller, "another controller's fencing token"),
     ],
 )
 def test_only_the_controller_can_sign_the_challenge(

@@ -42,7 +42,7 @@ async def test_daily_quota_survives_restarts(tmp_path: Path) -> None:
     assert await arrived(tmp_path, limits, 2 * MIB) == 2 * MIB
     usage = read_usage(tmp_path)
     assert usage.carried_bytes == 2 * MIB
-    assert usage.waits.startswith(f"{DIGEST}: the daily transfer limit of 2 MiB is used up")
+    assert usage.waits.startswith(f"{DIGEST}: the daily transfer limit of 2 MiB has been reached")
 
 
 async def test_no_delta_is_requested_over_a_closed_link(tmp_path: Path) -> None:
@@ -51,7 +51,7 @@ async def test_no_delta_is_requested_over_a_closed_link(tmp_path: Path) -> None:
     )
     assert await find_delta(DIGEST, []) is None
     assert [piece async for piece in source(DIGEST, 0)]
-    with pytest.raises(PayloadPostponed, match="is used up"):
+    with pytest.raises(PayloadPostponed, match="has been reached"):
         await find_delta(DIGEST, [])
 
 

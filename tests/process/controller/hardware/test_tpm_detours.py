@@ -155,4 +155,4 @@ async def test_closed_enrollment_creates_listed_nodes_at_a_limited_rate_and_none
         assert not await node.enroll()
         await node.make_keys()
         await refused(node.enroll(), "too many enrollments from this TPM")
-        assert "is not listed" in await other.enroll(await site.zone.token())
+        assert "is not registered" in await other.enroll(await site.zone.token())

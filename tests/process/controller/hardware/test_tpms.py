@@ -184,7 +184,7 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
 ) -> None:
     monkeypatch.setattr(enrollments, "MAX_PENDING_UNVERIFIED", 1)
     forger, genuine, expected = [await site.machine(node) for node in ("n1", "n2", "")]
-    await refused(forger.enroll(), "has no list")
+    await refused(forger.enroll(), "has no registered endorsement keys")
     await site.trust(genuine)
     await site.list(expected, "n1")
     await refused(forger.enroll(), "is already in use")
@@ -197,7 +197,7 @@ async def test_unknown_tpms_are_queued_up_to_a_limit_and_reserve_no_name(
         claim.endorsement_keys[0].certificate = (
             (await genuine.claim()).endorsement_keys[0].certificate
         )
-        assert "as n2, because the endorsement key is not listed" in await forger.enroll(
+        assert "as n2, because the endorsement key is not registered" in await forger.enroll(
             claim=claim
         )
     assert len(site.zone.audited("enrollment.requested")) == 1
@@ -304,7 +304,7 @@ async def test_listed_tpm_reenrolls_automatically(site: Site) -> None:
     assert cases == ["new", "cleared", "reinstalled"]
     await site.list(node, "")
     await node.clear()
-    assert "is no longer listed" in await node.enroll()
+    assert "is no longer registered" in await node.enroll()
 
 
 async def test_different_tpm_is_treated_as_a_clone_once_the_original_node_connects(

@@ -220,7 +220,7 @@ def test_applications_are_limited_in_number_and_cannot_replace_configured_compon
     for name in ("own", "../out", "lock"):
         assert names.admit({name: "files"})
     many = [f"web-{number}" for number in range(MAX_APPLICATIONS + 1)]
-    assert "purge one" in names.admit(dict.fromkeys(many, "files"))
+    assert "purge an application" in names.admit(dict.fromkeys(many, "files"))
     for name in ("own", *many):
         node.shared(name)
     node.step()

@@ -221,7 +221,7 @@ def test_config_directory_cannot_overlap_updater_or_component_directories(
             ("b", {"config_directory": "/etc/b"}),
         )
     }
-    with pytest.raises(ValueError, match="no config_directory overlaps"):
+    with pytest.raises(ValueError, match="config_directory must not overlap"):
         from_table(Settings, {"components": components, "controllers": ["zone:1"]})
 
 

@@ -64,5 +64,5 @@ def test_copy_destination_requires_a_supported_scheme(tmp_path: Path, place: str
 
 def test_copy_destination_cannot_be_the_archive(tmp_path: Path) -> None:
     archive = loaded(tmp_path, ROOT).archive_directory
-    with pytest.raises(ConfigError, match="must not be the archive directory itself"):
+    with pytest.raises(ConfigError, match="must differ from the archive directory"):
         loaded(tmp_path, ROOT + f'[history]\ncopies = "file://{archive}/"\n')

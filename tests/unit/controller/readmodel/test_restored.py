@@ -270,7 +270,7 @@ async def test_rows_computed_differently_by_another_release_are_reread(
         await stored(path, fleet)
     life = Life(path, fleet.controller)
     await life.begin()
-    assert "stored node rows are outdated; recomputing them" in caplog.messages
+    assert "cached node summaries are outdated; recomputing them" in caplog.messages
     assert life.live.freshness().pending > 0
     life.settle()
     await life.store.close()
@@ -291,7 +291,7 @@ async def test_waiver_that_expired_while_stopped_is_not_a_row_mismatch(
     fleet.controller.now_ms = max(ends_ms)
     life = Life(path, fleet.controller)
     await life.begin()
-    assert "stored node rows are outdated; recomputing them" not in caplog.messages
+    assert "cached node summaries are outdated; recomputing them" not in caplog.messages
     life.settle()
     await life.store.close()
     assert contents(life.live.columns) == contents(made_anew(fleet.controller).columns)

@@ -84,7 +84,7 @@ async def test_lagging_replica_delays_trimming_up_to_a_limit(
     await leader.stored()
     await leader.compaction.run_once()
     assert leader.log.start > held + 100
-    assert "compacting past replicas that have not archived the log" in caplog.text
+    assert "compacting commits that some replicas have not archived yet" in caplog.text
 
 
 async def test_a_standby_archives_for_itself_and_never_trims(

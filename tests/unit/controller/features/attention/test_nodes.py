@@ -516,6 +516,9 @@ def test_waiting_for_a_rollout_needs_no_attention(node: Node) -> None:
 def test_a_guarded_component_needs_attention_until_its_version_is_declared(node: Node) -> None:
     node.report(components=running_app("1.0", {"port": 1}, version_was_declared=True))
     node.declare_policy("port", components=app("", {"port": 1}))
-    assert "values remain in domains/global/policies/port" in node.only(COMPONENT_GUARDED).message
+    assert (
+        "settings for the component remain in domains/global/policies/port"
+        in node.only(COMPONENT_GUARDED).message
+    )
     node.declare_policy("app", components=app("1.0"))
     assert not node.check().conditions

@@ -142,7 +142,7 @@ async def test_twin_reflects_the_current_and_historical_list(root: Controller) -
         tpm_pb2.TpmBinding(endorsement_key=key(1), evidence="TPM_EVIDENCE_LISTED"),
     )
     said = await run(root, "describe node boxed")
-    assert f"endorsement key listed in north endorsement key hardware-backed {key(1)}" in said
+    assert f"endorsement key registered in north endorsement key hardware-backed {key(1)}" in said
     assert key(1) in await run(root, "describe node boxed --why keys -o json")
     then_ms = wall_clock_ms()
     await until(lambda: wall_clock_ms() > then_ms, "the next millisecond")

@@ -114,7 +114,10 @@ async def test_open_issues_are_listed_until_resolved(fleet: Fleet) -> None:
         issued = (await fleet.as_root("region", "IssueCommand", **command)).command
         report = await fleet.report("region")
         assert decided(report) == {"^n1", f"^{issued.id}"}
-        assert "changes made at or beyond zone-a-control may be missing" in report.gaps[0]
+        assert (
+            "changes made at zone-a-control or on its side of the link may be missing"
+            in report.gaps[0]
+        )
         assert report.consequences.unconfirmed_resources == ["nodes/n1"]
         assert report.consequences.backlog.version_updates == 1
     for at in ENDS:

@@ -135,9 +135,7 @@ async def test_downgrades_and_missing_rollback_targets_are_listed(controller: Co
         f"node ahead: {DOWNGRADE}",
         "node pinned: cannot roll back to app 1.0: it has no artifact, and the node has pinned signers",
     }
-    undeclared = (
-        "3 nodes, such as ahead: cannot roll back to modem 1.1: no policy or override declares it"
-    )
+    undeclared = "3 nodes, such as ahead: cannot roll back to modem 1.1: no policy or override declares that version"
     assert undeclared in await warnings(controller, {"modem": {"target_version": "2"}})
 
 

@@ -117,7 +117,7 @@ async def test_a_silent_node_keeps_its_slot(controller: Controller) -> None:
     await until(lambda: step_state(controller, "n1") is StepPhase.SILENT)
     await controller.clock.advance(seconds=10)
     assert updating(controller) == ["n1"]
-    assert "budget is used up by nodes that are down" in (await rollout(controller)).reason
+    assert "budget is exhausted by nodes that are down" in (await rollout(controller)).reason
     await update(controller, "n1", "n2")
 
 

@@ -81,7 +81,7 @@ async def test_link_using_a_compromised_ca_requires_the_signing_key(tree: Tree) 
             *(connect(metadata=tuple(each)) for each in ([], copied, by_own_key)),
         ):
             assert await call.code() == grpc.StatusCode.UNAUTHENTICATED
-            assert "prove possession of its signing key" in await call.details()
+            assert "sync links authenticated with its signing key" in await call.details()
 
     await tree.stop(ZONE)
     await tree.start(ZONE)

@@ -130,7 +130,9 @@ async def test_pack_respects_the_daily_quota_and_resumes_after_a_feed_change(
         await tree.start()
         await run(zone, "pypi")
         await import_at(top.stub, archive(1, 3, size_bytes=170_000))
-        await until(lambda: "used up" in str(zone.host.get(LiveFeeds).postponed), "the limit")
+        await until(
+            lambda: "has been reached" in str(zone.host.get(LiveFeeds).postponed), "the limit"
+        )
         assert not feeds_at(zone)
         await import_at(top.stub, flaw("NEW", 2))
         day.now = lambda zone: datetime(2030, 1, 2, tzinfo=zone)

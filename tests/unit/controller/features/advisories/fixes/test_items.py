@@ -198,12 +198,14 @@ async def test_lowest_newer_verified_and_unaffected_release_is_suggested(root: C
     await runs(root, "n1", "2")
     await publish(root, flaw(1001, "introduced=2 fixed=4"), flaw(1002, "introduced=6 fixed=7"))
     await items(
-        root, 1, "no later release of web is known to fix it souverixctl get affected-nodes"
+        root,
+        1,
+        "no later release of web is known to fix the vulnerability souverixctl get affected-nodes",
     )
     await release(root, "4", sbom=None)
     await items(root, 1, "cannot determine whether web 4 is affected: no SBOM souverixctl get")
     await release(root, "5", payload_signature=None)
-    await items(root, 1, "web 5 would fix it, but is not verified souverixctl get")
+    await items(root, 1, "web 5 would fix the vulnerability, but is not verified souverixctl get")
     await release(root, "6")
     await items(root, 1, "web 6 fixes it, but is affected by CVE-2026-1002 souverixctl create")
     await limit(root, "LOW")
@@ -368,7 +370,9 @@ async def test_suggested_release_must_support_the_node_platforms(root: Controlle
     )
     await publish(root, flaw(1001, "introduced=0 fixed=2"))
     await release_for("2", "amd64")
-    await items(root, 1, "web 2 would fix it, but is not available for arm64 souverixctl get")
+    await items(
+        root, 1, "web 2 would fix the vulnerability, but is not available for arm64 souverixctl get"
+    )
     await release_for("3", "arm64")
     await items(root, 1, "--version web=3 ")
 
