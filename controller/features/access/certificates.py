@@ -51,6 +51,7 @@ class CertificateReloader:
                         await self._probe(address)
 
     def _reload(self) -> bool:
+        """Reloads the certificate files and returns whether they changed. A repeated error is logged only once."""
         try:
             renewed = self._credentials.reload()
         except TrustError as error:

@@ -33,6 +33,7 @@ def _child_rejection_reason(replica: Replica, caller: Identity) -> str:
 
 
 def _check_node(replica: Replica, caller: Identity) -> access_pb2.LinkCheck:
+    """Predicts whether the controller would accept a connection from a node or relay."""
     config, state, node = replica.config, replica.state, caller.name
     # Do not reveal details of nodes outside the certificate's domain.
     recorded_home = find_node_home(state, f"nodes/{node}")

@@ -146,5 +146,6 @@ class RevocationService(ResourceMethods[revocation_pb2.Revocation]):
             )
 
     def _parent_domain(self, domain: str) -> str:
+        """Returns a domain's parent, the domain itself for the root, or an empty string for an unknown domain."""
         record = self._state.authority.records.get(domain)
         return record.parent or domain if record is not None else ""

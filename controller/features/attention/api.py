@@ -232,22 +232,22 @@ class ItemWatch:
 
         Raises `InvalidWrite` or `ServiceError` if the resume token is invalid or has expired.
         """
-        queue, since = self._feed.queue, -1
+        queue, since_revision = self._feed.queue, -1
         if self._resume_token:
             valid_revisions = range(queue.compacted_revision, queue.revision + 1)
-            since = resume_position(self._resume_token, self._query, int, valid_revisions)
+            since_revision = resume_position(self._resume_token, self._query, int, valid_revisions)
         await self._feed.process_pending()
         token, nodes = self._resume_token, await self._filter.matching_nodes()
         revision = queue.revision
-        if since >= 0:
-            for id_, domain in queue.ended_after(since).items():
+        if since_revision >= 0:
+            for id_, domain in queue.ended_after(since_revision).items():
                 if self._filter.covers(domain):
                     yield WatchEvent(token, item_name(id_))
             # The set of matching nodes can change without a new revision, so resend all items.
             if nodes is not None:
                 candidates = filter(self._filter.matches_kind_and_domain, queue.items())
-                since, self._sent_revisions = -1, {item.id: (-1, 0) for item in candidates}
-        for event in self._change_events(token, nodes, since):
+                since_revision, self._sent_revisions = -1, {item.id: (-1, 0) for item in candidates}
+        for event in self._change_events(token, nodes, since_revision):
             yield event
         token = self._encode_token(revision)
         yield WatchEvent(token)
@@ -267,9 +267,9 @@ class ItemWatch:
         yield WatchEvent(token)
 
     def _change_events(
-        self, token: str, nodes: set[str] | None, since: int = -1
+        self, token: str, nodes: set[str] | None, since_revision: int = -1
     ) -> Iterator[ItemWatchEvent]:
-        """Yields removal events, then the items that changed after revision `since`, highest score first."""
+        """Yields removal events, then the items that changed after revision `since_revision`, highest score first."""
         selected = self._reader.select(self._filter, nodes, wall_clock_ms())
         item_revision = self._feed.queue.item_revision
         previously_sent, self._sent_revisions = (
@@ -284,7 +284,7 @@ class ItemWatch:
         changed = [
             scored
             for scored in selected
-            if self._sent_revisions[scored.item.id][0] > since
+            if self._sent_revisions[scored.item.id][0] > since_revision
             and previously_sent.get(scored.item.id) != self._sent_revisions[scored.item.id]
         ]
         for message in self._reader.to_messages(changed):

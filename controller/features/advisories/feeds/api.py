@@ -105,9 +105,9 @@ class FeedMethods(ServicePart):
                 yield request.data
 
         async def import_and_audit(path: Path) -> None:
-            before = self._feeds.current
+            previous_feeds = self._feeds.current
             reply.CopyFrom(await self._feeds.import_file(path, complete=options.complete))
-            fields = audit_fields(hasher.hexdigest(), reply, before, self._feeds.current)
+            fields = audit_fields(hasher.hexdigest(), reply, previous_feeds, self._feeds.current)
             await audit_call(self._replica, caller, options, **fields)
 
         async with self._feeds.spool("upload", read_chunks()) as path:

@@ -82,6 +82,7 @@ def read_records(path: Path) -> Iterator[tuple[str, bytes]]:
 
 
 def _validate_archive(entries: list[zipfile.ZipInfo], file: _BoundedFile, size_bytes: int) -> None:
+    """Rejects zip bombs and archives whose central directory is incomplete."""
     if sum(entry.file_size for entry in entries) > MAX_RATIO * size_bytes + MAX_ADVISORY_BYTES:
         raise InvalidFeedFile(f"the archive's compression ratio exceeds the limit of {MAX_RATIO}:1")
     # `zipfile` does not limit the output size of other compression methods.
@@ -91,8 +92,12 @@ def _validate_archive(entries: list[zipfile.ZipInfo], file: _BoundedFile, size_b
         )
     # A corrupt length in the central directory hides all later entries, and `zipfile` does not check the count.
     file.seek(max(0, size_bytes - _TAIL_BYTES))
-    before, _, end = file.read().rpartition(b"PK\x05\x06")
-    is_zip64 = before[-20:].startswith(b"PK\x06\x07")
-    count = int.from_bytes(before[-44:-36] if is_zip64 else end[6:8], "little")
-    if count != len(entries):
-        raise zipfile.BadZipFile(f"the central directory lists {len(entries)} of {count} entries")
+    preceding_bytes, _, end_record = file.read().rpartition(b"PK\x05\x06")
+    is_zip64 = preceding_bytes[-20:].startswith(b"PK\x06\x07")
+    declared_count = int.from_bytes(
+        preceding_bytes[-44:-36] if is_zip64 else end_record[6:8], "little"
+    )
+    if declared_count != len(entries):
+        raise zipfile.BadZipFile(
+            f"the central directory lists {len(entries)} of {declared_count} entries"
+        )

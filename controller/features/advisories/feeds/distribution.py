@@ -48,22 +48,29 @@ class FeedDistributor:
     """Exchanges feeds with peers, and implements `controller.sync.feeds.BundledFeeds`. Idle until a feed exists."""
 
     def __init__(
-        self, host: Host, feeds: LiveFeeds, offers: FeedPackService, presence: EcosystemTracker
+        self,
+        host: Host,
+        feeds: LiveFeeds,
+        pack_service: FeedPackService,
+        ecosystem_tracker: EcosystemTracker,
     ) -> None:
         self._host = host
         self._exchange = host.links.feeds
         self._feeds = feeds
-        self._offers = offers
-        self._presence = presence
+        self._offers = pack_service
+        self._presence = ecosystem_tracker
         #: Changes the announced stamp on restart, so that children resend their requests, which are not persisted.
         self._salt = os.urandom(8)
         self._notices = 0
         self._parent_fetcher: FeedFetcher | None = None
-        if (section := host.config.parent) is not None:
-            find = partial(
-                self._find_parent_packs, ParentPayloadClient(host.replica, host.links, section)
+        if (parent_config := host.config.parent) is not None:
+            find_parent_packs = partial(
+                self._find_parent_packs,
+                ParentPayloadClient(host.replica, host.links, parent_config),
             )
-            peer = FeedPeer(f"parent {section.controller}", find, self._fetch_parent_pack)
+            peer = FeedPeer(
+                f"parent {parent_config.controller}", find_parent_packs, self._fetch_parent_pack
+            )
             self._parent_fetcher = FeedFetcher(peer, feeds, host.payloads)
 
     @property
@@ -90,17 +97,17 @@ class FeedDistributor:
         """Waits for the running replicas to catch up, and returns the IDs of replicas that are still behind."""
         exchange, deadline_s = self._exchange, time.monotonic() + WAIT_S
         while True:
-            behind = {
-                id_: latest
-                for id_, latest in exchange.replicas.items()
-                if latest.stamp != exchange.own_stamp
+            lagging_replicas = {
+                replica_id: announcement
+                for replica_id, announcement in exchange.replicas.items()
+                if announcement.stamp != exchange.own_stamp
             }
             now_s = time.monotonic()
             if now_s > deadline_s or all(
-                now_s - latest.received_s > content_feed.FOLLOWER_TIMEOUT_S
-                for latest in behind.values()
+                now_s - announcement.received_s > content_feed.FOLLOWER_TIMEOUT_S
+                for announcement in lagging_replicas.values()
             ):
-                return sorted(behind)
+                return sorted(lagging_replicas)
             await asyncio.sleep(INTERVAL_S)
 
     async def prefetch(self, sboms: Collection[DeclaredSbom]) -> None:
@@ -168,6 +175,7 @@ class FeedDistributor:
         await self._offers.mark_used(digest)
 
     def _announce(self) -> None:
+        """Recomputes the hash of the local feed states and announces it to peers."""
         exchange = self._exchange
         exchange.own_stamp = compute_stamp(self._feeds.states.values())
         # Announce even without a local feed, so that children report which feeds to fetch on their behalf.
@@ -184,6 +192,7 @@ class FeedDistributor:
                     self._offers.record_child_request(child, wanted)
 
     def _build_request(self, ecosystems: Iterable[str]) -> Request:
+        """Builds a feed update request that contains the local state of each ecosystem's feed."""
         request = Request(controller=self._host.config.controller.id)
         for ecosystem in sorted(ecosystems):
             wanted = request.wanted.feeds.add(ecosystem=ecosystem)
@@ -196,6 +205,7 @@ class FeedDistributor:
         return self._build_request(self.needed_ecosystems | self._feeds.states.keys())
 
     async def _update_from_parent(self) -> None:
+        """Fetches feed updates from the parent controller, if it has announced feeds and is connected."""
         request, exchange = await self._build_parent_request(), self._exchange
         if self._parent_fetcher is None or not exchange.parent_stamp or not request.wanted.feeds:
             return
@@ -208,6 +218,7 @@ class FeedDistributor:
         await self._parent_fetcher.update(exchange.parent_stamp, request)
 
     async def _find_parent_packs(self, parent: ParentPayloadClient, request: Request) -> list[str]:
+        """Requests the digests of the missing advisory packs from the parent controller."""
         if effective_sync_strategy(self._host.replica).mode == SYNC_MODE_MANUAL:
             raise PayloadUnavailable(
                 "in manual sync mode, advisory feeds can be updated only by importing bundles"
@@ -222,13 +233,15 @@ class FeedDistributor:
         await self.merge(digest)
 
     async def _follow_replicas(self) -> None:
+        """Continuously fetches updates from replicas whose feeds differ from the local feeds."""
         exchange, fetchers = self._exchange, dict[tuple[str, str], FeedFetcher]()
         while True:
             cutoff_s = time.monotonic() - content_feed.FOLLOWER_TIMEOUT_S
             changed_stamps = {
-                (f"replica {replica}", latest.address): latest.stamp
-                for replica, latest in exchange.replicas.items()
-                if latest.stamp not in (b"", exchange.own_stamp) and latest.received_s > cutoff_s
+                (f"replica {replica}", announcement.address): announcement.stamp
+                for replica, announcement in exchange.replicas.items()
+                if announcement.stamp not in (b"", exchange.own_stamp)
+                and announcement.received_s > cutoff_s
             }
             for key in fetchers.keys() - changed_stamps.keys():
                 del fetchers[key]

@@ -27,7 +27,7 @@ MAX_NAME_CHARACTERS: Final = 200
 MAX_RELEASES: Final = 256
 
 #: How far `modified` may be in the future. A future-dated record could not be replaced by a correction.
-MAX_AHEAD_MS: Final = 86_400_000
+MAX_FUTURE_SKEW_MS: Final = 86_400_000
 
 
 class ImportResult(NamedTuple):
@@ -96,6 +96,7 @@ class _Importer:
         self._withdrawals: set[str] = set()
 
     def add(self, name: str, content: bytes) -> None:
+        """Imports one OSV record and updates the per-ecosystem statistics."""
         try:
             advisory = self._read(content)
         except InvalidAdvisory as error:
@@ -113,7 +114,9 @@ class _Importer:
             tally.has_exclusive_record |= len(ecosystems) == 1
         for key, entries in advisory.entries.items():
             if key.ecosystem in supported and not advisory.is_withdrawn:
-                self.tallies[key.ecosystem].releases.update(e.stream.release for e in entries)
+                self.tallies[key.ecosystem].releases.update(
+                    entry.stream.release for entry in entries
+                )
         if not self._put(advisory, content, supported):
             self.reply.skipped_count += 1
             if advisory.is_withdrawn and not ecosystems:
@@ -138,9 +141,10 @@ class _Importer:
         )
 
     def record_archive(self, complete: bool) -> None:
+        """Records the archive's statistics in each feed that it covers. `complete` skips the minimum size check."""
         for ecosystem in self._archive_ecosystems():
             state, tally = self._transaction.state(ecosystem), self.tallies[ecosystem]
-            before = state.archive.SerializeToString()
+            previous_archive = state.archive.SerializeToString()
             archive = WholeArchive(
                 content_ms=tally.content_ms,
                 advisory_count=tally.count,
@@ -151,7 +155,7 @@ class _Importer:
             merge_archive(state, archive)
             if state.archive.content_ms < tally.content_ms:
                 self.reply.partial_ecosystems.append(ecosystem)
-            if state.archive.SerializeToString() != before:
+            if state.archive.SerializeToString() != previous_archive:
                 state.imports[self._transaction.origin] = self._number
 
     def add_withdrawals(self, path: Path) -> None:
@@ -180,7 +184,7 @@ class _Importer:
 
     def _read(self, content: bytes) -> Advisory:
         advisory = read_advisory(content)
-        if advisory.modified_ms > self._now_ms + MAX_AHEAD_MS:
+        if advisory.modified_ms > self._now_ms + MAX_FUTURE_SKEW_MS:
             raise InvalidAdvisory(
                 "modified: the timestamp is more than a day ahead of the controller's clock"
             )

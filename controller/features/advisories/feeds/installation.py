@@ -22,11 +22,11 @@ def install(host: Host) -> LiveFeeds:
     """Sets up feed import, distribution and staleness monitoring. Raises `ConfigError`."""
     settings = host.config.advisories
     feeds = LiveFeeds(host.config.controller.data_dir, settings.max_age_days)
-    offers = FeedPackService(host, feeds)
-    distribution = FeedDistributor(
-        host, feeds, offers, EcosystemTracker(host.replica, host.get(LiveSboms))
+    pack_service = FeedPackService(host, feeds)
+    distributor = FeedDistributor(
+        host, feeds, pack_service, EcosystemTracker(host.replica, host.get(LiveSboms))
     )
-    host.links.feeds.bundled = distribution
+    host.links.feeds.bundled = distributor
 
     async def wait_until_loaded() -> None:
         await feeds.loaded.wait()
@@ -34,9 +34,11 @@ def install(host: Host) -> LiveFeeds:
     def stale_feeds() -> Iterator[StaleFeedSignal]:
         for feed in feeds.list_feeds():
             if feed.stale:
-                day = feed.content_time.ToJsonString()[:10] if feed.HasField("content_time") else ""
+                content_date = (
+                    feed.content_time.ToJsonString()[:10] if feed.HasField("content_time") else ""
+                )
                 yield StaleFeedSignal(
-                    feed.ecosystem, day, feed.ecosystem in distribution.needed_ecosystems
+                    feed.ecosystem, content_date, feed.ecosystem in distributor.needed_ecosystems
                 )
 
     def age_gauges() -> Iterator[catalogue.GaugeValue]:
@@ -46,10 +48,10 @@ def install(host: Host) -> LiveFeeds:
                 yield catalogue.FEED_AGE, age_s, ecosystem
 
     host.run_always(feeds)
-    host.run_always(distribution)
+    host.run_always(distributor)
     host.before_serving(wait_until_loaded)
-    host.serve(advisory_feed_pb2, FeedMethods(host.replica, feeds, distribution.wait_for_replicas))
-    host.serve(feeds_pb2, offers, machines_only=True)
+    host.serve(advisory_feed_pb2, FeedMethods(host.replica, feeds, distributor.wait_for_replicas))
+    host.serve(feeds_pb2, pack_service, machines_only=True)
     host.signals.provide(StaleFeedSignal, stale_feeds)
     host.signals.provide(
         FeedSourceSignal, lambda: map(FeedSourceSignal._make, feeds.problems.items())

@@ -29,7 +29,7 @@ Listener = Callable[[frozenset[str]], None]
 
 
 class LiveFeeds:
-    """Provides async access to the feed store in a data directory. Requires a task that executes `run`."""
+    """Provides async access to the feed store in a data directory. Start `run` as a background task before use."""
 
     def __init__(self, directory: Path, max_age_days: float) -> None:
         self.store = FeedStore(directory / "advisories.sqlite")
@@ -66,8 +66,8 @@ class LiveFeeds:
     @property
     def problems(self) -> dict[str, str]:
         """The latest update error of each failing source. A corrupt store is reported under its file name."""
-        damage = self.store.corruption
-        return self._problems | ({self.store.path.name: damage} if damage else {})
+        corruption = self.store.corruption
+        return self._problems | ({self.store.path.name: corruption} if corruption else {})
 
     def list_feeds(self) -> list[Feed]:
         """Returns the feeds sorted by ecosystem, with the `stale` field set."""
@@ -90,10 +90,10 @@ class LiveFeeds:
 
         Set `is_postponed` for expected delays, which should not raise an attention item.
         """
-        before = self._problems.pop(source, ""), self.postponed.pop(source, "")
+        previous_problems = self._problems.pop(source, ""), self.postponed.pop(source, "")
         if problem:
             (self.postponed if is_postponed else self._problems)[source] = problem
-            if problem not in before:
+            if problem not in previous_problems:
                 _log.warning("failed to update feeds", extra={"source": source, "error": problem})
 
     @asynccontextmanager
@@ -143,6 +143,8 @@ class LiveFeeds:
         self.set_problem(f"feed {ecosystem}", "" if has_base else problem, is_postponed=True)
 
     async def _apply_change(self, work: Callable[[], tuple[T, frozenset[str]]]) -> T:
+        """Runs a store update in a worker thread, then notifies listeners of the changed advisory IDs."""
+
         async def run() -> T:
             async with self._write_lock:
                 try:

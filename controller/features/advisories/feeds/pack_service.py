@@ -100,6 +100,7 @@ class FeedPackService(ServicePart):
                 await run_disk_io(self._payloads.store.delete, oldest)
 
     async def _get_or_build_pack(self, state: FeedState, base: dict[str, int]) -> str:
+        """Returns the digest of a pack with the advisories imported since the version vector `base`."""
         key = feeds_pb2.FeedPackHeader(base=base, state=state).SerializeToString(deterministic=True)
         digest, store = self._digests.get(key), self._feeds.store
         if digest is None or await run_disk_io(self._payloads.store.file, digest) is None:

@@ -49,9 +49,9 @@ def write_pack(store: FeedStore, ecosystem: str, base: Mapping[str, int], file: 
         file: Receives the compressed pack, and is left open.
     """
     compressor = zstandard.ZstdCompressor(write_checksum=True)
-    with store.snapshot() as view, compressor.stream_writer(file, closefd=False) as writer:
-        header = FeedPackHeader(base=base, state=view.state(ecosystem))
-        for message in chain[Message]([header], view.advisories_since(ecosystem, base)):
+    with store.snapshot() as snapshot, compressor.stream_writer(file, closefd=False) as writer:
+        header = FeedPackHeader(base=base, state=snapshot.state(ecosystem))
+        for message in chain[Message]([header], snapshot.advisories_since(ecosystem, base)):
             data = message.SerializeToString(deterministic=True)
             writer.write(len(data).to_bytes(_LENGTH_BYTES, "big") + data)
         writer.write(bytes(_LENGTH_BYTES))

@@ -37,7 +37,7 @@ DOWNLOAD_TIMEOUT_S: Final = 6 * 3600.0
 FIRST_RETRY_S = 60.0
 
 #: Maximum number of unreadable records logged per archive.
-MAX_LOGGED: Final = 100
+MAX_LOGGED_RECORDS: Final = 100
 
 #: Mirrors and object stores typically redirect once or twice.
 MAX_REDIRECTS: Final = 5
@@ -124,17 +124,17 @@ class ScheduledSource:
                 yield chunk
 
         async with self._feeds.spool(f"source-{source}", read_chunks()) as path:
-            before = self._feeds.current
+            previous_feeds = self._feeds.current
             reply = await self._feeds.import_file(path)
         record = audit_pb2.AuditRecord(
             action="advisories.imported",
             outcome=audit_pb2.AUDIT_OUTCOME_OBSERVED,
-            **audit_fields(hasher.hexdigest(), reply, before, self._feeds.current),
+            **audit_fields(hasher.hexdigest(), reply, previous_feeds, self._feeds.current),
         )
         record.message = f"{self._name}: {record.message}"
         await journal.submit(lambda proposal: _audit(proposal, record))
         _log.info("imported advisories", extra={"source": source, "changed": reply.changed_count})
-        for unreadable in reply.unreadable[:MAX_LOGGED]:
+        for unreadable in reply.unreadable[:MAX_LOGGED_RECORDS]:
             fields = {"source": source, "path": unreadable.file, "error": unreadable.reason}
             _log.warning("skipped unreadable advisory", extra=fields)
         if reply.partial_ecosystems:
@@ -145,7 +145,9 @@ class ScheduledSource:
             )
         headers = ((name.lower(), value) for name, value in response.headers.raw)
         self._conditional_headers = {
-            _CONDITIONAL_HEADERS[n]: value for n, value in headers if n in _CONDITIONAL_HEADERS
+            _CONDITIONAL_HEADERS[header]: value
+            for header, value in headers
+            if header in _CONDITIONAL_HEADERS
         }
 
 

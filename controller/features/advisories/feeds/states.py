@@ -40,14 +40,15 @@ def merge_archive(state: FeedState, archive: WholeArchive) -> None:
     """Records an archive in `state`. The newer archive wins, unless it is too small to be complete."""
     candidates = (state.archive, archive)
     older, newer = sorted(
-        candidates, key=lambda a: (a.content_ms, a.advisory_count, -a.unreadable_count)
+        candidates,
+        key=lambda entry: (entry.content_ms, entry.advisory_count, -entry.unreadable_count),
     )
     chosen = newer if newer.peak_count >= MIN_COMPLETE_FRACTION * older.advisory_count else older
     releases = {
-        r
+        release
         for candidate in candidates
         if candidate.content_ms == chosen.content_ms
-        for r in candidate.releases
+        for release in candidate.releases
     }
     peak_count = max(older.peak_count, newer.peak_count)
     state.archive.CopyFrom(chosen)

@@ -46,14 +46,14 @@ class Fix(NamedTuple):
         """The option that declares the version."""
         return "--version", f"{self.component}={self.version}"
 
-    def version_in(self, level: StateDeclaration) -> str:
-        """Returns the version of the component that a policy or desired state declares, or an empty string."""
-        spec = level.components.get(self.component)
+    def version_in(self, declaration: StateDeclaration) -> str:
+        """Returns the component version in a policy or desired state, or an empty string if none is declared."""
+        spec = declaration.components.get(self.component)
         return spec.target_version if spec else ""
 
-    def is_declared_in(self, level: StateDeclaration) -> bool:
+    def is_declared_in(self, declaration: StateDeclaration) -> bool:
         """Returns whether a policy or desired state declares this version or a later one."""
-        declared = self.version_in(level)
+        declared = self.version_in(declaration)
         return declared == self.version or is_downgrade(declared, self.version)
 
 
@@ -66,7 +66,11 @@ class FixCommands:
         self._effective = functools.cache(self._effective_state)
 
     def command_for(self, fix: Fix, nodes: Iterable[str]) -> Command:
-        """Returns an edit that one of `nodes` needs. If the fix is declared for all of them, returns a follow-up."""
+        """Returns the next command for deploying a fix to `nodes`.
+
+        The command edits a policy or desired state if any node still needs the fixed version declared. Otherwise, it
+        applies the desired state or shows the rollout status.
+        """
         command: Command = ()
         for node in nodes:
             command = self._command_for_node(fix, node)
@@ -84,6 +88,7 @@ class FixCommands:
         )
 
     def _command_for_node(self, fix: Fix, node: str) -> Command:
+        """Chooses the fix command for one node, based on which declaration determines its version."""
         effective = self._effective(fix.domain, node)
         source = effective.decided_by.get(str(GovernedField("target_version", fix.component)))
         policy = next(
@@ -95,7 +100,7 @@ class FixCommands:
         if policy and (is_desired or policy.spec.enforced or self._can_edit(fix, policy)):
             return self._edit_command(fix, policy)
         override = ("set", "desired-state", node, *fix.option)
-        # A zone patch has no effect on a node that overrides the version or names its policy.
+        # A zone-level policy has no effect on a node that overrides the version or explicitly selects a policy.
         if (source and not policy) or effective.desired.policy:
             return override
         return self._zone_patch_command(fix, set(policy.spec.tags if policy else ())) or override
@@ -107,6 +112,7 @@ class FixCommands:
         )
 
     def _edit_command(self, fix: Fix, policy: PolicyAtRevision) -> Command:
+        """Returns the command that adds the fix to a policy, or shows the rollout status if it is already included."""
         name = f"{policy.domain}/{policy.policy}"
         # The latest edit differs from `policy.spec` while it awaits approval.
         latest = read_policy_history(self._state, policy.domain, policy.policy).spec
@@ -116,14 +122,14 @@ class FixCommands:
         return "set", "policy", name, *fix.option, *strategy
 
     def _could_downgrade(self, fix: Fix, tags: set[str]) -> bool:
-        """Returns whether a zone patch for `tags` could replace a later version that a node inherits."""
+        """Returns whether a new zone-level policy for `tags` could override a newer version that a node inherits."""
         policies, field = (
             self._policies_on_path(fix.domain),
             GovernedField("target_version", fix.component),
         )
         for policy in policies:
-            is_weaker = policy.domain != fix.domain and not policy.spec.enforced
-            if is_weaker and is_downgrade(fix.version_in(policy.spec), fix.version):
+            can_be_overridden = policy.domain != fix.domain and not policy.spec.enforced
+            if can_be_overridden and is_downgrade(fix.version_in(policy.spec), fix.version):
                 node_tags = tags.union(policy.spec.tags)
                 selected = [other for other in policies if node_tags.issuperset(other.spec.tags)]
                 if merge_policies(selected).decided_by.get(str(field)) == policy.name:
@@ -131,7 +137,10 @@ class FixCommands:
         return False
 
     def _zone_patch_command(self, fix: Fix, tags: set[str]) -> Command | None:
-        """Returns the command that creates or follows a zone patch, or None if a new patch would be unsafe."""
+        """Returns the command that creates a zone-level policy for the fix, or shows its rollout if it already exists.
+
+        Returns None if a new policy could downgrade a node.
+        """
         priority = 0
         for history in histories_in(self._state, fix.domain):
             if (spec := history.spec) is not None and fix.version_in(spec):
@@ -144,10 +153,10 @@ class FixCommands:
         stem = re.sub("[^a-z0-9]+", "-", f"fix-{fix.component}".lower())[
             :MAX_ID_PREFIX_LENGTH
         ].rstrip("-")
-        id_, numbers = stem, itertools.count(2)
-        while exists(self._state, fix.domain, f"policies/{id_}"):
-            id_ = f"{stem}-{next(numbers)}"
+        policy_id, suffixes = stem, itertools.count(2)
+        while exists(self._state, fix.domain, f"policies/{policy_id}"):
+            policy_id = f"{stem}-{next(suffixes)}"
         options = [word for tag in sorted(tags) for word in ("--node-tag", tag)]
         if priority:
             options += ["--priority", str(priority)]
-        return "create", "policy", f"{fix.domain}/{id_}", *fix.option, *options, *_STRATEGY
+        return "create", "policy", f"{fix.domain}/{policy_id}", *fix.option, *options, *_STRATEGY

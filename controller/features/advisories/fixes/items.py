@@ -16,7 +16,11 @@ from controller.features.advisories.fixes.selection import (
     OverflowSummary,
     VulnerabilitySelection,
 )
-from controller.features.advisories.fixes.suggestions import MAX_IN_ITEM, FixFinder, FixSuggestion
+from controller.features.advisories.fixes.suggestions import (
+    MAX_NAMES_PER_ITEM,
+    FixFinder,
+    FixSuggestion,
+)
 from controller.features.advisories.matching.live import LiveMatches
 from controller.features.advisories.osv.severity import SeverityLevel
 from controller.fleet.attention.rules import Severity
@@ -60,17 +64,26 @@ _QUEUE_KEY: Final = "items"
 
 
 class VulnerabilityItems:
-    """Computes a replica's vulnerability attention items. Requires a task that executes `run`."""
+    """Computes a replica's vulnerability attention items. Start `run` as a background task before use."""
 
     def __init__(
-        self, replica: Replica, feeds: LiveFeeds, matches: LiveMatches, find: FindingsLoader
+        self,
+        replica: Replica,
+        feeds: LiveFeeds,
+        matches: LiveMatches,
+        load_findings: FindingsLoader,
     ) -> None:
-        self._replica, self._feeds, self._matches, self._find = replica, feeds, matches, find
+        self._replica, self._feeds, self._matches, self._find = (
+            replica,
+            feeds,
+            matches,
+            load_findings,
+        )
         errors = replica.telemetry.instrument(catalogue.RECONCILE_ERRORS)
         self._queue: WorkQueue[str] = WorkQueue(type(self).__name__, errors)
         self._selection: VulnerabilitySelection | None = None
-        #: The input revisions of the current selection and fix suggestions. `_commits` counts the commits that can
-        #: affect suggestions.
+        #: The input revisions from which the current selection and fix suggestions were computed, and the number of
+        #: commits that could have affected the suggestions.
         self._selection_revision: Hashable = None
         self._suggestion_revision: Hashable = None
         self._commits = 0
@@ -104,6 +117,7 @@ class VulnerabilityItems:
         self._commits += bool(applied.keys_for(*_SUGGESTION_ASPECTS))
 
     async def _refresh(self) -> None:
+        """Recomputes the attention items and their fix suggestions if any input has changed."""
         state, revision = self._replica.state, await self._matches.revision()
         if self._selection is None or revision != self._selection_revision:
             survey = await self._matches.survey_domains(state.authority.records)
@@ -139,7 +153,7 @@ def _build_item(affected: AffectedNodes, suggestion: FixSuggestion) -> Vulnerabi
     )
     parts = (
         f"severity {level.name.lower()}{f' ({score:g})' if score else ''}",
-        f"{format_list(packages, MAX_IN_ITEM)} on {counted(node_count, 'node')}",
+        f"{format_list(packages, MAX_NAMES_PER_ITEM)} on {counted(node_count, 'node')}",
         suggestion.text
         if affected.is_known
         else "cannot determine whether the currently installed version is affected",
@@ -159,13 +173,13 @@ def _build_item(affected: AffectedNodes, suggestion: FixSuggestion) -> Vulnerabi
     )
 
 
-def _build_overflow_item(domain: str, others: OverflowSummary) -> VulnerabilityItem:
+def _build_overflow_item(domain: str, overflow: OverflowSummary) -> VulnerabilityItem:
     return VulnerabilityItem(
         domain,
         OVERFLOW_SUBJECT,
         "more vulnerabilities",
-        _SEVERITIES[others.worst],
-        f"fixable vulnerabilities not listed individually: {others.number} (highest severity: "
-        f"{others.worst.name.lower()})",
+        _SEVERITIES[overflow.worst],
+        f"fixable vulnerabilities not listed individually: {overflow.number} (highest severity: "
+        f"{overflow.worst.name.lower()})",
         f"souverixctl get vulnerabilities --domain {domain}",
     )

@@ -27,7 +27,7 @@ from federation.state.state import FederationState
 from souverix.v1 import artifact_pb2, plan_pb2
 
 #: Maximum number of vulnerabilities in a list or error message, and of reasons in a plan, to keep output readable.
-MAX_LISTED: Final = 10
+MAX_LISTED_VULNERABILITIES: Final = 10
 MAX_REASONS: Final = 8
 
 #: How long a write waits for an SBOM and its feeds, in seconds. A slow link must not block a zone's writes.
@@ -99,7 +99,7 @@ FindingsLoader = Callable[[ReviewedRelease], Awaitable[ReleaseFindings]]
 
 
 async def find_severity_violation(
-    state: FederationState, release: ReviewedRelease, find: FindingsLoader
+    state: FederationState, release: ReviewedRelease, load_findings: FindingsLoader
 ) -> str:
     """Describes the first severity limit that a release exceeds, or returns an empty string.
 
@@ -110,7 +110,7 @@ async def find_severity_violation(
         policy = SUPPLY_POLICY.read(state, domain, f"domains/{domain}")
         if policy is None or not (limit := _LEVELS.get(policy.severity_limit)):
             continue
-        affected = (await find(release._replace(domain=domain))).affected.values()
+        affected = (await load_findings(release._replace(domain=domain))).affected.values()
         levels = ((matched.id, matched.severity.level) for matched in affected)
         if violations := [
             f"{id_} ({level.name.lower()})" for id_, level in levels if level > limit
@@ -157,6 +157,7 @@ class ReleaseReviewer:
             self._cooldown_until_s = time.monotonic() + FETCH_COOLDOWN_S
 
     async def _current_findings(self, release: ReviewedRelease) -> ReleaseFindings:
+        """Returns a release's up-to-date vulnerabilities. Raises `ServiceError` if matching has not finished."""
         if time.monotonic() >= self._cooldown_until_s:
             await self._prefetch(release)
         findings = await self.findings(release)
@@ -179,20 +180,20 @@ class ReleaseReviewer:
         # Omit the component and versions, so that a plan shows this message only once.
         if await self._matches.revision() is None:
             return plan_pb2.VulnerabilityChange(unknown=["this controller has no advisory feeds"])
-        component, before, after, *_ = change
+        component, old_version, new_version, *_ = change
         result = plan_pb2.VulnerabilityChange(
-            component=component, from_version=before, to_version=after
+            component=component, from_version=old_version, to_version=new_version
         )
-        old, new = [
+        old_findings, new_findings = [
             await self.findings(release) if release else None
             for release in (change.old, change.new)
         ]
         old_affected, new_affected = (
-            findings.affected if findings else {} for findings in (old, new)
+            findings.affected if findings else {} for findings in (old_findings, new_findings)
         )
         fixed, unknown, suppressed = [], [], []
         for id_, matched in old_affected.items():
-            exposure = await new.exposure(id_) if new else None
+            exposure = await new_findings.exposure(id_) if new_findings else None
             if exposure == artifact_pb2.EXPOSURE_NOT_AFFECTED:
                 fixed.append(matched)
             elif exposure == artifact_pb2.EXPOSURE_SUPPRESSED:
@@ -212,19 +213,28 @@ class ReleaseReviewer:
             result.remaining,
             [vulnerability for id_, vulnerability in new_affected.items() if id_ in old_affected],
         )
-        unknown += new.undecided if new else ()
+        unknown += new_findings.undecided if new_findings else ()
         reasons = (
-            [f"whether version {after} is affected by {format_list(unknown)}"] if unknown else []
+            [f"whether version {new_version} is affected by {format_list(unknown)}"]
+            if unknown
+            else []
         )
         if suppressed:
             reasons.append(
-                f"version {after}: suppressed, but not known to be fixed: {format_list(suppressed)}"
+                f"version {new_version}: suppressed, but not known to be fixed: {format_list(suppressed)}"
             )
-        reasons += [f"version {after}: {gap}" for gap in (new.gaps if new else ["no artifact"])]
-        if before:
-            gaps = old.gaps if old else ["the nodes' measurements match no registered release"]
-            reasons += [f"version {before}: {gap}" for gap in gaps]
-        surveys = [findings.survey for findings in (old, new) if findings]
+        reasons += [
+            f"version {new_version}: {gap}"
+            for gap in (new_findings.gaps if new_findings else ["no artifact"])
+        ]
+        if old_version:
+            gaps = (
+                old_findings.gaps
+                if old_findings
+                else ["the nodes' measurements match no registered release"]
+            )
+            reasons += [f"version {old_version}: {gap}" for gap in gaps]
+        surveys = [findings.survey for findings in (old_findings, new_findings) if findings]
         if not all(survey.is_current for survey in surveys):
             reasons.insert(0, "newer advisories are still being matched")
         result.unknown.extend(reasons[:MAX_REASONS])
@@ -236,7 +246,7 @@ class ReleaseReviewer:
         return result
 
 
-def format_list(names: Iterable[str], limit: int = MAX_LISTED) -> str:
+def format_list(names: Iterable[str], limit: int = MAX_LISTED_VULNERABILITIES) -> str:
     """Joins up to `limit` distinct names and counts the rest, as in "a, b and 3 more"."""
     distinct = list(dict.fromkeys(names))
     more = f" and {len(distinct) - limit} more" if len(distinct) > limit else ""
@@ -248,5 +258,5 @@ def _fill_sample(
 ) -> None:
     if vulnerabilities:
         sample.count = len(vulnerabilities)
-    for matched in vulnerabilities[:MAX_LISTED]:
+    for matched in vulnerabilities[:MAX_LISTED_VULNERABILITIES]:
         sample.worst.add(id=matched.id, severity=SEVERITIES[matched.severity.level])

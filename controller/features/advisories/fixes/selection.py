@@ -87,7 +87,8 @@ class VulnerabilitySelection:
         self._survey = survey
         locations = survey.uses.locations
         self._domain_codes = {
-            name: n for n, name in enumerate(dict.fromkeys(e.domain for e in locations))
+            name: code
+            for code, name in enumerate(dict.fromkeys(entry.domain for entry in locations))
         }
         domain_codes = np.array(
             [self._domain_codes[location.domain] for location in locations], np.int64
@@ -119,10 +120,12 @@ class VulnerabilitySelection:
         return (domain, subject) not in self._once_shown and self._is_pending(domain, subject)
 
     def _is_present(self, domain: str, subject: str) -> bool:
+        """Returns whether the vulnerability identified by an attention item's subject affects the domain."""
         ranks, code = self._ranks.get(subject), self._domain_codes.get(domain)
         return ranks is not None and code is not None and bool(ranks[code] < _ABSENT)
 
     def _is_pending(self, domain: str, subject: str) -> bool:
+        """Returns whether the SBOM or feed needed to evaluate an attention item has been missing since startup."""
         if subject == OVERFLOW_SUBJECT:
             return any(
                 pending_domain == domain for pending_domain, _ in self._pending_since_startup
@@ -130,6 +133,7 @@ class VulnerabilitySelection:
         return (domain, subject.partition("/components/")[2]) in self._pending_since_startup
 
     def _select_most_severe(self) -> Iterator[AffectedNodes]:
+        """Yields each domain's `MAX_ITEMS` most severe vulnerabilities, and summarizes the rest in `overflow`."""
         causes = []
         for matched in filter(needs_attention, self._survey.vulnerabilities()):
             for component, findings in self._fixable_by_component(matched).items():
@@ -172,6 +176,7 @@ class VulnerabilitySelection:
     def _collect_affected_nodes(
         self, matched: MatchedVulnerability, component: str, domains: Iterable[str]
     ) -> Iterator[AffectedNodes]:
+        """Yields, for each domain, the nodes that have the vulnerability in `component`."""
         rows: dict[int, dict[VulnerabilityFinding, IntArray]] = defaultdict(dict)
         for finding in self._fixable_by_component(matched)[component]:
             uses = finding.uses[self._domain_of_use[finding.uses].argsort()]
@@ -211,7 +216,11 @@ class VulnerabilitySelection:
             unknown = [*without_sbom.get(location, ()), *undecided(matched.id).get(location, ())]
             for package in {was_affected.package for was_affected, _ in item.packages}:
                 unknown += inconclusive(package).get(location, ())
-            rows = [uses.rows[e] for e in unknown if not self._is_suppressed(item, matched, e[0])]
+            rows = [
+                uses.rows[use_indices]
+                for use_indices in unknown
+                if not self._is_suppressed(item, matched, use_indices[0])
+            ]
             if not rows:
                 continue
             was_affected = np.append(item.rows, previous._unknown_rows.get(key, item.rows))
@@ -222,6 +231,7 @@ class VulnerabilitySelection:
         return [retained_item for items in retained.values() for retained_item in items[:MAX_ITEMS]]
 
     def _find_undecided_uses(self, vulnerability: str) -> dict[tuple[str, str], list[IntArray]]:
+        """Returns the (node, SBOM) pairs whose exposure is unknown, as indices grouped by (domain, component)."""
         matched = self._survey.matches.vulnerabilities[vulnerability]
         verdicts = {
             id_: verdict
@@ -236,7 +246,7 @@ class VulnerabilitySelection:
     def _group_by_location(
         self, selections: Iterable[IntArray]
     ) -> dict[tuple[str, str], list[IntArray]]:
-        """Groups SBOM use indices by (domain, component), with a single location per array."""
+        """Groups indices into the `SbomUses` table by (domain, component). Each array covers a single location."""
         uses, groups = self._survey.uses, defaultdict(list)
         for selected in selections:
             ordered = selected[uses.location_codes[selected].argsort()]
@@ -248,7 +258,7 @@ class VulnerabilitySelection:
     def _is_suppressed(
         self, affected: AffectedNodes, matched: MatchedVulnerability, use: int
     ) -> bool:
-        """Returns whether the vulnerability is suppressed for all of an item's packages at the given SBOM use."""
+        """Returns whether the vulnerability is suppressed for all affected packages in row `use` of `SbomUses`."""
         uses, suppressions = self._survey.uses, self._survey.suppressions
         product = uses.locations[uses.location_codes[use]].product
         return all(

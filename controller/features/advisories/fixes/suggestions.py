@@ -27,7 +27,7 @@ from souverix.versions import is_downgrade
 SAMPLE_SIZE: Final = 20
 
 #: Maximum number of packages, reasons or other vulnerabilities listed in an attention item.
-MAX_IN_ITEM: Final = 3
+MAX_NAMES_PER_ITEM: Final = 3
 
 #: The number of node platforms read before yielding to the event loop.
 NODES_PER_SLICE: Final = 200
@@ -44,20 +44,19 @@ class FixSuggestion(NamedTuple):
 
 
 class FixFinder:
-    """Finds releases that fix vulnerabilities. Caches artifacts and their findings, so create one per pass.
-
-    `home` is the controller's own domain, and `id_of` maps a row of the node table to a node ID.
+    """Finds releases that fix vulnerabilities. Caches artifacts and their findings, so create a new instance for each
+    pass.
     """
 
     def __init__(
         self,
         state: FederationState,
         home: str,
-        find: FindingsLoader,
-        id_of: Callable[[int], str],
+        load_findings: FindingsLoader,
+        node_id_at_row: Callable[[int], str],
         now_ms: int,
     ) -> None:
-        self._state, self._find, self._id_of = state, find, id_of
+        self._state, self._find, self._id_of = state, load_findings, node_id_at_row
         self._platform = functools.cache(self._read_platform)
         self._supply_policy = AdmissionPolicy(state, now_ms)
         self._commands = FixCommands(state, self._supply_policy, home)
@@ -82,7 +81,7 @@ class FixFinder:
             if exposure == artifact_pb2.EXPOSURE_AFFECTED:
                 continue
             if exposure not in _SAFE_EXPOSURES:
-                gaps = format_list(findings.gaps, MAX_IN_ITEM) or "its SBOM is inconclusive"
+                gaps = format_list(findings.gaps, MAX_NAMES_PER_ITEM) or "its SBOM is inconclusive"
                 blocker = f"cannot determine whether {name} is affected: {gaps}"
                 if findings.has_pending_sbom:
                     blocker += (
@@ -94,7 +93,7 @@ class FixFinder:
             elif unsupported := await self._unsupported_platforms(release.spec, affected):
                 blocker = (
                     f"{name} would fix the vulnerability, but is not available for "
-                    f"{format_list(unsupported, MAX_IN_ITEM)}"
+                    f"{format_list(unsupported, MAX_NAMES_PER_ITEM)}"
                 )
             elif reason := await find_severity_violation(self._state, release, self._get_findings):
                 blocker = reason
@@ -102,7 +101,7 @@ class FixFinder:
                 is_fixed = exposure == artifact_pb2.EXPOSURE_NOT_AFFECTED
                 text = f"{name} fixes it" if is_fixed else f"suppressed in {name}"
                 if findings.gaps:
-                    text += f" based on incomplete data ({format_list(findings.gaps, MAX_IN_ITEM)})"
+                    text += f" based on incomplete data ({format_list(findings.gaps, MAX_NAMES_PER_ITEM)})"
                 sample = affected.rows[:: math.ceil(len(affected.rows) / SAMPLE_SIZE)].tolist()
                 command = self._commands.command_for(
                     Fix(domain, component, version), map(self._id_of, sample)
@@ -113,16 +112,17 @@ class FixFinder:
                 if not other_ids:
                     return FixSuggestion(text, command)
                 fallback = fallback or FixSuggestion(
-                    f"{text}, but is affected by {format_list(other_ids, MAX_IN_ITEM)}", command
+                    f"{text}, but is affected by {format_list(other_ids, MAX_NAMES_PER_ITEM)}",
+                    command,
                 )
         return fallback or FixSuggestion(
             blocker or f"no later release of {component} is known to fix the vulnerability"
         )
 
     def _later_releases(
-        self, domain: str, component: str, running: frozenset[str]
+        self, domain: str, component: str, running_versions: frozenset[str]
     ) -> list[tuple[str, ReviewedRelease, bool]]:
-        """Returns (version, release, is_verified) for releases newer than all `running` versions, lowest first."""
+        """Returns (version, release, is_verified) for releases newer than all `running_versions` versions, lowest first."""
         index = self._supply_policy.index
         versions = {
             entry.claim.version
@@ -133,7 +133,7 @@ class FixFinder:
         newer_versions = sorted(
             candidate
             for candidate in versions
-            if all(is_downgrade(candidate, old) for old in running)
+            if all(is_downgrade(candidate, old) for old in running_versions)
         )
         releases = []
         for version in sorted(newer_versions, key=functools.cmp_to_key(_compare_versions)):

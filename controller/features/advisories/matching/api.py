@@ -133,6 +133,7 @@ class VulnerabilityQueries(ServicePart):
         return self._with_as_of_time(reply, domains)
 
     async def _survey(self, request: Any, domains: Sequence[str]) -> Survey:
+        """Returns a vulnerability snapshot of the nodes that the request selects."""
         selection = await select_nodes(self._replica, request, domains)
         return await self._matches.survey_rows(np.flatnonzero(selection.mask))
 
@@ -145,10 +146,11 @@ class VulnerabilityQueries(ServicePart):
         return reply
 
     def _with_sbom(self, node: artifact_pb2.NodeExposure) -> artifact_pb2.NodeExposure:
-        if (claim := self._sboms.host_sbom(f"nodes/{node.node}")) is not None:
-            node.sbom_digest = node.components[0].sbom_digest = claim.digest
-            if claim.observed_ms != NEVER:
-                node.sbom_time.CopyFrom(timestamp(claim.observed_ms))
+        """Adds the host SBOM's digest and collection time to a node's exposure message."""
+        if (host_sbom := self._sboms.host_sbom(f"nodes/{node.node}")) is not None:
+            node.sbom_digest = node.components[0].sbom_digest = host_sbom.digest
+            if host_sbom.observed_ms != NEVER:
+                node.sbom_time.CopyFrom(timestamp(host_sbom.observed_ms))
         return node
 
 
@@ -162,8 +164,8 @@ def list_page(request: Any, survey: Survey) -> Any:
         and request.severity in (0, SEVERITIES[vulnerability.severity.level])
     }
 
-    def build_message(order: str) -> vulnerability_pb2.Vulnerability:
-        matched = by_sort_key[order]
+    def build_message(sort_key: str) -> vulnerability_pb2.Vulnerability:
+        matched = by_sort_key[sort_key]
         return vulnerability_message(
             survey, matched, survey.findings(matched), include_suppressed=request.include_suppressed
         )
@@ -205,12 +207,16 @@ def find_exposure(
         : MAX_VULNERABILITIES_PER_ID - len(messages)
     ]
     messages.extend(message_without_findings(lookup, name) for name in absent_ids)
-    by_use = survey.ranks(lookup, findings)
-    by_row = np.full(survey.uses.rows.max(initial=-1) + 1, UNSELECTED)
-    np.maximum.at(by_row, survey.uses.rows, by_use)
-    reply.counts.CopyFrom(exposure_counts(by_row))
+    rank_by_sbom_use = survey.ranks(lookup, findings)
+    rank_by_node_row = np.full(survey.uses.rows.max(initial=-1) + 1, UNSELECTED)
+    np.maximum.at(rank_by_node_row, survey.uses.rows, rank_by_sbom_use)
+    reply.counts.CopyFrom(exposure_counts(rank_by_node_row))
     return ExposureResult(
-        reply, findings, by_use, by_row, _listed_rows(request, survey, findings, by_row)
+        reply,
+        findings,
+        rank_by_sbom_use,
+        rank_by_node_row,
+        _listed_rows(request, survey, findings, rank_by_node_row),
     )
 
 
@@ -218,13 +224,18 @@ def _listed_rows(
     request: vulnerability_pb2.FindVulnerableNodesRequest,
     survey: Survey,
     findings: Sequence[VulnerabilityFinding],
-    by_row: Ranks,
+    rank_by_node_row: Ranks,
 ) -> IntArray:
-    is_listed = (by_row > RANK[artifact_pb2.EXPOSURE_SUPPRESSED]) & request.include_unknown
+    """Returns the node table rows whose exposure matches the request's include and exclude options."""
+    is_listed = (
+        rank_by_node_row > RANK[artifact_pb2.EXPOSURE_SUPPRESSED]
+    ) & request.include_unknown
     for finding in findings if request.include_suppressed else ():
         if finding.suppression is not None:
             is_listed[survey.uses.rows[finding.uses]] = True
-    is_listed[by_row == RANK[artifact_pb2.EXPOSURE_AFFECTED]] = not request.exclude_affected
+    is_listed[
+        rank_by_node_row == RANK[artifact_pb2.EXPOSURE_AFFECTED]
+    ] = not request.exclude_affected
     return np.flatnonzero(is_listed)
 
 

@@ -80,6 +80,7 @@ def incomplete_sboms(matches: Matches, type_: str) -> _Documents:
 
 
 def _feed_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed]) -> Gap | None:
+    """Returns a coverage gap if the package's ecosystem has no complete advisory feed."""
     name = origin.ecosystem
     feed = next((candidate for candidate in feeds if candidate.ecosystem == name), None)
     if not name or (feed is not None and feed.HasField("content_time")):
@@ -107,6 +108,7 @@ def _release_gap(origin: PackageOrigin, feeds: Sequence[advisory_feed_pb2.Feed])
 
 
 def _metadata_gap(origin: PackageOrigin) -> Gap | None:
+    """Returns a coverage gap if the package metadata is insufficient for advisory matching."""
     return (
         Gap(EXPOSURE_UNKNOWN_NOT_COVERED, origin.unknown_reason.value)
         if origin.unknown_reason
@@ -115,6 +117,7 @@ def _metadata_gap(origin: PackageOrigin) -> Gap | None:
 
 
 def _sboms_without_coverage(matches: Matches, types: Iterable[str]) -> _Documents:
+    """Returns a mask of the SBOMs that have no complete package list for any of `types`."""
     covering = np.zeros(matches.documents, np.bool_)
     for type_ in matches.covering.keys() & {ALL_TYPES, *types}:
         covering |= matches.covering[type_]

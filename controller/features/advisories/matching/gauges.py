@@ -20,7 +20,7 @@ PAUSE_FACTOR: Final = 20
 
 
 class VulnerabilityGauges:
-    """Recounts vulnerabilities in the background after each scrape. Requires a task that executes `run`."""
+    """Recounts vulnerabilities after each metrics scrape. Start `run` as a background task before use."""
 
     def __init__(self, replica: Replica, matches: LiveMatches) -> None:
         self._replica = replica
@@ -46,6 +46,7 @@ class VulnerabilityGauges:
                     self._queue.done(key)
 
     async def _count(self) -> None:
+        """Recomputes the gauge values if the advisory matches have changed."""
         revision = await self._matches.revision()
         if revision is None:
             self._values = ()

@@ -50,7 +50,7 @@ _PASS: Final = "matching"  # noqa: S105 no password
 
 
 class LiveMatches:
-    """Runs matching passes and holds the latest result. Requires a task that executes `run`."""
+    """Matches advisories against SBOMs and caches the result. Start `run` as a background task before use."""
 
     def __init__(
         self, replica: Replica, sboms: LiveSboms, feeds: LiveFeeds, vex: LiveSuppressions
@@ -94,13 +94,13 @@ class LiveMatches:
         return self._matched_revision, self._sboms.nodes.revision, await self._vex.current()
 
     async def survey_domains(self, domains: Iterable[str]) -> Survey:
-        """Returns a survey of all nodes in the given domains."""
+        """Returns a vulnerability snapshot of all nodes in the given domains."""
         nodes = self._replica.nodes
         await nodes.catch_up()
         return await self.survey_rows(np.flatnonzero(nodes.columns.in_domains(set(domains))))
 
     async def survey_rows(self, rows: IntArray) -> Survey:
-        """Returns a survey of the nodes in the given rows of the node table."""
+        """Returns a vulnerability snapshot of the nodes in the given rows of the node table."""
         product = functools.cache(self._product)
 
         def resolve_releases(
@@ -159,6 +159,7 @@ class LiveMatches:
         return release_product(spec or artifact_pb2.ArtifactSpec(), digest)
 
     async def _create_survey(self, uses: SbomUses, wait_s: float) -> Survey:
+        """Creates a vulnerability snapshot, waiting at most `wait_s` for pending advisory matching to finish."""
         await self._feeds.loaded.wait()
         if not self._feeds.current:
             return Survey(None, Matches(), (), await self._vex.current(), uses)
@@ -185,6 +186,7 @@ class LiveMatches:
         self._request_pass()
 
     def _request_pass(self) -> None:
+        """Schedules advisory matching if the feeds or SBOMs have changed and no run is pending."""
         is_behind = self._matched_revision < self._input_revision
         if is_behind and self._feeds.current and self._due_since_s is None:
             self._due_since_s = time.monotonic()

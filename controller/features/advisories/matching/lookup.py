@@ -46,26 +46,27 @@ def look_up(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryLookup:
 
 
 def _look_up_in_store(feeds: FeedStore, matches: Matches, id_: str) -> AdvisoryLookup:
+    """Resolves an ID and its aliases to advisories and matched vulnerabilities, using the feed store."""
     direct_hits, lowercase_id = list(feeds.find_by_any_id([id_])), id_.lower()
-    spellings = {
+    case_variants = {
         alias for advisory in direct_hits for alias in advisory.ids if alias.lower() == lowercase_id
     }
-    names = spellings
-    if spellings and not lowercase_id.startswith("cve-"):
+    names = case_variants
+    if case_variants and not lowercase_id.startswith("cve-"):
         equivalent = [
             advisory
             for advisory in direct_hits
-            if not spellings.isdisjoint((advisory.id, *advisory.aliases))
+            if not case_variants.isdisjoint((advisory.id, *advisory.aliases))
         ]
         names = {
             *(name for group in vulnerability_names(equivalent).values() for name in group),
             *(
                 matched.id
                 for matched in matches.vulnerabilities.values()
-                if not spellings.isdisjoint(matched.ids)
+                if not case_variants.isdisjoint(matched.ids)
             ),
-        } or spellings
-    ids = names | spellings
+        } or case_variants
+    ids = names | case_variants
     advisories = [
         advisory
         for advisory in feeds.find_by_any_id(sorted(ids))

@@ -112,33 +112,37 @@ class Matcher:
             for advisory in self._feeds.get(ids):
                 for key in filter(self._packages.__contains__, advisory.entries):
                     self._evaluate(advisory, key, self._packages[key].components)
-        components, documents = self._sboms.components_after(self._last_component)
+        components, document_count = self._sboms.components_after(self._last_component)
         if components:
             self._add_components(components)
         if self._touched:
             self._rebuild_vulnerabilities()
-        if documents > (before := self._matches).documents:
+        if document_count > (previous := self._matches).documents:
             self._matches = dataclasses.replace(
-                before,
-                documents=documents,
-                origins=self._extend_masks(before.origins, self._by_origin, documents),
-                covering=self._extend_masks(before.covering, self._coverage_markers, documents),
+                previous,
+                documents=document_count,
+                origins=self._extend_masks(previous.origins, self._by_origin, document_count),
+                covering=self._extend_masks(
+                    previous.covering, self._coverage_markers, document_count
+                ),
             )
         return self._matches
 
-    def _forget(self, id_: str) -> None:
-        self._modified_ms.pop(id_, None)
-        for key in self._advisory_packages.pop(id_, ()):
-            del self._packages[key].evaluated[id_]
-            self._touched[key].add(id_)
+    def _forget(self, advisory_id: str) -> None:
+        """Discards the cached evaluation results of an advisory."""
+        self._modified_ms.pop(advisory_id, None)
+        for key in self._advisory_packages.pop(advisory_id, ()):
+            del self._packages[key].evaluated[advisory_id]
+            self._touched[key].add(advisory_id)
 
     def _evaluate(
         self, advisory: Advisory, key: PackageKey, components: Mapping[int, SbomComponent]
     ) -> None:
+        """Evaluates an advisory against versions of one package, and caches the verdicts."""
         if advisory.is_withdrawn:
             return
-        package, id_ = self._packages[key], advisory.id
-        previous = package.evaluated.get(id_)
+        package, advisory_id = self._packages[key], advisory.id
+        previous = package.evaluated.get(advisory_id)
         verdicts, interned = {}, dict[MatchVerdict, MatchVerdict]()
         to_evaluate = components if previous else package.components
         for component_id, component in to_evaluate.items():
@@ -147,26 +151,30 @@ class Matcher:
         stream_components: tuple[int, ...] = ()
         if any(entry.stream.marker for entry in advisory.entries[key]):
             stream_components = tuple(
-                n
-                for n, candidate in to_evaluate.items()
+                candidate_id
+                for candidate_id, candidate in to_evaluate.items()
                 if covers_update_stream(advisory, candidate)
             )
         if previous is None:
-            package.evaluated[id_] = _AdvisoryResult(
+            package.evaluated[advisory_id] = _AdvisoryResult(
                 advisory._replace(entries={}), verdicts, stream_components
             )
-            self._advisory_packages[id_] = (*self._advisory_packages.get(id_, ()), key)
-            self._modified_ms.setdefault(id_, advisory.modified_ms)
-            self._touched[key].add(id_)
+            self._advisory_packages[advisory_id] = (
+                *self._advisory_packages.get(advisory_id, ()),
+                key,
+            )
+            self._modified_ms.setdefault(advisory_id, advisory.modified_ms)
+            self._touched[key].add(advisory_id)
         elif verdicts or stream_components:
-            package.evaluated[id_] = _AdvisoryResult(
+            package.evaluated[advisory_id] = _AdvisoryResult(
                 previous.advisory,
                 {**previous.verdicts, **verdicts},
                 previous.stream_components + stream_components,
             )
-            self._touched[key].add(id_)
+            self._touched[key].add(advisory_id)
 
     def _add_components(self, components: Mapping[int, SbomComponent]) -> None:
+        """Indexes newly seen package versions and evaluates the relevant advisories against them."""
         added = defaultdict[PackageKey, dict[int, SbomComponent]](dict)
         unidentified, known_releases = defaultdict(list), functools.cache(self._known_releases)
         for id_, component in components.items():
@@ -248,6 +256,7 @@ class Matcher:
         )
 
     def _build_vulnerability(self, name: str) -> MatchedVulnerability | None:
+        """Merges the verdicts of all advisories for a vulnerability. Returns None if nothing can be affected."""
         verdicts: Mapping[int, MatchVerdict] = {}
         ids, summaries = set[str](), []
         sources = sorted(self._sources[name])
@@ -294,12 +303,13 @@ class Matcher:
     def _extend_masks(
         self, masks: Mapping[_K, BoolMask], components: Mapping[_K, Sequence[int]], documents: int
     ) -> dict[_K, BoolMask]:
-        """Extends each component group's mask of containing SBOMs to cover newly indexed SBOMs."""
-        first = self._matches.documents
-        empty_mask = np.zeros(first, np.bool_)
+        """Extends the masks to newly indexed SBOMs. Each mask marks the SBOMs that contain any component of a group."""
+        first_new_document = self._matches.documents
+        empty_mask = np.zeros(first_new_document, np.bool_)
         return {
             key: np.append(
-                masks.get(key, empty_mask), documents_with(self._sboms, ids, first, documents)
+                masks.get(key, empty_mask),
+                documents_with(self._sboms, ids, first_new_document, documents),
             )
             for key, ids in components.items()
         }

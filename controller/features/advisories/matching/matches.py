@@ -64,9 +64,9 @@ def rate_vulnerability(
     worst = [verdict for verdict in distinct if verdict.status is status] or verdicts.values()
     severity = min([verdict.severity for verdict in worst], key=_severity_sort_key)
     level, score = _severity_sort_key(severity)
-    order = f"{MatchStatus.AFFECTED - status}{level}{score:03}{ids[0]}"
+    sort_key = f"{MatchStatus.AFFECTED - status}{level}{score:03}{ids[0]}"
     has_fix = any(verdict.fixed_version for verdict in worst)
-    return MatchedVulnerability(order, ids[0], ids, summary, verdicts, status, severity, has_fix)
+    return MatchedVulnerability(sort_key, ids[0], ids, summary, verdicts, status, severity, has_fix)
 
 
 def _severity_sort_key(severity: SeverityRating) -> tuple[int, int]:

@@ -222,7 +222,7 @@ class Survey:
         return {location for uses in uncovered_uses for location in self._distinct_locations(uses)}
 
     def inconclusive_uses(self, package: Package) -> IntArray:
-        """Returns the SBOM uses that do not list `package`, but are too incomplete to rule it out."""
+        """Returns the (node, SBOM) pairs whose SBOM does not list `package` but may be incomplete, as indices."""
         uses = self._matched_uses
         uses = uses[incomplete_sboms(self.matches, package.type)[self.uses.documents[uses]]]
         if not len(uses):
@@ -240,7 +240,9 @@ class Survey:
         return EXPOSURES_BY_RANK[self.ranks(lookup, findings).max(initial=0)]
 
     def ranks(self, lookup: AdvisoryLookup, findings: Iterable[VulnerabilityFinding]) -> Ranks:
-        """Returns the exposure rank of each SBOM use, given the findings for the vulnerabilities in `lookup`."""
+        """Returns the exposure rank of each (node, SBOM) pair, given the findings for the vulnerabilities in
+        `lookup`.
+        """
         ranks = np.zeros(len(self.uses.rows), np.int8)
         if not lookup.names:
             return ranks + RANK[artifact_pb2.EXPOSURE_UNKNOWN_NO_FEED]
@@ -256,7 +258,9 @@ class Survey:
         ):
             raise_to(gap.exposure, uses)
         # An unidentified component with the same name may be the vulnerable package.
-        names = {n for _, name in lookup.packages for n in (name, re.split("[/:]", name)[-1])}
+        names = {
+            variant for _, name in lookup.packages for variant in (name, re.split("[/:]", name)[-1])
+        }
         if same_name_ids := [
             id_ for name in names for id_ in self.matches.unidentified.get(name, ())
         ]:
@@ -278,6 +282,7 @@ class Survey:
 
     @cached_property
     def _matched_uses(self) -> IntArray:
+        """The indices of the (node, SBOM) pairs whose SBOM has been matched against the advisories."""
         documents = self.uses.documents
         return np.flatnonzero((documents >= 0) & (documents < self.matches.documents))
 
@@ -290,6 +295,7 @@ class Survey:
 
     @cached_property
     def _gaps(self) -> dict[Gap, BoolMask]:
+        """Maps each coverage gap to a mask of the (node, SBOM) pairs that it affects."""
         if self.stores is None:
             return {NO_FEEDS: np.ones(len(self.uses.rows), np.bool_)}
         gaps: dict[Gap, BoolMask] = {}
@@ -301,7 +307,9 @@ class Survey:
     def _map_gaps_to_uses(
         self, gaps: Iterable[tuple[Gap, BoolMask]]
     ) -> Iterator[tuple[Gap, BoolMask]]:
-        """Converts per-document gap masks to per-use masks, and adds gaps for uses without a matched SBOM."""
+        """Converts coverage gap masks over SBOMs into masks over (node, SBOM) pairs, adding gaps for
+        unmatched SBOMs.
+        """
         documents, count = self.uses.documents, self.matches.documents
         for value, gap in _WITHOUT_DOCUMENT.items():
             yield gap, documents == value
@@ -319,6 +327,7 @@ class Survey:
         return components_in(self.stores.sboms, components, documents) if self.stores else set()
 
     def _uses_with(self, components: Sequence[int]) -> IntArray:
+        """Returns the indices of the (node, SBOM) pairs whose SBOM contains any of `components`."""
         ordered, starts = self._by_document
         if self.stores is None or not len(ordered):
             return ordered
@@ -327,6 +336,7 @@ class Survey:
         return ordered[concatenate_ranges(starts, first + np.flatnonzero(documents))]
 
     def _count_nodes(self, selections: Iterable[IntArray | BoolMask]) -> int:
+        """Counts the distinct nodes in the selected rows of the `SbomUses` table."""
         has_any = np.zeros(self._row_count, np.bool_)
         for uses in selections if self.uses.nodes else ():
             has_any[self.uses.rows[uses]] = True

@@ -121,8 +121,8 @@ def find_metadata_gap(component: SbomComponent) -> UnknownReason | None:
 def _key_and_version(component: SbomComponent) -> tuple[PackageKey | None, str]:
     """Returns the package key and version to compare with advisories, using the source package where required."""
     key = package_key(component)
-    by_source = key and component.source and ECOSYSTEMS[key.ecosystem].names_sources
-    return key, component.source_version if by_source else component.version
+    use_source_version = key and component.source and ECOSYSTEMS[key.ecosystem].names_sources
+    return key, component.source_version if use_source_version else component.version
 
 
 def _evaluate_entries(

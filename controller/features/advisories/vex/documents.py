@@ -107,24 +107,26 @@ def verify_document(spec: vex_pb2.VexDocumentSpec, trust: SupplyTrust, now_ms: i
         unidentified_count=len(document.statements) - len(identified),
     )
     certificates = spec.certificates or document.envelope.certificates
-    changes_ms = list(_not_before_times_ms(certificates))
+    recheck_times_ms = list(_not_before_times_ms(certificates))
     signers: list[VerifiedSigner] = []
     try:
         signers = _trusted_signers(document.envelope, certificates, trust, now_ms)
     except BadDocument as error:
         status.problem = str(error)
     status.signers.extend(dict.fromkeys(signature.signer.name for signature in signers))
-    changes_ms += [signature.expire_ms for signature in signers if signature.expire_ms is not None]
+    recheck_times_ms += [
+        signature.expire_ms for signature in signers if signature.expire_ms is not None
+    ]
     by_id: dict[str, list[VexStatement]] = {}
     for statement in identified if signers else ():
         if statement.suppresses and statement.time_ms > now_ms:
             # Defer future-dated suppressions, which would otherwise override any correction issued today.
-            changes_ms.append(statement.time_ms)
+            recheck_times_ms.append(statement.time_ms)
             status.postdated_count += 1
             continue
         for name in statement.ids:
             by_id.setdefault(name, []).append(statement)
-    expire_ms = min((time_ms for time_ms in changes_ms if time_ms > now_ms), default=None)
+    expire_ms = min((time_ms for time_ms in recheck_times_ms if time_ms > now_ms), default=None)
     return VexVerdict(status, signers, by_id, document.subjects, expire_ms)
 
 

@@ -87,7 +87,10 @@ def normalize_ids(name: str, aliases: Iterable[str]) -> frozenset[str]:
 
 
 def first_time_ms(*fields: tuple[Json, str]) -> int:
-    """Parses the first non-empty (object, field name) as a timestamp, defaulting to UTC. Raises `BadDocument`."""
+    """Returns the first non-empty timestamp among the (object, field name) pairs, in Unix milliseconds.
+
+    Timestamps without a time zone are read as UTC. Raises `BadDocument` if the timestamp is missing or invalid.
+    """
     text = next(filter(None, (get_field(*field, str) for field in fields)), "")
     try:
         time = datetime.fromisoformat(text.upper())
@@ -110,6 +113,8 @@ def is_suppressing(status: str, statuses: dict[str, bool]) -> bool:
 
 def format_reason(status: str, justification: str, detail: str) -> str:
     """Formats a one-line reason, such as "not affected: vulnerable code not present"."""
-    status, justification, detail = (e[:MAX_REASON_CHARS] for e in (status, justification, detail))
+    status, justification, detail = (
+        text[:MAX_REASON_CHARS] for text in (status, justification, detail)
+    )
     parts = (status.replace("_", " "), justification.replace("_", " "), detail)
     return " ".join(": ".join(filter(None, parts)).split())[:MAX_REASON_CHARS]

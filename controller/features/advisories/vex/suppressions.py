@@ -34,17 +34,17 @@ class Suppressions:
         self._now_ms = now_ms
         self._documents: dict[str, list[tuple[SuppressionSource, VexVerdict]]] = {}
         self._exemptions: dict[str, list[tuple[SuppressionSource, vex_pb2.ExemptionSpec]]] = {}
-        changes_ms = []
+        expiry_times_ms = []
         for source, verdict in documents:
-            changes_ms.append(verdict.expire_ms)
+            expiry_times_ms.append(verdict.expire_ms)
             for name in verdict.statements:
                 self._documents.setdefault(name, []).append((source, verdict))
         for source, spec in exemptions:
             if (end_ms := spec.expire_time.ToMilliseconds()) > now_ms:
-                changes_ms.append(end_ms)
+                expiry_times_ms.append(end_ms)
                 self._exemptions.setdefault(spec.vulnerability.upper(), []).append((source, spec))
         #: When the snapshot must be recomputed, or None if it does not depend on time.
-        self.expire_ms: int | None = min(filter(None, changes_ms), default=None)
+        self.expire_ms: int | None = min(filter(None, expiry_times_ms), default=None)
 
     def mentions(self, ids: Iterable[str]) -> bool:
         """Returns whether any statement or exemption, in any domain, refers to one of these vulnerability IDs."""

@@ -77,11 +77,11 @@ class CommandFailureTracker(Tracker):
         self._failures: dict[str, _FailedDeliveries] = {}
 
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
-        """See `Tracker.touched`."""
+        """Returns the command deliveries that a commit changed."""
         return [f"{key.domain}/{key.subject}" for key in applied.keys_for(DELIVERY)]
 
     def all_sources(self) -> Iterator[str]:
-        """See `Tracker.everything`."""
+        """Yields all command deliveries."""
         for domain in list(get_authority_table(self.facts).records):
             for subject in committed_state(self.facts).subjects_of(domain, "commands"):
                 if subject.count("/") == 2:

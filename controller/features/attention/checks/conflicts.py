@@ -60,8 +60,9 @@ CONFLICT_SEVERITIES: Final = {
 
 
 def check_conflict(facts: Facts, key: Key) -> CheckResult:
-    """Checks a key for an open conflict. Conflicts that are not recorded yet are skipped, because users cannot look
-    them up.
+    """Checks a key for an open conflict.
+
+    Conflicts that have not been recorded yet are skipped, because users cannot look them up.
     """
     conflicts = get_conflict_ledger(facts)
     conflict_id = conflicts.open_keys.get(key)
@@ -126,7 +127,7 @@ class ConflictTracker(Tracker):
         self._open_keys: set[Key] = set()
 
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
-        """See `Tracker.touched`."""
+        """Yields the encoded keys whose conflict status a commit may have changed."""
         conflicts = get_conflict_ledger(self.facts)
         for key in applied.keys_for(CONFLICT):
             recorded = conflicts.recorded.get(key.subject.partition("/")[2])
@@ -138,7 +139,7 @@ class ConflictTracker(Tracker):
                     yield "\0".join(key)
 
     def all_sources(self) -> Iterable[str]:
-        """See `Tracker.everything`."""
+        """Returns the encoded keys of all open conflicts."""
         return map("\0".join, list(get_conflict_ledger(self.facts).open_keys))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
@@ -194,11 +195,11 @@ class LateWriteTracker(Tracker):
         self._entries: dict[str, AuditItem] = {}
 
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
-        """See `Tracker.touched`."""
+        """Records the late writes reported in a commit, and returns their "{domain}/{controller}" keys."""
         return self._record_entries(applied.audits)
 
     def all_sources(self) -> Iterable[str]:
-        """See `Tracker.everything`."""
+        """Records the late writes in the retained audit entries, and returns their "{domain}/{controller}" keys."""
         return self._record_entries(list(committed_state(self.facts).audits))
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
@@ -212,6 +213,7 @@ class LateWriteTracker(Tracker):
         return result
 
     def _record_entries(self, entries: Iterable[AuditItem]) -> Iterator[str]:
+        """Stores the audit entries about writes by a superseded master-of-record, and yields their keys."""
         for entry in entries:
             if _SUPERSEDED in entry.raw:
                 details = entry.write.body().details

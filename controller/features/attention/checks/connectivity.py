@@ -52,6 +52,7 @@ NODE_RECONNECT_STUCK = AttentionKind(
 
 
 def _members_by_mode(fleet: NodeBatch) -> Iterator[GroupMembers]:
+    """Selects the autonomous, disconnected and stuck nodes in a batch, for grouped attention items."""
     since_ms, limit_s = fleet.column("mode_since_ms"), fleet.limits.reconnect_stuck_after_s
     yield GroupMembers(
         NODE_AUTONOMOUS, fleet.any_of("mode", Mode.AUTONOMOUS), since_ms, includes_relay=True
@@ -94,9 +95,10 @@ def check_mode(node: CheckedNode) -> Iterator[Condition]:
         )
     elif mode == Mode.DISCONNECTED:
         message = f"disconnected: {reason}{backlog_note}"
-        step = _history_command(node)
+        next_step = _history_command(node)
         yield replace(
-            node.condition(NODE_DISCONNECTED, since_ms, message, step, Severity.HIGH), relay=relay
+            node.condition(NODE_DISCONNECTED, since_ms, message, next_step, Severity.HIGH),
+            relay=relay,
         )
     elif mode in (Mode.RETURNING, Mode.REPLAYING) and node.has_lasted(since_ms, limit_s):
         message = (
