@@ -23,8 +23,10 @@ def wrapped_key(recipient: str, name: str) -> Key[WrappedSecretKey]:
 
 
 def count_exclusions(state: FederationState, domain: str) -> dict[str, int]:
-    """Returns the number of retirements and revocations of each excluded controller in a domain's subtree."""
-    tree, sealed = state.authority, state.validity.restrictions.revoked_incarnation
+    """Maps each retired or revoked controller in a domain's subtree to its total number of retirements and
+    revocations.
+    """
+    tree, revoked_incarnation = state.authority, state.validity.restrictions.revoked_incarnation
     records = [tree.records[name] for name in tree.subtree_of(domain) if name in tree.records]
     records += [record for record in tree.retired.values() if tree.is_within(record.domain, domain)]
     return {
@@ -32,14 +34,16 @@ def count_exclusions(state: FederationState, domain: str) -> dict[str, int]:
         for record in records
         if record.controller
         and (
-            count := incarnation_block(sealed(record.controller)) + (record.domain in tree.retired)
+            count := incarnation_block(revoked_incarnation(record.controller))
+            + (record.domain in tree.retired)
         )
     }
 
 
 def lost_exclusion_count(state: FederationState, domain: str) -> int:
-    """Returns how many retirements and revocations are reflected in a domain's key generation but missing from
-    the log.
+    """Returns the number of controller retirements and revocations that are missing from the log.
+
+    Each retirement or revocation increments the generation of the domain's secret key, which reveals missing events.
     """
     generations = (write.body().generation for write in state.siblings(published_key(domain)))
     return max(0, max(generations, default=0) - sum(count_exclusions(state, domain).values()))
@@ -64,7 +68,10 @@ def replaced_key_names(state: FederationState, domain: str) -> set[str]:
 
 
 def current_secret_key(state: FederationState, domain: str) -> SecretKey | None:
-    """Returns a domain's current key, or None if its controller has not published a key since the latest exclusion."""
+    """Returns a domain's current secret key.
+
+    Returns None if no key has been published since a controller in the domain's subtree was last retired or revoked.
+    """
     write = state.winner(published_key(domain))
     if write is None:
         return None
@@ -84,5 +91,5 @@ def key_names(state: FederationState, domain: str) -> list[str]:
     """
     keys = [write.body() for write in state.siblings(published_key(domain))]
     names = (name for key in keys for name in (*key.earlier_names, key.name))
-    # An upstream controller can also write this record, and must not be able to get another domain's key wrapped.
+    # An upstream controller can also write this record. Filter the names so that it cannot obtain another domain's key.
     return [name for name in dict.fromkeys(names) if name.startswith(f"{domain}/")]

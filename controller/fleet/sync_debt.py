@@ -39,10 +39,14 @@ def pending_updates(drift: NodeDrift) -> PendingUpdates:
     fields = {difference.governed for difference in drift.objects}
     fields.update(field for field in effective.contributions if str(field) in pending_fields)
     versions = {component for name, component in fields if name in (VERSION_FIELD, UPDATER_FIELD)}
-    configurations = {c for name, c in fields if name in (CONFIGURATION_FIELD, FILES_FIELD)}
+    configurations = {
+        component_name
+        for name, component_name in fields
+        if name in (CONFIGURATION_FIELD, FILES_FIELD)
+    }
     declared_fields = fields & effective.contributions.keys()
-    # A node reports no policy before it applies its first policy, and after a rollback. In that case, the policy is
-    # pending if any value that it sets is pending.
+    # A node reports no policy until it has applied one, and also after a rollback. The policy then counts as pending if
+    # any of its values is pending.
     is_policy_pending = POLICY_FIELD in pending_fields or (
         not drift.policy.actual_policy
         and any(

@@ -122,8 +122,9 @@ class DomainTrust:
         return bool(self.withdrawn) and certificate_key_hash(certificate) in self.withdrawn
 
     def is_foreign_key(self, key_hash: bytes) -> bool:
-        """Returns whether a CA key definitely never belonged to this domain. Always false once the withdrawn list is
-        full.
+        """Returns whether a CA key is known never to have belonged to this domain.
+
+        Returns False if the list of withdrawn CAs is full, because older keys may have been dropped from the list.
         """
         known = {*map(certificate_key_hash, self.certificates), *self.withdrawn}
         return len(self.withdrawn) < MAX_WITHDRAWN and key_hash not in known
@@ -156,9 +157,7 @@ def trust_on_path(facts: Facts, domain: str) -> list[DomainTrust]:
 
 
 def has_rotated(facts: Facts, domain: str) -> bool:
-    """Returns whether a domain or an ancestor has ever started a CA rotation. Until then, trust files are left
-    untouched.
-    """
+    """Returns whether a domain or one of its ancestors has ever started a CA rotation."""
     return any(trust.rotation.id for trust in trust_on_path(facts, domain))
 
 

@@ -138,7 +138,7 @@ class TrustEvidence(NamedTuple):
 def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> TrustEvidence:
     """Collects a node's trust evidence. `bodies` contains the node's values for `TRUST_ASPECTS`, where they exist."""
     inventory, incident = bodies.get(INVENTORY), bodies.get(RECONNECT_INCIDENT)
-    concerns, old_ms = TrustConcern.HARDWARE_UNKNOWN.bit, 0
+    concerns, attestation_old_ms = TrustConcern.HARDWARE_UNKNOWN.bit, 0
     if inventory is not None:
         spec = bodies.get(NODE_SPEC) or node_pb2.NodeSpec()
         concerns = _HARDWARE_CONCERNS.get(check_hardware(spec, inventory).state, 0)
@@ -150,7 +150,7 @@ def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> T
         concerns |= TrustConcern.NOT_ATTESTED.bit
     elif recorded_integrity(attestation) is Integrity.VERIFIED:
         verified_ms = attestation.last_verified_time.ToMilliseconds()
-        old_ms = max(
+        attestation_old_ms = max(
             1,
             verified_ms
             + int(
@@ -172,7 +172,7 @@ def trust_evidence(facts: Facts, domain: str, subject: str, bodies: Bodies) -> T
     if is_node_revoked(facts, issuer.partition("/")[0] or domain, subject, chain):
         concerns |= TrustConcern.CERTIFICATE_REVOKED.bit
     key_storage, tpm_concerns = _key_evidence(facts, domain, subject, bodies)
-    return TrustEvidence(concerns | tpm_concerns, issuer, old_ms, key_storage)
+    return TrustEvidence(concerns | tpm_concerns, issuer, attestation_old_ms, key_storage)
 
 
 def _key_evidence(
@@ -207,7 +207,7 @@ class ConcernEvaluator:
         self._is_revoked = functools.cache(functools.partial(is_issuer_revoked, facts))
 
     def software_concerns(self, domain: str, installed: tuple[InstalledComponent, ...]) -> int:
-        """Returns the concerns about a node's installed components."""
+        """Returns the `TrustConcern` bitmask for a node's installed components."""
         return sum(
             {
                 _SOFTWARE_CONCERNS.get(self._verify_component(domain, component)[0], 0)
@@ -216,13 +216,13 @@ class ConcernEvaluator:
         )
 
     def issuer_concerns(self, issuer: str) -> int:
-        """Returns the concerns about the CAs in a node's certificate chain."""
+        """Returns the `TrustConcern` bitmask for the CAs in a node's certificate chain."""
         return TrustConcern.AUTHORITY_REVOKED.bit * self._is_revoked(issuer)
 
     def key_file_concerns(self, domain: str) -> int:
-        """Returns the concerns about a node that stores its keys in files.
+        """Returns the `TrustConcern` bitmask for a node that stores its keys in files.
 
-        Rollouts can select nodes by score, so file keys only lower the score in domains that use TPMs.
+        File-based keys lower the trust score only in domains that use TPMs, because rollouts can select nodes by score.
         """
         return TrustConcern.KEYS_IN_FILES.bit * expects_tpms(self._facts, domain)
 
@@ -278,7 +278,7 @@ def fill_trust(node: node_pb2.Node, facts: Facts, freshness: Freshness) -> None:
         for aspect in TRUST_ASPECTS
         if (body := aspect.read(facts, node.domain, node.name)) is not None
     }
-    concerns, issuer, old_ms, node.trust.key_storage = trust_evidence(
+    concerns, issuer, attestation_old_ms, node.trust.key_storage = trust_evidence(
         facts, node.domain, node.name, bodies
     )
     evaluator = ConcernEvaluator(facts, freshness.now_ms)
@@ -293,5 +293,7 @@ def fill_trust(node: node_pb2.Node, facts: Facts, freshness: Freshness) -> None:
     known_until_ms = reported_until_ms(node, report_ms, freshness)
     expire_ms = node.trust.runtime_attestation.expire_time.ToMilliseconds()
     node.trust.MergeFrom(
-        build_trust_message(evaluator.add_age_concerns(concerns, old_ms, expire_ms, known_until_ms))
+        build_trust_message(
+            evaluator.add_age_concerns(concerns, attestation_old_ms, expire_ms, known_until_ms)
+        )
     )

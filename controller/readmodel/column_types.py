@@ -18,7 +18,7 @@ import numpy as np
 
 from controller.fleet.twin.component_views import (
     VIEW,
-    value_for,
+    get_component_version,
 )
 from souverix.v1 import node_pb2
 
@@ -102,7 +102,7 @@ class Field:
             values = stored if self.part is None else stored[self.part]
             if self.compared_as is FieldType.TAGS:
                 return tuple(name for name, _ in values if name != VIEW)
-            return value_for(values, self.component)
+            return get_component_version(values, self.component)
         if self.part is None:
             return stored
         if self.compared_as is FieldType.TAGS:

@@ -18,7 +18,7 @@ from controller.fleet.configuration_drift import configuration_hash
 from controller.fleet.desired.effective import PolicyAtRevision, merge_untagged_policies
 from controller.fleet.facts import set_duration, set_time
 from controller.fleet.twin.component_views import (
-    value_for,
+    get_component_version,
 )
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.fleet.twin.domain import live_subtree
@@ -154,7 +154,7 @@ class ScopeSums:
         """Node counts by (version, config hash, policy version), excluding nodes that report none of these."""
         counts: Counter[tuple[str, str, str]] = Counter()
         for (versions, hashes, policy), count in self.sums.distributions["release"].items():
-            counts[value_for(versions), value_for(hashes), policy] += count
+            counts[get_component_version(versions), get_component_version(hashes), policy] += count
         del counts["", "", ""]
         return counts
 
@@ -329,10 +329,10 @@ def _build_summary(scope: ScopeSums) -> domain_pb2.DomainSummary:
                 counts.add(node_count=count, **{name: value})
     versions: Counter[str] = Counter()
     for (reported, _, _), count in sums.distributions["release"].items():
-        versions[value_for(reported)] += count
+        versions[get_component_version(reported)] += count
     targets: Counter[str] = Counter()
     for declared, count in sums.distributions["target_versions"].items():
-        targets[value_for(declared)] += count
+        targets[get_component_version(declared)] += count
     kinds: Counter[str] = Counter()
     for names, count in sums.distributions["drift_kinds"].items():
         kinds.update(dict.fromkeys(names, count))

@@ -33,7 +33,7 @@ from controller.fleet.supply.installed import to_installed_component
 from controller.fleet.supply.trust import effective_policy, trust_digest
 from controller.fleet.sync_debt import pending_updates
 from controller.fleet.twin.component_views import (
-    ByComponent,
+    ComponentVersions,
 )
 from controller.fleet.twin.drift import NodeDrift
 from controller.readmodel.column_types import NEVER
@@ -79,7 +79,7 @@ UNSHARED = b""
 class DriftComparison(NamedTuple):
     """The result of a comparison, valid for all nodes with the same inputs."""
 
-    target_versions: ByComponent = ()
+    target_versions: ComponentVersions = ()
     #: From `AssignedNode.standings`.
     standings: bytes = b""
     #: True if the version guard is withholding a component.

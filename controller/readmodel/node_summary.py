@@ -40,10 +40,10 @@ from controller.fleet.lifecycle.updates import UNSUCCESSFUL_STATES, display_life
 from controller.fleet.supply.installed import InstalledComponent, list_installed_components
 from controller.fleet.trust_score import TRUST_ASPECTS, trust_evidence
 from controller.fleet.twin.component_views import (
-    ByComponent,
-    by_component,
+    ComponentVersions,
     reported_versions,
     target_versions,
+    to_component_versions,
     viewed_component,
 )
 from controller.fleet.twin.connectivity import recorded_backlog, unchanged_until_ms
@@ -99,7 +99,7 @@ SUMMARY_VERSION = 11
 MAX_AHEAD_S = 2**31 - 1
 
 #: A node's reported component versions, configuration hashes and policy version.
-Release = tuple[ByComponent, ByComponent, str]
+Release = tuple[ComponentVersions, ComponentVersions, str]
 
 #: Sorted (name, value) pairs.
 Labels = tuple[tuple[str, str], ...]
@@ -153,7 +153,7 @@ class NodeSummary(NamedTuple):
     ] = ((), (), "")
     #: The policy and the versions in the node's override.
     declared: Annotated[
-        tuple[str, ByComponent],
+        tuple[str, ComponentVersions],
         Field("desired_state.policy", "declared_policy", part=0),
         Field(
             "desired_state.components.target_version",
@@ -165,7 +165,7 @@ class NodeSummary(NamedTuple):
     ] = ("", ())
     #: The fields from here through `policy_updates` mirror `DriftComparison`.
     target_versions: Annotated[
-        ByComponent,
+        ComponentVersions,
         Field(
             "effective_desired_state.desired_state.target_version",
             "target_version",
@@ -486,7 +486,7 @@ def _reported_release(actual: node_pb2.ActualState, component_type: str) -> Rele
         for component in actual.components
         if component.config_hash
     }
-    return versions, by_component(hashes, viewed), actual.policy_version
+    return versions, to_component_versions(hashes, viewed), actual.policy_version
 
 
 def _compute_measured_fields(

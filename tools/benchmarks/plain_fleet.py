@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from controller.fleet.twin.component_views import value_for
+from controller.fleet.twin.component_views import get_component_version
 from controller.readmodel.stored_summary import unpack
 from souverix.internal.v1 import facts_pb2
 from souverix.v1 import connectivity_pb2, drift_pb2, lifecycle_pb2, node_pb2
@@ -157,7 +157,7 @@ def _rows(store: Path, tags: list[tuple[str, str]]) -> Iterator[tuple[Any, ...]]
         ):
             node, (summary, _) = subject.removeprefix("nodes/"), unpack(domain, data)
             tags += ((tag, node) for tag in summary.tags)
-            version = read_version(value_for(summary.release[0]))
+            version = read_version(get_component_version(summary.release[0]))
             release = version.release if version is not None else (0, 0, 0)
             yield (
                 node,

@@ -7,7 +7,7 @@ from google.protobuf.field_mask_pb2 import FieldMask
 from controller.fleet.facts import set_time
 from controller.fleet.twin.component_views import (
     VIEW,
-    ByComponent,
+    ComponentVersions,
     fill_target_versions,
     reported_versions,
 )
@@ -45,7 +45,7 @@ def reduce_to_basic_view(node: node_pb2.Node) -> None:
     _fill_reported_versions(node.actual_state, versions)
 
 
-def _fill_reported_versions(actual: node_pb2.ActualState, versions: ByComponent) -> None:
+def _fill_reported_versions(actual: node_pb2.ActualState, versions: ComponentVersions) -> None:
     for name, version in versions:
         if name == VIEW:
             actual.reported_version = version

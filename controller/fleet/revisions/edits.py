@@ -225,11 +225,11 @@ def _is_upstream_of(facts: Facts, domain: str) -> bool:
     return serving_controller != state.controller
 
 
-def _is_reviewed(views: list[PolicyHistory]) -> bool:
+def _is_reviewed(domain_histories: list[PolicyHistory]) -> bool:
     """Returns whether all edits so far are approved, or have taken effect without needing approval."""
-    latest = views[0].latest
+    latest = domain_histories[0].latest
     is_settled = latest is None or latest.is_stable or latest.marks.approval is not None
-    return is_settled and not any(view.awaits_approval for view in views)
+    return is_settled and not any(history.awaits_approval for history in domain_histories)
 
 
 def _generate_revision_id(facts: Facts, history: PolicyHistory, record: RevisionRecord) -> str:
@@ -241,21 +241,21 @@ def _generate_revision_id(facts: Facts, history: PolicyHistory, record: Revision
     return f"{generation}-{digest.hexdigest()[:8]}"
 
 
-def _retained_ids(views: list[PolicyHistory]) -> list[str]:
+def _retained_ids(domain_histories: list[PolicyHistory]) -> list[str]:
     """Returns the revision IDs to retain.
 
-    These are the stable revision, newer revisions, `EARLIER_REVISIONS` older revisions, and any that a domain still
-    uses.
+    These are the stable revision, all newer revisions, up to `EARLIER_REVISIONS` older revisions, and any revision that
+    a domain still uses.
     """
-    history = views[0]
+    history = domain_histories[0]
     ids = list(history.index.revisions)
     recent_count = (
         ids.index(history.stable.id) + 1 + EARLIER_REVISIONS if history.stable else len(ids)
     )
     in_use = {
         revision.id
-        for view in views
-        for revision in (view.current, view.stable, view.baseline)
+        for domain_history in domain_histories
+        for revision in (domain_history.current, domain_history.stable, domain_history.baseline)
         if revision
     }
     return [

@@ -71,7 +71,7 @@ SNAPSHOT_FIELDS: Final = (
 
 @dataclass(frozen=True, eq=False)
 class Revision:
-    """One revision as a domain sees it. Its messages are shared, and must not be modified."""
+    """A policy revision, with its approval and rollout status in one domain. Its messages must not be modified."""
 
     owner: str
     policy: str
@@ -90,12 +90,12 @@ class Revision:
 
     @property
     def rollout(self) -> RolloutId:
-        """Identifies the revision's marks."""
+        """The ID of the revision's rollout."""
         return RolloutId(self.owner, self.policy, self.id)
 
     @cached_property
     def spec(self) -> PolicySpec:
-        """The snapshot, with the strategy at the time of the edit."""
+        """The policy's content and rollout strategy at the time of the edit."""
         return self.record.spec
 
     @cached_property
@@ -126,8 +126,9 @@ class Revision:
 
     @cached_property
     def stable_ms(self) -> int | None:
-        """When the revision passed its last wave (or was created, if unstaged), regardless of approval. None until
-        then.
+        """When the revision finished rolling out, regardless of approval, or None if it has not finished.
+
+        For a revision without a rollout strategy, this is the creation time.
         """
         return self.marks.stable_ms if self.is_staged else self.record.create_time.ToMilliseconds()
 
@@ -148,9 +149,9 @@ class Revision:
 
     @property
     def is_suspended(self) -> bool:
-        """Whether the domain started to require approval during the revision's rollout.
+        """Whether the rollout is suspended because the domain started to require approval partway through.
 
-        Nodes that have the revision keep it, and no other node gets it until it is approved.
+        Updated nodes keep the revision, but no further nodes are updated until the revision is approved.
         """
         if self.is_approved or self.record.needs_approval or self.required_since_ms is None:
             return False
@@ -163,7 +164,7 @@ class Revision:
 
     @property
     def is_aborted(self) -> bool:
-        """Whether the revision was aborted. An abort of a stable revision is only a pause."""
+        """Whether the revision was aborted. Aborting a stable revision only pauses it."""
         return self.stable_ms is None and self.marks.has_abort
 
     @property
@@ -179,7 +180,7 @@ class Revision:
 
 @dataclass(frozen=True, eq=False)
 class PolicyHistory:
-    """A policy and its revisions as one domain sees them. Its messages are shared, and must not be modified."""
+    """A policy and its revisions, evaluated for one domain. Its messages are shared, and must not be modified."""
 
     owner: str
     policy: str
@@ -226,7 +227,9 @@ class PolicyHistory:
 
     @cached_property
     def baseline(self) -> Revision | None:
-        """The newest approved unstaged revision."""
+        """The newest approved revision that has no rollout strategy. Nodes without a pinned revision run this
+        revision.
+        """
         return next(
             (revision for revision in self._eligible_revisions() if not revision.is_staged), None
         )
@@ -238,7 +241,7 @@ class PolicyHistory:
 
     @cached_property
     def is_staged(self) -> bool:
-        """Whether the current revision is staged."""
+        """Whether the current revision has a rollout strategy."""
         return self.current is not None and self.current.is_staged
 
     @cached_property
@@ -261,9 +264,7 @@ class PolicyHistory:
 
     @property
     def revisions_with_releases(self) -> tuple[Revision, ...]:
-        """The revisions whose releases must be kept: all retained revisions, until the policy's deletion has rolled
-        out.
-        """
+        """The revisions whose releases must be retained. Empty once the policy's deletion has finished rolling out."""
         return () if not self.exists and self.stable is self.latest else self.revisions
 
     @property
@@ -291,7 +292,9 @@ class PolicyHistory:
         return (revision.generation, revision.id in ids) < (other.generation, other.id in ids)
 
     def effective_spec(self, revision: Revision) -> PolicySpec:
-        """Returns the snapshot of a revision, combined with the fields that apply immediately."""
+        """Returns the content of `revision`, combined with the latest values of the policy fields that bypass
+        rollouts.
+        """
         if revision.id not in self._specs:
             base = PolicySpec() if revision.is_deletion else self.last_spec
             self._specs[revision.id] = with_snapshot(base, revision.spec)
@@ -300,9 +303,9 @@ class PolicyHistory:
     def _eligible_revisions(self) -> Iterator[Revision]:
         """Yields the revisions that nodes may run, newest first.
 
-        A revision that lost a conflict is treated as an earlier edit, because nodes may already be running it. The
-        exception is an unstaged edit from upstream. It never reached the nodes, and including it would apply a losing
-        edit to all of them simultaneously.
+        A revision that lost a conflict is treated as an earlier edit, because nodes may already be running it. However,
+        a losing revision is skipped if it was written upstream without a rollout strategy. Such a revision never
+        reached the nodes, and would otherwise be applied to all nodes simultaneously.
         """
         for revision in self.revisions:
             is_discarded = (
@@ -354,7 +357,7 @@ def read_revision(facts: Facts, history: PolicyHistory, revision_id: str) -> Rev
 
 
 def policy_for_key(key: Key) -> tuple[str, str] | None:
-    """Returns the domain and ID of the policy that a key belongs to, or None. For a job's marks, returns the job's."""
+    """Returns the domain and ID of the policy or job that a state key belongs to, or None for unrelated keys."""
     kind, _, rest = key.subject.partition("/")
     if kind in ("policies", "revisions"):
         return key.domain, rest.partition(".")[0]
@@ -365,7 +368,7 @@ def policy_for_key(key: Key) -> tuple[str, str] | None:
 
 
 def history_keys(state: FederationState, domain: str) -> list[Key]:
-    """Returns all keys in a domain from which histories are read."""
+    """Returns the state keys that are needed to read a domain's policy histories."""
     keys: list[Key] = [
         Key(domain, f"domains/{domain}", aspect)
         for aspect in (DOMAIN_SPEC, EXISTENCE, APPROVAL_REQUIREMENT)
@@ -413,7 +416,7 @@ def _build_history(facts: Facts, owner: str, policy: str, domain: str) -> Policy
     index = _merge_indexes(writes, spec if is_live else None)
     revisions = tuple(_read_revisions(facts, owner, policy, domain, index.revisions, index.losers))
     if spec is not None and not is_live and revisions and revisions[0].is_staged:
-        # The last spec may be from an edit that lost against the deletion.
+        # The last spec may come from an edit that lost a conflict with the deletion.
         spec.strategy.CopyFrom(revisions[0].spec.strategy)
     return PolicyHistory(owner, policy, domain, spec or PolicySpec(), is_live, index, revisions)
 
@@ -426,7 +429,7 @@ def _read_revisions(
     ids: Iterable[str],
     losers: Iterable[str] = (),
 ) -> Iterator[Revision]:
-    since_ms, loser_ids = (
+    approval_required_since_ms, loser_ids = (
         {name: required_since_ms(facts, name) for name in (owner, domain)},
         set(losers),
     )
@@ -437,7 +440,11 @@ def _read_revisions(
             # A downstream domain must not be able to block an enforced policy.
             approval_domain = owner if record.spec.enforced else domain
             yield Revision(
-                *rollout, record, marks, revision_id in loser_ids, since_ms[approval_domain]
+                *rollout,
+                record,
+                marks,
+                revision_id in loser_ids,
+                approval_required_since_ms[approval_domain],
             )
 
 
@@ -448,24 +455,29 @@ def _merge_indexes(writes: Siblings[RevisionIndex], spec: PolicySpec | None) -> 
     The winner is identified by its spec digest, so the order is consistent with any conflict strategy.
     """
     indexes = [
-        write.body() for write in sorted(writes, key=lambda w: (w.stamp, w.dot), reverse=True)
+        write.body()
+        for write in sorted(writes, key=lambda sibling: (sibling.stamp, sibling.dot), reverse=True)
     ]
     if len(indexes) < 2:
         return indexes[0] if indexes else RevisionIndex()
     digest = spec_digest(spec)
-    winner, *others = sorted(indexes, key=lambda index: index.spec_digest != digest)
+    winner, *losing_indexes = sorted(indexes, key=lambda index: index.spec_digest != digest)
     order, losers = list(winner.revisions), {loser for index in indexes for loser in index.losers}
-    for other in others:
-        ids = list(other.revisions)
-        fork = next((n for n, revision_id in enumerate(ids) if revision_id in order), len(ids))
-        position = max(1, order.index(ids[fork])) if fork < len(ids) else len(order)
-        order[position:position] = ids[:fork]
-        losers.update(ids[:fork])
+    for losing_index in losing_indexes:
+        ids = list(losing_index.revisions)
+        common_index = next(
+            (offset for offset, revision_id in enumerate(ids) if revision_id in order), len(ids)
+        )
+        position = max(1, order.index(ids[common_index])) if common_index < len(ids) else len(order)
+        order[position:position] = ids[:common_index]
+        losers.update(ids[:common_index])
     return RevisionIndex(
         spec_digest=winner.spec_digest,
         revisions=order,
         losers=[revision_id for revision_id in order[1:] if revision_id in losers],
-        authors=dict.fromkeys(author for index in (*others, winner) for author in index.authors),
+        authors=dict.fromkeys(
+            author for index in (*losing_indexes, winner) for author in index.authors
+        ),
     )
 
 

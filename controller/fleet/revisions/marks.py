@@ -54,16 +54,16 @@ class RolloutId(NamedTuple):
 
     @property
     def subject(self) -> str:
-        """The subject of the revision and its marks in the owner's domain."""
+        """The subject under which the owning domain stores the revision and its rollout status."""
         return f"revisions/{self.name}.{self.revision}"
 
     @property
     def stops_subject(self) -> str:
-        """The subject under which downstream domains record their stops."""
+        """The subject under which downstream domains record their pauses and aborts."""
         return f"stops/{self.owner}.{self.name}.{self.revision}"
 
     def key_in(self, domain: str) -> Key[RolloutMarks]:
-        """Returns the key under which a domain records its marks."""
+        """Returns the key under which a domain records its rollout marks (approvals, pauses and aborts)."""
         subject = self.subject if domain == self.owner else self.stops_subject
         return Key(domain, subject, ROLLOUT_MARKS)
 
@@ -98,12 +98,17 @@ class Marks(NamedTuple):
 
 
 def read_marks(facts: Facts, rollout: RolloutId, domain: str = "") -> Marks:
-    """Returns the owner's marks, with the stops of the domains on the path down to `domain`."""
+    """Returns a rollout's marks: its approval, promotion, pauses and aborts.
+
+    The result includes the pauses and aborts of every domain on the path from the owning domain down to `domain`.
+    """
     marks = _merge_marks(facts, rollout.key_in(rollout.owner))
     path = path_to(facts, domain) if domain else ()
     downstream = path[path.index(rollout.owner) + 1 :] if rollout.owner in path else ()
     _add_stops(marks, _stops_in(facts, rollout, downstream))
-    stops = sorted(marks.stops, key=lambda s: (not s.abort, s.time.ToMilliseconds(), s.id))
+    stops = sorted(
+        marks.stops, key=lambda stop: (not stop.abort, stop.time.ToMilliseconds(), stop.id)
+    )
     return Marks(
         approval=marks.approval if marks.HasField("approval") else None,
         stable_ms=optional_ms(marks, "stable_time"),
@@ -154,7 +159,7 @@ def draft_stop(
 
 
 def draft_adoption(facts: Facts, rollout: RolloutId, domain: str) -> MarksDraft | None:
-    """Drafts a copy of the descendants' pauses and aborts in `domain`. Returns None if there are no new ones."""
+    """Drafts a write that copies the pauses and aborts of subdomains into `domain`. Returns None if none are new."""
     return _with_stops(facts, rollout, domain, _descendant_stops(facts, rollout, domain))
 
 
@@ -176,7 +181,7 @@ def draft_resume(
 
 
 def draft_promotion(facts: Facts, rollout: RolloutId, now_ms: int) -> MarksDraft | None:
-    """Drafts the mark that makes a rollout stable. Returns None if it is already stable."""
+    """Drafts a write that marks a rollout as stable. Returns None if the rollout is already stable."""
     key, marks = _owner_marks(facts, rollout)
     if marks.HasField("stable_time"):
         return None
@@ -209,7 +214,7 @@ def draft_emergency_override(
 
 
 def draft_exemption(facts: Facts, rollout: RolloutId) -> MarksDraft:
-    """Drafts a mark that exempts a revision from domain approval requirements."""
+    """Drafts a write that exempts a revision from domain approval requirements."""
     key, marks = _owner_marks(facts, rollout)
     marks.is_exempt = True
     return key, marks
@@ -222,7 +227,10 @@ def _owner_marks(facts: Facts, rollout: RolloutId) -> MarksDraft:
 
 def _merge_marks(facts: Facts, key: Key[RolloutMarks]) -> RolloutMarks:
     """Combines the concurrent values of a key into a new message."""
-    values = [write.body() for write in sorted(facts.siblings(key), key=lambda w: (w.stamp, w.dot))]
+    values = [
+        write.body()
+        for write in sorted(facts.siblings(key), key=lambda sibling: (sibling.stamp, sibling.dot))
+    ]
     if len(values) < 2:
         return values[0] if values else RolloutMarks()
 
@@ -231,10 +239,14 @@ def _merge_marks(facts: Facts, key: Key[RolloutMarks]) -> RolloutMarks:
 
     merged = RolloutMarks(
         approval=max(
-            collect_field("approval"), key=lambda a: a.approve_time.ToMilliseconds(), default=None
+            collect_field("approval"),
+            key=lambda approval: approval.approve_time.ToMilliseconds(),
+            default=None,
         ),
         stable_time=min(
-            collect_field("stable_time"), key=lambda t: t.ToMilliseconds(), default=None
+            collect_field("stable_time"),
+            key=lambda stable_time: stable_time.ToMilliseconds(),
+            default=None,
         ),
         resumed_stops=sorted({stop for value in values for stop in value.resumed_stops}),
         resumes=max(value.resumes for value in values),
@@ -247,6 +259,7 @@ def _merge_marks(facts: Facts, key: Key[RolloutMarks]) -> RolloutMarks:
 
 
 def _add_stops(marks: RolloutMarks, stops: Iterable[RolloutStop]) -> None:
+    """Adds pauses and aborts to `marks`, skipping duplicates and entries that a resume has cleared."""
     known_ids = {*marks.resumed_stops, *(stop.id for stop in marks.stops)}
     marks.stops.extend({stop.id: stop for stop in stops if stop.id not in known_ids}.values())
 
@@ -254,9 +267,10 @@ def _add_stops(marks: RolloutMarks, stops: Iterable[RolloutStop]) -> None:
 def _with_stops(
     facts: Facts, rollout: RolloutId, domain: str, stops: Iterable[RolloutStop]
 ) -> MarksDraft | None:
-    """Adds stops to a domain's marks, and removes stops that were resumed. Returns None if no stop was added.
+    """Drafts a write that adds pauses and aborts to a domain's record. Returns None if there is nothing to add.
 
-    A descendant's stop is skipped if an equally strict stop is active, so that the marks stay small in a large fleet.
+    Entries that a resume has cleared are removed. To keep the record small in a large fleet, a subdomain's entry is
+    skipped if an equally strict entry is already active.
     """
     key = rollout.key_in(domain)
     marks, resumed_ids = (
@@ -282,6 +296,7 @@ def _with_stops(
 
 
 def _descendant_stops(facts: Facts, rollout: RolloutId, domain: str) -> list[RolloutStop]:
+    """Returns the pauses and aborts recorded by the subdomains of `domain`."""
     tree = get_authority_table(facts)
     writers = committed_state(facts).domains_of_subject.get(rollout.stops_subject, ())
     descendants = sorted(
@@ -291,7 +306,10 @@ def _descendant_stops(facts: Facts, rollout: RolloutId, domain: str) -> list[Rol
 
 
 def _stops_in(facts: Facts, rollout: RolloutId, domains: Iterable[str]) -> list[RolloutStop]:
-    """Returns the stops recorded in `domains`. The stored principal is untrusted, so the writing controller is used."""
+    """Returns the pauses and aborts recorded in `domains`.
+
+    The stored principal cannot be trusted, so each entry is attributed to the controller that wrote it.
+    """
     return [
         RolloutStop(
             id=stop.id,

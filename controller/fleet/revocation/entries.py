@@ -218,6 +218,7 @@ class Revocations:
         return read_revocation(self._state, domain, subject)
 
     def _refresh(self) -> None:
+        """Loads the index if necessary, and removes expired revocations."""
         now_ms = self.now_ms()
         if not self._is_loaded or now_ms < self._last_expiry_ms:
             # If the clock went backwards, expired entries may be active again.
@@ -266,10 +267,10 @@ class Revocations:
 #: Maximum number of callers tracked. The least recently seen callers are evicted first.
 MAX_CALLERS = 1000
 
-#: A caller is dropped after this long without a rejected request. Agents retry every 30 seconds, so it has stopped or
-#: has a new certificate. A successful request with the same identity does not clear the entry, because an attacker and
-#: the owner may both be calling.
-SILENT_AFTER_MS = 15 * 60 * 1000
+#: A caller is dropped after this long without a rejected request. Agents retry every 30 seconds, so by then the caller
+#: has stopped or has a new certificate. A successful request with the same identity does not clear the entry, because
+#: an attacker and the owner may both be calling.
+CALLER_TTL_MS = 15 * 60 * 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,7 +298,7 @@ class RevokedCallers:
         """Records a rejected request."""
         caller, now_ms = (domain, principal), self._now_ms()
         record = self._callers.get(caller)
-        if record is None or now_ms - record.last_ms > SILENT_AFTER_MS:
+        if record is None or now_ms - record.last_ms > CALLER_TTL_MS:
             record = RevokedCaller(domain, principal, now_ms, now_ms, message)
         self._callers[caller] = replace(record, last_ms=now_ms, message=message)
         self._callers.move_to_end(caller)
@@ -305,11 +306,11 @@ class RevokedCallers:
             self._callers.popitem(last=False)
 
     def recent(self) -> Iterator[RevokedCaller]:
-        """Yields the callers seen within the last `SILENT_AFTER_MS`."""
+        """Yields the callers seen within the last `CALLER_TTL_MS`."""
         now_ms = self._now_ms()
         while self._callers:
             oldest = next(iter(self._callers.values()))
-            if now_ms - oldest.last_ms <= SILENT_AFTER_MS:
+            if now_ms - oldest.last_ms <= CALLER_TTL_MS:
                 break
             self._callers.popitem(last=False)
         yield from list(self._callers.values())

@@ -96,7 +96,7 @@ def is_node_revoked(
     if not any(committed_state(facts).subjects_of(issuer_domain, COLLECTION)):
         return False
     chain = chain or facts_pb2.TrustChain()
-    subjects = [
+    revocation_subjects = [
         *(
             target
             for _, target in CertificateRef(
@@ -104,10 +104,15 @@ def is_node_revoked(
             ).keys
         ),
         *(fingerprint_subject(digest.hex()) for digest in chain.renewed_from[:MAX_RENEWED_FROM]),
-        *(identity_subject(f"{k}:{subject.partition('/')[2]}") for k in (Kind.NODE, Kind.RELAY)),
+        *(
+            identity_subject(f"{kind}:{subject.partition('/')[2]}")
+            for kind in (Kind.NODE, Kind.RELAY)
+        ),
     ]
     lineage_start_s = chain.lineage_start_time.seconds or chain.validate_time.seconds
-    entries = filter(None, (read_revocation(facts, issuer_domain, target) for target in subjects))
+    entries = filter(
+        None, (read_revocation(facts, issuer_domain, target) for target in revocation_subjects)
+    )
     return any(
         entry.issued_before_s is None or lineage_start_s < entry.issued_before_s
         for entry in entries

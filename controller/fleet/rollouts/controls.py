@@ -55,7 +55,9 @@ def draft_policy_action(
 
 
 def undo_target(history: PolicyHistory) -> Revision | None:
-    """Returns the revision that an undo restores by default: the newest usable one with different content."""
+    """Returns the revision that an undo restores by default: the newest usable revision that differs from the
+    latest.
+    """
     return _first(
         revision
         for revision in history.revisions
@@ -74,7 +76,7 @@ def draft_user_stop(
 ) -> MarksDraft | None:
     """Drafts a user's pause or abort of a policy or job rollout.
 
-    The stop replaces the same user's earlier stop of the same kind. It has a new ID, so a concurrent resume does not
+    Repeating an action replaces the user's earlier entry. The new entry has a new ID, so a concurrent resume does not
     clear it.
 
     Args:
@@ -96,9 +98,9 @@ def draft_user_stop(
     )
     if draft is not None:
         stops = draft[1].stops
-        *earlier, added = stops
-        for stop in earlier:
-            if (stop.principal, stop.abort) == (principal, added.abort):
+        *earlier_stops, new_stop = stops
+        for stop in earlier_stops:
+            if (stop.principal, stop.abort) == (principal, new_stop.abort):
                 stops.remove(stop)
     return draft
 
@@ -197,16 +199,20 @@ class _PolicyAction:
 
     def undo(self) -> str:
         """Creates a new revision with the content of an earlier revision. The policy keeps its current strategy."""
-        earlier = self._requested_revision() or undo_target(self.history)
-        if earlier is None:
+        target_revision = self._requested_revision() or undo_target(self.history)
+        if target_revision is None:
             raise self._wrong_state_error(
                 "there is no earlier revision to roll back to; edit or delete the policy"
             )
-        if not (_has_different_content(earlier, self.latest) or self.request.skip_waves):
+        if not (_has_different_content(target_revision, self.latest) or self.request.skip_waves):
             raise self._wrong_state_error(
-                f"the policy already has the content of revision {earlier.id}"
+                f"the policy already has the content of revision {target_revision.id}"
             )
-        spec = None if earlier.is_deletion else with_snapshot(self.history.last_spec, earlier.spec)
+        spec = (
+            None
+            if target_revision.is_deletion
+            else with_snapshot(self.history.last_spec, target_revision.spec)
+        )
         suffix = ", skipping waves" if self.request.skip_waves else ""
         revision = draft_revision(
             self.facts,
@@ -215,14 +221,16 @@ class _PolicyAction:
             spec,
             author=self.principal,
             now_ms=self.now_ms,
-            cause=self._format_cause(f"undo to {earlier.id}{suffix}"),
+            cause=self._format_cause(f"undo to {target_revision.id}{suffix}"),
             skip_waves=self.request.skip_waves,
         )
         draft_spec(self.facts, self.write, self.history, spec, self.now_ms)
         return revision
 
     def _invalidate_reviews(self) -> None:
-        """Rewrites the spec to change its etag, so that nobody approves this action without having seen it."""
+        """Rewrites the spec to change its etag, so that an approval based on an earlier read of the policy is
+        rejected.
+        """
         views = domain_views(self.facts, self.history)
         if any(view.latest and view.latest.is_under_review for view in views):
             draft_spec(self.facts, self.write, self.history, self.history.spec, self.now_ms)

@@ -54,7 +54,7 @@ def why_unapproved(facts: Facts, history: PolicyHistory) -> str:
 
 
 def why_release_changed(facts: Facts, revision: Revision) -> str:
-    """Returns why later waves would receive a different release than the canary did, or an empty string."""
+    """Describes a release that has changed during the revision's rollout, or returns an empty string."""
     return "" if revision.is_stable else describe_changed_release(facts, revision)
 
 

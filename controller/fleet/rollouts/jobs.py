@@ -54,10 +54,11 @@ class Job(NamedTuple):
         return f"{self.rollout.revision}-{self.marks.retries}"
 
     def has_expired(self, now_ms: int) -> bool:
-        """Returns whether the deadline has passed according to either the local clock or the owner domain's clock.
+        """Returns whether the job's deadline has passed according to either the local clock or the owning domain's
+        clock.
 
-        The owner marks a job as stable at its deadline. A controller with a slower clock must treat that mark as
-        expiry, and not as a sign that all waves are open.
+        The owning domain marks a job as stable at its deadline. A controller with a slower clock must treat the job as
+        expired, not as cleared to run on all remaining nodes.
         """
         return max(now_ms, self.marks.stable_ms or 0) >= self.expire_ms
 

@@ -42,9 +42,7 @@ def spec_digest(spec: artifact_pb2.ArtifactSpec) -> str:
 def recorded_verdict(
     facts: Facts, domain: str, subject: str, spec: artifact_pb2.ArtifactSpec
 ) -> artifact_pb2.ArtifactVerdict | None:
-    """Returns an artifact's stored verdict, even if it is stale, provided that it was issued for `spec`. Otherwise
-    returns None.
-    """
+    """Returns an artifact's stored verdict, or None if there is no verdict for `spec`. The verdict may be stale."""
     verdict: artifact_pb2.ArtifactVerdict | None = ARTIFACT_VERDICT.read(facts, domain, subject)
     if verdict is None or verdict.spec_digest != spec_digest(spec):
         return None
@@ -249,6 +247,7 @@ class AdmissionPolicy:
     def _rank_artifacts(
         self, domain: str, version: str, component: str
     ) -> list[tuple[Coverage, DeclaredArtifact]]:
+        """Returns a version's artifacts with their verification status, preferred artifact first."""
         key = (domain, version, component)
         if key not in self._ranked:
             firmware = supply_chain_pb2.ARTIFACT_KIND_FIRMWARE

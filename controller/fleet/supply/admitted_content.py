@@ -10,25 +10,31 @@ from souverix.v1.artifact_pb2 import ENFORCEMENT_MODE_ENFORCE
 
 def specifies_software(action: command_pb2.Action) -> bool:
     """Returns whether an action directly specifies a version, payload or updater."""
-    parts = action.apply_config.components.values()
-    return any(part.updater or part.target_version or part.payload_digest for part in parts)
+    components = action.apply_config.components.values()
+    return any(
+        component.updater or component.target_version or component.payload_digest
+        for component in components
+    )
 
 
 def admission_rejection_reason(
-    supply_policy: AdmissionPolicy, domain: str, apply: command_pb2.ApplyConfig
+    supply_policy: AdmissionPolicy, domain: str, config: command_pb2.ApplyConfig
 ) -> str:
-    """Returns why a node in `domain` must not receive `apply`, or an empty string if it may."""
+    """Returns why a node in `domain` must not receive `config`, or an empty string if the config is allowed."""
     reasons = (
         _component_rejection_reason(supply_policy, domain, *entry)
-        for entry in sorted(apply.components.items())
+        for entry in sorted(config.components.items())
     )
     return next(filter(None, reasons), "")
 
 
 def _component_rejection_reason(
-    supply_policy: AdmissionPolicy, domain: str, component: str, part: command_pb2.ApplyComponent
+    supply_policy: AdmissionPolicy,
+    domain: str,
+    component: str,
+    component_config: command_pb2.ApplyComponent,
 ) -> str:
-    version, digest = part.target_version, part.payload_digest
+    version, digest = component_config.target_version, component_config.payload_digest
     is_enforced = supply_policy.mode(domain) == ENFORCEMENT_MODE_ENFORCE
     enforced_text = f"the supply policy of domain {domain} admits only verified software"
     if not version:

@@ -33,24 +33,25 @@ def has_templates(configuration: Struct) -> bool:
     )
 
 
-def add_labels(facts: Facts, domain: str, subject: str, apply: action_pb2.ResolvedConfig) -> None:
-    """Adds the node's labels to `apply` if a template might need them.
+def add_labels(facts: Facts, domain: str, subject: str, config: action_pb2.ResolvedConfig) -> None:
+    """Adds the node's labels to `config` if a template might need them.
 
     Any archive payload is assumed to contain templates, because its content is not inspected.
     """
-    if not apply.ByteSize():
+    if not config.ByteSize():
         return
     if not any(
-        has_templates(part.document) or (part.payload_digest and not part.release.content.image_id)
-        for part in apply.components.values()
+        has_templates(resolved_component.document)
+        or (resolved_component.payload_digest and not resolved_component.release.content.image_id)
+        for resolved_component in config.components.values()
     ):
         actual = ACTUAL_STATE.read(facts, domain, subject)
         if actual is None or not any(
             component.HasField("files") for component in actual.components
         ):
             return
-    apply.labels.SetInParent()
-    apply.labels.values.update(get_node_labels(NODE_SPEC.read(facts, domain, subject)))
+    config.labels.SetInParent()
+    config.labels.values.update(get_node_labels(NODE_SPEC.read(facts, domain, subject)))
 
 
 def get_node_labels(spec: node_pb2.NodeSpec | None) -> Mapping[str, str]:

@@ -17,9 +17,7 @@ from souverix.v1.artifact_pb2 import MissingContent
 
 
 def missing_content(facts: Facts, domain: str, subject: str) -> list[MissingContent]:
-    """Returns the artifact content that one controller has lost and that was not also uploaded to another
-    controller.
-    """
+    """Returns the content of an artifact that was uploaded but is no longer stored by any controller."""
     lost_by: dict[str, str] = {}
     stored: set[str] = set()
     for write in facts.siblings(Key(domain, subject, ARTIFACT_CONTENT)):

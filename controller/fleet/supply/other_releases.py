@@ -12,13 +12,16 @@ from federation.state.state import FederationState
 
 
 def find_delta_base_digests(
-    state: FederationState, readers: Collection[str], digest: str
+    state: FederationState, reader_domains: Collection[str], digest: str
 ) -> set[str]:
-    """Returns the digests of possible delta bases for payload `digest`, from artifacts in `readers` and their
-    ancestors.
+    """Returns the digests of the payloads that can serve as the base for a delta download of payload `digest`.
+
+    Only artifacts in `reader_domains` and their ancestors are considered.
     """
     table = state.authority
-    domains = {ancestor for reader in readers for ancestor in table.path_of(reader) or (reader,)}
+    domains = {
+        ancestor for reader in reader_domains for ancestor in table.path_of(reader) or (reader,)
+    }
     targets = {
         (component, platform)
         for component, platform, file_digest in _iter_artifact_files(state, domains, digest)

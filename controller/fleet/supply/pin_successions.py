@@ -20,7 +20,10 @@ def collect_pin_successions(facts: Facts, domain: str) -> tuple[PinSuccessions, 
 
 @lru_cache(MERGE_CACHE_SIZE)
 def _merge_successions(events: tuple[bytes, ...]) -> tuple[PinSuccessions, bytes]:
-    """Merges the successions in policy events. At the limit, ancestors win, so a subdomain cannot crowd them out."""
+    """Merges the pin successions in supply policy events, given from the root down.
+
+    If there are too many, the ancestors' successions are kept, so that a subdomain cannot crowd them out.
+    """
     policies = (event_pb2.Event.FromString(event).supply_policy for event in events)
     documents = dict.fromkeys(
         document for policy in policies for document in policy.pin_successions

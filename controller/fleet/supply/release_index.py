@@ -93,8 +93,10 @@ class ReleaseIndex:
         return tuple(committed_state(self._facts).authority.path_of(domain) or (domain,))
 
     def claim(self, domain: str, version: str, component: str) -> VersionClaim | None:
-        """Returns the winning claim on a version, or None if there is none or an unclaimed artifact takes
-        precedence.
+        """Returns the claim that binds a version to a digest in `domain`.
+
+        Returns None if there is no claim, or if a domain closer to the root has an artifact for the version but no
+        claim.
         """
         for owner in self.path(domain):
             for claim in self._load_claims(owner).get(version, ()):
@@ -136,13 +138,13 @@ class ReleaseIndex:
         """
         if (domain, component) not in self._irreversible:
             self._irreversible[domain, component] = {
-                spelling: reason
+                alias: reason
                 for owner in self.path(domain)
                 for artifact in self.all_artifacts(owner)
                 if artifact.exists and artifact.claim.component == component
                 if (reason := artifact.write.body().irreversible_reason)
                 and not self.claim_conflict_reason(artifact.claim)
-                for spelling in _version_aliases(artifact.claim)
+                for alias in _version_aliases(artifact.claim)
             }
         return self._irreversible[domain, component]
 
@@ -154,10 +156,10 @@ class ReleaseIndex:
         return f"{claim}, not {artifact.digest}"
 
     def dispute_reason(self, domain: str, version: str, component: str) -> str:
-        """Returns why a domain's declarations of a version are blocked, or an empty string if they are not.
+        """Returns why a version is blocked in a domain by conflicting digests, or an empty string if it is not blocked.
 
-        A declaration may have been meant for an artifact whose claim lost. Nodes must not silently receive different
-        content.
+        A policy's author may have intended the artifact that lost the conflict, and nodes must not silently receive
+        different content.
         """
         claim = self.claim(domain, version, component)
         if claim is None:
@@ -176,16 +178,21 @@ class ReleaseIndex:
         return ""
 
     def earlier_version(self, domain: str, spec: artifact_pb2.ArtifactSpec) -> str:
-        """Returns the version that first used an artifact's digest or one of its file digests.
+        """Returns another version of the same component that was registered earlier with the same content.
 
-        Returns an empty string if no other version of the component used them first.
+        Both the artifact's digest and its file digests are compared. Returns an empty string if there is no such
+        version.
         """
         signable_digests = {
             spec.digest,
             *(content.digest for content in spec.platforms if not content.image_id),
         }
         for owner in self.path(domain):
-            unclaimed = [a.claim for a in self.all_artifacts(owner) if not self.is_claimed(a.claim)]
+            unclaimed = [
+                artifact.claim
+                for artifact in self.all_artifacts(owner)
+                if not self.is_claimed(artifact.claim)
+            ]
             for claim in (*unclaimed, *self._load_claims(owner)[""]):
                 digests = (claim.digest, *self._content_digests.get(claim, ()))
                 if claim.component == spec.component and not signable_digests.isdisjoint(digests):
@@ -213,13 +220,14 @@ class ReleaseIndex:
                         exists(self._facts, domain, subject),
                     )
                     artifact = DeclaredArtifact(claim, subject, write, kind, is_present)
-                    for spelling in _version_aliases(claim):
-                        by_version.setdefault(spelling, []).append(artifact)
+                    for alias in _version_aliases(claim):
+                        by_version.setdefault(alias, []).append(artifact)
         return self._artifacts[domain]
 
     def _load_claims(self, domain: str) -> dict[str, list[VersionClaim]]:
-        """Returns a domain's claims in precedence order, indexed by short and qualified version. The empty key lists
-        them all.
+        """Returns a domain's version claims in precedence order, indexed by short and qualified version.
+
+        The empty string maps to all claims.
         """
         if domain not in self._claims:
             state = committed_state(self._facts)
@@ -237,8 +245,8 @@ class ReleaseIndex:
             for _, _, (component, version, digest, contents) in ranked:
                 claim = VersionClaim(domain, component, version, digest)
                 self._content_digests[claim] = contents
-                for spelling in ("", *_version_aliases(claim)):
-                    by_version.setdefault(spelling, []).append(claim)
+                for alias in ("", *_version_aliases(claim)):
+                    by_version.setdefault(alias, []).append(claim)
         return self._claims[domain]
 
 

@@ -61,7 +61,9 @@ class Signer:
         """Returns whether the signer is trusted for a component at `now_ms`."""
         if self.expire_ms is not None and now_ms >= self.expire_ms:
             return False
-        return not self.components or any(fnmatchcase(component, p) for p in self.components)
+        return not self.components or any(
+            fnmatchcase(component, pattern) for pattern in self.components
+        )
 
 
 @dataclass(frozen=True, slots=True)

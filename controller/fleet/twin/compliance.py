@@ -130,9 +130,9 @@ class ComplianceChecker:
         differing: Collection[str],
         unknown: Collection[str],
     ) -> Iterator[tuple[str, bool]]:
-        """Yields (path, can be checked) for each part of a field that a policy sets."""
-        name, by_policy = str(field), [*map(is_policy, find_field_sources(effective, field))]
-        if not any(by_policy):
+        """Yields a (path, is_checkable) pair for each part of `field` that is set by a policy."""
+        name, source_is_policy = str(field), [*map(is_policy, find_field_sources(effective, field))]
+        if not any(source_is_policy):
             return
         is_known = name not in unknown
         if field.name == VERSION_FIELD:
@@ -141,15 +141,15 @@ class ComplianceChecker:
             yield name, is_known
         elif name in differing:
             # The node reported only a hash, so the differing key cannot be attributed to a policy or to the override.
-            yield name, all(by_policy)
+            yield name, all(source_is_policy)
         else:
             keys = self._document_paths(field.containing_message(effective.desired).configuration)
-            if not all(by_policy):
+            if not all(source_is_policy):
                 by_key = contributions_by_key(effective.contributions[field]).items()
                 keys = {
-                    p: keys[p]
-                    for p, contribution in by_key
-                    if p in keys and is_policy(contribution.source)
+                    path: keys[path]
+                    for path, contribution in by_key
+                    if path in keys and is_policy(contribution.source)
                 }
             yield from ((f"{name}.{key}", is_known) for key in keys.values())
 

@@ -1,7 +1,7 @@
-"""Read-only shorthand views of a node's components: `target_version`, `reported_version` and the query columns.
+"""Derives a node's top-level `target_version` and `reported_version` from its per-component versions.
 
-The views show the component that matches the node's `component_type`, or else the node's only component. They are never
-stored, and must not be used to decide what a node runs.
+The top-level version is that of the *primary* component: the component that matches the node's `component_type`, or
+else the node's only component. Top-level versions are never stored, and must not be used to decide what a node runs.
 """
 
 from __future__ import annotations
@@ -12,50 +12,51 @@ from typing import Final
 from souverix.settings.applications import REMOVALS
 from souverix.v1 import node_pb2
 
-#: Values by component name, sorted. The value of the viewed component is repeated under `VIEW`.
-ByComponent = tuple[tuple[str, str], ...]
+#: Sorted (component name, version) pairs. The primary component's version is repeated under `VIEW`.
+ComponentVersions = tuple[tuple[str, str], ...]
 
 VIEW: Final = ""
 
 
 def viewed_component(
-    component_type: str, actual: node_pb2.ActualState | None, declared: Collection[str] = ()
+    component_type: str, actual: node_pb2.ActualState | None, declared_names: Collection[str] = ()
 ) -> str:
-    """Returns the component that the views show, or an empty string if the choice is ambiguous.
+    """Returns the component that provides the node's top-level version, or an empty string if the choice is ambiguous.
 
-    `declared` is only used while the node reports no components, so that all views show the same component.
+    `declared_names` is only used if the node reports no components, so that the target version and the reported version
+    refer to the same component.
     """
     reported = actual.components if actual is not None else ()
     names = [component.name for component in reported if component.updater not in REMOVALS] or [
-        *declared
+        *declared_names
     ]
     if component_type in names:
         return component_type
     return names[0] if len(names) == 1 else ""
 
 
-def by_component(values: Mapping[str, str], viewed: str) -> ByComponent:
-    """Converts per-component values to `ByComponent` form, repeating the value of `viewed` under `VIEW`."""
-    pairs = sorted(item for item in values.items() if item[0] != VIEW)
-    return ((VIEW, values[viewed]), *pairs) if values.get(viewed) else tuple(pairs)
+def to_component_versions(versions: Mapping[str, str], primary_name: str) -> ComponentVersions:
+    """Converts a version mapping to sorted pairs, repeating the primary component's version under `VIEW`."""
+    pairs = sorted(item for item in versions.items() if item[0] != VIEW)
+    return ((VIEW, versions[primary_name]), *pairs) if versions.get(primary_name) else tuple(pairs)
 
 
-def value_for(values: ByComponent, component: str = VIEW) -> str:
-    """Returns the value of a component, or an empty string if it has none."""
-    return next((value for name, value in values if name == component), "")
+def get_component_version(versions: ComponentVersions, component: str = VIEW) -> str:
+    """Returns a component's version (by default, the top-level version), or an empty string if it has none."""
+    return next((version for name, version in versions if name == component), "")
 
 
 def target_versions(
     desired: node_pb2.DesiredState, component_type: str, actual: node_pb2.ActualState | None
-) -> ByComponent:
+) -> ComponentVersions:
     """Returns the versions that a desired state declares for a node whose latest report is `actual`."""
     specs = desired.components.items()
     versions = {name: spec.target_version for name, spec in specs if spec.target_version}
-    return by_component(versions, viewed_component(component_type, actual, versions))
+    return to_component_versions(versions, viewed_component(component_type, actual, versions))
 
 
-def fill_target_versions(node: node_pb2.Node, versions: ByComponent) -> None:
-    """Sets the versions in a node's effective desired state, including the view."""
+def fill_target_versions(node: node_pb2.Node, versions: ComponentVersions) -> None:
+    """Sets the per-component versions and the top-level version in a node's effective desired state."""
     desired = node.effective_desired_state.desired_state
     for name, version in versions:
         if name == VIEW:
@@ -64,12 +65,12 @@ def fill_target_versions(node: node_pb2.Node, versions: ByComponent) -> None:
             desired.components[name].target_version = version
 
 
-def reported_versions(component_type: str, actual: node_pb2.ActualState) -> ByComponent:
+def reported_versions(component_type: str, actual: node_pb2.ActualState) -> ComponentVersions:
     """Returns each reported component's version, which is an empty string if the component has none."""
     versions = {component.name: component.version for component in actual.components}
-    return by_component(versions, viewed_component(component_type, actual))
+    return to_component_versions(versions, viewed_component(component_type, actual))
 
 
 def reported_version(component_type: str, actual: node_pb2.ActualState) -> str:
-    """Returns the reported version of the viewed component, or an empty string."""
-    return value_for(reported_versions(component_type, actual))
+    """Returns the reported version of the node's primary component, or an empty string."""
+    return get_component_version(reported_versions(component_type, actual))

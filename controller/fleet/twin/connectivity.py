@@ -28,11 +28,10 @@ PRESENT_MS = 2**62
 
 
 def unchanged_until_ms(link: connectivity_pb2.LinkState | None, report_ms: int) -> int:
-    """Returns the latest time at which a node's last report was known to be current, or `PRESENT_MS` if it is
-    connected.
+    """Returns the latest time at which a node's last report was known to be current.
 
-    Nodes only report changes, so this is normally the time of the last contact. `report_ms` is the report's effective
-    time. Times are in milliseconds since the epoch.
+    Nodes only report changes, so this is normally the time of the last contact, or `PRESENT_MS` if the node is
+    connected. `report_ms` is the report's effective time. Times are in milliseconds since the epoch.
     """
     if link is None or link.mode in _CATCHING_UP_MODES:
         return report_ms
@@ -56,9 +55,11 @@ def reported_until_ms(node: node_pb2.Node, report_ms: int, freshness: Freshness)
 
     `node.connectivity` must already be populated. `report_ms` is the effective time of the node's last report.
     """
-    view = node.connectivity
-    link_field = next((name for name in ("link", "last_known") if view.HasField(name)), None)
-    link = getattr(view, link_field) if link_field is not None else None
+    connectivity = node.connectivity
+    link_field = next(
+        (name for name in ("link", "last_known") if connectivity.HasField(name)), None
+    )
+    link = getattr(connectivity, link_field) if link_field is not None else None
     return synced_ms(unchanged_until_ms(link, report_ms), node.domain, freshness)
 
 
@@ -104,33 +105,35 @@ def fill_recorded_link(node: node_pb2.Node, winners: Winners) -> None:
         node.connectivity.link.CopyFrom(write.body())
 
 
-def explain_unknown(view: connectivity_pb2.Connectivity, domain: str) -> None:
-    """Adds an explanation to `view.unknown` for each applicable time or estimate that is missing."""
-    is_domain_unreachable, link = view.HasField("last_known"), view.link
-    if not is_domain_unreachable and not view.HasField("link"):
+def explain_unknown(connectivity: connectivity_pb2.Connectivity, domain: str) -> None:
+    """Records in `connectivity.unknown` why each missing timestamp or estimate is unavailable."""
+    is_domain_unreachable, link = connectivity.HasField("last_known"), connectivity.link
+    if not is_domain_unreachable and not connectivity.HasField("link"):
         return
     is_offline = not is_domain_unreachable and not is_linked(link)
     leader_only_reason = (
         f"only available from the leader of {domain}, because the value is not replicated"
     )
-    if not view.HasField("last_seen_time") and not is_offline:
-        view.unknown["last_seen_time"] = (
+    if not connectivity.HasField("last_seen_time") and not is_offline:
+        connectivity.unknown["last_seen_time"] = (
             f"{leader_only_reason}; last_heartbeat_time may be much older"
         )
-    if not view.quality.HasField("rtt"):
-        reason = "not measured yet" if view.HasField("last_seen_time") else leader_only_reason
-        view.unknown["quality.rtt"] = "the node is not connected" if is_offline else reason
+    if not connectivity.quality.HasField("rtt"):
+        reason = (
+            "not measured yet" if connectivity.HasField("last_seen_time") else leader_only_reason
+        )
+        connectivity.unknown["quality.rtt"] = "the node is not connected" if is_offline else reason
     if is_domain_unreachable:
         reason = f"this controller does not have the current state of {domain}"
-        view.unknown["sync_debt.estimated_duration"] = reason
-        if not view.HasField("return_eta"):
-            view.unknown["return_eta"] = reason
-        if not view.HasField("next_sync_time"):
-            view.unknown["next_sync_time"] = (
+        connectivity.unknown["sync_debt.estimated_duration"] = reason
+        if not connectivity.HasField("return_eta"):
+            connectivity.unknown["return_eta"] = reason
+        if not connectivity.HasField("next_sync_time"):
+            connectivity.unknown["next_sync_time"] = (
                 "a sync link on the route to the node is down, overdue or has no schedule"
             )
     elif is_offline:
-        view.unknown["sync_debt.estimated_duration"] = (
+        connectivity.unknown["sync_debt.estimated_duration"] = (
             "the backlog is unknown until the node reconnects"
         )
         if link.mode != connectivity_pb2.CONNECTIVITY_MODE_EDGE_CACHED:
@@ -139,29 +142,45 @@ def explain_unknown(view: connectivity_pb2.Connectivity, domain: str) -> None:
                 if link.HasField("return_time")
                 else "has not announced when it will reconnect"
             )
-            view.unknown["return_eta"] = f"the node {reason}"
-    elif link.mode in _CATCHING_UP_MODES and not view.sync_debt.HasField("estimated_duration"):
+            connectivity.unknown["return_eta"] = f"the node {reason}"
+    elif link.mode in _CATCHING_UP_MODES and not connectivity.sync_debt.HasField(
+        "estimated_duration"
+    ):
         reason = (
-            "no report has arrived yet" if view.HasField("last_seen_time") else leader_only_reason
+            "no report has arrived yet"
+            if connectivity.HasField("last_seen_time")
+            else leader_only_reason
         )
-        view.unknown["sync_debt.estimated_duration"] = reason
+        connectivity.unknown["sync_debt.estimated_duration"] = reason
 
 
 def fill_current_link(node: node_pb2.Node, freshness: Freshness) -> None:
     """Populates a node's current link state and sync debt, if the node has a recorded link state."""
-    view = node.connectivity
-    if not view.HasField("link"):
+    connectivity = node.connectivity
+    if not connectivity.HasField("link"):
         return
     measurements = fill_current_mode(node, freshness)
     unreachable_since_ms = freshness.unreachable_since_ms(node.domain)
     if unreachable_since_ms is not None:
-        set_duration(view.last_known_age, max(0, freshness.now_ms - unreachable_since_ms))
-        _fill_debt(view, view.last_known, None, unreachable_since_ms, freshness, is_known=False)
+        set_duration(connectivity.last_known_age, max(0, freshness.now_ms - unreachable_since_ms))
+        _fill_sync_debt(
+            connectivity,
+            connectivity.last_known,
+            None,
+            unreachable_since_ms,
+            freshness,
+            is_known=False,
+        )
         return
     if measurements is not None and measurements.linked and measurements.rtt_s is not None:
-        view.quality.rtt.FromMicroseconds(int(measurements.rtt_s * 1_000_000))
-    _fill_debt(
-        view, view.link, measurements, freshness.as_of_ms(node.domain), freshness, is_known=True
+        connectivity.quality.rtt.FromMicroseconds(int(measurements.rtt_s * 1_000_000))
+    _fill_sync_debt(
+        connectivity,
+        connectivity.link,
+        measurements,
+        freshness.as_of_ms(node.domain),
+        freshness,
+        is_known=True,
     )
 
 
@@ -170,29 +189,29 @@ def fill_current_mode(node: node_pb2.Node, freshness: Freshness) -> LinkMeasurem
 
     If the node's domain is unreachable, moves the recorded link state to `last_known` and returns None.
     """
-    view = node.connectivity
-    schedule = node_schedule(view.link)
+    connectivity = node.connectivity
+    schedule = node_schedule(connectivity.link)
     unreachable_since_ms = freshness.unreachable_since_ms(node.domain)
     if unreachable_since_ms is not None:
-        view.last_known.CopyFrom(view.link)
-        view.ClearField("link")
-        set_time(view.unreachable_since_time, unreachable_since_ms)
+        connectivity.last_known.CopyFrom(connectivity.link)
+        connectivity.ClearField("link")
+        set_time(connectivity.unreachable_since_time, unreachable_since_ms)
         # Only show a future connection, because a past scheduled connection may or may not have happened.
         if schedule is not None and schedule.next_ms > freshness.now_ms:
-            set_time(view.return_eta, schedule.next_ms)
+            set_time(connectivity.return_eta, schedule.next_ms)
         if (next_sync_ms := freshness.next_sync_ms(node.domain)) is not None:
-            set_time(view.next_sync_time, next_sync_ms)
+            set_time(connectivity.next_sync_time, next_sync_ms)
         return None
     measurements = freshness.link_measurements(node.id)
     if measurements is not None and measurements.last_seen_s is not None:
-        set_time(view.last_seen_time, freshness.wall_ms(measurements.last_seen_s))
+        set_time(connectivity.last_seen_time, freshness.wall_ms(measurements.last_seen_s))
     if schedule is not None and not (measurements and measurements.linked):
-        set_time(view.return_eta, schedule.next_ms)
+        set_time(connectivity.return_eta, schedule.next_ms)
     return measurements
 
 
-def _fill_debt(
-    view: connectivity_pb2.Connectivity,
+def _fill_sync_debt(
+    connectivity: connectivity_pb2.Connectivity,
     link: connectivity_pb2.LinkState,
     measurements: LinkMeasurements | None,
     as_of_ms: int | None,
@@ -201,13 +220,13 @@ def _fill_debt(
     is_known: bool,
 ) -> None:
     """Populates the sync debt: the last sync time, the backlog size and the estimated replay duration."""
-    debt, now_ms, mode = view.sync_debt, freshness.now_ms, link.mode
+    debt, now_ms, mode = connectivity.sync_debt, freshness.now_ms, link.mode
     set_time(debt.as_of_time, freshness.known_ms)
     backlog = recorded_backlog(link) if measurements is None else measurements.backlog
     in_sync = mode in _LINKED_MODES and not backlog
     synced_ms = _last_sync_ms(link, measurements, as_of_ms, freshness, in_sync=in_sync)
     if synced_ms is not None:
-        set_time(view.last_sync_time, synced_ms)
+        set_time(connectivity.last_sync_time, synced_ms)
         set_time(debt.last_sync_time, synced_ms)
         set_duration(debt.behind, 0 if in_sync and is_known else max(0, now_ms - synced_ms))
     debt.backlog.messages = backlog
@@ -246,7 +265,6 @@ def _last_sync_ms(
 def recorded_backlog(link: connectivity_pb2.LinkState) -> int:
     """Returns the number of messages queued on a node, according to its recorded link state.
 
-    Returns 0 for a LIVE node. Any small backlog that it had on becoming LIVE was sent immediately, but no event records
-    that.
+    Returns 0 for a LIVE node, which drains its backlog right after connecting without updating the record.
     """
     return 0 if link.mode == connectivity_pb2.CONNECTIVITY_MODE_LIVE else link.backlog_messages

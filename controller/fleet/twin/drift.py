@@ -37,7 +37,7 @@ from controller.fleet.supply.admission_policy import AdmissionPolicy
 from controller.fleet.twin.compliance import Compliance, ComplianceChecker, is_policy
 from controller.fleet.twin.component_drift import ComponentComparison, DriftObject
 from controller.fleet.twin.component_views import (
-    ByComponent,
+    ComponentVersions,
     target_versions,
 )
 from controller.fleet.twin.node import NodeAt
@@ -80,7 +80,7 @@ class NodeDrift:
     #: The node's desired and reported policy.
     policy: drift_pb2.PolicyDrift
     #: The versions that the node should run.
-    target_versions: ByComponent
+    target_versions: ComponentVersions
     #: Whether any value limit applies to the node. If so, its drift also depends on its measured values.
     has_limits: bool
     #: When the next waiver expires or measured date crosses its limit, which changes the drift. `sys.maxsize` if never.
@@ -106,12 +106,12 @@ class NodeDrift:
 
     @property
     def score(self) -> float:
-        """Sum of the weights of the assigned differences."""
+        """The drift score: the sum of the severity weights of the differences from the node's assigned spec."""
         return sum(WEIGHTS.get(difference.severity, 0.0) for difference in self.assigned_objects)
 
     @property
     def severity(self) -> drift_pb2.DriftSeverity:
-        """The highest severity of the assigned differences."""
+        """The highest severity among the differences from the node's assigned spec."""
         return _highest_severity(difference.severity for difference in self.assigned_objects)
 
     def to_message(self, *, details: bool, until_ms: int | None = None) -> drift_pb2.Drift:
@@ -225,36 +225,36 @@ class DriftAnalyzer:
         if (policy.policy and report is None) or (desired.desired.policy and not policy.policy):
             unknown.append(POLICY_FIELD)
         limits = merge_value_limits(desired.policies)
-        next_ms = sys.maxsize
+        next_violation_ms = sys.maxsize
         if limits and report is None:
             unknown.append(MEASURED_FIELD)
         elif limits:
-            limit_violations, next_ms = self._check_value_limits(limits, actual, rules)
+            limit_violations, next_violation_ms = self._check_value_limits(limits, actual, rules)
             differences.extend(limit_violations)
 
         waivers = Waivers(DRIFT_WAIVER.read(facts, domain, subject), self.now_ms)
-        objects, waived = [], []
+        unwaived, waived = [], []
         for difference in differences:
             waiver = waivers.find_matching(difference.field, difference.actual)
             if waiver is None:
-                objects.append(difference)
+                unwaived.append(difference)
             else:
                 waived.append((difference, waiver))
         severities = {
             violation.field: violation.severity
-            for violation in _violations(node, objects, rendered.guarded)
+            for violation in _violations(node, unwaived, rendered.guarded)
         }
         return NodeDrift(
             self.now_ms,
             None if report is None else effective_ms(facts, key, report),
-            tuple(objects),
+            tuple(unwaived),
             tuple(waived),
             tuple(unknown),
             self._compliance.check(desired, components.fields, severities, unknown, limits),
             policy,
             target_versions(desired.desired, spec.component_type, actual),
             bool(limits),
-            min(next_ms, waivers.next_expiry_ms()),
+            min(next_violation_ms, waivers.next_expiry_ms()),
             node,
             rendered.guarded,
         )
@@ -266,12 +266,12 @@ class DriftAnalyzer:
         limit.
         """
         measured = collect_measured_values(actual)
-        violations, next_ms = [], sys.maxsize
+        violations, next_violation_ms = [], sys.maxsize
         for name, (policy, limit) in sorted(limits.items()):
             value = measured.get(name)
             until_ms = limit_deadline_ms(limit, value)
             if until_ms > self.now_ms:
-                next_ms = min(next_ms, until_ms)
+                next_violation_ms = min(next_violation_ms, until_ms)
                 continue
             severity = rules.get_severity((MEASURED_FIELD, *name.split(".")), MISMATCH_SEVERITY)
             drift = drift_pb2.ValueDrift(
@@ -283,11 +283,12 @@ class DriftAnalyzer:
                 since_time=timestamp(until_ms) if until_ms else None,
             )
             violations.append(DriftObject(f"{MEASURED_FIELD}.{name}", value, drift))
-        return violations, next_ms
+        return violations, next_violation_ms
 
     def _policy_to_follow(
         self, effective: EffectiveState, actual: node_pb2.ActualState
     ) -> drift_pb2.PolicyDrift:
+        """Builds a `PolicyDrift` message with the node's expected policy and its reported policy."""
         nearest = policy_to_follow(effective)
         drift = drift_pb2.PolicyDrift(
             actual_version=actual.policy_version, actual_policy=actual.policy
@@ -300,23 +301,25 @@ class DriftAnalyzer:
 
 
 def _violations(
-    node: AssignedNode, objects: list[DriftObject], guarded: Container[str]
+    node: AssignedNode, differences: list[DriftObject], withheld_components: Container[str]
 ) -> list[DriftObject]:
     """Returns the differences that are compliance violations. A node waiting for its rollout wave is still
     compliant.
     """
-    due_objects = [
-        item for item in objects if item.is_assigned or item.governed.component in guarded
+    due_differences = [
+        item
+        for item in differences
+        if item.is_assigned or item.governed.component in withheld_components
     ]
-    if len(due_objects) == len(objects):
-        return objects
+    if len(due_differences) == len(differences):
+        return differences
     pending_revisions = (
         node.assignments.staged[policy].current for policy in node.policies_behind()
     )
     is_overdue = any(
         revision and (revision.is_stable or revision.is_aborted) for revision in pending_revisions
     )
-    return objects if is_overdue else due_objects
+    return differences if is_overdue else due_differences
 
 
 def _highest_severity(severities: Iterable[drift_pb2.DriftSeverity]) -> drift_pb2.DriftSeverity:

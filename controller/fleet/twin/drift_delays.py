@@ -20,7 +20,7 @@ from souverix.v1.drift_pb2 import DriftDelay
 
 
 def explain_delays(drift: NodeDrift) -> list[DriftDelay]:
-    """Returns the reasons why a node's changes are delayed. At least one reason covers each unassigned difference."""
+    """Returns the reasons why desired changes have not been rolled out to a node yet."""
     delays = [*_assignment_delays(drift), *_approval_delays(drift.node)]
     for delay in delays:
         del delay.fields[MAX_DETAILS:]
@@ -50,22 +50,26 @@ def _assignment_delays(drift: NodeDrift) -> Iterator[DriftDelay]:
 def _find_delay_causes(
     node: AssignedNode, unassigned: list[DriftObject], lagging_policies: set[str]
 ) -> dict[str, set[str]]:
-    """Maps each unassigned difference to the lagging policies that it is waiting for.
+    """Maps each drifting field that awaits a rollout to the policies that it is waiting for.
 
-    The cause is the policy that sets the desired value, or else the policy that withdraws the assigned value. If
-    neither is lagging, the change is indirect (such as a removal being lifted), and all lagging policies are returned.
+    `lagging_policies` are the policies whose current revision has not reached the node. A field waits for the policy
+    that sets its desired value, or else for the policy that set its assigned value. If neither policy is lagging, the
+    change is indirect, and the field maps to all lagging policies.
     """
-    desired, assigned = (find_drift_sources(s, unassigned) for s in (node.desired, node.effective))
+    desired_sources, assigned_sources = (
+        find_drift_sources(state, unassigned) for state in (node.desired, node.effective)
+    )
     for difference in unassigned:
         if isinstance(difference.detail, FieldDifference) and difference.detail.desired is None:
-            desired[difference.field] = (
-                assigned[difference.field] & lagging_policies or desired[difference.field]
+            desired_sources[difference.field] = (
+                assigned_sources[difference.field] & lagging_policies
+                or desired_sources[difference.field]
             )
     return {
-        name: desired[name] & lagging_policies
-        or assigned[name] & lagging_policies
+        name: desired_sources[name] & lagging_policies
+        or assigned_sources[name] & lagging_policies
         or lagging_policies
-        for name in desired
+        for name in desired_sources
     }
 
 

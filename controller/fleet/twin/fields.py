@@ -231,7 +231,7 @@ def check_relationship(spec: graph_pb2.RelationshipSpec) -> None:
     """Validates a relationship spec without reading the state. Raises `InvalidWrite` for the first invalid field."""
     check_size(spec, "spec")
     for end in ("from", "to"):
-        set_fields = [f for f in (f"{end}_node", f"{end}_domain") if getattr(spec, f)]
+        set_fields = [name for name in (f"{end}_node", f"{end}_domain") if getattr(spec, name)]
         if len(set_fields) != 1:
             raise InvalidWrite(
                 f"exactly one of spec.{end}_node and spec.{end}_domain must be set",

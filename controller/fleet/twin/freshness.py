@@ -59,11 +59,11 @@ class PeerReachability(Protocol):
         """
 
     def known_until_s(self, controller: str, report_delay_s: float) -> float | None:
-        """Returns the monotonic time up to which this replica has complete information from the next hop towards
-        `controller`.
+        """Returns the monotonic time up to which the data from the next hop towards `controller` is known to be
+        complete.
 
-        `report_delay_s` is how long that hop can take to report a change. Returns None if this process has never had
-        complete information from the hop.
+        `report_delay_s` is how long the hop can take to report a change. Returns None if the data has never been
+        complete since this process started.
         """
 
 
@@ -119,13 +119,13 @@ class Freshness:
         self._restricted_data: dict[str, list[data_policy_pb2.RestrictedData]] = {}
 
     def as_of_ms(self, domain: str) -> int | None:
-        """Returns a domain's as-of time, or None if no events have been received from its controller."""
+        """Returns the time as of which a domain's data is current, or None if its controller has sent no events."""
         if domain not in self._as_of_by_domain:
             self._as_of_by_domain[domain] = self._compute_as_of_ms(domain)
         return self._as_of_by_domain[domain]
 
     def as_of(self, domain: str) -> Timestamp | None:
-        """Returns a domain's as-of time as a protobuf `Timestamp`."""
+        """Like `as_of_ms`, but returns a protobuf `Timestamp`."""
         as_of_ms = self.as_of_ms(domain)
         return timestamp(as_of_ms) if as_of_ms is not None else None
 
@@ -201,10 +201,10 @@ class Freshness:
         )
 
     def schedules(self, domain: str) -> Sequence[Schedule]:
-        """Returns the schedules of the periodic links towards a domain's controller, nearest first.
+        """Returns the sync schedules of the links towards a domain's controller, nearest first.
 
-        The result is empty unless those links are on schedule and are the only reason that the controller is
-        unreachable.
+        The result is empty unless the controller is unreachable only because links are waiting for their next scheduled
+        sync.
         """
         if domain not in self._schedules:
             is_closed = not self._is_old and self.unreachable_since_ms(domain) is not None
@@ -252,27 +252,33 @@ class Freshness:
         now_s = self._live_view.now_s if self._live_view is not None else monotonic_s
         return self.now_ms - max(0, int((now_s - monotonic_s) * 1000))
 
-    def link_down_since_ms(self, hop: Hop, rest: Sequence[Hop] = ()) -> int | None:
+    def link_down_since_ms(self, hop: Hop, remaining_hops: Sequence[Hop] = ()) -> int | None:
         """Returns when a link between two controllers went down, or None if it is up or has no record.
 
-        A link that has not been in sync for long enough is treated as down. `rest` lists any further hops on the route.
-        If it is given, the result is when the link stopped providing information about the last controller on the
-        route.
+        A link that has not been in sync for long enough is treated as down. If `remaining_hops` lists further hops on
+        the route, the result is when the link stopped providing information about the route's last controller.
         """
         if self._past is not None:
             return recorded_down_since_ms(self._past, hop)
-        report_delay_s = self._report_delay_s(len(rest))
+        report_delay_s = self._report_delay_s(len(remaining_hops))
         if self._live_view is not None and hop.near == self._state.controller:
-            since_s = self._live_view.reach.in_sync_since_s(hop.far)
-            if since_s is not None and self._live_view.now_s - since_s >= report_delay_s:
+            in_sync_since_s = self._live_view.reach.in_sync_since_s(hop.far)
+            if (
+                in_sync_since_s is not None
+                and self._live_view.now_s - in_sync_since_s >= report_delay_s
+            ):
                 return None
-            heard_ms = self._last_heard().get((hop, *rest)[-1].far, 0)
-            if since_s is None and self._live_view.reach.link_up(hop.far):
+            last_contact_ms = self._last_heard().get((hop, *remaining_hops)[-1].far, 0)
+            if in_sync_since_s is None and self._live_view.reach.link_up(hop.far):
                 # The session is still delivering the outage backlog, so arrival times do not indicate fresh data.
-                heard_ms = min(heard_ms, recorded_down_since_ms(self._state, hop) or heard_ms)
-            if not rest and (schedule := self.link_schedule(hop)) is not None:
-                heard_ms = max(heard_ms, min(schedule.last_ms, self.known_ms))
-            return max(heard_ms, self._known_until_ms(self._live_view, hop.far, report_delay_s))
+                last_contact_ms = min(
+                    last_contact_ms, recorded_down_since_ms(self._state, hop) or last_contact_ms
+                )
+            if not remaining_hops and (schedule := self.link_schedule(hop)) is not None:
+                last_contact_ms = max(last_contact_ms, min(schedule.last_ms, self.known_ms))
+            return max(
+                last_contact_ms, self._known_until_ms(self._live_view, hop.far, report_delay_s)
+            )
         up_before_ms = self.now_ms - int(report_delay_s * 1000)
         since_ms = recorded_down_since_ms(self._state, hop, up_before_ms)
         return max(since_ms or 0, self._manual_sync_as_of_ms(hop)) or since_ms
@@ -363,19 +369,21 @@ class Freshness:
         controller = self._serving_controller(domain)
         if domain == self.own_domain or controller == self._state.controller:
             return self.known_ms
-        heard_ms = self._last_heard().get(controller)
-        if heard_ms is None:
+        last_contact_ms = self._last_heard().get(controller)
+        if last_contact_ms is None:
             return None
         unreachable_since_ms = self.unreachable_since_ms(domain)
         if unreachable_since_ms is not None:
             return unreachable_since_ms
         if self._past is not None:
-            return min(heard_ms, self.now_ms)
+            return min(last_contact_ms, self.now_ms)
         hops = self._hops_to(domain)
         if self._live_view is None or not hops:
-            return heard_ms
+            return last_contact_ms
         report_delay_s = self._report_delay_s(len(hops) - 1)
-        return max(heard_ms, self._known_until_ms(self._live_view, hops[0].far, report_delay_s))
+        return max(
+            last_contact_ms, self._known_until_ms(self._live_view, hops[0].far, report_delay_s)
+        )
 
     def _remote_domains(self, domains: Sequence[str]) -> list[str]:
         """Returns the domains that another controller serves, excluding retired domains."""
@@ -383,9 +391,9 @@ class Freshness:
         if local_domains.issuperset(domains):
             return []
         return [
-            d
-            for d in domains
-            if d not in local_domains and not is_retired(self._past or self._state, d)
+            domain
+            for domain in domains
+            if domain not in local_domains and not is_retired(self._past or self._state, domain)
         ]
 
     def _serving_controller(self, domain: str) -> str:
@@ -397,6 +405,7 @@ class Freshness:
         return record.master_of_record if record is not None else ""
 
     def _last_heard(self) -> dict[str, int]:
+        """Returns the arrival time of the latest event from each controller, in milliseconds since the epoch."""
         if self._last_heard_ms is None:
             arrival_times_ms: dict[str, int] = {}
             for stream, stream_state in self._state.streams.items():

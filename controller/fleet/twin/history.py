@@ -30,7 +30,7 @@ Transitions = Mapping[tuple[str, str], list[Write]]
 
 
 #: Loads the stored transitions for a domain and subject, in arrival order.
-PastTransitions = Callable[[str, str], list[Write]]
+TransitionLoader = Callable[[str, str], list[Write]]
 
 
 class Histories:
@@ -38,13 +38,13 @@ class Histories:
 
     def __init__(self, state: FederationState) -> None:
         self._state = state
-        self._past: PastTransitions | None = None
+        self._past: TransitionLoader | None = None
         self._unsaved: dict[tuple[str, str], list[Write]] = {}
         self._saving: dict[tuple[str, str], list[Write]] = {}
 
-    def attach(self, past: PastTransitions) -> None:
+    def attach(self, load_saved: TransitionLoader) -> None:
         """Sets the function that loads saved transitions from the store."""
-        self._past = past
+        self._past = load_saved
 
     def record_commit(self, applied: AppliedCommit) -> None:
         """Adds the transitions from one commit.
@@ -92,9 +92,9 @@ class Histories:
         """Yields (domain, write) for every known transition of a subject."""
         for domain in subject_domains(self._state, subject):
             history_key = (domain, subject)
-            past = self._past(*history_key) if self._past is not None else []
-            stored_ids = {(write.origin, write.sequence, write.aspect) for write in past}
-            yield from ((domain, write) for write in past)
+            saved_writes = self._past(*history_key) if self._past is not None else []
+            stored_ids = {(write.origin, write.sequence, write.aspect) for write in saved_writes}
+            yield from ((domain, write) for write in saved_writes)
             for write in self._saving.get(history_key, ()):
                 if (write.origin, write.sequence, write.aspect) not in stored_ids:
                     yield domain, write

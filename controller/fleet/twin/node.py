@@ -89,11 +89,14 @@ def fill_attestation(node: node_pb2.Node, winners: Winners, now_ms: int) -> None
 
 
 def fill_authority(
-    view: authority_pb2.AuthorityView, facts: Facts, domain: str, declared: Write | None = None
+    view: authority_pb2.AuthorityView,
+    facts: Facts,
+    domain: str,
+    desired_state_write: Write | None = None,
 ) -> None:
     """Populates `view` from a domain's authority record, if this controller has the record.
 
-    `declared` is the winning desired-state write. Its time is included if the master-of-record wrote it.
+    `desired_state_write` is the winning desired-state write. Its time is included if the master-of-record wrote it.
     """
     table = get_authority_table(facts)
     record = table.records.get(domain)
@@ -104,9 +107,9 @@ def fill_authority(
     view.controller_ids.extend(table.controllers_on_path(domain))
     view.domain = domain
     view.term.extend(table.term_of(domain))
-    if declared is not None and not declared.unconfirmed:
-        key = Key(domain, declared.subject, declared.aspect)
-        set_time(view.last_authoritative_update_time, effective_ms(facts, key, declared))
+    if desired_state_write is not None and not desired_state_write.unconfirmed:
+        key = Key(domain, desired_state_write.subject, desired_state_write.aspect)
+        set_time(view.last_authoritative_update_time, effective_ms(facts, key, desired_state_write))
 
 
 def fill_supply_chain(node: node_pb2.Node, winners: Winners) -> None:
@@ -183,8 +186,9 @@ class NodeAt(NamedTuple):
 
 
 def find_node(facts: Facts, subject: str, within: str = "") -> NodeAt | None:
-    """Looks up a node, or returns None if it is deleted or unknown. If IDs collide, prefers a node in the subtree
-    `within`.
+    """Looks up a node, or returns None if it is deleted or unknown.
+
+    If several nodes share the ID, a node in the subtree of the domain `within` is preferred.
     """
     home = find_node_home(facts, subject, within)
     if home is None or not exists(facts, home.domain, subject):
@@ -267,16 +271,19 @@ def fill_dynamic_fields(
 def _fill_last_contact(
     node: node_pb2.Node, facts: Facts, winners: Winners, freshness: Freshness
 ) -> None:
-    """Advances the heartbeat time and uptime to the last known contact, because nodes do not report changes to them."""
+    """Advances a node's heartbeat time and uptime to its last known contact.
+
+    The reported values go stale, because a change in these fields alone does not trigger a new report.
+    """
     report = winners.get(ACTUAL_STATE)
     if report is None:
         return
     runtime = node.actual_state.runtime
     report_ms = effective_ms(facts, Key(node.domain, node.name, ACTUAL_STATE), report)
-    view = node.connectivity
-    link = view.last_known if view.HasField("last_known") else view.link
-    if view.HasField("last_seen_time"):
-        runtime.last_heartbeat_time.CopyFrom(view.last_seen_time)
+    connectivity = node.connectivity
+    link = connectivity.last_known if connectivity.HasField("last_known") else connectivity.link
+    if connectivity.HasField("last_seen_time"):
+        runtime.last_heartbeat_time.CopyFrom(connectivity.last_seen_time)
     elif link.last_seen_time.ToMilliseconds() > report_ms:
         runtime.last_heartbeat_time.CopyFrom(link.last_seen_time)
     contact_ms = runtime.last_heartbeat_time.ToMilliseconds()
@@ -379,7 +386,7 @@ class NodeCache:
             if (
                 aspects is None
                 or node_at.home.disputed
-                or any(len(s) > 1 for s in aspects.values())
+                or any(len(siblings) > 1 for siblings in aspects.values())
             ):
                 # The winner among concurrent values depends on the current authority records, so do not cache the
                 # result.
@@ -392,10 +399,10 @@ class NodeCache:
 
     def _compose(self, state: FederationState, node_at: NodeAt, aspects: Aspects) -> _CachedNode:
         values = siblings_by_key(state, node_at.home.domain, node_at.subject, NODE_ASPECTS)
-        winners, written = select_winners(state, values), node_pb2.Node()
-        fill_stored_fields(written, state, node_at, values, winners)
+        winners, partial_node = select_winners(state, values), node_pb2.Node()
+        fill_stored_fields(partial_node, state, node_at, values, winners)
         cached = self._nodes[node_at.subject] = _CachedNode(
-            node_at, dict(aspects), written, winners
+            node_at, dict(aspects), partial_node, winners
         )
         if len(self._nodes) > NODE_CACHE_SIZE:
             self._nodes.popitem(last=False)

@@ -77,7 +77,9 @@ def _fill_component(
     sbom = select_sbom(spec, content)
     component.sbom_hash = sbom.digest
     if coverage.is_verified:
-        component.signer = next((f.signer for f in verdict.findings if f.valid and f.signer), "")
+        component.signer = next(
+            (finding.signer for finding in verdict.findings if finding.valid and finding.signer), ""
+        )
         component.provenance = _describe_provenance(verdict)
         if artifact_pb2.REQUIREMENT_VERSION not in verdict.fulfilled:
             component.caveat = VERSION_NOT_PROVED

@@ -19,7 +19,7 @@ from controller.auth import client_identity
 from controller.auth.active_calls import ClientRejected
 from controller.auth.revocation_check import RevocationCheck
 from controller.features.access.monitoring import RevokedCallerMonitor
-from controller.fleet.revocation.entries import SILENT_AFTER_MS, Revocations
+from controller.fleet.revocation.entries import CALLER_TTL_MS, Revocations
 from controller.fleet.revocation.targets import revocation_subject
 from controller.scheduling import sliced_scan
 from controller.scheduling.tasks import cancel_and_wait
@@ -180,7 +180,7 @@ def test_revoked_caller_is_tracked_until_it_stops_retrying(watched: Watched) -> 
     assert list(watched.revoked_callers.recent()) == [revoked_caller], (
         "the thief may call beside the robbed"
     )
-    watched.region.now += timedelta(milliseconds=SILENT_AFTER_MS + 1000)
+    watched.region.now += timedelta(milliseconds=CALLER_TTL_MS + 1000)
     assert not list(watched.revoked_callers.recent())
 
 

@@ -3,7 +3,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from controller.fleet.twin.component_views import ByComponent, by_component
+from controller.fleet.twin.component_views import ComponentVersions, to_component_versions
 from controller.readmodel.columns import NodeColumns
 from controller.readmodel.filter import Mask, compile_filter
 from controller.readmodel.grouping import GroupCounts, Grouping
@@ -16,8 +16,8 @@ LIVE = connectivity_pb2.CONNECTIVITY_MODE_LIVE
 DRIFTING = drift_pb2.DRIFT_STATE_DRIFTING
 
 
-def agent(value: str) -> ByComponent:
-    return by_component({"agent": value}, "agent")
+def agent(value: str) -> ComponentVersions:
+    return to_component_versions({"agent": value}, "agent")
 
 
 NODES = (

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.fleet.twin.component_views import (
-    by_component,
-    value_for,
+    get_component_version,
+    to_component_versions,
 )
 from controller.fleet.twin.connectivity import PRESENT_MS
 from controller.readmodel.columns import NodeColumns
@@ -32,7 +32,7 @@ def columns(seed: int, nodes: int) -> tuple[NodeColumns, dict[str, NodeSummary]]
         summary = NodeSummary(
             domain="d",
             drift_score=float(chance.randrange(3)),
-            release=(by_component({"app": chance.choice(VERSIONS)}, "app"), (), ""),
+            release=(to_component_versions({"app": chance.choice(VERSIONS)}, "app"), (), ""),
             region=chance.choice(["", "a", "b"]),
             unchanged_until_ms=chance.choice([0, 1000, 2000, PRESENT_MS]),
         )
@@ -43,7 +43,7 @@ def columns(seed: int, nodes: int) -> tuple[NodeColumns, dict[str, NodeSummary]]
 
 KEYS = {
     "score": lambda s: s.drift_score,
-    "version": lambda s: BY_PRECEDENCE.index(value_for(s.release[0])),
+    "version": lambda s: BY_PRECEDENCE.index(get_component_version(s.release[0])),
     "region": lambda s: s.region,
     "report_time": lambda s: s.unchanged_until_ms,
     "stale_by": lambda s: -s.unchanged_until_ms,

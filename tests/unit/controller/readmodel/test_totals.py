@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from controller.fleet.twin.component_views import by_component
+from controller.fleet.twin.component_views import to_component_versions
 from controller.readmodel.node_summary import NodeSummary
 from controller.readmodel.totals import DISTRIBUTIONS, MAX_GROUPS, MIN_GROUP_SIZE, NodeSums, Totals
 from tests.examples import seeds
@@ -23,7 +23,7 @@ def node(chance: random.Random, domain: int) -> NodeSummary:
     return NodeSummary(
         domain=str(domain),
         mode=chance.randrange(8),
-        release=(by_component({"app": chance.choice(VERSIONS)}, "app"), (), ""),
+        release=(to_component_versions({"app": chance.choice(VERSIONS)}, "app"), (), ""),
         drift_score=chance.choice((0.0, 0.5, 2.0)),
         lifecycle_state=chance.choice(("ACTIVE", "RETIRED")),
         governing_policy=chance.choice(VERSIONS),
