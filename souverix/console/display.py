@@ -105,7 +105,7 @@ def humanize_message(text: str) -> str:
 
     for flag, operation in _AUTONOMY_LABELS.items():
         for verb in ("make this change", "write"):
-            phrase = f"does not have the autonomy ({flag}) to {verb}"
+            phrase = f"does not have the autonomy flag ({flag}) required to {verb}"
             text = text.replace(phrase, f"may not {operation}")
     return _RAW_API_VALUE.sub(format_match, text)
 

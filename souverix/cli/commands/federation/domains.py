@@ -35,7 +35,7 @@ _quarantine_options = combined(
     option(
         "--quarantine-drift-score SCORE",
         "Quarantine nodes whose drift score reaches this value; 0 disables the rule. A domain that "
-        "sets any quarantine rule does not inherit any quarantine rules.",
+        "sets its own quarantine rules inherits none from its parent.",
         "quarantine__drift_score",
         type=click.IntRange(0, 2**32 - 1),
     ),
