@@ -94,7 +94,7 @@ def has_removed_events(run: event_pb2.Run) -> bool:
 
 
 def matches_seal(chain_hash: bytes, run: event_pb2.Run) -> bool:
-    """Returns whether extending `chain_hash` with the run's events produces the hash in the run's seal.
+    """Returns whether the run's events, hashed onto `chain_hash`, produce the run's signed chain hash.
 
     A pruned run always passes, because the hashes of its removed events cannot be computed.
     """
@@ -102,7 +102,7 @@ def matches_seal(chain_hash: bytes, run: event_pb2.Run) -> bool:
 
 
 def seal_message(stream: StreamId, sequence: int, chain_hash: bytes) -> bytes:
-    """Returns the bytes that a seal signs."""
+    """Returns the bytes to sign for a seal (a signed checkpoint of a stream's hash chain)."""
     return SEAL_TAG + chain_start(stream) + sequence.to_bytes(8, "big") + chain_hash
 
 

@@ -104,7 +104,7 @@ class Write(NamedTuple, Generic[B]):
 
     @property
     def beside_master(self) -> bool:
-        """Whether this is a last-write-wins write by a controller that was not acting as master-of-record."""
+        """Whether a controller other than the master-of-record made this write under the last-write-wins strategy."""
         return self.last_write_wins and self.event().beside_master
 
     def event(self) -> event_pb2.Event:
@@ -187,10 +187,11 @@ class EventDecoder:
         self, stream: StreamId, run: event_pb2.Run, events: Sequence[bytes]
     ) -> list[Write | None]:
         """Like `decode`, but decodes a whole run in one pass, which is three times faster per event."""
-        first = run.first_sequence
+        first_sequence = run.first_sequence
         if len(events) < MIN_BATCH_DECODE_EVENTS:
             return [
-                self.decode(stream, sequence, raw) for sequence, raw in enumerate(events, first)
+                self.decode(stream, sequence, raw)
+                for sequence, raw in enumerate(events, first_sequence)
             ]
         data = run.SerializeToString()
         try:
@@ -200,7 +201,8 @@ class EventDecoder:
         except DecodeError:
             # An event is invalid or at the maximum nesting depth. Fall back to decoding one event at a time.
             return [
-                self.decode(stream, sequence, raw) for sequence, raw in enumerate(events, first)
+                self.decode(stream, sequence, raw)
+                for sequence, raw in enumerate(events, first_sequence)
             ]
         origin, lane_aspects = stream.origin, _ASPECTS_BY_LANE[stream.lane]
         has_context, has_request = (
@@ -211,7 +213,7 @@ class EventDecoder:
         writes: list[Write | None] = []
         term: Term = ()
         term_list: list[int] = []
-        for sequence, event, raw in zip(count(first), parsed_events, events, strict=False):
+        for sequence, event, raw in zip(count(first_sequence), parsed_events, events, strict=False):
             aspect = lane_aspects.get(event.WhichOneof("body"))
             if aspect is None or not can_use_fast_path or (has_context and event.context):
                 aspect = event_aspect(stream, event)
@@ -222,14 +224,16 @@ class EventDecoder:
             if event.term != term_list:
                 term_list = event.term[:]
                 term = tuple(term_list)
-            own_seen = event.own_seen
+            own_previous_sequence = event.own_seen
             fields = (
                 origin,
                 sequence,
                 event.stamp,
                 event.subject,
                 aspect,
-                (_new(Dot, (origin, own_seen)),) if own_seen else EMPTY_CONTEXT,
+                (_new(Dot, (origin, own_previous_sequence)),)
+                if own_previous_sequence
+                else EMPTY_CONTEXT,
                 term,
                 event.request_id if has_request else "",
                 event.principal,
@@ -261,10 +265,10 @@ class EventDecoder:
     def _build_write(
         self, origin: Origin, sequence: int, event: event_pb2.Event, aspect: Aspect, raw: bytes
     ) -> Write:
-        other_dots, own_seen, resolves = event.context, event.own_seen, event.resolves
+        other_dots, own_previous_sequence, resolves = event.context, event.own_seen, event.resolves
         context = self._decode_dots(other_dots) if other_dots else EMPTY_CONTEXT
-        if own_seen:
-            own_dot = as_dot((origin, own_seen))
+        if own_previous_sequence:
+            own_dot = as_dot((origin, own_previous_sequence))
             context = tuple(sorted((*context, own_dot))) if context else (own_dot,)
         return as_write(
             (
@@ -387,10 +391,12 @@ def with_audit_stamp(write: Write, audit_stamp: int) -> Write:
 
     Protobuf merges concatenated messages, so the field can be appended without parsing the event.
     """
-    stamped = write.raw + event_pb2.Event(audit_stamp=audit_stamp).SerializeToString()
+    encoded_event = write.raw + event_pb2.Event(audit_stamp=audit_stamp).SerializeToString()
     if hash(write.raw) in _valid_events:
-        _remember_valid(hash(stamped))  # The body is unchanged, so it needs no second validation.
-    return write._replace(raw=stamped)
+        _remember_valid(
+            hash(encoded_event)
+        )  # The body is unchanged, so it needs no second validation.
+    return write._replace(raw=encoded_event)
 
 
 def _set_context(event: event_pb2.Event, origin: Origin, context: CausalContext) -> None:

@@ -34,7 +34,7 @@ _INFORMATIONAL_ENUMS: Final = frozenset(
 
 #: Maximum nesting depth of a document. Configurations allow 16 levels. Protobuf can parse 32, minus the depth of the
 #: enclosing messages.
-MAX_LEVELS: Final = 24
+MAX_DOCUMENT_DEPTH: Final = 24
 
 #: The wire type for groups, which proto3 does not support.
 _START_GROUP: Final = 3
@@ -175,7 +175,7 @@ def _sanitize_value(value: Any, depth: int) -> bool:
             return False
     elif kind not in ("struct_value", "list_value"):
         return False
-    elif depth < MAX_LEVELS:
+    elif depth < MAX_DOCUMENT_DEPTH:
         is_list = kind == "list_value"
         children = value.list_value.values if is_list else value.struct_value.fields.values()
         return sum(_sanitize_value(child, depth + 1) for child in children) > 0

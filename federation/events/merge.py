@@ -143,7 +143,7 @@ def pick_winner(key: Key[B], siblings: Siblings[B], rank: Rank) -> Write[B]:
     """Returns the write with the highest precedence. Ties go to the highest origin and sequence number."""
     if len(siblings) == 1:
         return siblings[0]
-    return max(siblings, key=lambda s: (*rank(key, s), s.origin, s.sequence))
+    return max(siblings, key=lambda write: (*rank(key, write), write.origin, write.sequence))
 
 
 def find_win_reason(winner: Precedence, loser: Precedence) -> conflict_pb2.WinReason:
@@ -170,7 +170,9 @@ def conflicting_writes(key: Key, siblings: Siblings, rank: Rank) -> Siblings:
     if len(siblings) < 2 or not key.aspect.contested:
         return ()
     ranked_writes = sorted(
-        siblings, key=lambda s: (*rank(key, s), s.origin, s.sequence), reverse=True
+        siblings,
+        key=lambda candidate: (*rank(key, candidate), candidate.origin, candidate.sequence),
+        reverse=True,
     )
     seen_requests: set[tuple[str, str, bytes]] = set()
     writes = []
@@ -192,7 +194,7 @@ def _comparable_value(write: Write) -> Any:
 def compute_etag(siblings: Siblings, winner: Write) -> str:
     """Returns a key's etag, which changes whenever its concurrent values or their winner change."""
     digest = hashlib.sha256()
-    for dot in sorted(s.dot for s in siblings):
+    for dot in sorted(write.dot for write in siblings):
         digest.update(f"{dot.origin.controller}/{dot.origin.incarnation}/{dot.sequence}\n".encode())
     digest.update(
         f"={winner.origin.controller}/{winner.origin.incarnation}/{winner.sequence}".encode()
@@ -201,7 +203,7 @@ def compute_etag(siblings: Siblings, winner: Write) -> str:
 
 
 def compute_conflict_id(key: Key, dots: Iterator[Dot] | tuple[Dot, ...]) -> str:
-    """Derives a conflict ID from the key and the conflicting dots. Every controller computes the same ID."""
+    """Derives a conflict ID from the key and the IDs of the conflicting writes. The ID is the same everywhere."""
     digest = hashlib.sha256("\0".join(key).encode())
     for dot in sorted(dots):
         digest.update(f"\0{dot.origin.controller}/{dot.origin.incarnation}/{dot.sequence}".encode())

@@ -37,7 +37,7 @@ from souverix.v1 import authority_pb2, controller_pb2, signing_key_pb2
 #: controller writes itself.
 GRANTING_ASPECTS = frozenset(aspect for aspect in DECLARED if aspect.options.core.writer)
 
-#: The granting aspects that target a specific controller. Their writer must be upstream of that controller.
+#: The subset of `GRANTING_ASPECTS` that target a specific controller. The writer must be upstream of that controller.
 BATCH_DECISION_ASPECTS = frozenset(
     aspect
     for aspect in DECLARED
@@ -61,7 +61,10 @@ PENDING_REASONS = frozenset(
 def adopt_genesis(
     write: Write | None, stream: StreamId, keys: KeyRing, table: AuthorityTable
 ) -> bool:
-    """If `write` is the valid genesis, installs the root domain's key and authority record, and returns True."""
+    """Installs the root domain's key and authority record if `write` is a valid genesis event.
+
+    Returns whether they were installed.
+    """
     if write is None or write.aspect != GENESIS or write.sequence != 1:
         return False
     genesis: facts_pb2.Genesis = write.body()
@@ -78,29 +81,29 @@ def adopt_genesis(
 def check_run(
     stream: StreamId,
     seal: event_pb2.Seal,
-    first: Write | None,
+    first_write: Write | None,
     first_sequence: int,
     keys: KeyRing,
     table: AuthorityTable,
     *,
     verified: bool,
 ) -> str:
-    """Checks a run's signature and its writer's grant. Returns a rejection reason, or an empty string if valid.
+    """Checks that an event run is signed with a key that is authorized for its stream.
 
-    `first` is the run's first unapplied event, and `first_sequence` is its sequence number. Set `verified` if the
-    seal's signature has already been checked.
+    Returns a rejection reason, or an empty string if the run is valid. `first_write` is the run's first unapplied
+    event, and `first_sequence` is its sequence number. Set `verified` if the signature has already been checked.
     """
     controller = stream.origin.controller
     if not keys.has_key(controller, seal.key_id):
-        adopt_genesis(first, stream, keys, table)
+        adopt_genesis(first_write, stream, keys, table)
         if not keys.has_key(controller, seal.key_id):
-            is_genesis = first is not None and first.aspect == GENESIS
+            is_genesis = first_write is not None and first_write.aspect == GENESIS
             return ROOT_UNKNOWN if is_genesis else KEY_UNKNOWN
     if not verified and not keys.is_seal_valid(stream, seal):
         return "SEAL_INVALID"
     domain = stream.domain
     if table.path_of(domain) is None:
-        parent = _declared_parent(stream, first)
+        parent = _declared_parent(stream, first_write)
         if not parent or not _is_within_any(
             table, parent, keys.domains_of_key(controller, seal.key_id)
         ):
@@ -116,12 +119,11 @@ def find_anchor_key(
     keys: KeyRing,
     table: AuthorityTable,
 ) -> str:
-    """Returns the ID of a known key that authorizes the first of `writes`, in a run signed with an unknown key.
+    """For a run signed with an unknown key, returns the ID of the known key from which that key was rotated.
 
-    A controller restates the key rotations that it lost in a restore, and signs them with its newest key. The writes
-    must start with such restated successions, leading from a known key to the seal's key. The known key must still be
-    valid, so that a replaced key cannot appoint a second successor. Returns an empty string if these conditions are not
-    met.
+    A controller that loses key rotations in a restore publishes them again, signed with its newest key. `writes` must
+    start with these rotations, and they must form a chain from a known key to the signing key. The known key must still
+    be valid, so that a key cannot be rotated twice. Returns an empty string if these conditions are not met.
     """
     successions = []
     for write in writes:
@@ -136,23 +138,28 @@ def find_anchor_key(
     )
     if proof is None or not proof.endorsements:
         return ""
-    if any((link.controller, link.domain) != (controller, domain) for link in proof.endorsements):
+    if any(
+        (endorsement.controller, endorsement.domain) != (controller, domain)
+        for endorsement in proof.endorsements
+    ):
         return ""  # Reject endorsements of keys that were granted to other controllers.
-    anchor, sequence = proof.anchor.key_id, successions[0].sequence
-    if keys.check_entitlement(stream, domain, sequence, sequence, anchor, table):
+    known_key_id, sequence = proof.anchor.key_id, successions[0].sequence
+    if keys.check_entitlement(stream, domain, sequence, sequence, known_key_id, table):
         return ""
-    proven_key = proof.verify(keys.verifier, keys.public_key(controller, anchor) or b"")
+    proven_key = proof.verify(keys.verifier, keys.public_key(controller, known_key_id) or b"")
     message = seal_message(stream, seal.sequence, seal.chain_hash)
     return (
-        anchor if proven_key and keys.verifier.verify(proven_key, message, seal.signature) else ""
+        known_key_id
+        if proven_key and keys.verifier.verify(proven_key, message, seal.signature)
+        else ""
     )
 
 
-def _declared_parent(stream: StreamId, first: Write | None) -> str:
-    """Returns the parent domain if `first` is the authority record of the stream's domain, or an empty string."""
-    if stream.lane is not Lane.CONTROL or first is None or first.aspect != AUTHORITY:
+def _declared_parent(stream: StreamId, first_write: Write | None) -> str:
+    """Returns the parent domain if `first_write` is the authority record of the stream's domain, or an empty string."""
+    if stream.lane is not Lane.CONTROL or first_write is None or first_write.aspect != AUTHORITY:
         return ""
-    record: authority_pb2.AuthorityRecord = first.body()
+    record: authority_pb2.AuthorityRecord = first_write.body()
     return record.parent if record.domain == stream.domain else ""
 
 
@@ -200,7 +207,7 @@ def check_granting_write(
         if existing_record is not None and existing_record.parent != body.parent:
             return "PARENT_CHANGED"
     elif write.aspect == KEY_GRANT:
-        # A key in an ancestor's name would let the author forge that ancestor's events and cap their timestamps.
+        # Granting a key under an ancestor's controller ID would let the author forge that ancestor's events.
         ancestors = (table.path_of(stream.domain) or ())[:-1]
         if not keys.domains_of(body.controller).isdisjoint(ancestors):
             return "NOT_ABOVE_ORIGIN"
@@ -224,8 +231,8 @@ def _is_upstream(
 ) -> bool:
     """Returns whether `author` is strictly upstream of `controller` on the path to `domain`.
 
-    This requires that `controller` has no grant at the author's level or higher. The answer is reliable because grants
-    in ancestor domains are known before any event written below them.
+    This is false if `controller` has a key grant in the author's domain or one of its ancestors. Such grants always
+    arrive before any event from a descendant domain, so the result does not depend on delivery order.
     """
     controller_domains = keys.domains_of(controller)
     return any(
@@ -253,13 +260,13 @@ def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal, keys
     A controller may rotate only its own key, and must specify the last event signed with the old key.
     """
     body: facts_pb2.KeySuccession = write.body()
-    end = index_stream_ends(body.controller, body.ends).get(stream)
+    stream_end = index_stream_ends(body.controller, body.ends).get(stream)
     is_valid = (
         StreamId(body.domain, stream.origin, stream.lane) == stream
         and (body.controller, body.incarnation) == stream.origin
         and body.old_key_id != body.key_id == compute_key_id(body.public_key)
     )
-    if not is_valid or end is None:
+    if not is_valid or stream_end is None:
         return "SUCCESSION_INVALID"
     if body.restated:
         old_key = keys.public_key(body.controller, body.old_key_id)
@@ -267,12 +274,13 @@ def _check_succession(stream: StreamId, write: Write, seal: event_pb2.Seal, keys
             return KEY_UNKNOWN
         proof = KeyProof(KeyName(body.controller, body.domain, body.old_key_id), [body.endorsement])
         is_valid = (
-            write.sequence <= end.last_sequence <= seal.sequence
+            write.sequence <= stream_end.last_sequence <= seal.sequence
             and proof.verify(keys.verifier, old_key) == body.public_key
         )
     else:
         is_valid = (
-            body.old_key_id == seal.key_id and end.last_sequence == write.sequence == seal.sequence
+            body.old_key_id == seal.key_id
+            and stream_end.last_sequence == write.sequence == seal.sequence
         )
     return "" if is_valid else "SUCCESSION_INVALID"
 

@@ -126,10 +126,10 @@ class AuthorityTable:
         )
 
     def is_term_known(self, domain: str, term: Term) -> bool:
-        """Returns whether the authority records known to this controller can account for `term`.
+        """Returns whether this controller has received the authority records that `term` refers to.
 
-        The term may exceed the active one: its writer may have seen a record that later lost a conflict, combined with
-        newer records of ancestor domains.
+        A known term can be higher than the active term, because the writer may have used a record that later lost a
+        conflict.
         """
         if term <= self.term_of(domain):
             return True
@@ -164,7 +164,7 @@ class AuthorityTable:
             return cached
         term: Term = ()
         for ancestor in self.path_of(domain) or ():
-            # A record also carries the ancestors' terms as its writer knew them. After a log rollback, these can be
+            # A record also contains the ancestors' terms at the time it was written. After a log rollback, these can be
             # newer than the ancestor records in this table.
             record = self.records.get(ancestor) or self.retired[ancestor]
             term = max((*term, record.term), tuple(record.since))
@@ -189,7 +189,7 @@ class AuthorityTable:
         return controllers
 
     def domains_represented_by(self, controller: str) -> frozenset[str]:
-        """Returns the domains whose nearest controller, searching from the domain upwards, is `controller`."""
+        """Returns the domain that `controller` serves, plus the descendant domains that have no closer controller."""
         domains = self._represented_domains.get(controller)
         if domains is None:
             domains = self._represented_domains[controller] = frozenset(
@@ -214,10 +214,10 @@ class AuthorityTable:
         )
         if not (is_by_master_of_record or write.beside_master):
             return write.term
-        since = tuple(record.since)
+        tenure_start_term = tuple(record.since)
         # Also compare the domain's own counter. A write from before the transfer may carry a newer ancestor term than
         # the transfer record does.
-        if write.term >= since and write.term[-1:] >= since[-1:]:
+        if write.term >= tenure_start_term and write.term[-1:] >= tenure_start_term[-1:]:
             return max(self.term_of(domain), write.term)
         return write.term
 
@@ -246,7 +246,9 @@ class AuthorityTable:
         """Returns the domain that a controller serves, or None if the controller is unknown."""
         if not self._domain_by_controller:
             records = [*self.records.values(), *self.retired.values()]
-            self._domain_by_controller = {r.controller: r.domain for r in reversed(records)}
+            self._domain_by_controller = {
+                record.controller: record.domain for record in reversed(records)
+            }
         return self._domain_by_controller.get(controller)
 
     def is_master_of_record(self, controller: str, domain: str) -> bool:

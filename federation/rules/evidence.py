@@ -50,7 +50,9 @@ class RejectedRuns(dict[StreamId, dict[bytes, snapshot_pb2.RefusedRun]]):
             first_sequence=run.first_sequence,
             last_sequence=run.seal.sequence,
             size_bytes=sum(map(len, run.events)),
-            discarded=any(d.discards and d.chain_hash == chain_hash for d in decisions),
+            discarded=any(
+                decision.discards and decision.chain_hash == chain_hash for decision in decisions
+            ),
         )
 
     def discard(self, stream: StreamId, chain_hash: bytes) -> None:

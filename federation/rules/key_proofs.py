@@ -49,19 +49,19 @@ class KeyProof(NamedTuple):
     def is_authorized(self, table: AuthorityTable) -> bool:
         """Returns whether every key was endorsed by its own controller or by an upstream controller."""
         return all(
-            link.signer == link.controller
-            if link.signer_domain == link.domain
-            else table.is_within(link.domain, link.signer_domain)
-            for link in self.endorsements
+            endorsement.signer == endorsement.controller
+            if endorsement.signer_domain == endorsement.domain
+            else table.is_within(endorsement.domain, endorsement.signer_domain)
+            for endorsement in self.endorsements
         )
 
     def verify(self, verifier: Verifier, anchor_key: bytes) -> bytes | None:
         """Returns the proven public key, given the anchor's public key. Returns None if a signature is invalid."""
         key = anchor_key
-        for link in self.endorsements:
-            if not verifier.verify(key, _signed_bytes(link), link.signature):
+        for endorsement in self.endorsements:
+            if not verifier.verify(key, _signed_bytes(endorsement), endorsement.signature):
                 return None
-            key = link.public_key
+            key = endorsement.public_key
         return key
 
 
@@ -72,36 +72,45 @@ def sign_endorsement(endorsement: KeyEndorsement, signer: Signer) -> None:
 
 
 def collect_endorsements(ring: KeyRing, key: KeyName) -> list[KeyEndorsement]:
-    """Returns the endorsements that lead to a key, newest first, up to `MAX_ENDORSEMENTS`."""
-    links: dict[KeyName, KeyEndorsement] = {}
-    while len(links) < MAX_ENDORSEMENTS and key not in links and (link := ring.endorsement(*key)):
-        links[key] = link
-        key = _signer_key_name(link)
-    return list(links.values())
+    """Returns the chain of signatures that certifies `key`, newest first, up to `MAX_ENDORSEMENTS`."""
+    chain: dict[KeyName, KeyEndorsement] = {}
+    while (
+        len(chain) < MAX_ENDORSEMENTS
+        and key not in chain
+        and (endorsement := ring.endorsement(*key))
+    ):
+        chain[key] = endorsement
+        key = _signer_key_name(endorsement)
+    return list(chain.values())
 
 
 def find_proof(
     key: KeyName, endorsements: Sequence[KeyEndorsement], is_known: Callable[[KeyName], bool]
 ) -> KeyProof | None:
-    """Follows untrusted `endorsements`, newest first, from `key` back to the first key that `is_known`.
+    """Builds the endorsement chain from `key` back to the first key for which `is_known` returns True.
 
-    Returns None if the first `MAX_ENDORSEMENTS` do not lead to a known key. Does not verify signatures.
+    `endorsements` are untrusted and ordered newest first. Returns None if no known key is reached within
+    `MAX_ENDORSEMENTS` steps. Does not verify signatures.
     """
     remaining, chain = iter(endorsements[:MAX_ENDORSEMENTS]), list[KeyEndorsement]()
     while not is_known(key):
-        link = next(remaining, None)
-        if link is None or key != (link.controller, link.domain, compute_key_id(link.public_key)):
+        endorsement = next(remaining, None)
+        if endorsement is None or key != (
+            endorsement.controller,
+            endorsement.domain,
+            compute_key_id(endorsement.public_key),
+        ):
             return None
-        chain.append(link)
-        key = _signer_key_name(link)
+        chain.append(endorsement)
+        key = _signer_key_name(endorsement)
     return KeyProof(key, chain[::-1])
 
 
-def _signer_key_name(link: KeyEndorsement) -> KeyName:
-    return KeyName(link.signer, link.signer_domain, link.signer_key_id)
+def _signer_key_name(endorsement: KeyEndorsement) -> KeyName:
+    return KeyName(endorsement.signer, endorsement.signer_domain, endorsement.signer_key_id)
 
 
-def _signed_bytes(link: KeyEndorsement) -> bytes:
-    names = (*_signer_key_name(link), link.controller, link.domain)
-    fields = (*(name.encode() for name in names), link.public_key)
+def _signed_bytes(endorsement: KeyEndorsement) -> bytes:
+    names = (*_signer_key_name(endorsement), endorsement.controller, endorsement.domain)
+    fields = (*(name.encode() for name in names), endorsement.public_key)
     return ENDORSEMENT_TAG + b"".join(len(field).to_bytes(4, "big") + field for field in fields)

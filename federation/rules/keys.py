@@ -86,14 +86,16 @@ class KeyRing:
         self._keys[key] = grant.public_key
         grants, scope = self._grants.setdefault(key, {}), (grant.domain, grant.first_incarnation)
         # Duplicate grants differ only in their endorsements. Pick one regardless of arrival order.
-        grants[scope] = max(grant, grants.get(scope, grant), key=lambda g: g.endorsement.signature)
+        grants[scope] = max(
+            grant, grants.get(scope, grant), key=lambda candidate: candidate.endorsement.signature
+        )
         self._domains[controller] = self.domains_of(controller) | {grant.domain}
         if grant.first_incarnation:
             self._restricted_controllers.add(controller)
         self._entitlements.clear()
 
     def add_successor(self, succession: facts_pb2.KeySuccession) -> None:
-        """Adds the new key of a succession. Call `retire_old_key` to retire the key that it replaces."""
+        """Adds the new key from a key rotation. Call `retire_old_key` to retire the old key."""
         if succession.key_id != compute_key_id(succession.public_key):
             return
         key = (succession.controller, succession.key_id)
@@ -104,7 +106,7 @@ class KeyRing:
         self._entitlements.clear()
 
     def retire_old_key(self, succession: facts_pb2.KeySuccession) -> None:
-        """Retires the key that a succession replaces."""
+        """Retires the old key of a key rotation."""
         key = (succession.controller, succession.old_key_id)
         entry = _parse_succession(succession)
         successions = self._successions_by_old_key.setdefault(key, [])
@@ -138,7 +140,7 @@ class KeyRing:
         return self._domains.get(controller, frozenset())
 
     def domains_of_key(self, controller: str, key_id: str) -> frozenset[str]:
-        """Returns the domains for which a controller's key has an entitlement."""
+        """Returns the domains in which a controller's key is authorized to sign."""
         return frozenset(
             entitlement.domain for entitlement in self.entitlements(controller, key_id)
         )
@@ -168,7 +170,12 @@ class KeyRing:
         """Returns whether the controller of `domain` was revoked after this key was introduced."""
         entitlements = self.entitlements(controller, key_id)
         first_incarnation = max(
-            (e.first_incarnation for e in entitlements if e.domain == domain), default=0
+            (
+                entitlement.first_incarnation
+                for entitlement in entitlements
+                if entitlement.domain == domain
+            ),
+            default=0,
         )
         return any(
             first_incarnation <= incarnation and table.is_within(domain, revoked_domain)
@@ -185,7 +192,7 @@ class KeyRing:
     def endorsement(
         self, controller: str, domain: str, key_id: str
     ) -> facts_pb2.KeyEndorsement | None:
-        """Returns the key's endorsement for `domain`, or None if it has none, as with a controller's first key."""
+        """Returns the signature that certifies a key for `domain`, or None. A controller's first key has none."""
         key = (controller, key_id)
         records: list[facts_pb2.KeyGrant | facts_pb2.KeySuccession]
         records = [*self._grants.get(key, {}).values(), *self._successions.get(key, {}).values()]
@@ -199,7 +206,7 @@ class KeyRing:
         return self._keys.get((controller, key_id))
 
     def entitlements(self, controller: str, key_id: str) -> tuple[Entitlement, ...]:
-        """Returns all entitlements of a key."""
+        """Returns the domains and stream ranges for which a key is authorized to sign."""
         key = (controller, key_id)
         cached = self._entitlements.get(key)
         if cached is None:
@@ -210,12 +217,12 @@ class KeyRing:
         self,
         stream: StreamId,
         domain: str,
-        first: int,
-        last: int,
+        first_sequence: int,
+        last_sequence: int,
         key_id: str,
         table: AuthorityTable,
     ) -> str:
-        """Checks that a known key may sign the events `first` to `last` of a stream.
+        """Checks that a known key may sign the events `first_sequence` to `last_sequence` of a stream.
 
         `domain` is the stream's domain, or its nearest ancestor if the domain is not in the tree yet. Returns a
         rejection reason, or an empty string if the key is valid for those events.
@@ -229,7 +236,7 @@ class KeyRing:
             return OUT_OF_SCOPE
         if controller not in self._restricted_controllers:
             return ""
-        if self._is_retired_before(stream, domain, last, key_id, table):
+        if self._is_retired_before(stream, domain, last_sequence, key_id, table):
             return KEY_SUPERSEDED
         revocations = self._revocations.get(controller, ())
         for entitlement in in_scope:
@@ -239,7 +246,7 @@ class KeyRing:
             previous_key_end = (
                 entitlement.ends.get(stream, 0) if entitlement.ends is not None else 0
             )
-            if first_incarnation == incarnation and first <= previous_key_end:
+            if first_incarnation == incarnation and first_sequence <= previous_key_end:
                 continue
             if not any(
                 first_incarnation <= revoked_incarnation < incarnation
@@ -250,16 +257,16 @@ class KeyRing:
         return KEY_NOT_VALID
 
     def _is_retired_before(
-        self, stream: StreamId, domain: str, last: int, key_id: str, table: AuthorityTable
+        self, stream: StreamId, domain: str, sequence: int, key_id: str, table: AuthorityTable
     ) -> bool:
-        """Returns whether the key was retired before event `last` of the stream."""
+        """Returns whether the key was retired before event `sequence` of the stream."""
         controller, incarnation = stream.origin
         for succession in self._successions_by_old_key.get((controller, key_id), ()):
             if not table.is_within(domain, succession.domain):
                 continue
             rotation_incarnation = succession.incarnation
             if incarnation > rotation_incarnation or (
-                incarnation == rotation_incarnation and last > succession.ends.get(stream, 0)
+                incarnation == rotation_incarnation and sequence > succession.ends.get(stream, 0)
             ):
                 return True
         return False
@@ -273,7 +280,9 @@ class KeyRing:
         return self.verifier.verify(key, message, seal.signature)
 
     def _find_entitlements(self, key: _Key) -> Iterator[Entitlement]:
-        """Yields a key's own entitlements, and those that it inherits through restated successions."""
+        """Yields a key's signing permissions, including those inherited through rotations republished after a
+        restore.
+        """
         yield from self._own_entitlements(key)
         pending = list(self._successions.get(key, {}).values())
         seen = set()
@@ -282,7 +291,11 @@ class KeyRing:
             old_key, domain = (succession.controller, succession.old_key_id), succession.domain
             if succession.restated and (old_key, domain) not in seen:
                 seen.add((old_key, domain))
-                yield from (e for e in self._own_entitlements(old_key) if e.domain == domain)
+                yield from (
+                    entitlement
+                    for entitlement in self._own_entitlements(old_key)
+                    if entitlement.domain == domain
+                )
                 pending += (
                     predecessor
                     for predecessor in self._successions.get(old_key, {}).values()
@@ -300,14 +313,15 @@ class KeyRing:
                 )
 
     def _derives_from_grant(self, controller: str, succession: facts_pb2.KeySuccession) -> bool:
-        """Returns whether the chain of successions leads back to a key that was granted in the same domain."""
+        """Returns whether the chain of key rotations leads back to a key that was granted in the same domain."""
         seen = {succession.old_key_id}
         pending = [(succession.old_key_id, succession.incarnation)]
         while pending:
             key_id, incarnation = pending.pop()
             grants = self._grants.get((controller, key_id), ())
             if any(
-                domain == succession.domain and first <= incarnation for domain, first in grants
+                domain == succession.domain and first_incarnation <= incarnation
+                for domain, first_incarnation in grants
             ):
                 return True
             for predecessor in self._successions.get((controller, key_id), {}).values():

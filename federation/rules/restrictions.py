@@ -65,7 +65,7 @@ class KnownInvalidations:
     """The records (serialized, by aspect), contradicted streams and truncations that invalidate events in a log."""
 
     records: dict[str, set[bytes]] = field(default_factory=dict)
-    #: Streams whose local version differs from the version that the upstream controller's revocation specifies.
+    #: Streams whose local chain hash differs from the hash in the upstream controller's revocation.
     contradicted: set[StreamId] = field(default_factory=set)
     #: Truncations made by fork repair, after which a stream continues with different events.
     truncations: set[Truncation] = field(default_factory=set)
@@ -123,11 +123,11 @@ class StreamRestrictions:
         return stream
 
     def mark_contradicted(self, stream: StreamId) -> None:
-        """Invalidates all local events of a stream, because they differ from the version in its revocation."""
+        """Invalidates all local events of a stream, because its chain hash differs from the hash in its revocation."""
         self._contradicted.add(stream)
 
     def affects(self, stream: StreamId) -> bool:
-        """Returns whether any revocation, decision or contradiction may affect the stream."""
+        """Returns whether a revocation or an operator's accept or discard decision may apply to the stream."""
         return (
             stream.origin.controller in self._revocations
             or stream in self._decisions
@@ -135,15 +135,15 @@ class StreamRestrictions:
         )
 
     def limit(self, stream: StreamId, is_within: IsWithin) -> StreamLimit | None:
-        """Returns the stream's last valid event, or None if the stream is unrestricted."""
+        """Returns the position of the stream's last valid event, or None if the stream is unrestricted."""
         if stream in self._contradicted:
             return StreamLimit(0, b"", CHAIN_CONFLICT)
         return self.revoked_end(stream, is_within)
 
     def revoked_end(self, stream: StreamId, is_within: IsWithin) -> StreamLimit | None:
-        """Returns the earliest end that a revocation sets for the stream, or None if the stream is not revoked.
+        """Returns the lowest position at which a revocation ends the stream, or None if the stream is not revoked.
 
-        Unlike `limit`, this ignores whether the local version of the stream matches the revocation.
+        Unlike `limit`, this does not check that the local chain hash matches the revocation.
         """
         revocations = self._revocations.get(stream.origin.controller)
         if revocations is None:
@@ -174,7 +174,9 @@ class StreamRestrictions:
         """Returns the decisions for a stream. Discards are listed first because they take precedence."""
         stream_decisions = self._decisions.get(stream)
         return (
-            sorted(stream_decisions, key=lambda d: (not d.discards, d)) if stream_decisions else []
+            sorted(stream_decisions, key=lambda decision: (not decision.discards, decision))
+            if stream_decisions
+            else []
         )
 
 

@@ -185,7 +185,10 @@ class RootChain:
         """Identifies the configured root and chain. Data derived under another configuration must not be reused."""
         parts = [
             self.root_key.hex(),
-            *(hashlib.sha256(_signed_bytes(s)).hexdigest() for s in self.configured_chain),
+            *(
+                hashlib.sha256(_signed_bytes(succession)).hexdigest()
+                for succession in self.configured_chain
+            ),
         ]
         return " ".join(parts)
 
@@ -208,7 +211,7 @@ class RootChain:
     def rejection_reason(
         self, succession: signing_key_pb2.RootSuccession
     ) -> RejectionReason | None:
-        """Returns why a succession cannot be added, or None if it is the next one or already known."""
+        """Returns why a root key rotation is invalid, or None if it extends the chain or is already in the chain."""
         number, chain_length = succession.number, len(self._chain)
         predecessors = self._chain[: number - 1] if 0 < number <= chain_length else self._chain
         rejection = _check_succession(self.verifier, predecessors, succession)
@@ -238,8 +241,8 @@ class RootChain:
             return RootChainMismatch.FOREIGN
         if self._chain:
             if all(
-                _signed_bytes(a) == _signed_bytes(b)
-                for a, b in zip(self._chain, other, strict=False)
+                _signed_bytes(local) == _signed_bytes(remote)
+                for local, remote in zip(self._chain, other, strict=False)
             ):
                 return None
             return RootChainMismatch.FORKED if includes_root_key else RootChainMismatch.FOREIGN

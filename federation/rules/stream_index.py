@@ -66,9 +66,9 @@ class StreamIndex:
         """
         return self._stamp[run] if run >= 0 else 0
 
-    def clamp_timestamp(self, run: int, stamp: int) -> int:
+    def clamp_timestamp(self, run_index: int, stamp: int) -> int:
         """Clamps an event's timestamp to the time range of the run that contains it."""
-        return min(max(stamp, self.run_timestamp(run - 1)), self.run_timestamp(run))
+        return min(max(stamp, self.run_timestamp(run_index - 1)), self.run_timestamp(run_index))
 
     def floor_run_end(self, sequence: int) -> int:
         """Rounds `sequence` down to the end of a run. Returns 0 if no run ends at or before it."""
@@ -103,15 +103,15 @@ class StreamIndex:
 
         If the clock stepped back, the result can be too low, but never too high.
         """
-        last = 0
+        last_sequence = 0
         for sequence, commit_ms in zip(self._last, self._time_ms, strict=True):
             if commit_ms >= time_ms:
                 break
-            last = sequence
-        return last
+            last_sequence = sequence
+        return last_sequence
 
     def first_after(self, time_ms: int) -> int:
-        """Returns the sequence number from which all events were committed locally after `time_ms`.
+        """Returns the first sequence number in the trailing range of events committed locally after `time_ms`.
 
         If there are no such events, returns the next unused sequence number.
         """

@@ -82,20 +82,20 @@ class StreamState:
             if key_id and first <= last:
                 yield first, min(last, self.applied), key_id
 
-    def skip_to(self, last: int) -> None:
-        """Advances the applied position to `last` without applying the events in between."""
-        self.skipped.append((self.applied + 1, last))
-        self.applied = last
+    def skip_to(self, last_sequence: int) -> None:
+        """Advances the applied position to `last_sequence` without applying the events in between."""
+        self.skipped.append((self.applied + 1, last_sequence))
+        self.applied = last_sequence
 
     def has_skipped(self, sequence: int) -> bool:
         """Returns whether the event was skipped instead of applied."""
         return any(first <= sequence <= last for first, last in self.skipped)
 
-    def chain_hash_at(self, sequence: int, claimed: bytes) -> bytes | None:
+    def chain_hash_at(self, sequence: int, expected_hash: bytes) -> bytes | None:
         """Returns the chain hash after event `sequence`, or None if it cannot be determined from memory.
 
-        Only the last received event and the waiting events are available. If pruning makes the hash impossible to
-        compute, `claimed` is trusted, because only old events of undisputed streams are pruned.
+        Only the last received event and the unapplied events are in memory. If pruning makes the hash impossible to
+        compute, `expected_hash` is returned. This is safe because only old events of unrestricted streams are pruned.
         """
         if sequence == self.received:
             return self.chain_hash
@@ -104,7 +104,9 @@ class StreamState:
                 return run.seal.chain_hash
             if run.first_sequence <= sequence < run.seal.sequence and run.previous_hash:
                 events = run.events[: sequence - run.first_sequence + 1]
-                return claimed if REMOVED in events else extend_chain(run.previous_hash, events)
+                return (
+                    expected_hash if REMOVED in events else extend_chain(run.previous_hash, events)
+                )
         return None
 
     def is_consistent_with(self, sequence: int, chain_hash: bytes) -> bool:
@@ -125,8 +127,8 @@ def decode_run(decoder: EventDecoder, stream: StreamId, run: event_pb2.Run) -> R
         return ReceivedRun(run.seal, decoder.decode_run(stream, run, events), verified=False)
     except InvalidWrite:
         writes = [
-            _decode_event(decoder, stream, n, event)
-            for n, event in enumerate(events, run.first_sequence)
+            _decode_event(decoder, stream, sequence, event)
+            for sequence, event in enumerate(events, run.first_sequence)
         ]
         return ReceivedRun(run.seal, writes, verified=False)
 

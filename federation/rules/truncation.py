@@ -32,9 +32,9 @@ class Truncation(NamedTuple):
     dropped_hash: bytes
     #: The local controller's incarnation when it wrote the truncation.
     incarnation: int
-    #: The peer whose version of the stream replaces the dropped events.
+    #: The peer whose fork of the stream replaces the dropped events.
     peer: str
-    #: Offset of the first commit that contains part of the peer's version, or None if it had not been received yet.
+    #: Offset of the first commit that contains part of the peer's fork, or None if it had not been received yet.
     adopted_offset: int | None
 
 
@@ -42,15 +42,15 @@ class Truncations(dict[StreamId, list[Truncation]]):
     """All truncations of one log, by stream."""
 
     def has_adopted_from(self, stream: StreamId, peer: str) -> bool:
-        """Returns whether the stream has already been truncated in favour of this peer's version."""
+        """Returns whether the stream has already been truncated in order to adopt the fork from `peer`."""
         return any(truncation.peer == peer for truncation in self.get(stream, ()))
 
     def has_dropped(self, stream: StreamId, chain_hash: bytes) -> bool:
-        """Returns whether this log has dropped a version of the stream that ended with `chain_hash`."""
+        """Returns whether this log has dropped a fork of the stream that ended with `chain_hash`."""
         return any(truncation.dropped_hash == chain_hash for truncation in self.get(stream, ()))
 
     def has_adopted_from_child(self, stream: StreamId) -> bool:
-        """Returns whether this log has adopted a child's version of a stream that was written upstream."""
+        """Returns whether this log has replaced its copy of the stream with a fork received from a child."""
         return any(truncation.adopted_offset is not None for truncation in self.get(stream, ()))
 
     def add(self, truncations: Iterable[Truncation]) -> None:
@@ -61,18 +61,25 @@ class Truncations(dict[StreamId, list[Truncation]]):
                 stream_truncations.append(truncation)
                 stream_truncations.sort(key=lambda entry: entry.offset)
 
-    def find_covering(self, stream: StreamId, sequence: int, seen: int) -> Iterator[Truncation]:
-        """Yields the truncations whose dropped range includes all events from `sequence` to `seen`.
+    def find_covering(
+        self, stream: StreamId, sequence: int, seen_sequence: int
+    ) -> Iterator[Truncation]:
+        """Yields the truncations that dropped all events from `sequence` through `seen_sequence`.
 
-        A writer whose causal context ends at `seen` may have seen those dropped events instead of their replacements.
+        A writer that had seen the stream up to `seen_sequence` may have seen the dropped events instead of their
+        replacements.
         """
         for truncation in self.get(stream, ()):
-            if truncation.last_sequence < sequence <= seen <= truncation.dropped_sequence:
+            if truncation.last_sequence < sequence <= seen_sequence <= truncation.dropped_sequence:
                 yield truncation
 
     def last_in_common(self, stream: StreamId, truncation_offset: int) -> int:
-        """Returns the stream's last event that was kept by the truncation at `truncation_offset`."""
-        return next(t.last_sequence for t in self[stream] if t.offset == truncation_offset)
+        """Returns the last sequence number in the stream that survived the truncation at `truncation_offset`."""
+        return next(
+            truncation.last_sequence
+            for truncation in self[stream]
+            if truncation.offset == truncation_offset
+        )
 
     def filter_commit(self, commit: event_pb2.Commit) -> event_pb2.Commit:
         """Returns the commit with dropped runs removed and adopted runs added, or `commit` itself if unchanged."""
@@ -142,7 +149,7 @@ class MaskedWrite(NamedTuple):
 
     stream: StreamId
     write: Write
-    #: The last event that both versions of the stream have in common.
+    #: The sequence number of the last event before the stream forked.
     common: int
 
 
@@ -187,7 +194,7 @@ class ReappendQueue:
         return self._events_done if self._offsets and self._offsets[0] == offset else 0
 
     def record_applied(self, key: Key, write: Write) -> None:
-        """Removes the key's masked write from the queue if the applied local `write` repeats or supersedes it."""
+        """Cancels the pending reappend for `key` if the local `write` repeats or supersedes the queued write."""
         masked_write = self.masked.get(key)
         if masked_write is None:
             return

@@ -111,27 +111,31 @@ class ValidityChecker:
                 self.truncated_late.add(truncation.stream)
 
     def find_masked_writes(
-        self, stream: StreamId, merged: Siblings, siblings: Siblings
+        self, stream: StreamId, input_writes: Siblings, siblings: Siblings
     ) -> Iterator[MaskedWrite]:
         """Yields the local writes that a merge wrongly treated as superseded after a truncation.
 
         After a truncation, one sequence number can refer to both a dropped event and its replacement. A write that had
-        seen the dropped event then appears to supersede the replacement. `merged` are the inputs to the merge, and
+        seen the dropped event then appears to supersede the replacement. `input_writes` are the inputs to the merge, and
         `siblings` are the writes that it kept.
         """
-        for write in merged:
+        for write in input_writes:
             if write in siblings or write.origin.controller != self._controller:
                 continue
             local_stream = StreamId(stream.domain, write.origin, stream.lane)
-            for other in siblings:
-                if other.origin == write.origin:
+            for superseding_write in siblings:
+                if superseding_write.origin == write.origin:
                     continue
-                seen_sequence = dict(other.context).get(write.origin, 0)
-                others = [s for s in siblings if s is not other]
+                seen_sequence = dict(superseding_write.context).get(write.origin, 0)
+                other_siblings = [
+                    sibling for sibling in siblings if sibling is not superseding_write
+                ]
                 for truncation in self.truncations.find_covering(
                     local_stream, write.sequence, seen_sequence
                 ):
-                    if self._may_have_seen(truncation, local_stream, write, other, others):
+                    if self._may_have_seen(
+                        truncation, local_stream, write, superseding_write, other_siblings
+                    ):
                         yield MaskedWrite(local_stream, write, truncation.last_sequence)
 
     def _may_have_seen(
@@ -139,25 +143,30 @@ class ValidityChecker:
         truncation: Truncation,
         local_stream: StreamId,
         replacement: Write,
-        other: Write,
-        others: list[Write],
+        superseding_write: Write,
+        other_siblings: list[Write],
     ) -> bool:
-        """Returns whether the writer of `other` may have seen the dropped event rather than `replacement`.
+        """Returns whether `superseding_write` may have been based on a dropped event rather than on `replacement`.
 
         Controllers forward an event before any write that depends on it. A write that arrived before the truncation or
-        before the replacement must therefore have seen the dropped event. A write that arrived later is ambiguous only
-        if the dropped version also wrote this key. In that case the dropped write was reappended, and is among
-        `others`.
+        before the replacement must therefore be based on the dropped event. A write that arrived later is ambiguous
+        only if the dropped fork also wrote this key. In that case the dropped write was reappended, and is in
+        `other_siblings`.
         """
-        other_stream = local_stream._replace(origin=other.origin)
-        other_offset = self._streams[other_stream].index.require_offset(other.sequence)
+        superseding_stream = local_stream._replace(origin=superseding_write.origin)
+        superseding_offset = self._streams[superseding_stream].index.require_offset(
+            superseding_write.sequence
+        )
         replacement_offset = self._streams[local_stream].index.require_offset(replacement.sequence)
         # A truncation takes effect after the runs in its own commit.
-        arrived_earlier = other_offset <= truncation.offset or other_offset < replacement_offset
-        # If the other stream was also truncated, it may have arrived together with the replacement.
-        if other_stream not in self.truncations and arrived_earlier:
+        arrived_earlier = (
+            superseding_offset <= truncation.offset or superseding_offset < replacement_offset
+        )
+        # If the superseding write's stream was also truncated, the write may have arrived together with the
+        # replacement.
+        if superseding_stream not in self.truncations and arrived_earlier:
             return True
-        return any(sibling.origin.controller == self._controller for sibling in others)
+        return any(sibling.origin.controller == self._controller for sibling in other_siblings)
 
     @property
     def is_final(self) -> bool:
@@ -181,7 +190,7 @@ class ValidityChecker:
     # Stream limits.
 
     def limit(self, stream: StreamId) -> StreamLimit | None:
-        """Returns the stream's last valid event, or None if the stream is unrestricted."""
+        """Returns the position of the stream's last valid event, or None if the stream is unrestricted."""
         restrictions, is_within = self.restrictions, self._authority.is_within
         if not restrictions.affects(stream) or self._authority.path_of(stream.domain) is not None:
             return restrictions.limit(stream, is_within)
@@ -193,21 +202,26 @@ class ValidityChecker:
             stream,
             lambda _, ancestor: (
                 is_local
-                or (bool(writer_domains) and all(is_within(d, ancestor) for d in writer_domains))
+                or (
+                    bool(writer_domains)
+                    and all(is_within(domain, ancestor) for domain in writer_domains)
+                )
             ),
         )
 
     def next_segment(
         self, stream: StreamId, stream_state: StreamState, run: ReceivedRun
     ) -> RunSegment:
-        """Decides how to handle the next events of `run`, in a stream that has a revocation or decisions."""
-        next_sequence, end = stream_state.applied + 1, run.seal.sequence
+        """Decides whether to apply, skip or block the next events of `run`, given revocations and operator
+        decisions.
+        """
+        next_sequence, end_sequence = stream_state.applied + 1, run.seal.sequence
         limit, is_certified = self.limit(stream), False
         if limit is not None:
             reason = self._check_limit(stream, stream_state, run, limit)
             if reason:
                 return RunSegment(reason=reason)
-            end = min(end, limit.last)
+            end_sequence = min(end_sequence, limit.last)
             # If the chain hash at the limit matches the revocation, the upstream controller has certified all events up
             # to that point, whichever keys signed them.
             is_certified = (
@@ -217,13 +231,15 @@ class ValidityChecker:
         if decision is not None and decision.discards:
             if stream_state.chain_hash_at(decision.last, decision.chain_hash) is None:
                 return RunSegment(reason="DECISION_AHEAD")
-            return RunSegment(min(end, decision.last), skipped=True)
+            return RunSegment(min(end_sequence, decision.last), skipped=True)
         if decision is not None:
-            return RunSegment(min(end, decision.last), is_certified=True)
+            return RunSegment(min(end_sequence, decision.last), is_certified=True)
         boundaries = [
-            d.first - 1 for d in self.restrictions.decisions(stream) if d.first > next_sequence
+            candidate.first - 1
+            for candidate in self.restrictions.decisions(stream)
+            if candidate.first > next_sequence
         ]
-        return RunSegment(min([end, *boundaries]), is_certified=is_certified)
+        return RunSegment(min([end_sequence, *boundaries]), is_certified=is_certified)
 
     def _check_limit(
         self, stream: StreamId, stream_state: StreamState, run: ReceivedRun, limit: StreamLimit
@@ -246,9 +262,10 @@ class ValidityChecker:
     def _find_decision(
         self, stream: StreamId, stream_state: StreamState, sequence: int
     ) -> RangeDecision | None:
-        """Returns the decision that covers an event and matches the stream's chain hash, or None.
+        """Returns the operator decision that applies to event `sequence`, or None.
 
-        A discard is also returned if the hash cannot be checked yet.
+        The decision's chain hash must match the stream. A discard decision is also returned if its hash cannot be
+        checked yet.
         """
         for decision in self.restrictions.decisions(stream):
             if decision.first <= sequence <= decision.last:
@@ -285,6 +302,7 @@ class ValidityChecker:
         )
 
     def _is_invalidated(self, stream: StreamId, stream_state: StreamState) -> bool:
+        """Returns whether a revocation, discard decision or key rotation invalidates applied events in the stream."""
         limit = self.limit(stream)
         if limit is not None and (
             stream_state.applied > limit.last

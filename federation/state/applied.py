@@ -99,7 +99,7 @@ class AppliedCommit:
         return [key for aspect in aspects for key in by_aspect.get(aspect, ())]
 
     def nodes(self, without: Container[Aspect] = ()) -> list[str]:
-        """Returns the subjects of changed nodes, ignoring the aspects in `without`. May contain duplicates."""
+        """Returns the names of the changed nodes, possibly with duplicates. Ignores the event types in `without`."""
         node_subjects: list[str] = []
         for aspect, subjects in self._group_keys().nodes.items():
             if aspect not in without:
@@ -107,7 +107,7 @@ class AppliedCommit:
         return node_subjects
 
     def nodes_with(self, aspect: Aspect) -> list[str]:
-        """Returns the subjects of the nodes for which `aspect` changed. Do not modify the result."""
+        """Returns the names of the nodes for which `aspect` changed. Do not modify the result."""
         return self._group_keys().nodes.get(aspect, [])
 
     def non_node_keys(self) -> list[Key]:

@@ -42,8 +42,8 @@ class _AuditedWrite(NamedTuple):
 class AuditGapFinder:
     """Matches audited writes with audit entries, which may be added in any order.
 
-    It checks the controllers in the subtree of `domain`, and only incarnations that a later one in `origins` has
-    replaced. The entries of a current incarnation may still be in transit.
+    Only past incarnations of the controllers in the subtree of `domain` are checked, because the audit entries of a
+    current incarnation may still be in transit. `origins` determines each controller's current incarnation.
     """
 
     def __init__(self, state: FederationState, domain: str, origins: Iterable[Origin]) -> None:

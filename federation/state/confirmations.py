@@ -17,7 +17,7 @@ class Confirmations:
     """Confirmed positions and unconfirmed writes."""
 
     def __init__(self) -> None:
-        #: Last event of each stream that the master-of-record has confirmed.
+        #: The highest sequence number in each stream that the master-of-record has confirmed.
         self.confirmed_sequences: dict[StreamId, int] = {}
         #: For each stream, the keys with unconfirmed writes and the sequence number of each key's latest write.
         self.unconfirmed: dict[StreamId, dict[Key, int]] = {}

@@ -102,7 +102,7 @@ class ConflictLedger:
                 self._awaited.setdefault((key, dot), set()).add(conflict_id)
 
     def record_superseded(self, key: Key, write: Write) -> None:
-        """Passes a write that was superseded on arrival to any unrecorded conflicts that are waiting for it."""
+        """Adds a late, already superseded write to the unrecorded conflicts that are waiting for its value."""
         for conflict_id in self._awaited.pop((key, write.dot), ()):
             if conflict_id in self.unrecorded:
                 self.unrecorded[conflict_id].siblings[write.dot] = write
@@ -111,7 +111,10 @@ class ConflictLedger:
         """Decodes a conflict record event and passes it to `add_record`."""
         record = write.body_as(CONFLICT)
         key = Key(record.domain, record.subject, aspect_by_name(record.aspect))
-        dots = tuple(Dot(Origin(s.controller, s.incarnation), s.sequence) for s in record.siblings)
+        dots = tuple(
+            Dot(Origin(value.controller, value.incarnation), value.sequence)
+            for value in record.siblings
+        )
         self.add_record(record.conflict_id, key, write, dots)
 
     def add_record(self, conflict_id: str, key: Key, write: Write, dots: Collection[Dot]) -> None:
@@ -198,7 +201,7 @@ def conflict_values(key: Key, writes: Iterable[Write], rank: Rank) -> list[facts
 
 
 def recorded_win_reason(values: Sequence[facts_pb2.RecordedValue]) -> conflict_pb2.WinReason:
-    """Returns why a record's first value beat the second, or UNSPECIFIED if the second has no ranking data."""
+    """Returns why the first conflicting value won over the second, or UNSPECIFIED if that cannot be determined."""
     if len(values) < 2 or not values[1].effective_stamp:
         return conflict_pb2.WIN_REASON_UNSPECIFIED
     return find_win_reason(_precedence(values[0]), _precedence(values[1]))
@@ -236,8 +239,8 @@ def build_conflict_record(
                 incarnation=dot.origin.incarnation,
                 sequence=dot.sequence,
             )
-    excess_bytes = sum(len(s.event) for s in record.siblings) - MAX_RECORDED_VALUES_BYTES
-    for sibling in sorted(record.siblings, key=lambda s: (not s.winner, -len(s.event))):
+    excess_bytes = sum(len(value.event) for value in record.siblings) - MAX_RECORDED_VALUES_BYTES
+    for sibling in sorted(record.siblings, key=lambda value: (not value.winner, -len(value.event))):
         if excess_bytes <= 0:
             break
         excess_bytes -= len(sibling.event)

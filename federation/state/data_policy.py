@@ -22,16 +22,16 @@ PAYLOADS: Final = data_policy_pb2.DATA_KIND_PAYLOADS
 
 
 def restricting_domain(
-    state: FederationState, kind: data_policy_pb2.DataKind, domain: str, reader: str
+    state: FederationState, kind: data_policy_pb2.DataKind, domain: str, reader_domain: str
 ) -> str:
-    """Returns the domain whose policy withholds `domain`'s data from the domain `reader`, or an empty string.
+    """Returns the domain whose data policy prevents `reader_domain` from reading data from `domain`, or "".
 
-    The result is `domain` or an ancestor, and the highest one if several apply. Restricting observations also restricts
+    If several policies apply, the domain closest to the root is returned. Restricting observations also restricts
     blobs.
     """
     table = state.authority
     for ancestor in table.path_of(domain) or (domain,):
-        if table.is_within(reader, ancestor):
+        if table.is_within(reader_domain, ancestor):
             continue
         spec = state.winner(Key(ancestor, f"domains/{ancestor}", DOMAIN_SPEC))
         restricted_kinds = spec.body().restricted_data if spec is not None else ()

@@ -42,13 +42,16 @@ _AUTOMATIC_ASPECTS = frozenset(
 def deletion_context(
     siblings: Callable[[Key], Siblings], domain: str, subject: str
 ) -> CausalContext:
-    """Returns the causal context of all of a subject's values, for a deletion. `siblings` looks up a key's values."""
+    """Returns the causal context for deleting a resource, which covers all of its current values.
+
+    `siblings` returns the concurrent values of a key.
+    """
     writes = (write for aspect in VALUE_ASPECTS for write in siblings(Key(domain, subject, aspect)))
     return join((write.context, write.dot) for write in writes)
 
 
 def find_lost_values(aspects: Mapping[Aspect, Siblings]) -> list[Write]:
-    """Returns the values of a deleted subject that none of its deletions had seen."""
+    """Returns the updates to a deleted resource that were concurrent with its deletion."""
     deletions = aspects.get(EXISTENCE, ())
     if not deletions or any(write.body_as(EXISTENCE).exists for write in deletions):
         return []

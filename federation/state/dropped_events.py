@@ -56,7 +56,8 @@ class DroppedEvents:
         missing = self.missing.setdefault(domain, {})
         for write in filter(None, writes):
             if write.aspect == KEY_SUCCESSION:
-                continue  # Never reappended. The writer restates it as a new event if needed.
+                # Key rotations are never reappended. The writer republishes them as new events if needed.
+                continue
             missing[_event_identity(write)] = None
             if len(missing) > MAX_TRACKED_EVENTS:
                 del missing[next(iter(missing))]

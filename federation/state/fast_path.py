@@ -60,10 +60,22 @@ def merge_plain(
     get_aspects, changed_keys = state.table.mutable_aspects, applied.keys
     values: Siblings
     for write in writes:
-        _, sequence, _, subject, aspect, _, seen_term, request, _, unconfirmed, resolves, raw, _ = (
-            write
-        )
-        if seen_term != term or unconfirmed or resolves or aspect in CORE_ASPECTS:
+        (
+            _,
+            sequence,
+            _,
+            subject,
+            aspect,
+            _,
+            write_term,
+            request_id,
+            _,
+            unconfirmed,
+            resolves,
+            raw,
+            _,
+        ) = write
+        if write_term != term or unconfirmed or resolves or aspect in CORE_ASPECTS:
             yield write
             term = state.authority.term_of(domain)
             continue
@@ -94,5 +106,5 @@ def merge_plain(
             changed_keys.append(as_key((domain, subject, aspect)))
         if aspect in TRANSITION_ASPECTS:
             applied.transitions.append((as_key((domain, subject, aspect)), write))
-        if request:
+        if request_id:
             state.requests.add(stream, write, applied.offset)

@@ -72,15 +72,21 @@ def moves_in_domain(state: FederationState, domain: str) -> Iterator[DomainMove]
 
 
 def known_moves(state: FederationState) -> list[DomainMove]:
-    """Returns all known moves, oldest first, preferring the successor's copy of each record to the source's."""
+    """Returns all known domain moves, oldest first. For each move, the record in the new domain takes precedence."""
     domains = [domain for domain, kind in state.table.subjects if kind == COLLECTION]
     moves = [move for domain in domains for move in moves_in_domain(state, domain)]
-    moves.sort(key=lambda m: (m.order_id, m.domain == m.successor, m.domain == m.source))
+    moves.sort(
+        key=lambda record: (
+            record.order_id,
+            record.domain == record.successor,
+            record.domain == record.source,
+        )
+    )
     return list({(move.coordinator, move.order_id): move for move in moves}.values())
 
 
-def is_binding(state: FederationState, move: DomainMove) -> bool:
-    """Returns whether the coordinator is this controller or upstream of it. Downstream moves could be fabricated."""
+def is_trusted_move(state: FederationState, move: DomainMove) -> bool:
+    """Returns whether the move was started by this controller or an ancestor. Other moves could be forged."""
     return move.coordinator == state.controller or any(
         has_domain_in_scope(state, move.coordinator, own_domain)
         for own_domain in state.keys.domains_of(state.controller)
@@ -90,14 +96,14 @@ def is_binding(state: FederationState, move: DomainMove) -> bool:
 def find_reserving_move(
     state: FederationState, domain: str, parent: str, source: str = ""
 ) -> DomainMove | None:
-    """Returns the move that has reserved the ID `domain`, which a new child of `parent` wants to use, or None.
+    """Returns the domain move that prevents a new child of `parent` from using the ID `domain`, or None.
 
-    A cancelled move keeps its reservation, because its source may already have a certificate for the successor's CA.
-    Only that source may retry with the same ID, so moves from `source` are ignored.
+    A cancelled move keeps its ID reserved, because a CA certificate may already have been issued for that ID. Only the
+    same source domain may retry with the ID, so moves from `source` are ignored.
     """
     for move in known_moves(state):
         is_reserved = move.successor == domain and move.source != source
-        if is_reserved and (move.parent == parent or is_binding(state, move)):
+        if is_reserved and (move.parent == parent or is_trusted_move(state, move)):
             return move
     return None
 
@@ -136,7 +142,7 @@ def is_after_cutoff(move: DomainMove, origin: Origin, lane: Lane, sequence: int)
 
 
 def is_before_cutoff(move: DomainMove | None, write: Write) -> bool:
-    """Returns whether a write precedes the cutoff of its domain's move. Always true if `move` is None."""
+    """Returns whether a write was made early enough to be copied by the domain move. True if `move` is None."""
     return move is None or not is_after_cutoff(
         move, write.origin, write.aspect.lane, write.sequence
     )
@@ -154,17 +160,17 @@ def read_reply(state: FederationState, move: DomainMove, domain: str) -> MoveRep
 def find_outgoing_move(state: FederationState, domain: str) -> DomainMove | None:
     """Returns the move for which the domain's controller has stopped accepting writes, or None."""
     for move in moves_in_domain(state, domain):
-        is_open = move.source == domain and move.phase != MOVE_PHASE_CANCELLED
-        if is_open and read_reply(state, move, domain).HasField("closed"):
+        is_outgoing = move.source == domain and move.phase != MOVE_PHASE_CANCELLED
+        if is_outgoing and read_reply(state, move, domain).HasField("closed"):
             return move
     return None
 
 
 def pause_reason(state: FederationState, domain: str) -> str:
-    """Returns the reason why a move has paused writes on the domain's controller, or an empty string.
+    """Returns why a domain move has paused writes on the domain's controller, or an empty string.
 
-    A successor waits until it has all the copied data. Otherwise it could serve a node before receiving the node's
-    pinned key or desired state.
+    The new domain's controller waits until it has received all copied data. Otherwise it could serve a node before
+    receiving the node's pinned key or desired state.
     """
     if (domain, COLLECTION) not in state.table.subjects:
         return ""

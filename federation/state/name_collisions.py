@@ -41,19 +41,23 @@ def has_domain_in_scope(state: FederationState, controller: str, domain: str) ->
     )
 
 
-def is_declined(state: FederationState, link: str, domain: str) -> bool:
-    """Returns whether `domain` or an ancestor is declined on the link between the domain `link` and its parent."""
-    if (link, COLLECTION) not in state.table.subjects:
+def is_declined(state: FederationState, child_domain: str, domain: str) -> bool:
+    """Returns whether an ID collision excludes `domain` from replication between `child_domain` and its parent.
+
+    A domain is also excluded if one of its ancestors has a collision.
+    """
+    if (child_domain, COLLECTION) not in state.table.subjects:
         return False
     path_of = state.authority.path_of
-    link_path = path_of(link) or (link,)
+    child_path = path_of(child_domain) or (child_domain,)
     return any(
-        ancestor not in link_path and link in domains_with_collision(state, f"domains/{ancestor}")
+        ancestor not in child_path
+        and child_domain in domains_with_collision(state, f"domains/{ancestor}")
         for ancestor in path_of(domain) or (domain,)
     )
 
 
-def is_orphaned(state: FederationState, domain: str) -> bool:
+def is_hidden_by_collision(state: FederationState, domain: str) -> bool:
     """Returns whether a name collision permanently hides a domain from its own master-of-record.
 
     For example, the root creates `testing` under a region, loses it in a restore, and then accepts another region's
@@ -62,35 +66,36 @@ def is_orphaned(state: FederationState, domain: str) -> bool:
     tree = state.authority
     master_domain = tree.domain_served_by(tree.records[domain].master_of_record)
     return any(
-        tree.is_within(domain, link)
-        and is_declined(state, link, domain)
-        and master_domain in (tree.path_of(link) or ())[:-1]
-        for link in domains_with_collision(state, f"domains/{domain}")
+        tree.is_within(domain, link_domain)
+        and is_declined(state, link_domain, domain)
+        and master_domain in (tree.path_of(link_domain) or ())[:-1]
+        for link_domain in domains_with_collision(state, f"domains/{domain}")
     )
 
 
 def refers_to_other_domain(state: FederationState, writer: str, domain: str) -> bool:
     """Returns whether the ID `domain` refers to different domains on `writer` and on this controller.
 
-    This is the case if the domain is declined on a link between the two controllers.
+    This is the case if an ID collision excludes the domain from a sync link between the two controllers.
     """
     is_within = state.authority.is_within
 
-    def is_downstream(controller: str, link: str) -> bool:
+    def is_downstream(controller: str, link_domain: str) -> bool:
         return any(
-            is_within(granted_domain, link) for granted_domain in state.keys.domains_of(controller)
+            is_within(granted_domain, link_domain)
+            for granted_domain in state.keys.domains_of(controller)
         )
 
     return any(
-        is_downstream(writer, link)
-        and not is_downstream(state.controller, link)
-        and is_declined(state, link, domain)
-        for link in domains_with_collision(state, f"domains/{domain}")
+        is_downstream(writer, link_domain)
+        and not is_downstream(state.controller, link_domain)
+        and is_declined(state, link_domain, domain)
+        for link_domain in domains_with_collision(state, f"domains/{domain}")
     )
 
 
-def is_stranded(state: FederationState, stream: StreamId) -> bool:
-    """Returns whether this is an unapplied stream of a declined domain, stored before the collision was detected."""
+def is_blocked_by_collision(state: FederationState, stream: StreamId) -> bool:
+    """Returns whether a stored stream can never be applied because its domain ID collides with another domain's."""
     return (
         stream in state.blocked
         and not state.streams[stream].applied

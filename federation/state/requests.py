@@ -87,7 +87,9 @@ class IdempotencyCache:
     def newest_entries(self, count: int) -> list[tuple[bytes, bytes]]:
         """Returns digests and packed outcomes of the `count` newest requests, oldest first."""
         outcomes = self._outcomes
-        return [(d, outcomes[d]) for d in [*islice(reversed(self._order), count)][::-1]]
+        return [
+            (digest, outcomes[digest]) for digest in [*islice(reversed(self._order), count)][::-1]
+        ]
 
     @property
     def total_count(self) -> int:

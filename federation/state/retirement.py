@@ -21,7 +21,7 @@ def retirement_key(domain: str) -> Key[authority_pb2.Retirement]:
 
 
 def find_retirement(state: FederationState, domain: str) -> authority_pb2.Retirement | None:
-    """Returns the retirement record of the highest retired domain on the path to `domain`, or None."""
+    """Returns the record that retired `domain` or an ancestor, preferring the one closest to the root, or None."""
     records = (
         retirement_key(ancestor).read(state) for ancestor in state.authority.path_of(domain) or ()
     )
@@ -39,7 +39,11 @@ def domains_retired_after(state: FederationState, time_ms: int) -> list[str]:
         return False
 
     table = state.authority
-    return [d for d in table.retired if not any(map(was_already_retired, table.path_of(d) or ()))]
+    return [
+        retired_domain
+        for retired_domain in table.retired
+        if not any(map(was_already_retired, table.path_of(retired_domain) or ()))
+    ]
 
 
 def retirement_message(state: FederationState, domain: str) -> str:

@@ -81,13 +81,14 @@ class RunApplier:
         applied: AppliedCommit,
         merges: MergeFunctions,
     ) -> str:
+        """Applies as many of the run's events as possible. Returns why the rest are blocked, or an empty string."""
         is_local = stream.origin.controller == self.controller
-        last = run.seal.sequence
-        base_sequence = last - len(run.writes)
+        last_sequence = run.seal.sequence
+        base_sequence = last_sequence - len(run.writes)
         term_of = self.authority.term_of
         is_restricted = self.validity.restrictions.affects(stream)
         while (applied_count := state.applied - base_sequence) < len(run.writes):
-            end, is_certified = last, False
+            end_sequence, is_certified = last_sequence, False
             if is_restricted:
                 segment = self.validity.next_segment(stream, state, run)
                 if segment.reason:
@@ -95,7 +96,7 @@ class RunApplier:
                 if segment.skipped:
                     state.skip_to(segment.last)
                     continue
-                end, is_certified = segment.last, segment.is_certified
+                end_sequence, is_certified = segment.last, segment.is_certified
             if is_certified:
                 state.record_signing_key("")
             elif not is_local and (reason := self._check_signer(stream, state, run, applied_count)):
@@ -105,8 +106,8 @@ class RunApplier:
                 if not key_id:
                     return reason
                 state.record_signing_key(key_id)
-                end = state.applied + 1
-            writes = filter(None, run.writes[applied_count : end - base_sequence])
+                end_sequence = state.applied + 1
+            writes = filter(None, run.writes[applied_count : end_sequence - base_sequence])
             for write in merges.plain(stream, writes, applied):
                 state.applied = write.sequence - 1
                 if not is_local and (
@@ -117,13 +118,13 @@ class RunApplier:
                         return reason
                 state.applied += 1
                 merges.single(stream, write, applied)
-            state.applied = end
+            state.applied = end_sequence
         return ""
 
     def _check_signer(
         self, stream: StreamId, state: StreamState, run: ReceivedRun, applied_count: int
     ) -> str:
-        """Checks the run's signing key for the events that follow the first `applied_count`."""
+        """Checks that the run's key may sign its unapplied events. Returns a rejection reason, or an empty string."""
         reason = check_run(
             stream,
             run.seal,

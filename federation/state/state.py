@@ -176,17 +176,17 @@ class FederationState:
         for lane in (Lane.CONTROL, Lane.STATE, Lane.TELEMETRY):
             lane_stream = StreamId(stream.domain, stream.origin, lane)
             stream_state = self.streams.get(lane_stream)
-            last = (
+            last_sequence = (
                 stream_state.index.last_sequence_in_commit(offset)
                 if stream_state is not None
                 else None
             )
-            if last is not None:
-                positions.append((lane_stream, last))
+            if last_sequence is not None:
+                positions.append((lane_stream, last_sequence))
         return tuple(positions)
 
     def limit(self, stream: StreamId) -> StreamLimit | None:
-        """Returns the stream's last valid event, or None if the stream is unrestricted."""
+        """Returns the position of the stream's last valid event, or None if the stream is unrestricted."""
         return self.validity.limit(stream)
 
     def ended_incarnation(self) -> int:
@@ -209,7 +209,9 @@ class FederationState:
     def own_incarnation(self) -> int:
         """Returns the lowest incarnation under which this controller may write, according to its log."""
         used_incarnations = [
-            s.origin.incarnation for s in self.streams if s.origin.controller == self.controller
+            stream.origin.incarnation
+            for stream in self.streams
+            if stream.origin.controller == self.controller
         ]
         return max([self.ended_incarnation() + 1, *used_incarnations])
 
@@ -227,7 +229,7 @@ class FederationState:
         return frozenset(offsets[bisect_left(offsets, first) : bisect_right(offsets, last)])
 
     def subjects_of(self, domain: str, kind: str) -> Iterator[str]:
-        """Returns the subjects of one kind ("nodes", "policies", …) that were ever written in a domain."""
+        """Returns the names of all resources of one kind ("nodes", "policies", …) ever written in a domain."""
         return iter(self.table.subjects.get((domain, kind), ()))
 
     def subjects_in_all_domains(self, kind: str) -> Iterator[tuple[str, str]]:
@@ -308,24 +310,27 @@ class FederationState:
         commit: event_pb2.Commit,
         applied: AppliedCommit,
     ) -> None:
+        """Adds a run of events to its stream, applies it if possible, and retries any streams that it unblocks."""
         offset = applied.offset
-        state = self.streams.get(stream)
-        if state is None:
-            state = self.streams[stream] = StreamState(0, chain_start(stream))
-        if run.first_sequence != state.received + 1:
+        stream_state = self.streams.get(stream)
+        if stream_state is None:
+            stream_state = self.streams[stream] = StreamState(0, chain_start(stream))
+        if run.first_sequence != stream_state.received + 1:
             raise CorruptLog(
-                f"event log is corrupt: expected event {state.received + 1} of {stream}, got event "
+                f"event log is corrupt: expected event {stream_state.received + 1} of {stream}, got event "
                 f"{run.first_sequence}"
             )
-        previous_hash = state.chain_hash
-        state.received = run.seal.sequence
-        state.chain_hash = run.seal.chain_hash
+        previous_hash = stream_state.chain_hash
+        stream_state.received = run.seal.sequence
+        stream_state.chain_hash = run.seal.chain_hash
         last_write = received_run.writes[-1]
         stamp = last_write.stamp if last_write is not None else run.removed_stamp
-        state.index.add(state.received, offset, commit.time_ms, received_run.count_by_kind(), stamp)
+        stream_state.index.add(
+            stream_state.received, offset, commit.time_ms, received_run.count_by_kind(), stamp
+        )
         if self.validity.restrictions.affects(stream):
             received_run = received_run.with_events(run.events, previous_hash)
-        state.waiting.append(received_run)
+        stream_state.waiting.append(received_run)
         if stream.origin.controller == self.controller:
             self.timestamp_caps.track_future_copies(
                 stream, run.seal.chain_hash, received_run.writes, commit
@@ -340,13 +345,15 @@ class FederationState:
         if stream.lane is Lane.CONTROL and not (control_offsets and control_offsets[-1] == offset):
             control_offsets.append(offset)
         merges = MergeFunctions(self._merge_plain, self._merge)
-        self._applier.advance(stream, state, applied, merges)
-        if state.waiting and state.waiting[-1] is received_run:
-            state.waiting[-1] = received_run.with_events(run.events, previous_hash)
+        self._applier.advance(stream, stream_state, applied, merges)
+        if stream_state.waiting and stream_state.waiting[-1] is received_run:
+            stream_state.waiting[-1] = received_run.with_events(run.events, previous_hash)
         while self._needs_recheck:
             self._needs_recheck = False
-            for blocked in sorted(self.blocked, key=lambda s: (s.lane, s)):
-                self._applier.advance(blocked, self.streams[blocked], applied, merges)
+            for blocked_stream in sorted(
+                self.blocked, key=lambda stream_id: (stream_id.lane, stream_id)
+            ):
+                self._applier.advance(blocked_stream, self.streams[blocked_stream], applied, merges)
 
     def _merge_plain(
         self, stream: StreamId, writes: Iterable[Write], applied: AppliedCommit
@@ -354,6 +361,7 @@ class FederationState:
         return merge_plain(self, stream, writes, applied)
 
     def _merge(self, stream: StreamId, write: Write, applied: AppliedCommit) -> None:
+        """Merges one write into the state, and updates conflict tracking and any affected control state."""
         domain, subject, aspect = stream.domain, write.subject, write.aspect
         if aspect == AUDIT:
             item = as_audit_item((stream, write.sequence, write.raw))
@@ -437,6 +445,7 @@ class FederationState:
             applied.superseded.append((key, write))
 
     def _update_lost_changes(self, key: Key, aspects: Aspects) -> None:
+        """Tracks whether the key's resource has updates that were concurrent with its deletion."""
         if find_lost_values(aspects):
             self.lost_changes.add((key.domain, key.subject))
         else:
@@ -486,7 +495,7 @@ class FederationState:
         self._needs_recheck = True
 
     def _apply_invalidation(self, stream: StreamId, write: Write) -> None:
-        """Applies a record of one of the `INVALIDATING_ASPECTS`.
+        """Applies a stream revocation, key rotation or operator decision, which may invalidate other events.
 
         An unauthorized decision is ignored, even if this controller wrote it.
         """
@@ -524,12 +533,14 @@ class FederationState:
         for key in self.conflicts.open_keys:
             if key.domain == capped_stream.domain and key.aspect.lane is capped_stream.lane:
                 applied.keys.append(key)
-        authority = Key(capped_stream.domain, f"domains/{capped_stream.domain}", AUTHORITY)
-        record = self.winner(authority)
+        authority_key = Key(capped_stream.domain, f"domains/{capped_stream.domain}", AUTHORITY)
+        record = self.winner(authority_key)
         if record is not None and record.stamp == self.term_start_stamps.get(capped_stream.domain):
-            self.term_start_stamps[capped_stream.domain] = self.effective_stamp(authority, record)
+            self.term_start_stamps[capped_stream.domain] = self.effective_stamp(
+                authority_key, record
+            )
             applied.authority_changed = True
-        if authority in self.conflicts.open_keys and capped_stream.lane is Lane.CONTROL:
-            self._update_authority(authority, applied)
+        if authority_key in self.conflicts.open_keys and capped_stream.lane is Lane.CONTROL:
+            self._update_authority(authority_key, applied)
             applied.authority_changed = True
             self._needs_recheck = True

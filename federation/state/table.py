@@ -74,19 +74,19 @@ class SubjectTable:
         return aspects.get(aspect, ())
 
     def get_if_hot(self, domain: str, subject: str) -> Aspects | None:
-        """Returns the aspects of a hot subject, or None if it is cold or unknown. Do not modify the result."""
+        """Returns a subject's values if they are in memory, or None otherwise. Do not modify the result."""
         subjects = self._by_domain.get(domain)
         aspects = subjects.get(subject) if subjects is not None else None
         return aspects if isinstance(aspects, dict) else None
 
     def mark(self, domain: str, subject: str) -> int | None:
-        """Returns the mark of a cold subject, or None if it is hot or unknown."""
+        """Returns the summary flags kept in memory for an evicted subject, or None if it is not evicted or unknown."""
         subjects = self._by_domain.get(domain)
         mark = subjects.get(subject) if subjects is not None else None
         return mark if isinstance(mark, int) else None
 
     def peek(self, domain: str, subject: str) -> Aspects:
-        """Returns a subject's aspects (empty if unknown) without making it hot. Do not modify the result."""
+        """Returns a subject's values (empty if unknown) without caching them in memory. Do not modify the result."""
         aspects = self.get_if_hot(domain, subject)
         if aspects is not None:
             return aspects
@@ -95,9 +95,9 @@ class SubjectTable:
         return self._cold.peek(domain, [subject])[subject]
 
     def peek_all(self, subjects: Iterable[str]) -> dict[tuple[str, str], Aspects]:
-        """Batch-reads the cold subjects among `subjects` without making them hot.
+        """Reads the evicted subjects among `subjects` in one batch, without caching them in memory.
 
-        Returns their aspects by (domain, subject). Do not modify the result.
+        Returns their values by (domain, subject). Do not modify the result.
         """
         cold_subjects: dict[str, list[str]] = {}
         for subject in subjects:
@@ -111,7 +111,7 @@ class SubjectTable:
         }
 
     def items(self) -> Iterator[tuple[Key, Siblings]]:
-        """Yields every key with its concurrent values, without making cold subjects hot."""
+        """Yields every key with its concurrent values, without caching evicted subjects in memory."""
         for (domain, _), subjects in self.subjects.items():
             for subject in subjects:
                 for aspect, siblings in self.peek(domain, subject).items():

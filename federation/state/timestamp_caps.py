@@ -28,7 +28,7 @@ MAX_UNCAPPED_PER_STREAM = 1000
 
 
 def cap_key(domain: str, record: facts_pb2.Admission) -> Key[facts_pb2.Admission]:
-    """Returns the key under which a cap is written."""
+    """Returns the key under which a timestamp cap is stored."""
     origin = f"{record.controller}.{record.incarnation}.{record.lane}.{record.first_sequence}"
     return Key(domain, f"admissions/{origin}", ADMISSION)
 
@@ -53,8 +53,8 @@ def can_cap_stream(
 ) -> bool:
     """Returns whether the controller of `own_domain` may cap the timestamps in `stream`.
 
-    The stream must be in its subtree, and `writer_domain`, which the stream's writer serves, must be a descendant of
-    `own_domain`.
+    The stream must be in that controller's subtree, and must have been written by a downstream controller.
+    `writer_domain` is the domain of the stream's writer.
     """
     return (
         writer_domain is not None
@@ -67,11 +67,11 @@ def can_cap_stream(
 def caps_for_future_events(
     local_streams: Mapping[StreamId, StreamState], time_ms: int
 ) -> Iterator[tuple[StreamId, facts_pb2.Admission]]:
-    """Yields a cap for each stream whose latest events were committed more than `MAX_AHEAD_MS` after `time_ms`."""
+    """Yields a timestamp cap for each stream whose latest events are more than `MAX_AHEAD_MS` ahead of `time_ms`."""
     for stream, stream_state in local_streams.items():
-        first = stream_state.index.first_after(time_ms + MAX_AHEAD_MS)
-        if first <= stream_state.received:
-            future_range = (first, stream_state.received)
+        first_sequence = stream_state.index.first_after(time_ms + MAX_AHEAD_MS)
+        if first_sequence <= stream_state.received:
+            future_range = (first_sequence, stream_state.received)
             yield (
                 stream,
                 build_cap(stream, future_range, stream_state.chain_hash, ms_to_hlc(time_ms)),
@@ -79,7 +79,7 @@ def caps_for_future_events(
 
 
 def original_time_ms(stream_state: StreamState, record: facts_pb2.Admission) -> int:
-    """Returns the original time, in milliseconds since the epoch, of the local events that a pending cap covers."""
+    """Returns the uncorrected time of the events that a pending timestamp cap covers, in Unix milliseconds."""
     return (
         hlc_to_ms(record.copied_stamp)
         or stream_state.index.commit_time_ms(record.last_sequence)
@@ -206,8 +206,10 @@ class TimestampCaps:
             pending[-1].received_stamp = record.received_stamp
             pending[-1].copied_stamp = max(pending[-1].copied_stamp, record.copied_stamp)
 
-    def _remove_covered(self, stream: StreamId, first: int, last: int, cap: int) -> None:
-        """Removes the pending caps that a recorded cap covers with an equal or lower timestamp."""
+    def _remove_covered(
+        self, stream: StreamId, first_sequence: int, last_sequence: int, cap: int
+    ) -> None:
+        """Removes the pending timestamp caps that are redundant now that the given cap has been recorded."""
         pending = self.uncapped.get(stream)
         if pending is None:
             return
@@ -215,8 +217,8 @@ class TimestampCaps:
             record
             for record in pending
             if not (
-                first <= record.first_sequence
-                and record.last_sequence <= last
+                first_sequence <= record.first_sequence
+                and record.last_sequence <= last_sequence
                 and cap <= record.received_stamp
             )
         ]

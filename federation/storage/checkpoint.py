@@ -82,10 +82,10 @@ class CheckpointRecorder:
             self._evidence_changed = True
             self._dirty_streams.update(stream for stream, _ in applied.quarantined)
 
-    def mark_stored(self, numbers: dict[StreamId, int]) -> None:
-        """Marks a freshly restored state as checkpointed. `numbers` maps streams to their numbers in part names."""
+    def mark_stored(self, stream_numbers: dict[StreamId, int]) -> None:
+        """Marks a freshly restored state as checkpointed. `stream_numbers` maps streams to their numbers in part names."""
         state = self._state
-        self._stream_numbers = numbers
+        self._stream_numbers = stream_numbers
         self._dirty_streams.clear()
         self._stored_run_counts = {
             stream: len(stream_state.index) for stream, stream_state in state.streams.items()
@@ -101,7 +101,8 @@ class CheckpointRecorder:
         self._offsets = len(state.control_offsets)
         self._records = state.conflicts.records_seen
         self._unrecorded_conflicts = {
-            i: _value_counts(due) for i, due in state.conflicts.unrecorded.items()
+            conflict_id: _value_counts(conflict)
+            for conflict_id, conflict in state.conflicts.unrecorded.items()
         }
         self._open_conflicts = dict(state.conflicts.open_keys)
         self._confirmations = state.confirmations.change_count
@@ -115,48 +116,48 @@ class CheckpointRecorder:
     def collect_changes(self) -> CheckpointDelta:
         """Returns the parts that have changed since the previous call."""
         state = self._state
-        parts = CheckpointDelta({}, {}, [])
+        delta = CheckpointDelta({}, {}, [])
         position = snapshot_pb2.Position(next_offset=state.next_offset, clock=state.clock)
-        parts.put["position"] = position.SerializeToString()
+        delta.put["position"] = position.SerializeToString()
         for stream in self._dirty_streams:
             stream_state = state.streams.get(stream)
             if stream_state is not None:
-                self._put_stream(parts, stream, stream_state)
+                self._put_stream(delta, stream, stream_state)
         self._dirty_streams.clear()
         if self._authority_changed:
             # A new decision may have discarded a rejected run.
             self._evidence_changed = self._evidence_changed or bool(state.evidence)
-            parts.put["authority"] = _encode_authorities(state)
+            delta.put["authority"] = _encode_authorities(state)
         if self._evidence_changed:
-            parts.put["evidence"] = _encode_evidence(state)
+            delta.put["evidence"] = _encode_evidence(state)
         self._authority_changed = self._evidence_changed = False
         timestamp_caps = _encode_timestamp_caps(state)
         if timestamp_caps != self._timestamp_caps:
-            self._timestamp_caps = parts.put["admissions"] = timestamp_caps
-        self._put_control_offsets(parts)
-        self._put_conflicts(parts)
+            self._timestamp_caps = delta.put["admissions"] = timestamp_caps
+        self._put_control_offsets(delta)
+        self._put_conflicts(delta)
         if state.confirmations.change_count != self._confirmations:
             self._confirmations = state.confirmations.change_count
-            parts.put["confirmations"] = _encode_confirmations(state.confirmations)
+            delta.put["confirmations"] = _encode_confirmations(state.confirmations)
         if state.lost_changes != self._lost_changes:
             self._lost_changes = set(state.lost_changes)
             subjects = [
                 snapshot_pb2.DeletedSubject(domain=domain, subject=subject)
                 for domain, subject in sorted(self._lost_changes)
             ]
-            parts.put["lost"] = snapshot_pb2.LostChanges(subjects=subjects).SerializeToString()
+            delta.put["lost"] = snapshot_pb2.LostChanges(subjects=subjects).SerializeToString()
         if state.dropped.change_count != self._dropped:
             self._dropped = state.dropped.change_count
-            parts.put["dropped"] = state.dropped.serialize()
-        self._put_requests(parts)
-        self._put_audits(parts)
-        return parts
+            delta.put["dropped"] = state.dropped.serialize()
+        self._put_requests(delta)
+        self._put_audits(delta)
+        return delta
 
     def _put_stream(
-        self, parts: CheckpointDelta, stream: StreamId, stream_state: StreamState
+        self, delta: CheckpointDelta, stream: StreamId, stream_state: StreamState
     ) -> None:
-        number = self._stream_numbers.setdefault(stream, len(self._stream_numbers))
-        parts.put[f"stream/{number:08}"] = snapshot_pb2.StoredPosition(
+        stream_number = self._stream_numbers.setdefault(stream, len(self._stream_numbers))
+        delta.put[f"stream/{stream_number:08}"] = snapshot_pb2.StoredPosition(
             stream=stream_to_message(stream),
             received=stream_state.received,
             chain_hash=stream_state.chain_hash,
@@ -165,58 +166,64 @@ class CheckpointRecorder:
             quarantine_reason=stream_state.quarantine_reason,
             blocked=stream in self._state.blocked,
             keys=[
-                snapshot_pb2.KeyUse(first_sequence=n, key_id=key_id)
-                for n, key_id in stream_state.keys
+                snapshot_pb2.KeyUse(first_sequence=first_sequence, key_id=key_id)
+                for first_sequence, key_id in stream_state.keys
             ],
             skipped=[
                 snapshot_pb2.SkippedEvents(first_sequence=first, last_sequence=last)
                 for first, last in stream_state.skipped
             ],
         ).SerializeToString()
-        self._put_waiting(parts, stream, stream_state, number)
+        self._put_waiting(delta, stream, stream_state, stream_number)
         end = len(stream_state.index)
         for first in _part_starts(self._stored_run_counts.get(stream, 0), end, RUNS_PER_PART):
             columns = stream_state.index.columns(first, min(end, first + RUNS_PER_PART))
-            name = f"index/{number:08}/{first:012}"
-            parts.encode[name] = partial(_encode_index_part, stream, first, columns)
+            name = f"index/{stream_number:08}/{first:012}"
+            delta.encode[name] = partial(_encode_index_part, stream, first, columns)
         self._stored_run_counts[stream] = end
 
     def _put_waiting(
-        self, parts: CheckpointDelta, stream: StreamId, stream_state: StreamState, number: int
+        self,
+        delta: CheckpointDelta,
+        stream: StreamId,
+        stream_state: StreamState,
+        stream_number: int,
     ) -> None:
+        """Updates the checkpoint's copy of the stream's received but unapplied runs."""
         stored_sequences = self._waiting.pop(stream, set())
         if not stream_state.waiting and not stored_sequences:
             return
         waiting_runs = {run.seal.sequence: run for run in stream_state.waiting}
         for sequence, run in waiting_runs.items():
             if sequence not in stored_sequences:
-                parts.put[f"waiting/{number:08}/{sequence:012}"] = snapshot_pb2.WaitingRun(
+                delta.put[f"waiting/{stream_number:08}/{sequence:012}"] = snapshot_pb2.WaitingRun(
                     stream=stream_to_message(stream),
                     seal=run.seal,
                     events=run.events,
                     verified=run.verified,
                     follows=run.previous_hash,
                 ).SerializeToString()
-        parts.dropped.extend(
-            f"waiting/{number:08}/{s:012}" for s in stored_sequences - waiting_runs.keys()
+        delta.dropped.extend(
+            f"waiting/{stream_number:08}/{stale_sequence:012}"
+            for stale_sequence in stored_sequences - waiting_runs.keys()
         )
         if waiting_runs:
             self._waiting[stream] = set(waiting_runs)
 
-    def _put_control_offsets(self, parts: CheckpointDelta) -> None:
+    def _put_control_offsets(self, delta: CheckpointDelta) -> None:
         offsets = self._state.control_offsets
         for first in _part_starts(self._offsets, len(offsets), OFFSETS_PER_PART):
-            parts.put[f"control/{first:012}"] = snapshot_pb2.ControlOffsetsPart(
+            delta.put[f"control/{first:012}"] = snapshot_pb2.ControlOffsetsPart(
                 first=first, offsets=offsets[first : first + OFFSETS_PER_PART]
             ).SerializeToString()
         self._offsets = len(offsets)
 
-    def _put_conflicts(self, parts: CheckpointDelta) -> None:
+    def _put_conflicts(self, delta: CheckpointDelta) -> None:
         conflicts = self._state.conflicts
         new_record_count = conflicts.records_seen - self._records
         for conflict_id in islice(reversed(conflicts.recorded), new_record_count):
             key, write = conflicts.recorded[conflict_id]
-            parts.put[f"recorded/{conflict_id}"] = snapshot_pb2.RecordedConflict(
+            delta.put[f"recorded/{conflict_id}"] = snapshot_pb2.RecordedConflict(
                 key=_conflict_key(conflict_id, key), record=pack_writes([write])
             ).SerializeToString()
         self._records = conflicts.records_seen
@@ -227,19 +234,20 @@ class CheckpointRecorder:
         if value_counts != self._unrecorded_conflicts:
             for conflict_id, counts in value_counts.items():
                 if self._unrecorded_conflicts.get(conflict_id) != counts:
-                    parts.put[f"due/{conflict_id}"] = _encode_unrecorded_conflict(
+                    delta.put[f"due/{conflict_id}"] = _encode_unrecorded_conflict(
                         conflicts.unrecorded[conflict_id]
                     )
-            parts.dropped.extend(
-                f"due/{i}" for i in self._unrecorded_conflicts.keys() - value_counts.keys()
+            delta.dropped.extend(
+                f"due/{entry_id}"
+                for entry_id in self._unrecorded_conflicts.keys() - value_counts.keys()
             )
             self._unrecorded_conflicts = value_counts
         if conflicts.open_keys != self._open_conflicts:
             self._open_conflicts = dict(conflicts.open_keys)
-            keys = [_conflict_key(i, key) for key, i in self._open_conflicts.items()]
-            parts.put["open"] = snapshot_pb2.OpenConflicts(keys=keys).SerializeToString()
+            keys = [_conflict_key(entry_id, key) for key, entry_id in self._open_conflicts.items()]
+            delta.put["open"] = snapshot_pb2.OpenConflicts(keys=keys).SerializeToString()
 
-    def _put_requests(self, parts: CheckpointDelta) -> None:
+    def _put_requests(self, delta: CheckpointDelta) -> None:
         requests = self._state.requests
         if requests.total_count == self._requests:
             return
@@ -248,15 +256,16 @@ class CheckpointRecorder:
         for first, end in _part_ranges(start, requests.total_count, REQUESTS_PER_PART):
             batch = entries[first - start : end - start]
             name = f"requests/{first // REQUESTS_PER_PART:012}"
-            parts.encode[name] = partial(_encode_requests_part, requests, first, batch)
+            delta.encode[name] = partial(_encode_requests_part, requests, first, batch)
         self._requests = requests.total_count
         evicted_parts = requests.evicted_count // REQUESTS_PER_PART
-        parts.dropped.extend(
-            f"requests/{n:012}" for n in range(self._requests_dropped, evicted_parts)
+        delta.dropped.extend(
+            f"requests/{part_index:012}"
+            for part_index in range(self._requests_dropped, evicted_parts)
         )
         self._requests_dropped = evicted_parts
 
-    def _put_audits(self, parts: CheckpointDelta) -> None:
+    def _put_audits(self, delta: CheckpointDelta) -> None:
         total_count, audits = self._state.audits_seen, self._state.audits
         if total_count == self._audits:
             return
@@ -266,10 +275,12 @@ class CheckpointRecorder:
         for first, end in _part_ranges(start, total_count, AUDITS_PER_PART):
             batch = entries[first - start : end - start]
             name = f"audit/{first // AUDITS_PER_PART:012}"
-            parts.encode[name] = partial(_encode_audit_part, first, batch)
+            delta.encode[name] = partial(_encode_audit_part, first, batch)
         self._audits = total_count
         evicted_parts = evicted_count // AUDITS_PER_PART
-        parts.dropped.extend(f"audit/{n:012}" for n in range(self._audits_dropped, evicted_parts))
+        delta.dropped.extend(
+            f"audit/{part_index:012}" for part_index in range(self._audits_dropped, evicted_parts)
+        )
         self._audits_dropped = evicted_parts
 
 

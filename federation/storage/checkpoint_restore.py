@@ -103,11 +103,11 @@ class _Restorer:
 
     def _restore_streams(self) -> dict[StreamId, int]:
         state = self._state
-        numbers = {}
+        stream_numbers = {}
         for name in self._names_by_kind.get("stream", ()):
             part = snapshot_pb2.StoredPosition.FromString(self._parts[name])
             stream = stream_from_message(part.stream)
-            numbers[stream] = int(name.partition("/")[2])
+            stream_numbers[stream] = int(name.partition("/")[2])
             state.streams[stream] = StreamState(
                 part.received,
                 part.chain_hash,
@@ -125,14 +125,14 @@ class _Restorer:
             for evidence in part.streams:
                 runs = {run.chain_hash: run for run in evidence.runs}
                 state.evidence[stream_from_message(evidence.stream)] = runs
-        return numbers
+        return stream_numbers
 
     def _restore_waiting_run(self, run: snapshot_pb2.WaitingRun) -> None:
         stream = stream_from_message(run.stream)
-        first = run.seal.sequence - len(run.events) + 1
+        first_sequence = run.seal.sequence - len(run.events) + 1
         writes = [
             self._state.decoder.decode(stream, sequence, raw)
-            for sequence, raw in enumerate(run.events, first)
+            for sequence, raw in enumerate(run.events, first_sequence)
         ]
         waiting = self._state.streams[stream].waiting
         waiting.append(ReceivedRun(run.seal, writes, run.verified, run.follows, tuple(run.events)))
@@ -219,8 +219,11 @@ class _Restorer:
             state.audits_seen += len(part.entries)
 
     def _decode_dots(self, messages: Iterable[Any]) -> tuple[Dot, ...]:
-        origin = self._state.decoder.intern_origin
-        return tuple(Dot(origin(m.controller, m.incarnation), m.sequence) for m in messages)
+        intern_origin = self._state.decoder.intern_origin
+        return tuple(
+            Dot(intern_origin(message.controller, message.incarnation), message.sequence)
+            for message in messages
+        )
 
 
 def _invalidations_from_message(part: snapshot_pb2.Bounds) -> KnownInvalidations:

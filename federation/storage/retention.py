@@ -89,7 +89,7 @@ class SupersededEventFinder:
         except DecodeError:
             # Keep the whole run, because an invalid event makes it impossible to determine what is superseded.
             return
-        domain, writer, seen = stream.domain, stream.origin, self._seen
+        domain, writer, max_superseded = stream.domain, stream.origin, self._seen
         for sequence, event in zip(range(run.seal.sequence, 0, -1), reversed(events), strict=False):
             try:
                 aspect = event_aspect(stream, event)
@@ -98,17 +98,17 @@ class SupersededEventFinder:
             if aspect is None or not self._is_expired(stream, event, aspect, time_ms):
                 continue
             subject = event.subject
-            register = (domain, subject, aspect, writer)
-            superseded_up_to = seen.get(register, 0)
+            key = (domain, subject, aspect, writer)
+            superseded_up_to = max_superseded.get(key, 0)
             if sequence <= superseded_up_to and not (event.resolves or event.unconfirmed):
                 # Conflict resolutions and unconfirmed writes are kept, because they matter even when superseded.
                 self.events.setdefault(stream, set()).add(sequence)
             if event.own_seen > superseded_up_to:
-                seen[register] = event.own_seen
+                max_superseded[key] = event.own_seen
             for dot in event.context:
-                register = (domain, subject, aspect, Origin(dot.controller, dot.incarnation))
-                if dot.sequence > seen.get(register, 0):
-                    seen[register] = dot.sequence
+                key = (domain, subject, aspect, Origin(dot.controller, dot.incarnation))
+                if dot.sequence > max_superseded.get(key, 0):
+                    max_superseded[key] = dot.sequence
 
 
 def prune_commits(

@@ -32,7 +32,10 @@ def pack_writes(writes: Iterable[Write]) -> snapshot_pb2.StoredWrites:
 
 def unpack_writes(stored: snapshot_pb2.StoredWrites, decoder: EventDecoder) -> list[Write]:
     """Unpacks writes in their original order. Raises `CorruptStore` if an entry is invalid."""
-    origins = [decoder.intern_origin(o.controller, o.incarnation) for o in stored.origins]
+    origins = [
+        decoder.intern_origin(stored_origin.controller, stored_origin.incarnation)
+        for stored_origin in stored.origins
+    ]
     writes = []
     for entry in stored.writes:
         if entry.origin >= len(origins):

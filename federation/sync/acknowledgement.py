@@ -89,12 +89,12 @@ class Acknowledgements:
         *,
         stores_blobs: bool,
     ) -> None:
-        #: Last event of each stream that the peer has acknowledged.
+        #: The highest sequence number in each stream that the peer has acknowledged.
         self.acked: dict[StreamId, int] = {}
         #: The acknowledged control streams, by domain.
         self._acked_control: dict[str, set[StreamId]] = {}
         self.pending = PendingAcknowledgements(known=not stores_blobs)
-        #: Revoked streams that are not sent, because they do not continue the peer's version.
+        #: Revoked streams that are not sent, because the peer has a different fork of them.
         self.withheld: set[StreamId] = set()
         self._rate = RateMeter()
         self._state = state
@@ -128,7 +128,10 @@ class Acknowledgements:
             if sequence > 0:
                 positions[stream] = sequence
         if ack.durable_at == peer_domain:
-            newly_acked = sum(max(0, n - self.acked.get(s, 0)) for s, n in positions.items())
+            newly_acked = sum(
+                max(0, position - self.acked.get(stream_id, 0))
+                for stream_id, position in positions.items()
+            )
             self._rate.add(newly_acked, now_ms)
             for stream, sequence in positions.items():
                 self._advance(stream, sequence)

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from federation.events.identifiers import Lane, StreamId
 from federation.rules.authority import AuthorityTable
 from federation.state.data_policy import OBSERVATIONS, restricting_domain
-from federation.state.name_collisions import is_declined, is_stranded
+from federation.state.name_collisions import is_blocked_by_collision, is_declined
 from federation.state.state import FederationState
 from federation.sync.settings import PeerRole
 
@@ -82,7 +82,7 @@ class LinkScope:
 
     def is_sent(self, stream: StreamId) -> bool:
         """Returns whether the stream is sent to the peer."""
-        if self.is_retired or is_stranded(self.state, stream):
+        if self.is_retired or is_blocked_by_collision(self.state, stream):
             return False
         if is_declined(self.state, self.child_domain, stream.domain):
             return False

@@ -15,7 +15,7 @@ from controller.fleet.facts import exists, find_node_home
 from federation.events import aspects
 from federation.events.aspects import ACTUAL_STATE, EXISTENCE, NODE_SPEC, PLACEMENT
 from federation.events.identifiers import Key
-from federation.state.name_collisions import domains_with_collision, is_stranded
+from federation.state.name_collisions import domains_with_collision, is_blocked_by_collision
 from federation.state.state import FederationState
 from federation.sync.name_claims import serves_other_domain
 from federation.writes.domains import DomainDeclaration, declare_domain
@@ -194,7 +194,7 @@ def _check_meanings(state: FederationState) -> None:
             if meant != _name_of(state, domain):
                 _fail(f"{state.controller} has a value of {meant} in {_name_of(state, domain)}")
     for stream in state.blocked:
-        if stream.domain in SHARED_IDS and not is_stranded(state, stream):
+        if stream.domain in SHARED_IDS and not is_blocked_by_collision(state, stream):
             _fail(f"{state.controller} holds back {stream}: {state.streams[stream].waiting_reason}")
 
 

@@ -37,7 +37,7 @@ from controller.rpc.writes import write, write_as_parent
 from controller.scheduling.steady_clock import wall_clock_ms
 from federation.errors import AlreadyExists, InvalidField, NotFound, WrongState
 from federation.events.identifiers import controller_id_for_domain
-from federation.state.moves import is_binding, known_moves
+from federation.state.moves import is_trusted_move, known_moves
 from federation.writes import moves
 from federation.writes.moves import OPEN_PHASES, MovePhase, MoveTrigger
 from federation.writes.placement import common_ancestor
@@ -196,7 +196,9 @@ class MoveService(ServicePart):
 
     def _has_effect(self, move: DomainMove) -> bool:
         """Returns whether a move is neither cancelled nor merely an unverified claim by a downstream controller."""
-        is_verified = is_binding(self._state, move) or self._state.authority.path_of(move.successor)
+        is_verified = is_trusted_move(self._state, move) or self._state.authority.path_of(
+            move.successor
+        )
         return bool(is_verified) and MovePhase(move.phase) != MovePhase.CANCELLED
 
     def _require_admin(self, request: Any, caller: Caller, ancestor: str) -> None:
@@ -225,7 +227,7 @@ class MoveService(ServicePart):
 
         def rank(move: DomainMove) -> tuple[bool, bool]:
             is_authoritative = (
-                is_binding(self._state, move) and MovePhase(move.phase) != MovePhase.CANCELLED
+                is_trusted_move(self._state, move) and MovePhase(move.phase) != MovePhase.CANCELLED
             )
             return is_authoritative and move.source == domain, MovePhase(move.phase) in OPEN_PHASES
 
@@ -276,7 +278,7 @@ class MoveService(ServicePart):
             }
             is_open = MovePhase(other.phase) in OPEN_PHASES and other.domain != other.parent
             is_conflicting = is_open and (shared_domains or other.parent == move.source)
-            if is_conflicting and is_binding(self._state, other):
+            if is_conflicting and is_trusted_move(self._state, other):
                 raise WrongState(
                     f"{other.source} is already being moved under {other.parent} as "
                     f"{other.successor}; wait for that move to finish, or cancel it",

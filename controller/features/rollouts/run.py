@@ -39,7 +39,7 @@ from controller.fleet.rollouts.gates import why_release_changed, why_release_mis
 from controller.fleet.rollouts.runs import DomainRun
 from controller.fleet.rollouts.strategy import aborts_on_failure, disruption_budget
 from federation.events.identifiers import Origin
-from federation.state.name_collisions import domains_with_collision, is_orphaned
+from federation.state.name_collisions import domains_with_collision, is_hidden_by_collision
 from federation.state.state import FederationState
 from souverix.internal.v1.facts_pb2 import RolloutRun
 
@@ -137,7 +137,7 @@ def read_tree_view(
         for name, child_record in children.items()
         if rollout.is_staged
         and not rollout.matches_record(child_record)
-        and not is_orphaned(state, name)
+        and not is_hidden_by_collision(state, name)
     ]
     # A child that has not approved the revision will not report on it.
     views = (

@@ -14,7 +14,11 @@ from controller.fleet.rollouts.runs import DomainRun
 from federation.events.aspects import EXISTENCE, JOB, KEY_GRANT, NODE_SPEC, PLACEMENT
 from federation.events.codec import stream_to_message
 from federation.events.identifiers import Key, Lane, Origin, StreamId
-from federation.state.name_collisions import domains_with_collision, is_declined, is_stranded
+from federation.state.name_collisions import (
+    domains_with_collision,
+    is_blocked_by_collision,
+    is_declined,
+)
 from federation.sync.bundles import BundleChecker, RunStatus, stream_positions
 from federation.sync.child_limits import ChildBudget, DataCategory
 from federation.sync.link_scope import LinkScope
@@ -154,7 +158,7 @@ def test_already_stored_losing_claim_is_not_forwarded(
     sync(b, root)
     sync(a, root)
     assert root.state.blocked
-    assert all(is_stranded(root.state, stream) for stream in root.state.blocked)
+    assert all(is_blocked_by_collision(root.state, stream) for stream in root.state.blocked)
     assert not a.state.blocked
 
 

@@ -8,7 +8,7 @@ from controller.features.attention.conditions import AttentionKind, Condition
 from controller.features.attention.probe import ProbeContext, probe, quantize_extent
 from controller.fleet.attention.rules import AttentionLimits, Severity
 from federation.rules.restrictions import STREAM_SEALED
-from federation.state.name_collisions import is_stranded
+from federation.state.name_collisions import is_blocked_by_collision
 from federation.state.state import FederationState
 from souverix.v1 import attention_pb2
 
@@ -52,7 +52,7 @@ def check_streams(
     for stream, progress in state.streams.items():
         rejected_count = state.evidence.count_undecided(stream)
         is_quarantined = progress.quarantine_reason not in ("", STREAM_SEALED) or rejected_count > 0
-        if not (progress.waiting or is_quarantined) or is_stranded(state, stream):
+        if not (progress.waiting or is_quarantined) or is_blocked_by_collision(state, stream):
             continue
         if stream.domain in state.authority.retired:
             continue
