@@ -158,6 +158,7 @@ class AttentionFeed:
                     await slices.pause(min(time.monotonic() - start_s, MAX_COUNTED_S))
 
     def _longest_wait_s(self) -> float:
+        """Returns the seconds until the next scheduled check, capped at the probe interval."""
         next_ms = min(self._requeued.next_deadline() or math.inf, self._screening.next_due_ms)
         remaining_s = (next_ms - wall_clock_ms()) / 1000 if self.has_caught_up else 0.0
         return min(max(0.0, remaining_s), PROBE_INTERVAL_S)
@@ -221,6 +222,7 @@ class AttentionFeed:
     # Evaluation.
 
     def _evaluate(self, sources: Iterable[str], max_described: int) -> None:
+        """Runs the checks for `sources`, rebuilds the changed attention items, and notifies watchers."""
         now_ms, initial_revision = wall_clock_ms(), self.queue.revision
         while (due_source := self._requeued.pop_due(now_ms)) is not None:
             self._sources.add(due_source)
@@ -246,6 +248,7 @@ class AttentionFeed:
             self._notify()
 
     def _screen(self, now_ms: int) -> None:
+        """Runs the vectorized node checks on the next batch of changed nodes."""
         while self._dirty_subtrees:
             check, roots = self._dirty_subtrees.popitem()
             domains = {
@@ -258,7 +261,7 @@ class AttentionFeed:
         self._screening.run(self._evaluator.context, ROWS_PER_SLICE)
 
     def _evaluate_source(self, source: str) -> tuple[str, CheckResult]:
-        """Evaluates a source against the replicated state. Returns the owning source and the result."""
+        """Runs the check identified by `source`. Returns the key under which to store the result, and the result."""
         # Update the columns first, so that they see the same report as the check. Otherwise, if the next report
         # reverted the change, the columns would see no difference and the check would not rerun.
         if self._nodes.is_dirty(subject := source.partition(":")[2]):
@@ -266,6 +269,7 @@ class AttentionFeed:
         return self._evaluator.evaluate(source)
 
     def _store_result(self, source: str, result: CheckResult) -> None:
+        """Stores a check's conditions in the attention queue, and schedules the next check if one was requested."""
         if result.requeue_at_ms is None:
             self._requeued.drop(source)
         else:
@@ -287,6 +291,7 @@ class AttentionFeed:
         self._changed = asyncio.Event()
 
     def _describe(self, source: str) -> Sequence[Condition]:
+        """Reruns a check to obtain its conditions with their full descriptions."""
         conditions: list[Condition] = []
         with self._sources.attempt(source):
             conditions += self._evaluate_source(source)[1].conditions
@@ -295,7 +300,7 @@ class AttentionFeed:
     # Vulnerabilities and probes.
 
     def _enqueue_vulnerability_changes(self) -> None:
-        """Queues a source for each domain whose vulnerabilities have changed."""
+        """Schedules an attention item update for each domain whose vulnerabilities have changed."""
         signal = next(self._signals.read(VulnerabilitySignal), None)
         if signal is self._vulnerability_signal:
             return
@@ -306,6 +311,7 @@ class AttentionFeed:
         self._sources.add_all(source for source in old | new if old.get(source) != new.get(source))
 
     def _run_probes(self, now_ms: int, *, slow: bool) -> CheckResult:
+        """Runs either the slow or the regular probes, and schedules their next run."""
         self._sources.add(
             "slow probes" if slow else "probes", SLOW_PROBE_INTERVAL_S if slow else PROBE_INTERVAL_S
         )

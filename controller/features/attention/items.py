@@ -49,8 +49,9 @@ class ScoredItem(NamedTuple):
 
 
 class ItemFilter:
-    """The filters of a list or watch request. The constructor raises `InvalidWrite` or `NotFound` if they are
-    invalid.
+    """The filters of a list or watch request.
+
+    The constructor raises `InvalidWrite` or `NotFound` if a filter is invalid.
     """
 
     def __init__(self, replica: Replica, request: Any) -> None:
@@ -67,8 +68,9 @@ class ItemFilter:
         self._min_score: float = request.min_score
 
     async def matching_nodes(self) -> set[str] | None:
-        """Returns the nodes that match the node filter, or None if there is no filter. Propagates `select_nodes`
-        errors.
+        """Returns the nodes that match the node filter, or None if there is no filter.
+
+        Propagates errors from `select_nodes`.
         """
         if not self._request.node_filter:
             return None
@@ -124,7 +126,7 @@ class ItemReader:
         return sorted(selected, key=attrgetter("sort_key"))
 
     def score(self, item: QueueItem, now_ms: int, facts: Facts) -> ScoredItem:
-        """Returns an item with its current score, state and mark."""
+        """Returns an attention item with its current score, state, and acknowledgement or snooze record."""
         mark = facts.winner(mark_key(item))
         path: Sequence[str] = ()
         # Skip the path lookup in the common case that no domain weights are configured.
@@ -196,7 +198,7 @@ def _item_to_message(
 
 
 def mark_key(item: QueueItem) -> Key[attention_pb2.AttentionMark]:
-    """Returns the key under which an item's mark is stored."""
+    """Returns the key of an attention item's mark (its acknowledgement or snooze record)."""
     return Key(item.domain, item_name(item.id), ATTENTION_MARK)
 
 
@@ -206,7 +208,7 @@ def item_name(id_: str) -> str:
 
 
 def item_etag(facts: Facts, item: QueueItem) -> str:
-    """Returns an item's etag, which changes whenever the item is marked."""
+    """Returns an attention item's etag, which changes whenever the item is acknowledged, snoozed or reopened."""
     return compute_resource_etag(
         facts, siblings_by_key(facts, item.domain, item_name(item.id), [ATTENTION_MARK])
     )

@@ -43,7 +43,7 @@ ACTIVE_STATES: Final = (
 
 
 def applies_to(mark: attention_pb2.AttentionMark, item: QueueItem) -> bool:
-    """Returns whether a mark still applies to an item."""
+    """Returns whether an acknowledgement or snooze still applies to an attention item."""
     if mark.state not in ACTIVE_STATES:
         return False
     if mark.severity and item.severity > mark.severity:
@@ -70,7 +70,7 @@ def get_mark_state(
 
 
 def check_mark(state: int, reason: str, snooze_ms: int) -> None:
-    """Validates a request to mark an item. Raises `InvalidWrite` if it is invalid."""
+    """Validates a request to acknowledge, snooze or reopen an item. Raises `InvalidWrite` if it is invalid."""
     if state not in set(MarkState):
         raise InvalidWrite("state is required: acknowledged, snoozed or open", field="state")
     if not reason and state != MarkState.OPEN:
@@ -128,7 +128,7 @@ def new_mark(
 
 
 def build_withdrawal(previous: attention_pb2.AttentionMark) -> attention_pb2.AttentionMark:
-    """Builds a mark that withdraws `previous` after its item has ended, so that it cannot hide a recurrence."""
+    """Builds the record that cancels an ended item's acknowledgement or snooze, so that a recurrence is not hidden."""
     return attention_pb2.AttentionMark(
         state=attention_pb2.ATTENTION_STATE_OPEN,
         reason=CAUSE_ENDED,

@@ -113,7 +113,7 @@ class CheckedNode:
         return write.body(), field_or_effective_ms(self.facts, key, write, time_field)
 
     def requeue_at(self, time_ms: int) -> None:
-        """Schedules another check of the node at `time_ms`, in milliseconds since the epoch, unless that has passed."""
+        """Schedules another check of the node at `time_ms` (Unix milliseconds). Times in the past are ignored."""
         if time_ms > self.now_ms:
             self.requeue_at_ms = min(time_ms, self.requeue_at_ms or time_ms)
 

@@ -50,5 +50,5 @@ def probe(*, leader_only: bool = False, slow: bool = False) -> Callable[[RunProb
 
 
 def quantize_extent(extent: float) -> float:
-    """Rounds down to a power of two, so that small changes do not update the item."""
+    """Rounds a threshold overrun factor down to a power of two, so that small changes do not update the item."""
     return 2.0 ** math.floor(math.log2(extent)) if extent > 1 else 1.0

@@ -30,10 +30,10 @@ from souverix.formatting import counted
 MAX_EXAMPLES = 5
 
 #: Maximum number of ended items retained for resuming watches (about an hour's worth in a busy fleet).
-MAX_ENDED = 4096
+MAX_ENDED_ITEMS = 4096
 
 #: A bucket's heap is rebuilt when its stale entries outnumber its members by more than this margin.
-STALE_ENTRIES = 64
+MAX_STALE_HEAP_ENTRIES = 64
 
 _OFFLINE_KINDS = (NODE_AUTONOMOUS, NODE_DISCONNECTED)
 
@@ -95,7 +95,7 @@ class _Bucket:
     @property
     def severity(self) -> Severity:
         """The highest severity of any member."""
-        return next(s for s in reversed(Severity) if self._severities[s])
+        return next(level for level in reversed(Severity) if self._severities[level])
 
     def group(self) -> None:
         """Marks the bucket as grouped, and saves memory by discarding the conditions that can be recomputed."""
@@ -107,7 +107,7 @@ class _Bucket:
 
     def oldest(self, limit: int) -> list[tuple[int, str]]:
         """Returns the members with the oldest conditions, oldest first."""
-        if self._order is None or len(self._order) > 2 * len(self.members) + STALE_ENTRIES:
+        if self._order is None or len(self._order) > 2 * len(self.members) + MAX_STALE_HEAP_ENTRIES:
             self._order = [(member.since_ms, subject) for subject, member in self.members.items()]
             heapq.heapify(self._order)
         entries: list[tuple[int, str]] = []
@@ -164,9 +164,13 @@ class AttentionQueue:
             since_ms = _resolve_start_ms(condition.cause, condition.since_ms, bucket)
             if since_ms != condition.since_ms:
                 condition = replace(condition, since_ms=since_ms)
-            own_source = source if condition.subject in (source, source.partition(":")[2]) else ""
-            stored = None if own_source and bucket.is_grouped else condition
-            member = _Member(condition.severity, since_ms, stored, own_source, condition.relay)
+            recompute_source = (
+                source if condition.subject in (source, source.partition(":")[2]) else ""
+            )
+            stored_condition = None if recompute_source and bucket.is_grouped else condition
+            member = _Member(
+                condition.severity, since_ms, stored_condition, recompute_source, condition.relay
+            )
             self._add(condition.cause, member)
         if causes:
             self._causes_by_source[source] = causes
@@ -198,6 +202,7 @@ class AttentionQueue:
         self._add(cause, _Member(severity, since_ms, None, source, relay))
 
     def _add(self, cause: Cause, member: _Member) -> None:
+        """Stores a condition. Conditions of nodes behind an offline relay are folded into the relay's item."""
         if member.relay or cause in self._relayed:
             self._drop(cause)
         if member.relay:
@@ -210,6 +215,7 @@ class AttentionQueue:
             self._bucket_for_update(relayed_cause).drop(relayed_cause.subject)
 
     def _drop(self, cause: Cause) -> None:
+        """Removes a condition. If a relay is back online, the offline nodes behind it get their own items again."""
         self._bucket_for_update(cause).drop(cause.subject)
         if (member := self._relayed.pop(cause, None)) is not None:
             key = cause.domain, member.relay
@@ -234,8 +240,9 @@ class AttentionQueue:
         return False
 
     def _causes_behind(self, cause: Cause) -> Collection[Cause]:
-        """Returns the causes of the nodes behind an offline relay, or nothing for other causes. Relays are never
-        nested.
+        """Returns the condition keys of the nodes behind an offline relay.
+
+        The result is empty if `cause` is not about an offline relay. Relays are never nested.
         """
         is_relay = cause.kind in _OFFLINE_KINDS and cause not in self._relayed
         return self._causes_by_relay.get(cause[1:], ()) if is_relay else ()
@@ -343,11 +350,12 @@ class AttentionQueue:
         self.revision += 1
         self._ended.pop(id_, None)
         self._ended[id_] = (self.revision, domain)
-        if len(self._ended) > MAX_ENDED:
+        if len(self._ended) > MAX_ENDED_ITEMS:
             oldest = next(iter(self._ended))
             self.compacted_revision, _ = self._ended.pop(oldest)
 
     def _bucket_for_update(self, cause: Cause) -> _Bucket:
+        """Returns the bucket for a condition's kind and domain, creating it if necessary, and marks it as dirty."""
         bucket_key = cause[:2]
         self._dirty[bucket_key] = None
         bucket = self._buckets.get(bucket_key)
@@ -360,6 +368,7 @@ class AttentionQueue:
         return len(members) > self._group_threshold and bool(bucket_key[0].group_title)
 
     def _build_items(self, bucket_key: tuple[AttentionKind, str]) -> Iterator[QueueItem]:
+        """Yields a single group item for a large bucket, and otherwise one item per condition."""
         bucket = self._buckets[bucket_key]
         if self._is_group(bucket_key):
             bucket.group()
@@ -378,6 +387,7 @@ class AttentionQueue:
                 )
 
     def _severities_behind(self, cause: Cause) -> list[int]:
+        """Returns the severities of the offline nodes behind the relay identified by `cause`."""
         return [
             self._relayed[relayed_cause].severity for relayed_cause in self._causes_behind(cause)
         ]
@@ -435,6 +445,7 @@ def _build_single_item(condition: Condition, relayed_severities: Sequence[int]) 
 def _build_group_item(
     bucket_key: tuple[AttentionKind, str], bucket: _Bucket, relayed_severities: Sequence[int]
 ) -> QueueItem:
+    """Builds one attention item that summarizes all conditions of a kind in a domain."""
     kind, domain = bucket_key
     cause = Cause(kind, domain, f"domains/{domain}")
     oldest = bucket.oldest(MAX_EXAMPLES)

@@ -32,17 +32,17 @@ class MarkCleaner(Reconciler[Key[attention_pb2.AttentionMark]]):
         self._feed = feed
 
     def enqueue_initial(self) -> None:
-        """Queues all existing marks."""
+        """Queues all existing acknowledgements and snoozes."""
         marks = self.state.subjects_in_all_domains("attention")
         self.queue.scan(lambda: (Key(*mark, ATTENTION_MARK) for mark in marks))
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """See `Reconciler.note`."""
+        """Schedules a check of each acknowledgement or snooze that a commit changed."""
         for key in applied.keys_for(ATTENTION_MARK):
             self.queue.add(key, RECHECK_S)
 
     async def reconcile(self, key: Key[attention_pb2.AttentionMark]) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Cancels an acknowledgement or snooze once its problem has been resolved."""
         mark = key.require(self.state)
         kind = KINDS.get(mark.kind)
         if mark.state not in ACTIVE_STATES or kind is None or not kind.from_log:

@@ -140,6 +140,7 @@ class NodeScreener:
     def _put(
         self, check: NodeCheck, members: GroupMembers, rows: Rows, since_ms: Times, severity: Rows
     ) -> None:
+        """Adds a condition to the attention queue for each node in `rows`."""
         domains, prefix = self._columns.values["domain"].values, check.source_prefix
         relays = self._columns.values["relay"].values
         for subject, domain_code, relay_code, node_severity, node_since_ms in zip(
@@ -158,12 +159,14 @@ class NodeScreener:
         self._active_checks[rows] |= _BITS[check]
 
     def _clear(self, check: NodeCheck, rows: Rows) -> None:
+        """Removes a check's conditions for the nodes in `rows`."""
         if len(rows):
             for source in self._sources(check, rows):
                 self._queue.put(source, ())
             self._active_checks[rows] &= _ALL_CHECKS ^ _BITS[check]
 
     def _sources(self, check: NodeCheck, rows: Rows) -> list[str]:
+        """Returns the work queue keys that run `check` on the nodes in `rows`."""
         prefix = check.source_prefix
         return [prefix + subject for subject in self._columns.subjects(rows)]
 
@@ -173,6 +176,7 @@ class NodeScreener:
             self.next_due_ms = min(self.next_due_ms, int(times_ms.min()))
 
     def _grow(self) -> None:
+        """Extends the per-row arrays to cover new rows in the node table."""
         if (missing := len(self._columns) - len(self._pending_checks)) > 0:
             padding = (0, max(missing, int(len(self._pending_checks) * GROWTH_FRACTION)))
             self._pending_checks, self._active_checks = (

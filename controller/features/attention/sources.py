@@ -53,8 +53,9 @@ class SourceEvaluator:
         self.start_slice(0)
 
     def start_slice(self, now_ms: int) -> None:
-        """Starts a time slice at `now_ms`. Policies are cached until the next slice, so the state must not change
-        during it.
+        """Starts a time slice at `now_ms`.
+
+        The state must not change until the next slice starts, because policies are cached.
         """
         self._context = context = self._context._replace(now_ms=now_ms)
         # Use a scan so that checking nodes does not pollute the state cache.
@@ -101,7 +102,10 @@ class SourceEvaluator:
         return (f"{name}/{domain}" for domain in self._domains() for name in _DOMAIN_CHECKS)
 
     def evaluate(self, source: str) -> tuple[str, CheckResult]:
-        """Evaluates a source. Returns the source that owns the conditions (usually `source` itself) and the result."""
+        """Runs the check identified by `source`.
+
+        Returns the key under which to store the result (usually `source` itself), and the result.
+        """
         name, _, target = source.partition("/")
         if name in _NODE_CHECKS_BY_PREFIX:
             return source, self._check_node(f"nodes/{target}", _NODE_CHECKS_BY_PREFIX[name])

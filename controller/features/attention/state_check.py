@@ -52,9 +52,7 @@ def subject_check(collection: str) -> Callable[[CheckSubject], SubjectCheck]:
 
 
 def domain_check(*aspects: Aspect[Any]) -> Callable[[CheckDomain], DomainCheck]:
-    """Declares a check for every domain. It reruns when authority changes or one of the domain's `aspects` is
-    written.
-    """
+    """Declares a per-domain check, which reruns when authority changes or any of `aspects` is written."""
     return lambda evaluate: DomainCheck(aspects, evaluate)
 
 

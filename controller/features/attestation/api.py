@@ -50,7 +50,7 @@ from souverix.v1 import attestation_pb2
 #: Maximum number of rules per policy and allowed values per rule. This is several times the number of kernels and
 #: releases that a fleet runs at once.
 MAX_RULES: Final = 64
-MAX_ALLOWED: Final = 64
+MAX_ALLOWED_VALUES: Final = 64
 
 #: More frequent challenges would add measurement load on every node for little benefit.
 MIN_INTERVAL_MS: Final = 10_000
@@ -70,14 +70,14 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
         check_size(spec, "spec")
         if len(spec.rules) > MAX_RULES:
             raise InvalidField("spec.rules", f"must have at most {MAX_RULES} rules")
-        for number, rule in enumerate(spec.rules):
-            _check_rule(rule, f"spec.rules[{number}]")
+        for index, rule in enumerate(spec.rules):
+            _check_rule(rule, f"spec.rules[{index}]")
         if len(spec.pinned_registers) > MAX_REGISTERS:
             raise InvalidField(
                 "spec.pinned_registers", f"must have at most {MAX_REGISTERS} registers"
             )
-        for number, register in enumerate(spec.pinned_registers):
-            check_register(register, f"spec.pinned_registers[{number}]")
+        for index, register in enumerate(spec.pinned_registers):
+            check_register(register, f"spec.pinned_registers[{index}]")
         _check_durations(spec)
 
     def fill_computed_fields(
@@ -98,11 +98,11 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             require_node_in_domain(context.proposal, subject, domain)
             _write_trigger(context, domain, subject, request.reason)
 
-        def show(facts: Facts, reply: attestation_pb2.AttestNodeResponse) -> None:
+        def fill_reply(facts: Facts, reply: attestation_pb2.AttestNodeResponse) -> None:
             trigger = ATTESTATION_TRIGGER.require(facts, domain, subject)
             reply.trigger_time.CopyFrom(trigger.time)
 
-        return await write(self._replica, request, caller, domain, subject, decide, show)
+        return await write(self._replica, request, caller, domain, subject, decide, fill_reply)
 
     async def accept_measurements(
         self, request: attestation_pb2.AcceptMeasurementsRequest, caller: Caller
@@ -130,8 +130,10 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             registers = {
                 measurement.register: measurement.value for measurement in attestation.registers
             }
-            flagged = [finding.register for finding in attestation.findings if policy.boot_rules]
-            boot_violations = [name for name in flagged if name in (*BOOT_RULES, BOOT_LOG)]
+            failed_registers = [
+                finding.register for finding in attestation.findings if policy.boot_rules
+            ]
+            boot_violations = [name for name in failed_registers if name in (*BOOT_RULES, BOOT_LOG)]
             if violations := boot_violations + find_forbidden_registers(registers, policy):
                 raise WrongState(
                     f"cannot accept {', '.join(violations)} for {subject}: not measured, or not allowed "
@@ -149,11 +151,11 @@ class AttestationService(ResourceMethods[attestation_pb2.AttestationPolicy]):
             context.write(domain, subject, ATTESTATION_BASELINE, message)
             _write_trigger(context, domain, subject, "measurements were accepted")
 
-        def show(facts: Facts, reply: attestation_pb2.AcceptMeasurementsResponse) -> None:
+        def fill_reply(facts: Facts, reply: attestation_pb2.AcceptMeasurementsResponse) -> None:
             now_ms = current_freshness(self._replica).now_ms
             reply.attestation.CopyFrom(_attestation_message(facts, subject, domain, now_ms))
 
-        return await write(self._replica, request, caller, domain, subject, decide, show)
+        return await write(self._replica, request, caller, domain, subject, decide, fill_reply)
 
     async def get_attestation(
         self, request: attestation_pb2.GetAttestationRequest, caller: Caller
@@ -233,10 +235,10 @@ def _check_rule(rule: attestation_pb2.RegisterRule, field: str) -> None:
     if rule.register in BOOT_RULES:
         if rule.allowed:
             raise InvalidField(f"{field}.allowed", f"must be empty: {rule.register} is a boot rule")
-    elif not 1 <= len(rule.allowed) <= MAX_ALLOWED:
-        raise InvalidField(f"{field}.allowed", f"must have 1 to {MAX_ALLOWED} values")
-    for number, value in enumerate(rule.allowed):
-        check_digest(value, f"{field}.allowed[{number}]")
+    elif not 1 <= len(rule.allowed) <= MAX_ALLOWED_VALUES:
+        raise InvalidField(f"{field}.allowed", f"must have 1 to {MAX_ALLOWED_VALUES} values")
+    for index, value in enumerate(rule.allowed):
+        check_digest(value, f"{field}.allowed[{index}]")
 
 
 def check_register(register: str, field: str) -> None:

@@ -33,7 +33,7 @@ from souverix.v1 import audit_pb2, stream_pb2
 
 #: Maximum number of entries scanned per page. A selective filter may therefore return a short page with a next-page
 #: token.
-MAX_SCANNED = 20_000
+MAX_SCANNED_ENTRIES = 20_000
 
 #: Maximum number of commits read from the log per page, which keeps a page of old entries well under a second.
 MAX_COMMITS_PER_PAGE = 256
@@ -68,9 +68,9 @@ class AuditService(ServicePart):
 
         Raises `NotFound` on the last page if the resource filter matched neither a resource nor an entry.
         """
-        covers = domain_filter(self._replica, request)
+        is_domain_in_scope = domain_filter(self._replica, request)
         page = parse_page(request)
-        reader = AuditReader(self._replica, covers)
+        reader = AuditReader(self._replica, is_domain_in_scope)
         response = audit_pb2.ListAuditEntriesResponse()
         scanned, slice_end_s = 0, time.monotonic() + LIST_SLICE_S
         budget = PageBudget()
@@ -86,13 +86,13 @@ class AuditService(ServicePart):
                 matched_entry = (
                     entry if entry is not None and query.matches_ignoring_time(entry) else None
                 )
-                is_full = (
+                is_page_full = (
                     len(response.entries) == page.size
-                    or scanned == MAX_SCANNED
+                    or scanned == MAX_SCANNED_ENTRIES
                     or reader.commits_read > MAX_COMMITS_PER_PAGE
                     or (matched_entry is not None and not budget.try_add(matched_entry))
                 )
-                if is_full and scanned and last_cursor is not None:
+                if is_page_full and scanned and last_cursor is not None:
                     prefix = "" if query.is_name_known else _NAME_UNKNOWN
                     response.next_page_token = page.token(prefix + last_cursor.encode())
                     return response
@@ -109,10 +109,8 @@ class AuditService(ServicePart):
     async def watch_audit_entries(
         self, request: audit_pb2.WatchAuditEntriesRequest, caller: Caller
     ) -> AsyncIterator[audit_pb2.WatchAuditEntriesResponse]:
-        """Streams new audit entries, starting from the resume token if given, until the stream reaches its
-        maximum age.
-        """
-        covers = domain_filter(self._replica, request)
+        """Streams new audit entries until the stream reaches its maximum age, honouring the resume token if set."""
+        is_domain_in_scope = domain_filter(self._replica, request)
         replica = self._replica
         query = AuditQuery(self._state, request, replica.authorizer.visibility_for(caller))
         query.require_known_name()
@@ -121,7 +119,7 @@ class AuditService(ServicePart):
             token = tokens.safe_token()
             if request.resume_token:
                 applied_offset = fully_applied_offset(replica.state, (Lane.AUDIT,))
-                reader = AuditReader(replica, covers)
+                reader = AuditReader(replica, is_domain_in_scope)
                 start_offset = tokens.decode(request.resume_token)
                 async with aclosing(reader.entries_since(start_offset)) as entries:
                     async for offset, entry in entries:
@@ -133,13 +131,13 @@ class AuditService(ServicePart):
                                 resume_token=tokens.encode(min(applied_offset, offset)),
                             )
             yield audit_pb2.WatchAuditEntriesResponse(bookmark=True, resume_token=token)
-            async for response in self._follow(covers, tokens, token, subscription):
+            async for response in self._follow(is_domain_in_scope, tokens, token, subscription):
                 if response.bookmark or query.matches(response.changed):
                     yield response
 
     async def _follow(
         self,
-        covers: Callable[[str], bool],
+        is_domain_in_scope: Callable[[str], bool],
         tokens: ResumeTokens,
         token: str,
         subscription: Subscription,
@@ -151,7 +149,7 @@ class AuditService(ServicePart):
             applied = await subscription.next(max(0.0, min(next_bookmark_s, deadline_s) - now()))
             if applied is not None:
                 previous_token, token = token, tokens.safe_token(applied.offset + 1)
-                items = [item for item in applied.audits if covers(item.stream.domain)]
+                items = [item for item in applied.audits if is_domain_in_scope(item.stream.domain)]
                 for offset_from_last, item in enumerate(items, 1 - len(items)):
                     entry = to_audit_entry(item.stream, item.write.sequence, item.write.event())
                     yield audit_pb2.WatchAuditEntriesResponse(
@@ -175,19 +173,21 @@ class AuditService(ServicePart):
                 f"too many concurrent audit verifications (limit {MAX_VERIFICATIONS}); retry later",
                 retry_after_ms=10_000,
             )
-        covers = domain_filter(self._replica, request)
+        is_domain_in_scope = domain_filter(self._replica, request)
         self._running_verifications += 1
         try:
-            async for response in self._verify(request, covers):
+            async for response in self._verify(request, is_domain_in_scope):
                 yield response
         finally:
             self._running_verifications -= 1
 
     async def _verify(
-        self, request: audit_pb2.VerifyAuditRequest, covers: Callable[[str], bool]
+        self, request: audit_pb2.VerifyAuditRequest, is_domain_in_scope: Callable[[str], bool]
     ) -> AsyncIterator[audit_pb2.VerifyAuditResponse]:
         def is_wanted(stream: StreamId) -> bool:
-            return (request.all_lanes or stream.lane is Lane.AUDIT) and (covers(stream.domain))
+            return (request.all_lanes or stream.lane is Lane.AUDIT) and (
+                is_domain_in_scope(stream.domain)
+            )
 
         replica, state, config = self._replica, self._state, self._replica.config.controller
         origins = [
@@ -206,20 +206,23 @@ class AuditService(ServicePart):
             yield audit_pb2.VerifyAuditResponse(stream=verdict)
         if verification.log_error:
             # An error in the log itself affects all streams, so report it as a separate verdict.
-            log = stream_pb2.StreamId(
+            log_stream_id = stream_pb2.StreamId(
                 domain=config.domain, controller=config.id, incarnation=replica.incarnation
             )
             yield audit_pb2.VerifyAuditResponse(
                 stream=audit_pb2.StreamVerdict(
-                    stream=log, events=verification.next_offset, error=verification.log_error
+                    stream=log_stream_id,
+                    events=verification.next_offset,
+                    error=verification.log_error,
                 )
             )
         yield audit_pb2.VerifyAuditResponse(
             summary=audit_pb2.VerifySummary(
                 streams=len(verdicts),
-                events=sum(v.events for v in verdicts),
-                corrupt_streams=sum(bool(v.error) for v in verdicts) + bool(verification.log_error),
-                incomplete_streams=sum(v.HasField("gap") for v in verdicts),
+                events=sum(result.events for result in verdicts),
+                corrupt_streams=sum(bool(result.error) for result in verdicts)
+                + bool(verification.log_error),
+                incomplete_streams=sum(result.HasField("gap") for result in verdicts),
                 head_hash=(verification.log_hash or b"").hex(),
             )
         )

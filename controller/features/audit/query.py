@@ -24,11 +24,7 @@ _COLLECTIONS: Final = {method.options.write.collection for method in DECLARED} |
 
 
 class AuditQuery:
-    """The filters of an audit request.
-
-    `sees` returns whether the caller may read a domain. The constructor raises `InvalidField` if the time range is
-    empty.
-    """
+    """The filters of an audit request. The constructor raises `InvalidField` if the time range is empty."""
 
     def __init__(
         self,
@@ -93,6 +89,7 @@ class AuditQuery:
         return name in self._matching_resources or matches_resource_name(name, self._requested_name)
 
     def _matches_resource(self, entry: audit_pb2.AuditEntry) -> bool:
+        """Returns whether an entry concerns the requested resource, and drops unrelated changes from a batch entry."""
         record = entry.record
         if self._matches_name(record.resource):
             return True

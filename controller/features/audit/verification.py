@@ -152,6 +152,7 @@ class LogVerification:
     def _check_run(
         self, stream: StreamId, check: _StreamCheck, run: event_pb2.Run, offset: int
     ) -> None:
+        """Verifies the sequence numbers, hash chain and signature of a signed run of events."""
         last_sequence = run.first_sequence + len(run.events) - 1
         location = f"events {run.first_sequence} to {last_sequence} (commit {offset})"
         if run.first_sequence != check.sequence + 1:
@@ -176,6 +177,7 @@ class LogVerification:
         check.seals += 1
 
     def _find_seal_error(self, stream: StreamId, seal: event_pb2.Seal) -> str:
+        """Returns why an event run's signature is invalid, or an empty string if it is valid."""
         controller = stream.origin.controller
         key = self._state.keys.public_key(controller, seal.key_id)
         if controller == self._state.controller and seal.key_id == self._signer.key_id:

@@ -144,6 +144,7 @@ class BackupBuilder:
                 yield stream.update(b"")
 
     async def _archive_chunks(self) -> AsyncGenerator[bytes, None]:
+        """Yields the unencrypted archive: configuration files, log segments, blobs and payloads."""
         writer, sources = self.writer, self._sources
         yield writer.start()
         for setting, data in self._files.items():

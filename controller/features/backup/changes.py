@@ -61,8 +61,9 @@ class UnsavedChanges:
 
     @contextmanager
     def saving(self) -> Iterator[None]:
-        """Marks existing changes as saved if the enclosed backup succeeds. Changes made during the backup stay
-        unsaved.
+        """Marks existing changes as saved if the enclosed backup succeeds.
+
+        Changes made during the backup remain unsaved.
         """
         since_s, self._since_s = self._since_s, None
         try:
@@ -73,6 +74,7 @@ class UnsavedChanges:
             raise
 
     def _change_times_ms(self) -> Iterator[int]:
+        """Yields the times of key and membership changes in this controller's subtree."""
         state = self._replica.state
         if self._backups_have_keys:
             yield self._replica.keys.store.shared.version

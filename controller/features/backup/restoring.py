@@ -157,7 +157,7 @@ async def restore_content(reader: BackupReader, config: ControllerConfig) -> Non
 
 
 def _remove_foreign_witness(data_dir: Path, restored: Head) -> None:
-    """Removes a witness file left by a different log, which would prevent the controller from starting."""
+    """Removes the witness file (the last known log head) if it is from a different log, as it would block startup."""
     file = get_witness_file(data_dir)
     witness = file.load()
     if witness is not None and witness.head.nonce != restored.nonce:
@@ -211,10 +211,10 @@ class _BackupExtractor:
         if stored_payload is not None and stored_payload.area != PARTIAL:
             return
         self._payloads.delete(digest)
-        with closing(self._payloads.open_partial(digest)) as draft:
+        with closing(self._payloads.open_partial(digest)) as partial_file:
             for chunk in member.chunks:
-                draft.append(chunk, member.size)
-            self._payloads.finish(draft, RETAINED)
+                partial_file.append(chunk, member.size)
+            self._payloads.finish(partial_file, RETAINED)
 
     def _put_file(self, destination: ReferencedFile, data: bytes) -> None:
         if destination.path.exists():

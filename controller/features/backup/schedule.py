@@ -124,9 +124,11 @@ class BackupSchedule:
                 self.status = BackupSignal(newest_s, self._interval_s, problem)
                 await self._attempt(await self._wait_until_due(newest_s))
 
-    async def _wait_until_due(self, newest_s: float | None) -> _BackupSeries:
-        """Waits until a backup is due and returns its series. `newest_s` is the time of the last scheduled backup."""
-        wait_s = newest_s + self._interval_s - time.time() if newest_s is not None else 0.0
+    async def _wait_until_due(self, last_backup_s: float | None) -> _BackupSeries:
+        """Waits until a backup is due and returns its series. `last_backup_s` is the time of the last scheduled backup."""
+        wait_s = (
+            last_backup_s + self._interval_s - time.time() if last_backup_s is not None else 0.0
+        )
         scheduled_s = max(time.monotonic() + wait_s, self._scheduled.not_before_s)
         with suppress(TimeoutError):
             async with asyncio.timeout(scheduled_s - time.monotonic()):
@@ -205,9 +207,7 @@ class BackupSchedule:
         return path.stat().st_size
 
     def _delete_oldest(self, series: _BackupSeries) -> None:
-        """Deletes backups beyond the retention limit. Future-dated backups, created under a wrong clock, are deleted
-        first.
-        """
+        """Deletes backups beyond the retention limit, starting with any that a wrong clock dated in the future."""
         current_stem = self._prefix + utc_now().strftime(TIME_FORMAT) + series.tag
         backups = sorted(
             self._list_tested(series), key=lambda path: path.name.partition(".")[0] <= current_stem
@@ -248,9 +248,7 @@ class BackupSchedule:
             raise BackupFailed(f"{path} cannot be restored: {error}") from error
 
     def _list_files(self, series: _BackupSeries, suffix: str = "") -> list[Path]:
-        """Lists the files in a series. The pattern excludes other replicas' backups, even if their IDs share a
-        prefix.
-        """
+        """Lists this replica's backup files in a series, excluding replicas whose IDs merely share a prefix."""
         pattern = f"{self._prefix}????????T??????Z{series.tag}.tar*{suffix}"
         return list(self._directory.glob(pattern))
 
@@ -262,9 +260,7 @@ class BackupSchedule:
         )
 
     def _latest_backup_time_s(self, series: _BackupSeries) -> float | None:
-        """Returns the start time of the latest tested backup, in seconds since the epoch. Ignores
-        future-dated files.
-        """
+        """Returns the start time of the latest tested backup in Unix seconds, ignoring future-dated files."""
         now_s = utc_now().timestamp()
         for path in reversed(self._list_tested(series)):
             with suppress(ValueError):

@@ -82,14 +82,14 @@ class CommandService(ServicePart):
         subject = command_subject(command_id)
         is_visible = self._replica.authorizer.visibility_for(caller)
         existing_targets = {
-            domain: tuple(part.body().nodes)
-            for domain, part in command_facts(self._state, command_id)
+            domain: tuple(command_write.body().nodes)
+            for domain, command_write in command_facts(self._state, command_id)
             if is_visible(domain)
         }
         nodes_by_domain = existing_targets or await self._resolve_targets(request.targets)
         now_ms = wall_clock_ms()
         forecaster = DeliveryForecaster(self._replica, now_ms)
-        latest_ms = max(
+        latest_delivery_ms = max(
             forecaster.latest_delivery_ms(*domain_nodes, request.semantics)
             for domain_nodes in nodes_by_domain.items()
         )
@@ -100,7 +100,7 @@ class CommandService(ServicePart):
             self._replica.config.controller.id,
             now_ms,
             caller.traceparent,
-            max(0, latest_ms - now_ms),
+            max(0, latest_delivery_ms - now_ms),
         )
 
         def decide(context: WriteContext) -> None:
@@ -156,10 +156,10 @@ class CommandService(ServicePart):
         if not command.deliveries.pending:
             return
         forecaster = DeliveryForecaster(self._replica, command.issue_time.ToMilliseconds())
-        for domain, part in command_facts(self._state, command.id):
+        for domain, command_write in command_facts(self._state, command.id):
             pending_nodes = [
                 node
-                for node in (part.body().nodes if is_visible(domain) else ())
+                for node in (command_write.body().nodes if is_visible(domain) else ())
                 if get_delivery_state(
                     self._state, delivery_key(DeliveryTarget(domain, command.id, node))
                 )
@@ -290,9 +290,9 @@ class CommandService(ServicePart):
         view = _DeliveryView(self._state, command_id)
         watch = Watch(self._state, replica.changes, view, request, replica.log_nonce)
         has_sent_initial = False
-        async with aclosing(watch.events(request.resume_token)) as steps:
-            async for step in steps:
-                reply = to_watch_response(step, command_pb2.WatchDeliveriesResponse)
+        async with aclosing(watch.events(request.resume_token)) as events:
+            async for event in events:
+                reply = to_watch_response(event, command_pb2.WatchDeliveriesResponse)
                 if has_logs:
                     await self._audit_log_reads(caller, request, [reply.changed])
                 reply.awaits_late_results = (
@@ -300,7 +300,7 @@ class CommandService(ServicePart):
                     and wall_clock_ms() < command.expire_time.ToMilliseconds()
                 )
                 yield reply
-                has_sent_initial = has_sent_initial or not step.item
+                has_sent_initial = has_sent_initial or not event.item
                 is_done = len(view.finished) >= target_count and not reply.awaits_late_results
                 if has_sent_initial and is_done:
                     return
@@ -432,10 +432,10 @@ class _DeliveryView:
 def _require_command(
     facts: Facts,
     command_id: str,
-    also_in: Iterable[str] = (),
+    extra_domains: Iterable[str] = (),
     is_visible: DomainVisibility = is_always_visible,
 ) -> command_pb2.Command:
-    command = build_command_view(facts, command_id, also_in, is_visible)
+    command = build_command_view(facts, command_id, extra_domains, is_visible)
     if command is None:
         raise _not_found_error(command_id)
     return command

@@ -70,8 +70,9 @@ class DeliveryForecaster:
     def predict_waits(
         self, domain: str, nodes: Sequence[str], expire_ms: int
     ) -> Iterator[command_pb2.CommandWait]:
-        """Yields one entry per cause of delay. Nodes that the command will not reach before `expire_ms` are listed
-        separately.
+        """Yields one entry per cause of delivery delay.
+
+        Nodes that the command will not reach before `expire_ms` are listed separately.
         """
         schedules = self._freshness.schedules(domain)
         if nodes and self._freshness.unexpectedly_unreachable([domain]):
@@ -99,8 +100,9 @@ class DeliveryForecaster:
             )
 
     def _predict_arrivals(self, domain: str, nodes: Sequence[str]) -> Iterator[_Arrival]:
-        """Yields the arrivals that depend on a schedule. Other nodes receive the command immediately or at an unknown
-        time.
+        """Yields the predicted delivery times for nodes that depend on a connection or sync schedule.
+
+        All other nodes receive the command either immediately or at an unpredictable time.
         """
         schedules, time_ms = self._freshness.schedules(domain), self._issue_ms
         for schedule in schedules:

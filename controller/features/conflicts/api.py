@@ -65,14 +65,16 @@ class ConflictService(ServicePart):
         self, request: conflict_pb2.ListConflictsRequest, caller: Caller
     ) -> conflict_pb2.ListConflictsResponse:
         """Returns a page of recorded conflicts, newest first. Supports point-in-time queries with `as_of_time`."""
-        covers = _conflict_domain_filter(self._replica, request)
+        is_domain_in_scope = _conflict_domain_filter(self._replica, request)
         facts: Facts = self._state
         if request.HasField("as_of_time"):
-            facts = await conflicts_at(self._replica, covers, parse_as_of_time_ms(request))
+            facts = await conflicts_at(
+                self._replica, is_domain_in_scope, parse_as_of_time_ms(request)
+            )
         newest_first = sorted(
             f"{END_OF_TIME - write.stamp:017x}/{conflict_id}"
             for conflict_id, (key, write) in get_conflict_ledger(facts).recorded.items()
-            if covers(key.domain)
+            if is_domain_in_scope(key.domain)
             and (not request.states or _get_conflict_state(facts, conflict_id) in request.states)
         )
         return paginate(
@@ -94,13 +96,13 @@ class ConflictService(ServicePart):
     async def watch_conflicts(
         self, request: conflict_pb2.WatchConflictsRequest, caller: Caller
     ) -> AsyncIterator[conflict_pb2.WatchConflictsResponse]:
-        """Yields the open conflicts, or those recorded or resolved since the token, and then every change."""
-        covers = _conflict_domain_filter(self._replica, request)
+        """Streams the open conflicts, followed by changes. A resumed watch starts with the changes since its token."""
+        is_domain_in_scope = _conflict_domain_filter(self._replica, request)
         replica = self._replica
-        view = _ConflictView(replica.state, covers, resumes=bool(request.resume_token))
+        view = _ConflictView(replica.state, is_domain_in_scope, resumes=bool(request.resume_token))
         watch = Watch(replica.state, replica.changes, view, request, replica.log_nonce)
-        async for step in watch.events(request.resume_token):
-            yield to_watch_response(step, conflict_pb2.WatchConflictsResponse)
+        async for event in watch.events(request.resume_token):
+            yield to_watch_response(event, conflict_pb2.WatchConflictsResponse)
 
     async def restore_conflict_value(
         self, request: conflict_pb2.RestoreConflictValueRequest, caller: Caller
@@ -224,7 +226,7 @@ class ConflictService(ServicePart):
 
 
 def _write_resolution(context: WriteContext, key: Key, body: Any) -> None:
-    """Writes the value that resolves a conflict, with new pins if it changes which policies select a node."""
+    """Writes the value that resolves a conflict, and reassigns the node if different policies now select it."""
     if key.aspect in (NODE_SPEC, DESIRED_STATE):
         with reassign_on_change(
             context.proposal, key.domain, key.subject, context.principal, context.unconfirmed
@@ -235,12 +237,15 @@ def _write_resolution(context: WriteContext, key: Key, body: Any) -> None:
 
 
 def _conflict_domain_filter(replica: Replica, request: Any) -> Callable[[str], bool]:
-    """Like `domain_filter`, but excludes retired domains unless requested, because their conflicts cannot be
-    resolved.
+    """Returns a predicate for the domains in a request's scope.
+
+    Retired domains are excluded unless requested, because their conflicts cannot be resolved.
     """
-    covers, retired = domain_filter(replica, request), replica.state.authority.retired
+    is_domain_in_scope, retired = domain_filter(replica, request), replica.state.authority.retired
     requested_domains = {request.domain, *retired_since(replica.state, request)}
-    return lambda domain: covers(domain) and (domain not in retired or domain in requested_domains)
+    return lambda domain: (
+        is_domain_in_scope(domain) and (domain not in retired or domain in requested_domains)
+    )
 
 
 class _ConflictView:
@@ -255,8 +260,9 @@ class _ConflictView:
         self._sent_open_conflicts: dict[Key, str] = {}
 
     def items(self) -> Iterable[str]:
-        """Returns the IDs of open conflicts. A resumed watch also gets resolved conflicts, whose resolution it may have
-        missed.
+        """Returns the IDs of open conflicts.
+
+        A resumed watch also includes resolved conflicts, because the client may have missed their resolution.
         """
         ledger = self._state.conflicts
         if self._resumes:
@@ -310,11 +316,11 @@ def _get_conflict_state(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict
 def build_conflict_message(facts: Facts, conflict_id: str) -> conflict_pb2.Conflict:
     """Builds the API message for a recorded conflict."""
     key, write = get_conflict_ledger(facts).recorded[conflict_id]
-    has_own_name = key.subject.startswith(("nodes/", "domains/"))
+    is_globally_named = key.subject.startswith(("nodes/", "domains/"))
     conflict = conflict_pb2.Conflict(
         name=f"conflicts/{conflict_id}",
         domain=key.domain,
-        resource=key.subject if has_own_name else f"domains/{key.domain}/{key.subject}",
+        resource=key.subject if is_globally_named else f"domains/{key.domain}/{key.subject}",
         aspect=key.aspect,
         state=_get_conflict_state(facts, conflict_id),
         record_time=timestamp(hlc_to_ms(write.stamp)),

@@ -63,7 +63,7 @@ from souverix.v1 import conflict_pb2
 MAX_SIDES: Final = 16
 
 #: Maximum number of changes listed for one value, and of overlapping fields.
-MAX_LISTED: Final = 100
+MAX_LISTED_CHANGES: Final = 100
 
 #: Validators for the aspects whose fields can all be merged. In other aspects only labels are merged: for example, one
 #: side's role combined with the other side's members would grant access that nobody approved.
@@ -122,7 +122,8 @@ async def compare_conflict(replica: Replica, conflict_id: str) -> ComparisonResu
         document, overlaps = await _merge_sides(history, sides)
         if overlaps:
             fields = [
-                _format_field_path(key.aspect, path) for path in sorted(overlaps)[:MAX_LISTED]
+                _format_field_path(key.aspect, path)
+                for path in sorted(overlaps)[:MAX_LISTED_CHANGES]
             ]
             message.overlapping_fields.extend(fields)
             raise _MergeBlocked(f"the changes overlap in {truncate_value(', '.join(fields))}")
@@ -228,9 +229,7 @@ async def _describe_resolution(
 
 
 def _to_document(value: Any) -> Document:
-    """Converts a value to a document of its user-editable fields. Raises `_MergeBlocked` if the conversion would lose
-    fields.
-    """
+    """Converts a value to a dict of its user-editable fields. Raises `_MergeBlocked` if fields would be lost."""
     document = MessageToDict(value, preserving_proto_field_name=True)
     if ParseDict(document, type(value)()) != value:
         raise _MergeBlocked("a value has fields that this controller version does not support")
@@ -269,7 +268,7 @@ def _build_diff(aspect: Aspect, base: Any, value: Any) -> conflict_pb2.ConflictD
         for change in changes_between(aspect, base, value)
         if change[0] != f"{aspect}.config_hash"
     )
-    for field, old, new in islice(changes, MAX_LISTED):
+    for field, old, new in islice(changes, MAX_LISTED_CHANGES):
         diff.changes.add(field=field, old_value=old, new_value=new)
     diff.omitted_change_count = sum(1 for _ in changes)
     return diff

@@ -21,7 +21,7 @@ from typing import Any
 from controller.auth.caller import Caller
 from controller.auth.scope import UNKNOWN_DOMAIN
 from controller.features.domains.authority_claims import find_authority_claims
-from controller.features.domains.governance import check_unused, draft_retirement, write_domain
+from controller.features.domains.governance import check_unused, write_domain, write_retirement
 from controller.features.domains.lag_api import find_serving_controller, to_lag_message
 from controller.features.domains.lag_history import Lag
 from controller.features.domains.lag_recorder import LagRecorder
@@ -126,11 +126,11 @@ class DomainReader:
 
     def derived_status(self, domain: str) -> tuple[object, ...]:
         """Returns the summaries and reachability of a domain, which change without any write to the domain."""
-        sums = self.summaries and (
+        node_summaries = self.summaries and (
             self.summaries.for_domain(domain),
             self.summaries.for_cluster(domain),
         )
-        return sums, self.freshness.is_reachable(domain)
+        return node_summaries, self.freshness.is_reachable(domain)
 
 
 class DomainView:
@@ -190,18 +190,19 @@ def domains_in_scope(state: FederationState, request: Any) -> list[str]:
     Raises `InvalidWrite` or `NotFound` if the requested domain is invalid or unknown.
     """
     table = state.authority
-    lists_retired = getattr(request, "retired", False)
-    retired = list(table.retired) if lists_retired else retired_since(state, request)
+    retired_only = getattr(request, "retired", False)
+    retired = list(table.retired) if retired_only else retired_since(state, request)
     if request.domain and request.domain not in retired:
         check_domain(state, check_id(request.domain, "domain"))
-    candidates = retired if lists_retired else [*table.records, *retired]
+    candidates = retired if retired_only else [*table.records, *retired]
     domains = (domain for domain in candidates if is_in_scope(state, request, domain))
     return sorted(domains, key=lambda domain: tree_sort_key(state, domain))
 
 
 def is_in_scope(state: FederationState, request: Any, domain: str) -> bool:
-    """Returns whether a request covers a domain. Without `include_subtree`, the scope is one domain and its
-    children.
+    """Returns whether a domain is in a request's scope.
+
+    Without `include_subtree`, the scope is the requested domain and its direct children.
     """
     root = request.domain
     if not root or request.include_subtree:
@@ -273,9 +274,10 @@ class DomainMethods(ServicePart):
         if request.drifting_first:
             if reader.summaries is None:
                 raise InvalidField("drifting_first", "requires the SUMMARY view")
-            shares = map(reader.summaries.drifting_fraction, known_domains)
+            drift_fractions = map(reader.summaries.drifting_fraction, known_domains)
             sort_keys = sorted(
-                f"{1 - share:.9f}\0{key}" for share, key in zip(shares, sort_keys, strict=True)
+                f"{1 - fraction:.9f}\0{key}"
+                for fraction, key in zip(drift_fractions, sort_keys, strict=True)
             )
         member_domains = reader.summaries.cluster_domains.values() if reader.summaries else ()
         as_of = reader.freshness.oldest_as_of(set(known_domains).union(*member_domains))
@@ -299,10 +301,10 @@ class DomainMethods(ServicePart):
         view = DomainView(state, request, read)
         await view.refresh()
         watch = Watch(state, replica.changes, view, request, replica.log_nonce, view.refresh)
-        async for step in watch.events(request.resume_token):
-            reply = to_watch_response(step, domain_pb2.WatchDomainsResponse)
+        async for event in watch.events(request.resume_token):
+            reply = to_watch_response(event, domain_pb2.WatchDomainsResponse)
             if reply.deleted:
-                reply.deleted = f"domains/{step.item}"
+                reply.deleted = f"domains/{event.item}"
             yield reply
 
     async def create_domain(
@@ -395,7 +397,7 @@ class DomainMethods(ServicePart):
             context.write(domain, f"domains/{domain}", EXISTENCE, tombstone)
             if record is not None and record.controller:
                 check_unused(self._replica, domain)
-                draft_retirement(context, domain, request.reason or "deleted")
+                write_retirement(context, domain, request.reason or "deleted")
 
         return await write_domain(self._replica, request, caller, domain, decide, parent)
 
@@ -436,8 +438,8 @@ class DomainMethods(ServicePart):
     ) -> DomainReader:
         """Returns a reader for `domains` at the request's `as_of_time`, or at the current time if that is unset."""
         replica, is_visible = self._replica, self._replica.authorizer.visibility_for(caller)
-        is_basic = request.view != domain_pb2.DOMAIN_VIEW_SUMMARY
-        if is_basic and getattr(request, "node_filter", ""):
+        is_basic_view = request.view != domain_pb2.DOMAIN_VIEW_SUMMARY
+        if is_basic_view and getattr(request, "node_filter", ""):
             raise InvalidField("node_filter", "requires the SUMMARY view")
         if is_historical_request(request):
             time_ms = parse_as_of_time_ms(request)
@@ -445,11 +447,11 @@ class DomainMethods(ServicePart):
             freshness = freshness_at(replica, facts, time_ms)
             historical_summaries = (
                 None
-                if is_basic
+                if is_basic_view
                 else await self._summaries.build_historical(request, domains, is_visible, freshness)
             )
             return DomainReader(facts, freshness, historical_summaries)
-        if is_basic:
+        if is_basic_view:
             return DomainReader(self._state, current_freshness(replica), None)
         summaries = await self._summaries.build_current(request, domains, is_visible)
         lags, baselines = self._lags.latest, self._counts.baselines
@@ -457,8 +459,9 @@ class DomainMethods(ServicePart):
 
 
 def _require_own_controller(spec: domain_pb2.DomainSpec, controller: str) -> None:
-    """Raises `InvalidField` if a domain without its own controller restricts data, which is already stored
-    outside it.
+    """Raises `InvalidField` if the spec restricts data but the domain has no controller of its own.
+
+    The data of such a domain is already stored outside the domain.
     """
     if spec.restricted_data and not controller:
         raise InvalidField(

@@ -32,7 +32,7 @@ class AvailabilityTally:
     outages: int = 0
 
     def add_unknown(self, since_ms: int) -> None:
-        """Counts the not yet counted time after `since_ms` as unknown."""
+        """Adds the remaining interval after `since_ms` to the time with unknown availability."""
         start_ms, end_ms = self._consume(since_ms)
         self.unknown_ms += end_ms - start_ms
 

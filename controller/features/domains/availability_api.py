@@ -151,8 +151,8 @@ class _AvailabilityReport:
         yield availability_pb2.ReportAvailabilityResponse(summary=summary)
 
     async def _read_outages(self, domain: str) -> list[tuple[int, int]]:
-        """Returns the (start, end) intervals of the outages of a domain's controller, back to the start of the
-        period.
+        """Returns the (start, end) intervals in which a domain's controller was down, back to the report's
+        start time.
         """
         controllers = controller_chain(self._state.authority, domain)
         key = outage_key(*controllers[-1]) if controllers else None
@@ -168,10 +168,10 @@ class _AvailabilityReport:
             if start_ms <= self._start_ms or not predecessors:
                 return outages
             ref = predecessors[0]
-            historical = await self._reader.read_event(ref)
-            if historical is None:
+            stored_event = await self._reader.read_event(ref)
+            if stored_event is None:
                 return outages
-            event = historical.event
+            event = stored_event.event
 
     def _start_tallies(self, subjects: Sequence[tuple[str, str]]) -> None:
         """Starts a tally for each node from its current state, and queues the preceding event."""
@@ -195,9 +195,9 @@ class _AvailabilityReport:
     async def _read_queued_events(self) -> None:
         for _ in range(min(SLICE_SIZE, len(self._event_heap))):
             _, ref = heapq.heappop(self._event_heap)
-            historical = await self._reader.read_event(ref)
-            if historical is not None:
-                self._add_transition(ref, historical.event)
+            stored_event = await self._reader.read_event(ref)
+            if stored_event is not None:
+                self._add_transition(ref, stored_event.event)
             else:
                 self._finish_node(ref.key.subject, is_missing=True)
 
@@ -222,6 +222,7 @@ class _AvailabilityReport:
             self._finish_node(subject, is_missing=bool(predecessors))
 
     def _finish_node(self, subject: str, *, is_missing: bool = False) -> None:
+        """Finalizes a node's uptime. If earlier events are missing, the rest of the period is counted as unknown."""
         domain, tally = self._tallies.pop(subject)
         if is_missing:
             tally.add_unknown(self._start_ms)

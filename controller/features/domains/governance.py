@@ -114,7 +114,7 @@ class DomainGovernance(ServicePart):
                 )
             if not request.force:
                 check_unused(self._replica, domain)
-            draft_retirement(context, domain, request.reason)
+            write_retirement(context, domain, request.reason)
 
         # The parent of a retired domain may be retired itself.
         parent = next(
@@ -127,7 +127,7 @@ class DomainGovernance(ServicePart):
         return reply
 
 
-def draft_retirement(context: WriteContext, domain: str, reason: str) -> None:
+def write_retirement(context: WriteContext, domain: str, reason: str) -> None:
     """Adds the retirement of a domain to a client's write."""
     retirement = authority_pb2.Retirement(
         domain=domain,

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from controller.auth.caller import Caller
-from controller.features.domains.governance import draft_retirement
+from controller.features.domains.governance import write_retirement
 from controller.features.peers.signing_keys import find_last_valid_positions
 from controller.fleet import log_rollback, recovery
 from controller.fleet.audit.entries import write_audit
@@ -146,7 +146,7 @@ class MembershipConfirmation(ServicePart):
                 check_autonomy(context, OPERATE)
             self._restore_children(context, caller, preview.members)
             for excluded_member in excluded:
-                draft_retirement(context, excluded_member.domain, reason)
+                write_retirement(context, excluded_member.domain, reason)
             for seal in seals:
                 context.write(seal.domain, f"controllers/{seal.controller}", STREAM_SEALED, seal)
             replace_key = request.replace_key or bool(excluded)

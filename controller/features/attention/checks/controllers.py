@@ -43,8 +43,8 @@ CONTROLLER_DISCONNECTED = AttentionKind(
 def check_parent_link(context: CheckContext, domain: str) -> CheckResult:
     """Checks whether the link between a domain's controller and its parent is down.
 
-    Uses the link state recorded by the endpoint closer to this controller, and files the item under that endpoint's
-    domain.
+    Uses the link state recorded by whichever endpoint is closer to this controller. The resulting attention item
+    belongs to that endpoint's domain.
     """
     facts, authority = context.facts, get_authority_table(context.facts)
     chain = controller_chain(authority, domain)
@@ -155,12 +155,12 @@ RECOVERY_MODE = AttentionKind(
 @domain_check(aspects.LOG_ROLLED_BACK)
 def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
     """Checks whether this controller or a downstream controller is in recovery mode."""
-    tree = get_authority_table(context.facts)
+    authority_table = get_authority_table(context.facts)
     since_ms = recovery.recovering_since_ms(context.facts, domain)
-    if since_ms is None or not tree.is_within(domain, context.own_domain):
+    if since_ms is None or not authority_table.is_within(domain, context.own_domain):
         return CheckResult()
-    record = tree.records[domain]
-    catch_up = "it has caught up with its parent, or " if record.parent else ""
+    record = authority_table.records[domain]
+    catch_up_clause = "it has caught up with its parent, or " if record.parent else ""
     condition = Condition(
         RECOVERY_MODE,
         domain,
@@ -168,7 +168,7 @@ def check_recovery_mode(context: CheckContext, domain: str) -> CheckResult:
         Severity.CRITICAL,
         since_ms,
         f"{record.controller} was restored from a backup and may trust controllers that have since "
-        f"been removed. It rejects new domain secrets and new controllers until {catch_up}an "
+        f"been removed. It rejects new domain secrets and new controllers until {catch_up_clause}an "
         "administrator confirms its membership list",
         recovery.PREVIEW_COMMAND,
     )
@@ -184,7 +184,7 @@ EVENTS_DROPPED = AttentionKind(
 )
 
 #: How long dropped events are reported: 30 days, so that the loss is still visible after a long absence.
-DROPS_SHOWN_FOR_MS = 30 * 86_400_000
+DROPPED_EVENTS_ITEM_TTL_MS = 30 * 86_400_000
 
 #: Maximum number of dropped events listed in an item. The audit entry lists more.
 MAX_LISTED_DROPS = 3
@@ -197,7 +197,7 @@ def check_dropped_events(context: CheckContext, domain: str, subject: str) -> Ch
     if write is None or not (dropped := write.body()).events:
         return CheckResult()
     since_ms = hlc_to_ms(write.stamp)
-    if context.now_ms >= (end_ms := since_ms + DROPS_SHOWN_FOR_MS):
+    if context.now_ms >= (end_ms := since_ms + DROPPED_EVENTS_ITEM_TTL_MS):
         return CheckResult()
     event_list = "; ".join(map(format_dropped_event, dropped.events[:MAX_LISTED_DROPS]))
     condition = Condition(

@@ -51,9 +51,9 @@ def _drifting_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
 
     No recheck is scheduled, because the read model already tracks expiring waivers and date limits.
     """
-    own_ms = np.where(fleet.column("drifts_from_own"), fleet.column("desired_ms"), NEVER)
+    override_time_ms = np.where(fleet.column("drifts_from_own"), fleet.column("desired_ms"), NEVER)
     applied_ms = np.minimum(fleet.column("report_ms"), fleet.column("applied_ms"))
-    since_ms = np.maximum.reduce([fleet.column("drift_policies_ms"), own_ms, applied_ms])
+    since_ms = np.maximum.reduce([fleet.column("drift_policies_ms"), override_time_ms, applied_ms])
     severity = np.maximum(fleet.column("drift_severity"), int(Severity.LOW))
     yield GroupMembers(NODE_DRIFT, True, since_ms, severity)
 
@@ -153,12 +153,13 @@ def check_failed_update(node: CheckedNode) -> Iterator[Condition]:
     """
     stuck = node_pb2.UPDATE_STATE_STUCK
     matches_desired = len(node.drift.assigned_objects) == len(limit_violations(node.drift))
-    states = {stuck} if matches_desired else UNSUCCESSFUL_STATES.keys()
+    reportable_states = {stuck} if matches_desired else UNSUCCESSFUL_STATES.keys()
     failures = [
         (component.name, last_update)
         for component in node.report.components
         for last_update in component.updates[:1]
-        if last_update.state in states and not _is_release_rejected(component, last_update)
+        if last_update.state in reportable_states
+        and not _is_release_rejected(component, last_update)
     ]
     if not failures:
         return
@@ -209,5 +210,5 @@ def check_waivers(node: CheckedNode) -> Iterator[Condition]:
             f"the waiver for {field} ({reason}) expires within {format_exact_duration(notice_s)}, and "
             "the drift still exists"
         )
-        step = f"create waiver {node.id} {field} --reason TEXT --duration 30d"
-        yield node.condition(WAIVER_EXPIRING, notice_ms, message, step, Severity.LOW)
+        next_step = f"create waiver {node.id} {field} --reason TEXT --duration 30d"
+        yield node.condition(WAIVER_EXPIRING, notice_ms, message, next_step, Severity.LOW)

@@ -41,7 +41,7 @@ NODE_CLONED = AttentionKind(
 
 #: How long new TPM keys are reported: long enough to span a weekend. The node keeps working, and the audit log retains
 #: the event.
-CLEARED_SHOWN_MS = 3 * 86_400_000
+TPM_CLEARED_ITEM_TTL_MS = 3 * 86_400_000
 
 _NEW_KEY_EXPLANATIONS = {
     tpm_pb2.TPM_CASE_CLEARED: "and disk, which suggests that the TPM was cleared",
@@ -72,19 +72,20 @@ def check_enrollment(context: CheckContext, domain: str, subject: str) -> CheckR
 
 
 def _check_tpm(record: Record, domain: str, subject: str, now_ms: int) -> CheckResult:
+    """Reports a TPM enrollment that is pending, comes from a cloned node, or involves a cleared or replaced TPM."""
     tpm, stage, name = record.tpm, stage_at(record, now_ms), f"{domain}/{subject.partition('/')[2]}"
-    since_ms, until_ms = record.request_time.ToMilliseconds(), record.expire_time.ToMilliseconds()
+    since_ms, expire_ms = record.request_time.ToMilliseconds(), record.expire_time.ToMilliseconds()
     request_summary = (
         f"TPM {tpm.endorsement_key[:16]} requested enrollment as {tpm.node} from {record.source}"
     )
     message = f"{request_summary} and is awaiting approval because {tpm.wait_reason}"
-    step = f"souverixctl describe enrollment {name}"
+    next_step = f"souverixctl describe enrollment {name}"
     if (
         stage is EnrollmentStage.ISSUED
         and tpm.case in _NEW_KEY_EXPLANATIONS
-        and now_ms < since_ms + CLEARED_SHOWN_MS
+        and now_ms < since_ms + TPM_CLEARED_ITEM_TTL_MS
     ):
-        kind, severity, until_ms = TPM_CLEARED, Severity.LOW, since_ms + CLEARED_SHOWN_MS
+        kind, severity, expire_ms = TPM_CLEARED, Severity.LOW, since_ms + TPM_CLEARED_ITEM_TTL_MS
         message = (
             f"{tpm.node} re-enrolled from {record.source} with the same TPM {_NEW_KEY_EXPLANATIONS[tpm.case]}; if "
             "this was unexpected, revoke the node's certificates"
@@ -94,10 +95,10 @@ def _check_tpm(record: Record, domain: str, subject: str, now_ms: int) -> CheckR
     elif tpm.case == tpm_pb2.TPM_CASE_CLONE:
         kind, severity = NODE_CLONED, Severity.HIGH
         message = f"{request_summary} and was rejected because {tpm.wait_reason}"
-        step = f'souverixctl pki reject {name} --reason "clone of {tpm.node}"'
+        next_step = f'souverixctl pki reject {name} --reason "clone of {tpm.node}"'
     elif tpm.case == tpm_pb2.TPM_CASE_REPLACED:
         kind, severity = TPM_REPLACED, Severity.HIGH
     else:
         kind, severity = ENROLLMENT_PENDING, Severity.MEDIUM
-    condition = Condition(kind, domain, subject, severity, since_ms, message, step, nodes=1)
-    return CheckResult((condition,), until_ms)
+    condition = Condition(kind, domain, subject, severity, since_ms, message, next_step, nodes=1)
+    return CheckResult((condition,), expire_ms)

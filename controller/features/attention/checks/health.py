@@ -38,6 +38,7 @@ NODE_UNHEALTHY = AttentionKind(
 
 
 def _unhealthy_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
+    """Vectorized equivalent of `check_health`."""
     has_failed = fleet.any_of("health", node_pb2.RUNTIME_HEALTH_FAILED)
     # The columns do not record when a node entered DEGRADED, so those nodes need a full check.
     since_ms = np.where(
@@ -93,7 +94,8 @@ NODE_CLOCK_SKEW = AttentionKind(
 )
 
 
-def _members_by_clock(fleet: NodeBatch) -> Iterator[GroupMembers]:
+def _clock_skew_members(fleet: NodeBatch) -> Iterator[GroupMembers]:
+    """Vectorized equivalent of `check_clock`."""
     # The column is rounded away from zero, so nodes within a second of the limit need a full check.
     ahead_s, limits = fleet.column("clock_ahead_s"), fleet.limits
     is_clearly_skewed = (ahead_s >= limits.node_clock_ahead_s + 1) | (
@@ -113,7 +115,7 @@ def _members_by_clock(fleet: NodeBatch) -> Iterator[GroupMembers]:
         (fleet.column("clock_ahead_s") > fleet.limits.node_clock_ahead_s)
         | (fleet.column("clock_ahead_s") < -fleet.limits.node_clock_behind_s)
     ),
-    members=_members_by_clock,
+    members=_clock_skew_members,
     ignores=NodeChange.POLICIES,
 )
 def check_clock(node: CheckedNode) -> Iterator[Condition]:
@@ -124,8 +126,8 @@ def check_clock(node: CheckedNode) -> Iterator[Condition]:
     ahead_s = (node_time_ms - report_ms) / 1000
     if not -node.limits.node_clock_behind_s <= ahead_s <= node.limits.node_clock_ahead_s:
         message = f"the node's clock is too far {'ahead of' if ahead_s > 0 else 'behind'} the controller's clock"
-        step = f"get observations {node.id}"
-        yield node.condition(NODE_CLOCK_SKEW, report_ms, message, step, Severity.LOW)
+        next_step = f"get observations {node.id}"
+        yield node.condition(NODE_CLOCK_SKEW, report_ms, message, next_step, Severity.LOW)
 
 
 NODE_REPORTS_DROPPED = AttentionKind(

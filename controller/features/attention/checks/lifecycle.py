@@ -36,8 +36,8 @@ def check_quarantine(node: CheckedNode) -> Iterator[Condition]:
     lifecycle = node.lifecycle
     message = f"in quarantine: {lifecycle.reason or 'no reason was given'}"
     message += f"; exit condition: {lifecycle.exit_condition}" if lifecycle.exit_condition else ""
-    step = f"set lifecycle {node.id} release-from-quarantine --reason TEXT"
-    yield node.condition(NODE_QUARANTINED, node.stage_since_ms, message, step, Severity.HIGH)
+    next_step = f"set lifecycle {node.id} release-from-quarantine --reason TEXT"
+    yield node.condition(NODE_QUARANTINED, node.stage_since_ms, message, next_step, Severity.HIGH)
 
 
 MAINTENANCE_OVERDUE = AttentionKind(
@@ -61,8 +61,8 @@ def check_maintenance(node: CheckedNode) -> Iterator[Condition]:
     end_ms = optional_ms(node.lifecycle, "expire_time")
     if end_ms is not None and node.has_lasted(end_ms, 0):
         message = "the maintenance period has expired, but the controller has not returned the node to service"
-        step = f"set lifecycle {node.id} leave-maintenance"
-        yield node.condition(MAINTENANCE_OVERDUE, end_ms, message, step)
+        next_step = f"set lifecycle {node.id} leave-maintenance"
+        yield node.condition(MAINTENANCE_OVERDUE, end_ms, message, next_step)
 
 
 UPDATE_STUCK = AttentionKind(
@@ -118,5 +118,5 @@ def check_decommissioning(node: CheckedNode) -> Iterator[Condition]:
         yield node.condition(WIPE_NOT_CONFIRMED, since_ms, message, severity=Severity.HIGH)
     elif node.has_lasted(since_ms, limit_s):
         message = f"decommissioning for longer than {format_exact_duration(limit_s)}"
-        step = f"get history {node.id} --type lifecycle"
-        yield node.condition(DECOMMISSION_STUCK, since_ms, message, step, Severity.LOW)
+        next_step = f"get history {node.id} --type lifecycle"
+        yield node.condition(DECOMMISSION_STUCK, since_ms, message, next_step, Severity.LOW)

@@ -39,20 +39,20 @@ class NameCollisionTracker(Tracker):
     """Tracks ID collisions. A source is "{domain}/{subject}": the recording domain and the losing subject."""
 
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
-        """See `Tracker.touched`."""
+        """Yields "{domain}/{subject}" for each ID collision that a commit may have changed."""
         for key in applied.keys_for(aspects.NAME_COLLISION, aspects.EXISTENCE, aspects.PLACEMENT):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
             for domain in domains_with_collision(committed_state(self.facts), subject):
                 yield f"{domain}/{subject}"
 
     def all_sources(self) -> Iterator[str]:
-        """See `Tracker.everything`."""
+        """Yields "{domain}/{subject}" for every recorded ID collision."""
         for domain in list(get_authority_table(self.facts).records):
             for subject in committed_state(self.facts).subjects_of(domain, COLLECTION):
                 yield f"{domain}/{subject.partition('/')[2]}"
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """See `Tracker.evaluate`."""
+        """Checks the ID collision identified by `source`."""
         domain, _, subject = source.partition("/")
         return check_collision(self.facts, context.own_domain, domain, subject)
 
@@ -100,6 +100,7 @@ def _domain_collision_condition(
     subject: str,
     collision: facts_pb2.NameCollision,
 ) -> Condition | None:
+    """Builds the condition for a duplicate domain or controller ID, or returns None if it no longer applies."""
     state, domain = committed_state(facts), subject.partition("/")[2]
     table = state.authority
     if collision.declined_parent or not is_declined(state, link_domain, domain):

@@ -78,7 +78,7 @@ class PolicyTracker(Tracker):
         return self._policies_in(set[str]().union(*related))
 
     def all_sources(self) -> Iterable[str]:
-        """See `Tracker.everything`."""
+        """Returns all policies as "{domain}/{policy}"."""
         return self._policies_in(get_authority_table(self.facts).records)
 
     def _policies_in(self, domains: Iterable[str]) -> list[str]:
@@ -90,7 +90,7 @@ class PolicyTracker(Tracker):
         ]
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """See `Tracker.evaluate`."""
+        """Checks a policy for an aborted rollout, reverted secrets and obsolete version overrides."""
         facts, (owner, _, policy) = self.facts, source.partition("/")
         if is_retired(facts, owner):
             return CheckResult()
@@ -108,6 +108,7 @@ class PolicyTracker(Tracker):
 
 
 def _check_degraded(history: PolicyHistory) -> Iterator[Condition]:
+    """Reports a policy whose current revision was aborted."""
     current, stable = history.current, history.stable
     if current is not None and current.is_aborted:
         outcome = f"nodes roll back to {stable.id}" if stable else "there is no rollback target"
@@ -135,9 +136,7 @@ def _check_restored_secrets(history: PolicyHistory) -> Iterator[Condition]:
 
 
 def _check_zone_patch(facts: Facts, history: PolicyHistory) -> Iterator[Condition]:
-    """Reports a policy that only overrides versions, once the inherited stable revisions have reached those
-    versions.
-    """
+    """Reports a policy whose version overrides are obsolete because the inherited stable revisions have caught up."""
     spec, current = history.spec, history.current
     if (
         spec is None
@@ -214,5 +213,5 @@ def _policy_condition(
     message: str,
     command: str,
 ) -> Condition:
-    step = f"souverixctl {command} {history.owner}/{history.policy}"
-    return Condition(kind, history.owner, history.subject, severity, since_ms, message, step)
+    next_step = f"souverixctl {command} {history.owner}/{history.policy}"
+    return Condition(kind, history.owner, history.subject, severity, since_ms, message, next_step)

@@ -71,7 +71,7 @@ class HeldBackArtifactTracker(Tracker):
     """Tracks artifacts that are held back. A source is a domain that has artifacts."""
 
     def affected_sources(self, applied: AppliedCommit) -> Iterable[str]:
-        """See `Tracker.touched`."""
+        """Returns the domains whose artifacts a commit may have affected."""
         if applied.authority_changed:
             return self.all_sources()
         keys = applied.keys_for(ARTIFACT, EXISTENCE, RELEASE_CLAIM)
@@ -88,7 +88,7 @@ class HeldBackArtifactTracker(Tracker):
         )
 
     def all_sources(self) -> Iterable[str]:
-        """See `Tracker.everything`."""
+        """Returns all domains that have artifacts."""
         return self._domains_with_artifacts(get_authority_table(self.facts).records)
 
     def _domains_with_artifacts(self, domains: Iterable[str]) -> list[str]:
@@ -96,7 +96,7 @@ class HeldBackArtifactTracker(Tracker):
         return [domain for domain in domains if any(state.subjects_of(domain, "artifacts"))]
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """See `Tracker.evaluate`."""
+        """Reports the artifacts in domain `source` whose version conflicts with another release."""
         if is_retired(self.facts, source):
             return CheckResult()
         index = ReleaseIndex(self.facts)

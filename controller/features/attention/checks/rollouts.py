@@ -25,7 +25,7 @@ class BlockedRolloutTracker(Tracker):
     """Tracks rollouts that need user action to proceed. A source is a policy or job name."""
 
     def affected_sources(self, applied: AppliedCommit) -> Iterator[str]:
-        """See `Tracker.touched`."""
+        """Yields the names of the policies and jobs whose rollout a commit changed."""
         for domain, subject, _ in applied.non_node_keys():
             run = (
                 DomainRun(domain, domain, subject)
@@ -36,7 +36,7 @@ class BlockedRolloutTracker(Tracker):
                 yield run.name
 
     def all_sources(self) -> list[str]:
-        """See `Tracker.everything`."""
+        """Returns the names of all policies and jobs that have a rollout."""
         state = committed_state(self.facts)
         return [
             run.name
@@ -46,12 +46,14 @@ class BlockedRolloutTracker(Tracker):
         ]
 
     def evaluate(self, context: CheckContext, source: str) -> CheckResult:
-        """See `Tracker.evaluate`."""
+        """Checks whether the rollout of the policy or job `source` is blocked."""
         _, domain, subject = source.split("/", 2)
         facts, run = context.facts, DomainRun(domain, domain, subject)
         record = run.key_in(domain).read(facts)
-        is_gone = is_retired(facts, domain) or (run.is_job and not exists(facts, domain, subject))
-        if record is None or not record.is_stalled or is_gone:
+        is_deleted = is_retired(facts, domain) or (
+            run.is_job and not exists(facts, domain, subject)
+        )
+        if record is None or not record.is_stalled or is_deleted:
             return CheckResult()
         condition = Condition(
             ROLLOUT_BLOCKED,

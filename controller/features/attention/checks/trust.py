@@ -112,8 +112,8 @@ def check_reported_hardware(node: CheckedNode) -> Iterator[Condition]:
     if spec and inventory and (differences := check_hardware(spec, inventory).differences):
         fields = " and ".join(difference.field for difference in differences)
         message = f"the hardware has an unexpected {fields}"
-        step = f"describe node {node.id}"
-        yield node.condition(HARDWARE_MISMATCH, node.now_ms, message, step, Severity.HIGH)
+        next_step = f"describe node {node.id}"
+        yield node.condition(HARDWARE_MISMATCH, node.now_ms, message, next_step, Severity.HIGH)
 
 
 SUPPLY_CHAIN_VIOLATION = AttentionKind(
@@ -161,7 +161,7 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         (installed.component, *verify_component(supply_policy, domain, installed))
         for installed in list_installed_components(node.report)
     )
-    running = next(
+    running_violation = next(
         (
             f"{component}: {reason}"
             for component, verdict, reason in verdicts
@@ -169,14 +169,14 @@ def check_supply_chain(node: CheckedNode) -> Iterator[Condition]:
         ),
         "",
     )
-    desired = describe_first_unverified([*sorted(held_back), *declared])
-    parts = [f"running software: {running}"] * bool(running) + [
-        f"desired software: {desired}"
-    ] * bool(desired)
+    desired_violation = describe_first_unverified([*sorted(held_back), *declared])
+    parts = [f"running software: {running_violation}"] * bool(running_violation) + [
+        f"desired software: {desired_violation}"
+    ] * bool(desired_violation)
     if parts:
         message, severity = (
             "; ".join(parts),
-            Severity.HIGH if running else Severity.MEDIUM,
+            Severity.HIGH if running_violation else Severity.MEDIUM,
         )
         yield node.condition(
             SUPPLY_CHAIN_VIOLATION, node.now_ms, message, "get artifacts", severity
@@ -203,6 +203,7 @@ def _should_report_attestation(facts: Facts, domain: str) -> bool:
 
 
 def _attestation_candidates(fleet: NodeBatch) -> Mask:
+    """Selects the nodes that have an attestation result and whose policy requires failures to be reported."""
     has_attested = fleet.column("integrity") > 0
     if not has_attested.any():
         return has_attested
@@ -246,9 +247,9 @@ def check_attestation(node: CheckedNode) -> Iterator[Condition]:
     since_ms = since.ToMilliseconds()
     if state is Integrity.FAILED:
         message = f"failed attestation: {format_findings(attestation)}"
-        step = f"describe attestation {node.id}"
-        yield node.condition(ATTESTATION_FAILED, since_ms, message, step, Severity.HIGH)
+        next_step = f"describe attestation {node.id}"
+        yield node.condition(ATTESTATION_FAILED, since_ms, message, next_step, Severity.HIGH)
     elif state is not Integrity.VERIFIED and node.stage in IN_SERVICE:
         message = f"attestation is required, but the node's integrity status is {state.name}"
-        step = f"create attestation {node.id} --wait"
-        yield node.condition(ATTESTATION_MISSING, since_ms, message, step)
+        next_step = f"create attestation {node.id} --wait"
+        yield node.condition(ATTESTATION_MISSING, since_ms, message, next_step)

@@ -189,8 +189,8 @@ def check_provider_keys(
     else:
         return
     subject = f"controllers/{controller}"
-    step = f"souverixctl get audit --domain {domain} --reason-code TOKEN_KEY_UNKNOWN"
-    yield Condition(PROVIDER_KEYS_STALE, domain, subject, severity, now_ms, message, step)
+    next_step = f"souverixctl get audit --domain {domain} --reason-code TOKEN_KEY_UNKNOWN"
+    yield Condition(PROVIDER_KEYS_STALE, domain, subject, severity, now_ms, message, next_step)
 
 
 ROOT_SUPERSEDED = AttentionKind(

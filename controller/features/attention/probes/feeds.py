@@ -36,17 +36,19 @@ def probe_feeds(context: ProbeContext) -> Iterator[Condition]:
     """Yields one condition for all stale feeds and one for all failing sources, as they usually share a cause."""
 
     def condition(kind: AttentionKind, severity: Severity, message: str) -> Condition:
-        subject, step = f"controllers/{context.controller}", "souverixctl get feeds"
-        return Condition(kind, context.domain, subject, severity, context.now_ms, message, step)
+        subject, next_step = f"controllers/{context.controller}", "souverixctl get feeds"
+        return Condition(
+            kind, context.domain, subject, severity, context.now_ms, message, next_step
+        )
 
     if stale_feeds := [
         feed for feed in context.signals.read(StaleFeedSignal) if feed.day or feed.is_needed
     ]:
         feed_list = ", ".join(
-            f"{ecosystem} has no data after {day}"
-            if day
+            f"{ecosystem} has no data after {content_date}"
+            if content_date
             else f"{ecosystem} has only individually imported advisories"
-            for ecosystem, day, _ in stale_feeds
+            for ecosystem, content_date, _ in stale_feeds
         )
         severity = Severity.MEDIUM if any(feed.is_needed for feed in stale_feeds) else Severity.LOW
         message = (

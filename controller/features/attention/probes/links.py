@@ -48,19 +48,23 @@ class PeerSignals(NamedTuple):
 @probe(leader_only=True)
 def probe_peers(context: ProbeContext) -> Iterator[Condition]:
     """Checks each peer that has an active sync session."""
-    for view in context.peers():
-        if view.phase is SyncPhase.SYNCING:
-            lag = (view.debt.behind_ms, view.debt.events) if view.debt is not None else (0, 0)
+    for peer_status in context.peers():
+        if peer_status.phase is SyncPhase.SYNCING:
+            lag = (
+                (peer_status.debt.behind_ms, peer_status.debt.events)
+                if peer_status.debt is not None
+                else (0, 0)
+            )
             # Lag is expected between scheduled syncs.
-            lag = lag if view.next_sync_ms is None else (0, 0)
-            peer = PeerSignals(view.controller, *lag, view.skew_ms)
+            lag = lag if peer_status.next_sync_ms is None else (0, 0)
+            peer = PeerSignals(peer_status.controller, *lag, peer_status.skew_ms)
             yield from check_peer(peer, context.domain, context.limits, context.now_ms)
 
 
 def check_peer(
     peer: PeerSignals, domain: str, limits: AttentionLimits, now_ms: int
 ) -> Iterator[Condition]:
-    """Yields conditions, filed under `domain`, if a peer's replication lag or clock skew exceeds `limits`."""
+    """Yields conditions in `domain` if a peer's replication lag or clock skew exceeds `limits`."""
     subject, severity = f"controllers/{peer.controller}", Severity.MEDIUM
     behind_s = peer.behind_ms / 1000
     if peer.events >= limits.controller_backlog or behind_s >= limits.controller_behind_s:
@@ -102,7 +106,7 @@ CHILD_LIMIT = AttentionKind(
 )
 
 #: Fraction of a limit at which a warning is raised, before throttling starts.
-NEAR_LIMIT = 0.8
+LIMIT_WARNING_FRACTION = 0.8
 
 
 class LimitSignal(NamedTuple):
@@ -117,12 +121,12 @@ class LimitSignal(NamedTuple):
 
 @probe(leader_only=True)
 def probe_child_limits(context: ProbeContext) -> Iterator[Condition]:
-    """Checks each child that has limits."""
-    for view in context.peers():
-        if view.uses:
-            used_fraction = max(usage.used / usage.limit for usage in view.uses)
+    """Checks whether any child controller is at or near its sync limits."""
+    for peer_status in context.peers():
+        if peer_status.uses:
+            used_fraction = max(usage.used / usage.limit for usage in peer_status.uses)
             signal = LimitSignal(
-                view.domain, used_fraction, tuple(wait.reason for wait in view.waits)
+                peer_status.domain, used_fraction, tuple(wait.reason for wait in peer_status.waits)
             )
             yield from check_limits(signal, context.domain, context.now_ms)
 
@@ -133,9 +137,11 @@ def check_limits(signal: LimitSignal, domain: str, now_ms: int) -> Iterator[Cond
         severity = Severity.HIGH
         reasons = "; ".join(signal.throttle_reasons)
         message = f"the child is being throttled and is queueing its remaining data: {reasons}"
-    elif signal.used_fraction >= NEAR_LIMIT:
+    elif signal.used_fraction >= LIMIT_WARNING_FRACTION:
         severity = Severity.MEDIUM
-        message = f"the child has used more than {NEAR_LIMIT:.0%} of its daily sync limit"
+        message = (
+            f"the child has used more than {LIMIT_WARNING_FRACTION:.0%} of its daily sync limit"
+        )
     else:
         return
     subject = f"domains/{signal.child}"

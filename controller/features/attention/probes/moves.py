@@ -45,6 +45,7 @@ def probe_moves(context: ProbeContext) -> Iterator[Condition]:
 
 
 def _check_open_writers(context: ProbeContext, move: DomainMove) -> Iterator[Condition]:
+    """Reports controllers that have not confirmed a completed domain move in time."""
     end_ms = move.end_time.ToMilliseconds()
     if move.open_writers and context.now_ms - end_ms >= CONFIRM_WITHIN_MS:
         yield Condition(

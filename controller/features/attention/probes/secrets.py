@@ -24,13 +24,13 @@ SECRET_KEY_LOST = AttentionKind(
 @probe(leader_only=True, slow=True)
 def probe_secret_keys(context: ProbeContext) -> Iterator[Condition]:
     """Yields the policies and rollouts with secrets whose key this controller has lost."""
-    for loss in undecryptable_secrets(context.replica):
+    for lost_secret in undecryptable_secrets(context.replica):
         yield Condition(
             SECRET_KEY_LOST,
-            loss.domain,
-            loss.resource.removeprefix(f"domains/{loss.domain}/"),
+            lost_secret.domain,
+            lost_secret.resource.removeprefix(f"domains/{lost_secret.domain}/"),
             Severity.HIGH,
             context.now_ms,
-            loss.message,
-            loss.fix,
+            lost_secret.message,
+            lost_secret.fix,
         )

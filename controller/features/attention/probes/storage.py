@@ -25,9 +25,9 @@ DISK_FULL = AttentionKind(
     from_log=False,
 )
 
-#: A disk is almost full when its free space is below both this fraction and `AMPLE_BYTES`.
+#: A disk is almost full when its free space is below both this fraction and `LOW_FREE_BYTES`.
 LOW_FREE_FRACTION = 0.1
-AMPLE_BYTES = 1024**3
+LOW_FREE_BYTES = 1024**3
 
 #: Fraction of the event log's size limit or etcd's quota at which a warning is raised.
 LOG_WARNING_FRACTION = 0.8
@@ -51,15 +51,20 @@ def probe_disk(context: ProbeContext) -> Iterator[Condition]:
     """Checks the free space in the data directory and in the event log's store."""
     storage = context.replica.log_storage
     store = storage.store if storage else None
-    log = (store.unwritable_reason if store else "", storage.used_fraction if storage else 0.0)
+    log_status = (
+        store.unwritable_reason if store else "",
+        storage.used_fraction if storage else 0.0,
+    )
     if store is not None:
-        assumed_gib = context.replica.config.log.assumed_quota_gib
+        assumed_quota_gib = context.replica.config.log.assumed_quota_gib
         yield from check_quota(
-            context.controller, context.domain, store, assumed_gib, context.now_ms
+            context.controller, context.domain, store, assumed_quota_gib, context.now_ms
         )
     with contextlib.suppress(OSError):
         space = get_disk_space(context.replica.config.controller.data_dir)
-        disk = DiskSignal(space.free_bytes, space.total_bytes, space.unwritable_reason(), *log)
+        disk = DiskSignal(
+            space.free_bytes, space.total_bytes, space.unwritable_reason(), *log_status
+        )
         yield from check_disk(context.controller, context.domain, disk, context.now_ms)
 
 
@@ -100,7 +105,7 @@ def check_disk(controller: str, domain: str, disk: DiskSignal, now_ms: int) -> I
     if disk.disk_error:
         message = f"cannot write to the data directory: {disk.disk_error}"
         yield Condition(kind, domain, subject, severity, now_ms, message, _STATUS_COMMAND)
-    elif disk.free_bytes < min(LOW_FREE_FRACTION * disk.total_bytes, AMPLE_BYTES):
+    elif disk.free_bytes < min(LOW_FREE_FRACTION * disk.total_bytes, LOW_FREE_BYTES):
         # Round to a whole percentage, so that small changes do not update the item.
         free_text = f"{100 * disk.free_bytes // max(1, disk.total_bytes) + 1}% free space"
         message = f"the data directory has less than {free_text}; free up disk space before writes start to fail"
@@ -149,15 +154,15 @@ def check_backups(
         backups: The time of the latest backup, the backup interval and the latest error.
         now_ms: The current time, in milliseconds since the epoch.
     """
-    newest_s, interval_s, problem = backups
+    last_backup_s, interval_s, problem = backups
     message = f"the last backup failed: {problem}" if problem else ""
-    due_s = newest_s + interval_s if newest_s is not None else math.inf
+    due_s = last_backup_s + interval_s if last_backup_s is not None else math.inf
     if not problem and now_ms / 1000 > due_s + BACKUP_GRACE_PERIOD_S:
         message = "the scheduled backup is several hours overdue; search the controller's logs for `backup`"
     if message:
         subject = f"controllers/{controller}"
-        step = "souverixctl backup create"
-        yield Condition(BACKUP_OVERDUE, domain, subject, Severity.HIGH, now_ms, message, step)
+        next_step = "souverixctl backup create"
+        yield Condition(BACKUP_OVERDUE, domain, subject, Severity.HIGH, now_ms, message, next_step)
 
 
 COPIES_MISSING = AttentionKind(

@@ -60,10 +60,10 @@ def check_streams(
         lane = stream.lane.name.lower()
         subject = f"streams/{stream.domain}/{controller}/{incarnation}/{lane}"
         description = f"events from {controller} for domain {stream.domain}"
-        step = f"souverixctl get unapplied-batches --domain {stream.domain}"
-        first_ms = progress.index.commit_time_ms(progress.applied + 1)
+        next_step = f"souverixctl get unapplied-batches --domain {stream.domain}"
+        first_unapplied_ms = progress.index.commit_time_ms(progress.applied + 1)
         if is_quarantined:
-            last_ms = progress.index.commit_time_ms(progress.received)
+            last_received_ms = progress.index.commit_time_ms(progress.received)
             reason = (
                 progress.quarantine_reason or "batches were rejected and are retained as evidence"
             )
@@ -72,12 +72,12 @@ def check_streams(
                 domain,
                 subject,
                 Severity.CRITICAL if progress.quarantine_reason else Severity.HIGH,
-                first_ms or last_ms or now_ms,
+                first_unapplied_ms or last_received_ms or now_ms,
                 f"{description} are quarantined: {reason}",
-                step,
+                next_step,
                 quantize_extent(rejected_count + len(progress.waiting)),
             )
-        elif first_ms is not None and now_ms - first_ms >= grace_period_ms:
+        elif first_unapplied_ms is not None and now_ms - first_unapplied_ms >= grace_period_ms:
             message = f"{description} cannot be applied yet: {progress.waiting_reason}"
             kind, severity = STREAM_WAITING, Severity.MEDIUM
-            yield Condition(kind, domain, subject, severity, first_ms, message, step)
+            yield Condition(kind, domain, subject, severity, first_unapplied_ms, message, next_step)

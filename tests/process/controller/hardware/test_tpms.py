@@ -293,7 +293,7 @@ async def test_listed_tpm_reenrolls_automatically(site: Site) -> None:
     await node.clear()
     assert not await node.enroll()
     assert node.items() == [kinds.TPM_CLEARED]
-    assert not node.items(kinds.CLEARED_SHOWN_MS)
+    assert not node.items(kinds.TPM_CLEARED_ITEM_TTL_MS)
     assert not await node.link()
 
     node.node, node.agent_key = "localhost", node.agent_key.generate()

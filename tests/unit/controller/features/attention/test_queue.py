@@ -166,7 +166,7 @@ def test_item_moves_with_its_node() -> None:
 
 
 def test_history_of_resolved_items_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_module, "MAX_ENDED", 2)
+    monkeypatch.setattr(queue_module, "MAX_ENDED_ITEMS", 2)
     queue = a_queue()
     for node in range(4):
         put(queue, condition(node))

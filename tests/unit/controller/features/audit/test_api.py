@@ -172,7 +172,7 @@ async def test_filters_match_exactly_and_a_long_search_continues_with_a_token(
             outcome=1 + number % 2,
             reason="UNCONFIRMED" if number == 2 else "",
         )
-    monkeypatch.setattr("controller.features.audit.api.MAX_SCANNED", 2)
+    monkeypatch.setattr("controller.features.audit.api.MAX_SCANNED_ENTRIES", 2)
     assert await listed(top, principal="user:bob") == ["nodes/n1"]
     assert await listed(top, resource="nodes/n3") == ["nodes/n3"]
     assert await listed(top, reason="UNCONFIRMED") == ["nodes/n2"]

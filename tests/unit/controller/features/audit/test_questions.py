@@ -157,7 +157,7 @@ async def test_a_resource_is_found_under_all_its_names(top: Controller) -> None:
 async def test_a_period_is_read_from_the_log_in_pages(
     top: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(api, "MAX_SCANNED", 1)
+    monkeypatch.setattr(api, "MAX_SCANNED_ENTRIES", 1)
     monkeypatch.setattr(applied, "MAX_AUDIT_BYTES_IN_MEMORY", 1)
     for name in "abcd":
         await top.clock.advance(seconds=1)

@@ -9,7 +9,10 @@ from pathlib import Path
 import pytest
 
 from controller.errors.exceptions import JournalError
-from controller.features.attention.checks.controllers import DROPS_SHOWN_FOR_MS, EVENTS_DROPPED
+from controller.features.attention.checks.controllers import (
+    DROPPED_EVENTS_ITEM_TTL_MS,
+    EVENTS_DROPPED,
+)
 from controller.features.attention.conditions import Condition
 from controller.features.attention.sources import SourceEvaluator
 from controller.fleet.attention.rules import AttentionLimits
@@ -57,7 +60,7 @@ async def test_dropped_events_are_reported_until_recovered(tmp_path: Path) -> No
         [item] = items(top)
         assert (item.kind, item.domain) == (EVENTS_DROPPED, ZONE)
         assert named in item.message
-        assert not items(top, DROPS_SHOWN_FOR_MS + 60_000)
+        assert not items(top, DROPPED_EVENTS_ITEM_TTL_MS + 60_000)
 
         await top.stop()
         await top.start(top.state.validity.invalidations_to_preload())
