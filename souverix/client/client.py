@@ -23,7 +23,7 @@ from souverix.client.contexts import Context
 from souverix.client.errors import ApiError, ClientError, WaitedTooLong
 from souverix.dial.attempts import maybe_await
 from souverix.dial.dialer import Connection, Unreachable
-from souverix.dial.limits import chunk_bytes, transit_s
+from souverix.dial.limits import chunk_bytes, estimate_transfer_s
 from souverix.dial.routes import Route
 from souverix.v1 import command_pb2
 
@@ -347,7 +347,9 @@ class AsyncClient:
         if is_unary and not callable(request):
             # A write's reply is about as large as its request, so the whole RPC gets a deadline, which also limits the
             # controller's wait for durability. A read's reply can be any size, so the timeout covers only its headers.
-            limit_s = self.context.timeout_s + transit_s(handshake_s, 2 * request.ByteSize())
+            limit_s = self.context.timeout_s + estimate_transfer_s(
+                handshake_s, 2 * request.ByteSize()
+            )
             if not hasattr(request, "request_id"):
                 header_timeout_s, limit_s = limit_s, max(limit_s, MAX_REPLY_S)
         if getattr(request, "chunk_bytes", None) == 0:

@@ -74,37 +74,39 @@ class Redaction:
             for name, value in table.items()
         }
 
-    def _redact_setting(self, hint: Any, value: Any, is_entry: bool = False) -> Any:
-        """Redacts one value. `is_entry` is true in tables with user-defined keys, such as environment variables."""
-        kind, items, rules = split_annotation(hint)
+    def _redact_setting(self, hint: Any, value: Any, is_map_entry: bool = False) -> Any:
+        """Redacts one value. `is_map_entry` is true in tables with user-defined keys, such as environment variables."""
+        kind, item_types, rules = split_annotation(hint)
         if isinstance(value, dict) and is_dataclass(kind):
             return self.redact_settings(kind, value)  # type: ignore[arg-type]
         if isinstance(value, dict) and kind is dict:
             return {
-                name: self._redact_setting(items[1], item, True) for name, item in value.items()
+                name: self._redact_setting(item_types[1], item, True)
+                for name, item in value.items()
             }
         if isinstance(value, list) and kind is tuple:
-            return [self._redact_setting(items[0], item) for item in value]
+            return [self._redact_setting(item_types[0], item) for item in value]
         if isinstance(value, int | float) and kind in (bool, int, float):
             return value
         if not isinstance(value, str):
             return self._withhold(value)
-        is_declared = (issubclass(kind, StrEnum) and value in tuple(kind)) or (
+        is_declared_public = (issubclass(kind, StrEnum) and value in tuple(kind)) or (
             kind is str and any(rule.is_public and rule.accepts(value) for rule in rules)
         )
         if (
             not value
-            or (is_declared and "@" not in value)
-            or (not is_entry and _is_address_or_path(value))
+            or (is_declared_public and "@" not in value)
+            or (not is_map_entry and _is_address_or_path(value))
         ):
             self._public.add(value)
             return value
         self._withhold(value)
-        if not is_entry and (url := _URL.match(value)):
+        if not is_map_entry and (url := _URL.match(value)):
             return _redact_url(url)
         return WITHHELD
 
     def _withhold(self, value: Any) -> str:
+        """Registers a value, or each item of a container, as a secret and returns the redaction placeholder."""
         if isinstance(value, dict | list):
             for item in value.values() if isinstance(value, dict) else value:
                 self._withhold(item)

@@ -19,7 +19,7 @@ from cryptography import x509
 from souverix.diagnosis.findings import CheckFailed, CheckOutcome, CheckStep, Finding
 from souverix.dial import attempts
 from souverix.dial.dialer import Dialer, Unreachable, run_blocking
-from souverix.dial.limits import HANDSHAKE_BYTES, transit_s
+from souverix.dial.limits import HANDSHAKE_BYTES, estimate_transfer_s
 from souverix.dial.proxies import parse_ip, split_host_port
 from souverix.dial.routes import Route
 from souverix.dial.status import get_error_reason
@@ -199,28 +199,30 @@ class RouteTest:
         self, check_role: Callable[[Answer], Finding], handshake_s: float
     ) -> Iterator[Finding]:
         destination = self.destination
-        timeout_s = self.timeout_s + transit_s(handshake_s, HANDSHAKE_BYTES)
+        timeout_s = self.timeout_s + estimate_transfer_s(handshake_s, HANDSHAKE_BYTES)
         try:
-            opening = Dialer(is_blocking=True).reopen(self.route, destination.tls, timeout_s)
-            with run_blocking(opening).channel as channel:
+            open_connection = Dialer(is_blocking=True).reopen(
+                self.route, destination.tls, timeout_s
+            )
+            with run_blocking(open_connection).channel as channel:
                 stub: Any = access_pb2_grpc.AccessServiceStub(channel)
                 request_time_s = time.time()
-                answer = self.answer = stub.WhoAmI(
+                response = self.answer = stub.WhoAmI(
                     access_pb2.WhoAmIRequest(), timeout=timeout_s, metadata=destination.metadata
                 )
                 response_time_s = time.time()
         except grpc.RpcError as error:
             raise self._diagnose_rpc_error(error) from error
-        yield _check_clock(answer, request_time_s, response_time_s)
+        yield _check_clock(response, request_time_s, response_time_s)
         if destination.tls is None:
             yield Finding(
                 CheckStep.IDENTITY, CheckOutcome.UNTESTED, "identities are not verified without TLS"
             )
         else:
             yield Finding(
-                CheckStep.IDENTITY, CheckOutcome.OK, f"authenticated as {answer.principal}"
+                CheckStep.IDENTITY, CheckOutcome.OK, f"authenticated as {response.principal}"
             )
-        yield check_role(answer)
+        yield check_role(response)
 
     def _diagnose_rpc_error(self, error: Any) -> CheckFailed:
         destination, tls = self.destination, self.destination.tls
@@ -279,9 +281,9 @@ def _check_validity_period(certificate: x509.Certificate) -> None:
         )
 
 
-def _check_clock(answer: Answer, request_time_s: float, response_time_s: float) -> Finding:
+def _check_clock(response: Answer, request_time_s: float, response_time_s: float) -> Finding:
     # The server read its clock at some point during the RPC, so only an offset outside that interval is skew.
-    server_time_s = answer.clock.ToMicroseconds() / 1e6
+    server_time_s = response.clock.ToMicroseconds() / 1e6
     ahead_s = min(max(server_time_s, request_time_s), response_time_s) - server_time_s
     if abs(ahead_s) <= MAX_SKEW_S:
         max_skew = format_duration(abs(ahead_s) + response_time_s - request_time_s)

@@ -100,10 +100,12 @@ class AddressTest:
             for finding in (*results, *self._skipped_checks(results))
         ]
 
-    def _summarize_direct_routes(self, direct: Sequence[RouteTest]) -> Finding:
-        if any(test.has_passed for test in direct):
+    def _summarize_direct_routes(self, direct_tests: Sequence[RouteTest]) -> Finding:
+        if any(test.has_passed for test in direct_tests):
             return Finding(CheckStep.ROUTE, CheckOutcome.OK, "a direct connection also works")
-        return _report_no_direct_route([self._dns_finding, *(test.findings[-1] for test in direct)])
+        return _report_no_direct_route(
+            [self._dns_finding, *(test.findings[-1] for test in direct_tests)]
+        )
 
     def _skipped_checks(self, findings: Sequence[Finding]) -> Iterator[Finding]:
         """Yields an UNTESTED finding for each check that was skipped after a failure."""
@@ -158,19 +160,19 @@ def as_warnings(findings: Iterable[Finding]) -> list[Finding]:
     ]
 
 
-def check_link_role(answer: Answer, fix: str) -> Finding:
-    """The `check_role` for nodes and controllers: reports whether the server would accept their link.
+def check_link_role(response: Answer, fix: str) -> Finding:
+    """Reports whether the server would accept a connection from this node or controller.
 
-    `fix` is suggested if the link would be rejected.
+    `fix` is the remedy to suggest if the server would reject the connection.
     """
-    if answer.link.rejection:
-        return Finding(CheckStep.ROLE, CheckOutcome.FAILED, answer.link.rejection, fix)
-    if answer.HasField("standby"):
-        leader = answer.standby.leader_address or "unknown"
+    if response.link.rejection:
+        return Finding(CheckStep.ROLE, CheckOutcome.FAILED, response.link.rejection, fix)
+    if response.HasField("standby"):
+        leader = response.standby.leader_address or "unknown"
         return Finding(
             CheckStep.ROLE, CheckOutcome.UNTESTED, f"this is a standby; the leader is {leader}"
         )
-    if not answer.HasField("link"):
+    if not response.HasField("link"):
         return Finding(
             CheckStep.ROLE, CheckOutcome.UNTESTED, "this check is not available through a relay"
         )

@@ -126,7 +126,10 @@ class ChannelAttempt:
         self._tls = tls
 
     def outcome(self, connect: bool = True) -> bool | None:
-        """Implements `Attempt.outcome`. If `connect` is false, a disconnected channel does not try to reconnect."""
+        """Returns whether the channel has connected, or None if it is still connecting.
+
+        If `connect` is false, a disconnected channel does not try to reconnect.
+        """
         if self._is_blocking:
             # The public `subscribe` API starts a thread that delays `close` by 0.2 s, which would double the run time
             # of a CLI command.
@@ -138,7 +141,7 @@ class ChannelAttempt:
         return False if state == grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0] else None
 
     async def failure(self) -> str:
-        """Implements `Attempt.failure`. gRPC exposes the cause only through an RPC, which fails before it is sent."""
+        """Returns the reason why the connection failed. gRPC reports the reason only as the error of an RPC."""
         try:
             await maybe_await(
                 self.channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=1)
@@ -151,7 +154,7 @@ class ChannelAttempt:
         return "connection failed"
 
     async def close(self) -> None:
-        """Implements `Attempt.close`."""
+        """Closes the channel."""
         await maybe_await(self.channel.close())
 
 
@@ -162,15 +165,15 @@ class CertificateAttempt:
         self.certificate = _run_in_thread(lambda: _fetch_certificate(route, timeout_s))
 
     def outcome(self) -> bool | None:
-        """Implements `Attempt.outcome`."""
+        """Returns whether the certificate was fetched, or None if the handshake is still in progress."""
         return self.certificate.exception() is None if self.certificate.done() else None
 
     async def failure(self) -> str:
-        """Implements `Attempt.failure`."""
+        """Returns the reason why the handshake failed."""
         return describe_connect_error(self.certificate.exception())
 
     async def close(self) -> None:
-        """Implements `Attempt.close`. The thread exits when its timeout expires."""
+        """Does nothing, because the thread exits when its timeout expires."""
 
 
 def describe_connect_error(error: BaseException | None) -> str:
@@ -200,6 +203,7 @@ async def open_socket(route: Route) -> socket.socket:
 
 
 def _close_unclaimed(connecting: Future[socket.socket]) -> None:
+    """Closes a socket that connected after the caller was cancelled."""
     if connecting.exception() is None:
         connecting.result().close()
 

@@ -147,19 +147,19 @@ class Dialer:
     ) -> Connection:
         """Opens a new connection over the route of an earlier connection. Raises `Unreachable`."""
         attempt = ChannelAttempt(route, tls, self._options, self._is_blocking)
-        since_s = time.monotonic()
+        start_s = time.monotonic()
         try:
             while (outcome := attempt.outcome()) is None:
-                if time.monotonic() > since_s + timeout_s:
+                if time.monotonic() > start_s + timeout_s:
                     causes = {str(route): f"timed out after {timeout_s:g} s"}
                     raise Unreachable(causes, timed_out=True)
-                await self._pause(since_s)
+                await self._pause(start_s)
             if not outcome:
                 raise Unreachable({str(route): await attempt.failure()}, timed_out=False)
         except BaseException:
             await attempt.close()
             raise
-        return Connection(attempt, route, time.monotonic() - since_s)
+        return Connection(attempt, route, time.monotonic() - start_s)
 
     async def fetch_certificate(
         self, addresses: Sequence[str], timeout_s: float = CONNECT_TIMEOUT_S
@@ -208,7 +208,9 @@ class Dialer:
                         raise
 
     async def close(self) -> None:
-        """Closes the overtaken attempts. Established connections stay open, and the dialer remains usable."""
+        """Closes pending attempts that lost a connection race. The dialer and its established connections remain
+        usable.
+        """
         while self._overtaken:
             await self._overtaken.popitem()[1].attempt.close()
 
@@ -257,21 +259,29 @@ class Dialer:
                 await pending.attempt.close()
 
     def _record_winner(
-        self, route: Route, running: dict[Route, _RunningAttempt], elapsed_s: float, is_timed: bool
+        self,
+        route: Route,
+        running: dict[Route, _RunningAttempt],
+        elapsed_s: float,
+        is_duration_accurate: bool,
     ) -> None:
-        """Removes the winner from `running`, and sets aside the earlier attempts that it overtook."""
-        for earlier in list(running):
-            if earlier == route:
+        """Removes the successful attempt from `running`, and saves slower attempts that started earlier for reuse."""
+        for earlier_route in list(running):
+            if earlier_route == route:
                 break
-            self._overtaken[earlier] = running.pop(earlier)
-            self._history.record_overtaken(earlier)
+            self._overtaken[earlier_route] = running.pop(earlier_route)
+            self._history.record_overtaken(earlier_route)
         del running[route]
-        self._history.record_success(route, elapsed_s if is_timed else self._history.handshake_s)
+        self._history.record_success(
+            route, elapsed_s if is_duration_accurate else self._history.handshake_s
+        )
 
     async def _reuse_overtaken(
         self, addresses: Sequence[str], purpose: object
     ) -> dict[Route, _RunningAttempt]:
-        """Returns the overtaken attempts that may still succeed, and closes the rest."""
+        """Returns the pending attempts from the previous connection race that may still succeed, and closes
+        the rest.
+        """
         oldest_s = time.monotonic() - CONNECT_TIMEOUT_S
         reusable = {
             route: self._overtaken.pop(route)
@@ -320,8 +330,8 @@ class Dialer:
                 causes["proxy"] = str(error)
         return routes
 
-    async def _pause(self, since_s: float) -> None:
-        pause_s = min(max((time.monotonic() - since_s) / 10, MIN_POLL_S), MAX_POLL_S)
+    async def _pause(self, start_s: float) -> None:
+        pause_s = min(max((time.monotonic() - start_s) / 10, MIN_POLL_S), MAX_POLL_S)
         await maybe_await((time.sleep if self._is_blocking else asyncio.sleep)(pause_s))
 
 

@@ -16,8 +16,8 @@ MAX_REPLICAS = 16
 
 
 def is_direct(route: Route, known: Sequence[str], advertised: Sequence[str]) -> bool:
-    """Returns whether a route leads to a currently `advertised` replica address or a previously learned
-    (`known`) one.
+    """Returns whether a route leads directly to a replica, at an `advertised` or previously learned (`known`)
+    address.
     """
     return route.address in (*advertised, *known) or route.target in advertised
 

@@ -53,12 +53,12 @@ LISTENER_OPTIONS = tuple(
 )
 
 
-def transit_s(handshake_s: float, size_bytes: int) -> float:
+def estimate_transfer_s(handshake_s: float, size_bytes: int) -> float:
     """Returns an upper bound in seconds for an RPC of `size_bytes` on a link whose handshake took `handshake_s`."""
     return handshake_s * (1 + size_bytes / HANDSHAKE_BYTES)
 
 
 def chunk_bytes(handshake_s: float, max_bytes: int) -> int:
     """Returns a chunk size small enough to arrive within a few seconds on a link whose handshake took `handshake_s`."""
-    carried_bytes = int(4 * HANDSHAKE_BYTES / max(handshake_s, 0.001))
-    return min(max(carried_bytes, HANDSHAKE_BYTES), max_bytes)
+    estimated_bytes = int(4 * HANDSHAKE_BYTES / max(handshake_s, 0.001))
+    return min(max(estimated_bytes, HANDSHAKE_BYTES), max_bytes)

@@ -133,11 +133,11 @@ class RouteHistory:
         A configured route that matches the leader hint comes first. Any other hinted route comes after the configured
         addresses that have not rejected the caller, because the operator chose those to be reachable from this host.
         """
-        configured = {route.target for route in routes if not route.is_hinted}
-        hinted = {route.target for route in routes if route.is_hinted}
+        configured_targets = {route.target for route in routes if not route.is_hinted}
+        hinted_targets = {route.target for route in routes if route.is_hinted}
 
         def rank(route: Route) -> tuple[int, ...]:
-            is_leader = route.target in hinted and not route.is_hinted
+            is_leader = route.target in hinted_targets and not route.is_hinted
             return (
                 not (is_leader and not self._is_detour(route)),
                 0 if route.is_hinted else self._rejections.get(route.address, 0),
@@ -149,11 +149,19 @@ class RouteHistory:
                 self._failures.get(route, 0),
             )
 
-        return sorted((r for r in routes if not (r.is_hinted and r.target in configured)), key=rank)
+        return sorted(
+            (
+                candidate
+                for candidate in routes
+                if not (candidate.is_hinted and candidate.target in configured_targets)
+            ),
+            key=rank,
+        )
 
     def is_other_transport(self, route: Route, running: Route) -> bool:
-        """Returns whether `running` uses the last working transport and `route` uses another one to the same
-        address.
+        """Returns whether `route` duplicates the `running` attempt over a different transport (IPv4, IPv6 or proxy).
+
+        Always false unless `running` uses the transport that last worked for the address.
         """
         return route.address == running.address and (
             route.transport != running.transport == self._working_transports.get(running.address)
@@ -183,8 +191,9 @@ class RouteHistory:
         self._record(self._rejections, route)
 
     def record_rejection(self, route: Route, hint: str, routes: Sequence[Route]) -> bool:
-        """Records a rejection by a server. Returns whether any of `routes`, or the hint, is still untried in this
-        round.
+        """Records that a server rejected the caller.
+
+        Returns True if an untried route or a new leader `hint` remains, so the caller can reconnect without backoff.
         """
         is_repeated = route in self._round
         # Follow at most one hint, because a chain of hints could keep the caller reconnecting without backoff.
@@ -240,30 +249,34 @@ class ConnectionRace:
         Routes that were already tried are retried while another attempt hangs, because a standby may have become the
         leader. The connection has failed if this returns None and no attempt is running.
         """
-        ordered = self._history.sort_routes(routes)
+        sorted_routes = self._history.sort_routes(routes)
         if self._next_s is None:
             # If the best route has an attempt left over from the previous race, give that attempt its head start.
-            is_best_running = bool(ordered) and ordered[0] in running
+            is_best_running = bool(sorted_routes) and sorted_routes[0] in running
             self._next_s = now_s + self._stagger_s if is_best_running else now_s
         is_due = now_s >= self._next_s
         candidates = []
         if is_due or self._has_failure or not running:
             candidates += [
                 candidate
-                for candidate in ordered
+                for candidate in sorted_routes
                 if candidate not in self._tried and candidate not in running
             ]
         if is_due and running:
             candidates += [
                 candidate
                 for candidate in self._tried
-                if candidate in ordered and candidate not in running
+                if candidate in sorted_routes and candidate not in running
             ]
-        protected = [
-            active for active, at_s in running.items() if now_s < at_s + OTHER_TRANSPORT_DELAY_S
+        routes_with_head_start = [
+            active
+            for active, start_s in running.items()
+            if now_s < start_s + OTHER_TRANSPORT_DELAY_S
         ]
         for route in candidates:
-            if not any(self._history.is_other_transport(route, active) for active in protected):
+            if not any(
+                self._history.is_other_transport(route, active) for active in routes_with_head_start
+            ):
                 if running and is_due:
                     self._stagger_s = min(2 * self._stagger_s, self._max_stagger_s)
                 self._next_s, self._has_failure = now_s + self._stagger_s, False

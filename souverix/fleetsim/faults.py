@@ -79,21 +79,25 @@ class FaultProfile:
     upgrade_after_s: float | None = None
     """How long the node takes to apply a desired version, or None if it never upgrades."""
 
-    def outage_end_s(self, age_s: float) -> float | None:
-        """Returns when the outage at `age_s` ends, or None if there is none. Times are relative to the fleet start."""
+    def outage_end_s(self, elapsed_s: float) -> float | None:
+        """Returns when the outage at `elapsed_s` ends, or None if there is none. Times are relative to the fleet start."""
         if not self.outage_period_s:
             return None
-        start_s = age_s - (age_s - self.outage_offset_s) % self.outage_period_s
-        until_s = start_s + self.outage_duration_s
-        return until_s if start_s >= 0 and age_s < until_s else None
+        start_s = elapsed_s - (elapsed_s - self.outage_offset_s) % self.outage_period_s
+        end_s = start_s + self.outage_duration_s
+        return end_s if start_s >= 0 and elapsed_s < end_s else None
 
-    def next_outage_s(self, age_s: float) -> float | None:
-        """Returns when the next outage after `age_s` starts, or None for never. Must not be called during an outage."""
+    def next_outage_s(self, elapsed_s: float) -> float | None:
+        """Returns when the next outage after `elapsed_s` starts, or None for never. Must not be called during an outage."""
         if not self.outage_period_s:
             return None
-        if age_s < self.outage_offset_s:
+        if elapsed_s < self.outage_offset_s:
             return self.outage_offset_s
-        return age_s + self.outage_period_s - (age_s - self.outage_offset_s) % self.outage_period_s
+        return (
+            elapsed_s
+            + self.outage_period_s
+            - (elapsed_s - self.outage_offset_s) % self.outage_period_s
+        )
 
 
 def generate_faults(scenario: Scenario, seed: int, node: str) -> FaultProfile:
@@ -105,7 +109,7 @@ def generate_faults(scenario: Scenario, seed: int, node: str) -> FaultProfile:
     duration_s = min(rng.uniform(*scenario.outage_duration_s), period_s / 2)
     offset_s = rng.uniform(0, period_s - duration_s)
     late_s = rng.uniform(*scenario.slow_s)
-    misbehaviour = rng.choice([m for m in Misbehaviour if m is not Misbehaviour.NONE])
+    misbehaviour = rng.choice([kind for kind in Misbehaviour if kind is not Misbehaviour.NONE])
     upgrade_s = rng.uniform(*scenario.upgrade_after_s)
     has_outages = outage_draw < scenario.outage_share
     return FaultProfile(

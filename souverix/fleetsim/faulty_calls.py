@@ -20,10 +20,10 @@ from souverix.node.link.connection import Dialler, LinkCall
 from souverix.node.link.dialling import DialPlan
 from souverix.node.relay.session import unwrap_frame
 
-LATE_S = 4.0
+LATE_FRAME_DELAY_S = 4.0
 """How long a node with Misbehaviour.LATE delays a frame: nearly a heartbeat interval."""
 
-VIOLATION_EVERY = 5
+FRAMES_PER_VIOLATION = 5
 """A misbehaving node violates the protocol once per this many frames, and otherwise works normally."""
 
 
@@ -48,12 +48,12 @@ class FaultyCall:
         self,
         inner: LinkCall,
         faults: FaultProfile,
-        tally: FleetCounters,
+        counters: FleetCounters,
         age_s: Callable[[], float],
     ) -> None:
         self._inner = inner
         self._faults = faults
-        self._tally = tally
+        self._tally = counters
         self._age_s = age_s
         self._linked = False
         self._sent = 0
@@ -96,13 +96,13 @@ class FaultyCall:
         self._tally.reports += kind == "report"
         self._tally.reports += len(content.replay_chunk.reports)
         self._sent += 1
-        is_violation_due = self._linked and self._sent % VIOLATION_EVERY == 0
+        is_violation_due = self._linked and self._sent % FRAMES_PER_VIOLATION == 0
         misbehaviour = self._faults.misbehaviour
         if misbehaviour is Misbehaviour.NONE:
             await self._inner.write(request)
         elif misbehaviour is Misbehaviour.LATE:
             self._tally.violations += is_violation_due
-            await asyncio.sleep(LATE_S if is_violation_due else 0)
+            await asyncio.sleep(LATE_FRAME_DELAY_S if is_violation_due else 0)
             await self._inner.write(request)
         elif misbehaviour is Misbehaviour.DUPLICATE:
             await self._inner.write(request)
@@ -143,7 +143,7 @@ class FaultyCall:
 
 
 def with_faults(
-    dialler: Dialler, faults: FaultProfile, tally: FleetCounters, age_s: Callable[[], float]
+    dialler: Dialler, faults: FaultProfile, counters: FleetCounters, age_s: Callable[[], float]
 ) -> Dialler:
     """Wraps a dialler to inject `faults` into its streams. During an outage, connection attempts fail."""
 
@@ -153,7 +153,7 @@ def with_faults(
             yield ClosedCall()
             return
         async with dialler(plan) as inner:
-            call = FaultyCall(inner, faults, tally, age_s)
+            call = FaultyCall(inner, faults, counters, age_s)
             try:
                 yield call
             finally:
@@ -171,7 +171,7 @@ def _strip_signature(request: nodelink_pb2.ConnectRequest) -> nodelink_pb2.Conne
 
 def _build_invalid_frame(number: int) -> nodelink_pb2.ConnectRequest:
     """Builds an invalid frame: an empty frame, an empty report or a duplicate hello."""
-    match number // VIOLATION_EVERY % 3:
+    match number // FRAMES_PER_VIOLATION % 3:
         case 0:
             return nodelink_pb2.ConnectRequest()
         case 1:

@@ -42,7 +42,7 @@ START_SPREAD_S = 1.0
 STARTS_PER_S = 500
 """The agent start rate for large fleets, which matches the rate at which agents can be created."""
 
-PROGRESS_S = 2.0
+PROGRESS_INTERVAL_S = 2.0
 """The interval between progress lines."""
 
 
@@ -280,30 +280,30 @@ class Fleet:
     async def _print_progress(self, stop: asyncio.Event) -> None:
         while not stop.is_set():
             previous_heartbeats, since_s = self._tally.heartbeats, self._now_s()
-            await wait_for_any(stop, timeout_s=PROGRESS_S)
+            await wait_for_any(stop, timeout_s=PROGRESS_INTERVAL_S)
             elapsed_s = max(self._now_s() - since_s, 1e-3)
             self._settings.echo(
                 self._format_progress((self._tally.heartbeats - previous_heartbeats) / elapsed_s)
             )
 
     def _format_progress(self, heartbeats_per_s: float) -> str:
-        tally = self._tally
+        counters = self._tally
         age_s = self._age_s()
         offline_count = sum(
             node.faults.outage_end_s(age_s) is not None for node in self._nodes.values()
         )
         parts = [
             datetime.now(UTC).strftime("%H:%M:%S"),
-            f"connected {tally.linked}/{len(self._nodes)}",
+            f"connected {counters.linked}/{len(self._nodes)}",
             f"{heartbeats_per_s:,.0f} heartbeats/s",
-            f"{tally.reports} reports",
-            f"{tally.commands} commands",
+            f"{counters.reports} reports",
+            f"{counters.commands} commands",
         ]
         optional_counts = {
             "offline": offline_count,
-            "upgraded": tally.upgrades,
-            "violations": tally.violations,
-            "closed by controller": tally.goodbyes,
+            "upgraded": counters.upgrades,
+            "violations": counters.violations,
+            "closed by controller": counters.goodbyes,
         }
         parts += [f"{label} {count}" for label, count in optional_counts.items() if count]
         return "  ".join(parts)

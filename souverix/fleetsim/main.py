@@ -27,7 +27,7 @@ MAX_NODES = 20_000
 MAX_RELAYS = 100
 """The maximum number of relays. Each relay serves hundreds of nodes."""
 
-MAX_LOGGED = 100
+MAX_NODES_FOR_INFO_LOGS = 100
 """Fleets with more nodes than this log only errors, to keep the output readable."""
 
 
@@ -131,7 +131,7 @@ def main(
     5,000 nodes through four relays:
       souverix-fleetsim --nodes 5000 --relays 4 --register --controller 127.0.0.1:7443
     """
-    set_up_logs("error" if count > MAX_LOGGED and log_level == "info" else log_level)
+    set_up_logs("error" if count > MAX_NODES_FOR_INFO_LOGS and log_level == "info" else log_level)
 
     def start() -> None:
         if relays and streams:

@@ -80,7 +80,7 @@ async def follow_versions(
     nodes: frozenset[str],
     component: str,
     log: EventLog,
-    tls_now: Callable[[], ClientTls | None] = lambda: None,
+    get_tls: Callable[[], ClientTls | None] = lambda: None,
 ) -> None:
     """Polls until cancelled, calling `upgrade(node, version)` for any of `nodes` whose `component` needs an upgrade.
 
@@ -96,7 +96,7 @@ async def follow_versions(
     async with Dialer() as dialer:
         while True:
             try:
-                await dialer.call_with_failover(controllers, tls_now(), follow)
+                await dialer.call_with_failover(controllers, get_tls(), follow)
             except grpc.aio.AioRpcError as error:
                 addresses = ",".join(controllers)
                 log.warning("version_check_failed", controller=addresses, cause=error.code().name)

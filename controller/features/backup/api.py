@@ -19,7 +19,7 @@ from controller.rpc.restricted_data import check_reader
 from controller.rpc.services import ServicePart
 from federation.errors import InvalidField
 from federation.state.data_policy import BLOBS, PAYLOADS
-from souverix.formats.backup.keys import is_recipient
+from souverix.formats.backup.keys import is_valid_recipient
 from souverix.trust.errors import TrustError
 from souverix.v1 import backup_pb2
 
@@ -51,7 +51,7 @@ class BackupMethods(ServicePart):
         if not request.without_payloads:
             check_reader(self._replica, caller, PAYLOADS)
         recipient = request.recipient_public_key
-        if recipient and not is_recipient(recipient):
+        if recipient and not is_valid_recipient(recipient):
             raise InvalidField(
                 "recipient_public_key", f"must be a {X25519_BYTES}-byte X25519 public key"
             )

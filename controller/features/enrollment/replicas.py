@@ -32,7 +32,7 @@ from federation.events.aspects import JOIN_TOKEN
 from federation.writes.proposal import Proposal
 from souverix.agent.v1 import join_pb2
 from souverix.dial.learned_addresses import MAX_REPLICAS
-from souverix.formats.backup.keys import is_recipient
+from souverix.formats.backup.keys import is_valid_recipient
 from souverix.formats.backup.layout import MEMBERSHIP, ORIGIN_LABEL, ORIGIN_PROOF, TRUST_BUNDLE
 from souverix.settings.addresses import is_host, join_host_port
 from souverix.trust.keys import sign_with_tls_key
@@ -182,7 +182,7 @@ class ReplicaAdmission:
 
     def _build_entry(self, request: join_pb2.JoinReplicaRequest, name: str) -> replica_pb2.Replica:
         """Builds the directory entry for a joining replica. Raises `InvalidField` if the request is invalid."""
-        if not is_recipient(request.recipient_public_key):
+        if not is_valid_recipient(request.recipient_public_key):
             raise InvalidField("recipient_public_key", "must be an X25519 public key")
         if not is_host(request.host):
             raise InvalidField("host", "must be a DNS name or an IP address")

@@ -40,17 +40,17 @@ def read_key(data: bytes) -> EncryptionKey:
         raise KeyUnreadable(
             "the file must contain exactly one key that starts with AGE-SECRET-KEY-1"
         ) from error
-    return EncryptionKey.from_private_bytes(_decode(identity))
+    return EncryptionKey.from_private_bytes(_decode_bech32(identity))
 
 
 def format_identity(key: EncryptionKey) -> str:
     """Encodes a private key as an age identity."""
-    return _encode(_PRIVATE_PREFIX, key.private_bytes_raw()).upper()
+    return _encode_bech32(_PRIVATE_PREFIX, key.private_bytes_raw()).upper()
 
 
 def format_recipient(public_key: bytes) -> str:
     """Encodes a raw public key as an age recipient."""
-    return _encode(_PUBLIC_PREFIX, public_key)
+    return _encode_bech32(_PUBLIC_PREFIX, public_key)
 
 
 def parse_recipient(text: str) -> bytes:
@@ -62,13 +62,13 @@ def parse_recipient(text: str) -> bytes:
         pyrage.x25519.Recipient.from_str(text)
     except pyrage.RecipientError as error:
         raise invalid_key_error from error
-    public_key = _decode(text)
-    if not is_recipient(public_key):
+    public_key = _decode_bech32(text)
+    if not is_valid_recipient(public_key):
         raise invalid_key_error
     return public_key
 
 
-def is_recipient(public_key: bytes) -> bool:
+def is_valid_recipient(public_key: bytes) -> bool:
     """Returns whether a raw public key is usable. Low-order points, such as all zeros, yield no shared secret."""
     try:
         EncryptionKey.generate().exchange(X25519PublicKey.from_public_bytes(public_key))
@@ -77,7 +77,7 @@ def is_recipient(public_key: bytes) -> bool:
     return True
 
 
-def _encode(prefix: str, key: bytes) -> str:
+def _encode_bech32(prefix: str, key: bytes) -> str:
     digits = _to_base32_digits(int.from_bytes(key) << 4, _KEY_DIGITS)
     checksum_input = [*(ord(c) >> 5 for c in prefix), 0, *(ord(c) & 31 for c in prefix), *digits]
     checksum = 1
@@ -93,7 +93,7 @@ def _to_base32_digits(number: int, count: int) -> list[int]:
     return [number >> 5 * place & 31 for place in reversed(range(count))]
 
 
-def _decode(text: str) -> bytes:
+def _decode_bech32(text: str) -> bytes:
     """Decodes a Bech32 key that age has already validated."""
     number = 0
     for digit in text.lower()[-_KEY_DIGITS - _CHECKSUM_DIGITS : -_CHECKSUM_DIGITS]:

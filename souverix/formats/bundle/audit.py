@@ -154,16 +154,16 @@ class _ChainChecker:
         report.seals += 1
         if report.status is not ProofStatus.VERIFIED:
             return None
-        last, chain_hash = self._heads.get(stream) or (0, chain_start(stream))
-        where = f"events {run.first_sequence} to {run.seal.sequence}"
-        if run.first_sequence != last + 1:
+        last_sequence, chain_hash = self._heads.get(stream) or (0, chain_start(stream))
+        location = f"events {run.first_sequence} to {run.seal.sequence}"
+        if run.first_sequence != last_sequence + 1:
             report.record_problem(
                 ProofStatus.BROKEN,
                 "GAP",
-                f"events {last + 1} to {run.first_sequence - 1} are missing",
+                f"events {last_sequence + 1} to {run.first_sequence - 1} are missing",
             )
         elif extend_chain(chain_hash, run.events) != run.seal.chain_hash:
-            report.record_problem(ProofStatus.BROKEN, "CHAIN_MISMATCH", where)
+            report.record_problem(ProofStatus.BROKEN, "CHAIN_MISMATCH", location)
         self._heads[stream] = (run.seal.sequence, run.seal.chain_hash)
         return chain_hash if report.status is ProofStatus.VERIFIED else None
 
@@ -260,38 +260,39 @@ def _replay_control(
 
 
 def _report_control(state: FederationState, report: StreamReport) -> None:
+    """Records how many events of a control stream the replay applied, and why any others were not applied."""
     stream_state = state.streams.get(report.stream)
     if stream_state is None:
         return
     report.verified_events = stream_state.applied
     if stream_state.applied == stream_state.received:
         return
-    where = f"from event {stream_state.applied + 1} on"
+    location = f"from event {stream_state.applied + 1} on"
     if not stream_state.waiting:
-        report.record_problem(ProofStatus.VOID_AT_END, stream_state.quarantine_reason, where)
+        report.record_problem(ProofStatus.VOID_AT_END, stream_state.quarantine_reason, location)
     elif stream_state.quarantine_reason:
-        report.record_problem(ProofStatus.BROKEN, stream_state.quarantine_reason, where)
+        report.record_problem(ProofStatus.BROKEN, stream_state.quarantine_reason, location)
     else:
-        report.record_problem(ProofStatus.UNVERIFIED, stream_state.waiting_reason, where)
+        report.record_problem(ProofStatus.UNVERIFIED, stream_state.waiting_reason, location)
 
 
 def _check_run(
     state: FederationState, report: StreamReport, run: event_pb2.Run, previous_hash: bytes
 ) -> None:
     """Checks an intact event run against the signing keys and any upstream decisions about its stream."""
-    stream, last = report.stream, run.seal.sequence
-    where = f"events {run.first_sequence} to {last}"
+    stream, last_sequence = report.stream, run.seal.sequence
+    location = f"events {run.first_sequence} to {last_sequence}"
     limit = state.limit(stream)
-    if limit is not None and last >= limit.last:
+    if limit is not None and last_sequence >= limit.last:
         valid_events = run.events[: max(0, limit.last - run.first_sequence + 1)]
         if (
             limit.chain_hash
             and valid_events
             and extend_chain(previous_hash, valid_events) != limit.chain_hash
         ):
-            report.record_problem(ProofStatus.BROKEN, CHAIN_CONFLICT, where)
+            report.record_problem(ProofStatus.BROKEN, CHAIN_CONFLICT, location)
             return
-        if last > limit.last:
+        if last_sequence > limit.last:
             # The controller that closed the stream endorses the events up to the limit.
             report.verified_events = max(report.verified_events, limit.last if valid_events else 0)
             report.record_problem(
@@ -302,21 +303,23 @@ def _check_run(
         stream, run.seal, None, run.first_sequence, state.keys, state.authority, verified=False
     )
     if not reason:
-        report.verified_events = last
+        report.verified_events = last_sequence
         return
     for decision in state.validity.restrictions.decisions(stream):
         if (
             decision.first <= run.first_sequence
-            and last <= decision.last
-            and (last < decision.last or decision.chain_hash == run.seal.chain_hash)
+            and last_sequence <= decision.last
+            and (last_sequence < decision.last or decision.chain_hash == run.seal.chain_hash)
         ):
             if decision.discards:
-                report.record_problem(ProofStatus.VOID_AT_END, "DISCARDED", where)
+                report.record_problem(ProofStatus.VOID_AT_END, "DISCARDED", location)
             else:
-                report.verified_events = last
+                report.verified_events = last_sequence
             return
     report.record_problem(
-        ProofStatus.UNVERIFIED if reason in PENDING_REASONS else ProofStatus.BROKEN, reason, where
+        ProofStatus.UNVERIFIED if reason in PENDING_REASONS else ProofStatus.BROKEN,
+        reason,
+        location,
     )
 
 

@@ -87,8 +87,10 @@ class BundleReader:
             yield from self._read_segments(private)
             return
         progress = {
-            stream_from_message(r.stream): _RangeProgress(r, r.first_sequence)
-            for r in self.manifest.ranges
+            stream_from_message(stream_range.stream): _RangeProgress(
+                stream_range, stream_range.first_sequence
+            )
+            for stream_range in self.manifest.ranges
         }
         # The lengths of the payload parts that have not been read yet.
         lengths = deque(part.length for part in self.manifest.payloads)

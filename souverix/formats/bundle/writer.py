@@ -188,18 +188,21 @@ class BundleWriter:
 
     def _select_volume(self, size: int) -> _Volume:
         """Returns the current volume if a segment of `size` bytes fits, and otherwise starts a new volume."""
-        last = self._volumes[-1] if self._volumes else None
+        current_volume = self._volumes[-1] if self._volumes else None
         max_bytes = self._volume_bytes
-        if last is None or len(last.segments) == MAX_SEGMENTS:
+        if current_volume is None or len(current_volume.segments) == MAX_SEGMENTS:
             return self._start_volume()
         if (
             max_bytes is not None
-            and last.segments
-            and last.size + size + ENCRYPTION_BYTES + _estimate_manifest_bytes(last)
+            and current_volume.segments
+            and current_volume.size
+            + size
+            + ENCRYPTION_BYTES
+            + _estimate_manifest_bytes(current_volume)
             > max_bytes - self._head.ByteSize()
         ):
             return self._start_volume()
-        return last
+        return current_volume
 
     def _start_volume(self) -> _Volume:
         number = len(self._volumes) + 1
