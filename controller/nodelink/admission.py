@@ -97,6 +97,7 @@ class AdmissionSlots:
             asyncio.get_running_loop().call_soon(self._grant)
 
     def _grant(self) -> None:
+        """Grants a batch of free slots to the highest-priority waiters."""
         self._is_scheduled = False
         limit = min(MAX_SLOTS, len(self._held) + GRANTS_PER_ITERATION)
         for queue in self._queues.values():
@@ -126,7 +127,8 @@ class _RateLimit:
 class AdmissionQueue:
     """Queues the nodes that are connecting to this replica.
 
-    `behind_per_s` and `in_sync_per_s` optionally limit the admission rate of nodes with and without a backlog.
+    `behind_per_s` optionally limits the admission rate of nodes that have a report backlog, and `in_sync_per_s` limits
+    the rate of all other nodes.
     """
 
     def __init__(
@@ -147,13 +149,13 @@ class AdmissionQueue:
     async def admit(self, hello: nodelink_pb2.AgentHello, caller: str, *, is_behind: bool) -> None:
         """Waits until the controller has capacity to process a hello frame.
 
-        A new hello from the same caller for the same node replaces the queued one, whose stream the agent has
-        abandoned. `caller` is the principal that opened the stream, or an empty string without TLS.
+        If the same caller already has a hello queued for the node, the new hello replaces it. `caller` is the principal
+        that opened the stream, or an empty string without TLS. `is_behind` is true if the node has a report backlog.
 
         Raises:
             ConnectionRejected: If the hello is replaced, the queue is full, or the agent is about to time out.
         """
-        key, rate = (
+        key, limiter = (
             (caller, hello.node),
             self._backlog_limiter if is_behind else self._in_sync_limiter,
         )
@@ -162,16 +164,16 @@ class AdmissionQueue:
             previous_timeout.reschedule(asyncio.get_running_loop().time())
         wait_s = self._remaining_wait_s(hello)
         if wait_s <= 0 or len(self._waiting) >= MAX_WAITING:
-            raise self._busy_error(hello.node, rate)
+            raise self._busy_error(hello.node, limiter)
         timeout = self._waiting[key] = asyncio.timeout(wait_s)
         try:
             async with timeout:
-                if rate is not None:
-                    await rate.wait()
+                if limiter is not None:
+                    await limiter.wait()
                 async with self.slots.acquire(ReconnectStage.HELLO):
                     return
         except TimeoutError:
-            raise self._busy_error(hello.node, rate) from None
+            raise self._busy_error(hello.node, limiter) from None
         finally:
             if self._waiting.get(key) is timeout:
                 del self._waiting[key]
@@ -189,10 +191,12 @@ class AdmissionQueue:
         is_storm = not self._storm_detector.take(time.monotonic())
         return wait_s - age_s if is_storm and 0 < age_s < timeout_s else wait_s
 
-    def _busy_error(self, node: str, rate: _RateLimit | None) -> ConnectionRejected:
+    def _busy_error(self, node: str, limiter: _RateLimit | None) -> ConnectionRejected:
         """Builds a BUSY rejection with a random retry delay, spread over the time needed to admit all offline nodes."""
         offline_count = max(self._links.timing.nodes - len(self._links), len(self._waiting) + 1)
-        per_s = RECONNECTS_PER_S if rate is None else min(rate.per_s, RECONNECTS_PER_S)
-        retry_s = MIN_RETRY_S + random.random() * offline_count / per_s  # noqa: S311 jitter only
+        admissions_per_s = (
+            RECONNECTS_PER_S if limiter is None else min(limiter.per_s, RECONNECTS_PER_S)
+        )
+        retry_s = MIN_RETRY_S + random.random() * offline_count / admissions_per_s  # noqa: S311 jitter only
         message = f"too many nodes are reconnecting; node {node} can retry in {retry_s:.1f} s"
         return ConnectionRejected(nodelink_pb2.LINK_END_BUSY, message, retry_s)

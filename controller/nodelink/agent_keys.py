@@ -30,20 +30,20 @@ from souverix.v1.trust_pb2 import InstalledTrust
 
 
 def pinned_key(facts: Facts, domain: str, node: str) -> bytes:
-    """Returns the pinned key, or b"" if there is none."""
-    pin = _read_pin(facts, domain, node)
+    """Returns the public key that is pinned for a node's agent, or b"" if there is none."""
+    pin = _read_agent_key(facts, domain, node)
     return pin.public_key if pin is not None else b""
 
 
 def is_pinned_before(facts: Facts, domain: str, node: str, at_ms: int) -> bool:
     """Returns whether the node's key was pinned, and last bound to a certificate, before `at_ms` (Unix time)."""
-    pin = _read_pin(facts, domain, node)
+    pin = _read_agent_key(facts, domain, node)
     return pin is not None and pin.time.ToMilliseconds() < at_ms
 
 
 def is_bound_to_certificate(facts: Facts, revocations: Revocations, domain: str, node: str) -> bool:
-    """Returns whether the pinned key of `node` is bound to a certificate that `revocations` does not revoke."""
-    pin = _read_pin(facts, domain, node)
+    """Returns whether the node's pinned agent key is bound to a certificate that is not listed in `revocations`."""
+    pin = _read_agent_key(facts, domain, node)
     if pin is None or not pin.certificate:
         return False
     try:
@@ -71,7 +71,7 @@ def has_encryption_key(
 
     The leaf certificate is ignored, because recording every renewal would add one event per node per day.
     """
-    pin = _read_pin(facts, domain, node)
+    pin = _read_agent_key(facts, domain, node)
     recorded_key = pin.encryption_key if pin is not None else reconnect_pb2.EncryptionKey()
     return (
         recorded_key.public_key == key.public_key
@@ -137,7 +137,7 @@ def draft_pin(
     return public_key
 
 
-def _read_pin(facts: Facts, domain: str, node: str) -> reconnect_pb2.AgentKey | None:
+def _read_agent_key(facts: Facts, domain: str, node: str) -> reconnect_pb2.AgentKey | None:
     pin: reconnect_pb2.AgentKey | None = AGENT_KEY.read(facts, domain, f"nodes/{node}")
     return pin
 
@@ -230,7 +230,7 @@ def draft_key_release(context: WriteContext, domain: str, subject: str, reason: 
         request_id=context.request_id,
         request_digest=context.request_digest,
     )
-    _draft_attester_release(context, domain, subject)
+    _draft_attestation_key_removal(context, domain, subject)
     return True
 
 
@@ -239,11 +239,11 @@ def draft_tpm_release(context: WriteContext, domain: str, subject: str, at_ms: i
     binding = TPM_BINDING.read(context.proposal, domain, subject)
     if binding is not None:
         context.write(domain, subject, TPM_BINDING, build_released_binding(binding, at_ms))
-        _draft_attester_release(context, domain, subject)
+        _draft_attestation_key_removal(context, domain, subject)
 
 
-def _draft_attester_release(context: WriteContext, domain: str, subject: str) -> None:
-    """Removes the attestation key, which is replaced along with the agent key. Accepted measurements are retained."""
+def _draft_attestation_key_removal(context: WriteContext, domain: str, subject: str) -> None:
+    """Clears the attestation key from the node's baseline, but keeps the accepted measurements."""
     attestation_baseline = ATTESTATION_BASELINE.read(context.proposal, domain, subject)
     if attestation_baseline is not None and attestation_baseline.public_key:
         baseline = attestation_pb2.AttestationBaseline()

@@ -100,7 +100,10 @@ class AttestationScheduler:
     # Link callbacks.
 
     def link_opened(self, link: Link) -> None:
-        """Schedules an immediate challenge. A locked session is skipped; this method is called again on unlock."""
+        """Schedules an immediate attestation challenge for a connected node.
+
+        Does nothing while the node is replaying its backlog. The method is called again when the replay has finished.
+        """
         if link.session.is_unlocked:
             link.awaits_challenge = True
             self._schedule_challenge(link.node, time.monotonic())
@@ -145,20 +148,24 @@ class AttestationScheduler:
                     submissions += self._collect_expired()
                 await self._commit_results(journal, submissions)
                 if rejections := self._rejections.drain():
-                    await commit(journal, lambda p, batch=rejections: draft_rejections(p, batch))  # type: ignore[misc]
+                    await commit(
+                        journal,
+                        lambda proposal, batch=rejections: draft_rejections(proposal, batch),
+                    )  # type: ignore[misc]
                 # Yield explicitly, because the wait below may return without suspending.
                 await asyncio.sleep(0)
                 await self._wait(next_sweep_s)
 
     async def _wait(self, until_s: float) -> None:
+        """Sleeps until `until_s`, until a challenge is due or expires, or until new work arrives."""
         if self._answers:
             return
-        next_s = self._deadlines.next_deadline()
-        if next_s is not None and not self._challenges.is_full:
-            until_s = min(until_s, next_s)
-        ends_s = self._challenges.next_expiry_s()
-        if ends_s is not None:
-            until_s = min(until_s, ends_s)
+        next_challenge_s = self._deadlines.next_deadline()
+        if next_challenge_s is not None and not self._challenges.is_full:
+            until_s = min(until_s, next_challenge_s)
+        next_expiry_s = self._challenges.next_expiry_s()
+        if next_expiry_s is not None:
+            until_s = min(until_s, next_expiry_s)
         try:
             async with asyncio.timeout(max(0.0, until_s - time.monotonic())):
                 await self._wake.wait()
@@ -232,16 +239,16 @@ class AttestationScheduler:
         link.send(nodelink_pb2.ConnectResponse(attestation_challenge=frame))
 
     def _schedule_next_challenge(self, node: str, domain: str) -> None:
-        expected = resolve_attestation_policy(self._replica.state, domain)
+        policy = resolve_attestation_policy(self._replica.state, domain)
         if (
-            expected.has_expectations
+            policy.has_expectations
             and self._links.get(node) is not None
             and node not in self._deadlines
         ):
             # Jitter does not need cryptographic randomness.
             jitter_factor = 1 - JITTER * random.random()  # noqa: S311
             self._schedule_challenge(
-                node, time.monotonic() + expected.interval_ms / 1000 * jitter_factor
+                node, time.monotonic() + policy.interval_ms / 1000 * jitter_factor
             )
 
     # Evidence.
@@ -257,7 +264,9 @@ class AttestationScheduler:
         return submissions
 
     def _is_delayed(self, challenge: Challenge) -> bool:
-        """Returns whether the answer may still be in transit, given the link's latency and ongoing transfers."""
+        """Returns whether the challenge response may still be in transit, given the link's latency and ongoing
+        transfers.
+        """
         link, now_s = self._links.get(challenge.attester.node), time.monotonic()
         if link is None:
             return False
@@ -320,7 +329,8 @@ class AttestationScheduler:
         changed = [submission for submission, decision in decisions if decision is not None]
         for submission, decision in decisions:
             if decision is not None and decision.attestation is not None:
-                # Every new link produces a statement. Charging for it throttles a node that keeps reconnecting.
+                # Every new connection produces a statement. Charge it to the node's upload budget to throttle a node
+                # that keeps reconnecting.
                 self._budgets.charge_upload(
                     submission.domain, submission.node, decision.attestation.ByteSize()
                 )
@@ -330,11 +340,14 @@ class AttestationScheduler:
             if decision is not None and decision.has_failed
         ]
         if failed:
-            # The desired version may have been installed manually. Record it as planned before deciding again.
+            # The desired version may have been installed manually. Record that version as a planned update before
+            # re-evaluating the statement.
             desired = DesiredStates(state)
             planned = [
-                PlannedApply(e.domain, e.node, desired.resolve_spec(e.domain, e.node))
-                for e in failed
+                PlannedApply(
+                    failure.domain, failure.node, desired.resolve_spec(failure.domain, failure.node)
+                )
+                for failure in failed
             ]
             await record_planned_updates(journal, state, desired, planned)
 

@@ -77,7 +77,7 @@ class NodeBudgets:
         self._uploads_paid_ms: dict[str, float] = {}
 
     def report_account(self, facts: Facts, domain: str, node: str, now_ms: int) -> BudgetAccount:
-        """Returns a node's report account as of `now_ms` (Unix time).
+        """Returns the rate limiter state for a node's reports as of `now_ms` (Unix time).
 
         The caller must store the updated `paid_until_ms` with every report that it writes.
         """
@@ -95,6 +95,7 @@ class NodeBudgets:
         self._uploads_paid_ms[node] = account.paid_until_ms
 
     def _upload_account(self, domain: str, node: str) -> BudgetAccount:
+        """Returns the rate limiter state for a node's uploads."""
         now_ms, paid_ms = wall_clock_ms(), self._uploads_paid_ms.get(node)
         if paid_ms is None or paid_ms > self._max_paid_until_ms(now_ms):
             paid_ms = min(
@@ -105,6 +106,7 @@ class NodeBudgets:
     def _build_account(
         self, node: str, paid_ms: float, max_credit_bytes: int, now_ms: int
     ) -> BudgetAccount:
+        """Builds a node's rate limiter state, capping the credit that the node has accumulated."""
         paid_ms = max(paid_ms, now_ms - max_credit_bytes / self._bytes_per_ms)
         now_s = time.monotonic()
         measurements = self._replica.connectivity.get_measurements(node, now_s)
@@ -113,7 +115,7 @@ class NodeBudgets:
         return BudgetAccount(self._bytes_per_ms, self._burst_bytes, now_ms, paid_ms)
 
     def _read_paid_until_ms(self, facts: Facts, domain: str, node: str, now_ms: int) -> float:
-        """Returns the node's recorded `paid_until_ms`, or its creation time if it has never reported."""
+        """Reads the rate limiter timestamp from the node's latest report, falling back to the node's creation time."""
         times: list[int] = []
         for aspect in (*REPORTED_ASPECTS, EXISTENCE):
             key = Key(domain, f"nodes/{node}", aspect)
@@ -126,4 +128,5 @@ class NodeBudgets:
         )
 
     def _max_paid_until_ms(self, now_ms: int) -> float:
+        """Returns the latest plausible rate limiter timestamp. Later values are the result of clock skew."""
         return now_ms + (self._burst_bytes + MAX_OVERDRAFT_BYTES) / self._bytes_per_ms

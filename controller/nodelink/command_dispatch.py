@@ -106,7 +106,9 @@ class Dispatcher:
     # Link callbacks.
 
     def link_opened(self, link: Link) -> None:
-        """Marks a node as reachable after it connects or is unlocked. Locked sessions are ignored."""
+        """Marks a node as reachable, unless the node cannot accept commands yet (for example, during a backlog
+        replay).
+        """
         if self._can_send_commands(link):
             self._enqueue(_build_link_opened(link))
 
@@ -256,6 +258,7 @@ class Dispatcher:
         return accepts_command(lifecycle, action)
 
     def _may_change(self, command: CommandForNodes, node: str) -> bool:
+        """Returns whether freezes and constraints currently allow a command to change a node."""
         domain, now_ms = command.domain, self._clock.now_ms()
         if command.obeys_constraints:
             return not self._desired.check_change(domain, node, now_ms).reasons
@@ -274,6 +277,7 @@ class Dispatcher:
         return link.session.is_unlocked
 
     def _is_returning(self, node: str) -> bool:
+        """Returns whether a node has reconnected but is still replaying its backlog."""
         link = self._links.get(node)
         return link is not None and not link.session.is_unlocked
 
@@ -284,6 +288,7 @@ class Dispatcher:
         journal: Journal,
         link_ids: Mapping[DeliveryTarget, bytes | None],
     ) -> CommandSeen | None:
+        """Loads a command and its recorded deliveries, or returns None if the command is unknown."""
         state = self._replica.state
         subject = command_subject(command_id)
         write = state.winner(Key(domain, subject, COMMAND))
@@ -295,10 +300,12 @@ class Dispatcher:
             record = self._load_delivery(DeliveryTarget(domain, command_id, node))
             if record is not None:
                 delivery, delivery_write = record
-                by_incarnation = delivery_write.origin == journal.identity.origin
-                by_leadership = by_incarnation and delivery.fencing_token == journal.fencing_token
+                is_current_incarnation = delivery_write.origin == journal.identity.origin
+                is_current_term = (
+                    is_current_incarnation and delivery.fencing_token == journal.fencing_token
+                )
                 recorded[node] = RecordedDelivery(
-                    delivery, by_leadership, by_incarnation, link_ids.get(delivery.target)
+                    delivery, is_current_term, is_current_incarnation, link_ids.get(delivery.target)
                 )
         cancel = state.winner(Key(domain, subject, COMMAND_CANCEL))
         return CommandSeen(command, recorded, cancel is not None)
@@ -392,7 +399,8 @@ def _build_frame(
 def _build_link_opened(link: Link) -> LinkOpened:
     """Builds the `LinkOpened` input for a link, and clears `link.held_commands`.
 
-    The held commands are only reported once, so that they are resent if an inbox overflow drops their answers.
+    `held_commands` lists the commands that the agent already has. Clearing the list ensures that these commands are
+    resent if an inbox overflow drops their results.
     """
     held_commands, link.held_commands = link.held_commands, frozenset()
     return LinkOpened(link.node, link.domain, link.session.token, held_commands)

@@ -91,7 +91,7 @@ class ConnectivityRecorder:
             link.handshake_rtt_s,
             link.connect_interval_s,
         )
-        # For a scheduled connection, the path is recorded when the connection closes.
+        # For a scheduled connection, the relay and agent run ID are recorded when the connection closes.
         self._enqueue(
             change if change or link.connect_interval_s else self._detect_path_change(link, now_s)
         )
@@ -111,14 +111,14 @@ class ConnectivityRecorder:
         close_reason = link.end_reason
         if close_reason is None or not close_reason.is_transition:
             return
-        disconnect, return_s = (
+        disconnect, next_connection_s = (
             Disconnect(close_reason.reason, close_reason.evidence),
             link.next_connection_s(),
         )
         if link.has_completed_scheduled_connection():
             disconnect = Disconnect(VISIT_COMPLETE, "")
         path = (_relay_id(link), link.run) if link.connect_interval_s else None
-        self.record_disconnect(link.node, disconnect, return_s, path)
+        self.record_disconnect(link.node, disconnect, next_connection_s, path)
 
     def record_disconnect(
         self,
@@ -164,11 +164,12 @@ class ConnectivityRecorder:
             self._table.clear()
 
     async def _record_until(self, journal: Journal, end_s: float) -> None:
+        """Commits queued mode changes, subject to rate limits, until the monotonic time `end_s`."""
         while True:
             self._wake.clear()
             now_s = time.monotonic()
             while now_s < end_s and (due := self._queue.pop_due(now_s, MAX_SUBMISSION_FACTS)):
-                await commit(journal, lambda p, due=due: self._draft_changes(p, due))  # type: ignore[misc]
+                await commit(journal, lambda proposal, due=due: self._draft_changes(proposal, due))  # type: ignore[misc]
                 # Sleep until the token bucket refills; there is no event to wait for.
                 while not self._commit_limiter.take(now_s := time.monotonic()):  # noqa: ASYNC110
                     await asyncio.sleep(self._commit_limiter.wait_s(now_s))
@@ -193,7 +194,9 @@ class ConnectivityRecorder:
         self._wake.set()
 
     def _detect_path_change(self, link: Link, now_s: float) -> ModeChange | None:
-        """Returns a same-mode change if the node has switched relays or its agent has restarted, otherwise None."""
+        """Returns a `ModeChange` with an unchanged mode if the node switched relays or its agent restarted, otherwise
+        None.
+        """
         recorded = LINK_STATE.read(self._replica.state, link.domain, f"nodes/{link.node}")
         measurements = self._table.get_measurements(link.node, now_s)
         relay = _relay_id(link)
@@ -241,16 +244,19 @@ class ConnectivityRecorder:
             self._load(subject, domain, recorded, grace_s)
 
     async def _iter_link_states(
-        self, journal: Journal, known: Container[str]
+        self, journal: Journal, known_nodes: Container[str]
     ) -> AsyncGenerator[tuple[str, str, connectivity_pb2.LinkState], None]:
-        """Yields (subject, domain, link state) for nodes in the store, then for in-memory nodes not in `known`."""
+        """Yields (subject, domain, link state) for this controller's nodes.
+
+        Nodes in the store come first, followed by the in-memory nodes that are not in `known_nodes`.
+        """
         state = self._replica.state
         domains = delivered_domains(state.authority, journal.identity.controller)
         async for page in self._replica.store.links():
             for offset in range(0, len(page), NODES_PER_SLICE):
                 for domain, subject, raw in page[offset : offset + NODES_PER_SLICE]:
-                    is_cold = state.table.mark(domain, subject) is not None
-                    if raw is not None and is_cold and domain in domains:
+                    is_evicted = state.table.mark(domain, subject) is not None
+                    if raw is not None and is_evicted and domain in domains:
                         stored = event_pb2.Event.FromString(raw).link_state
                         remove_invalid(stored)
                         yield subject, domain, stored
@@ -260,7 +266,7 @@ class ConnectivityRecorder:
             while batch := list(islice(subjects, NODES_PER_SLICE)):
                 scan = StateScan(state)
                 for subject in batch:
-                    is_known = subject.partition("/")[2] in known
+                    is_known = subject.partition("/")[2] in known_nodes
                     if not is_known and may_have_flags(state, domain, subject, HAS_LINK):
                         recorded = LINK_STATE.read(scan, domain, subject)
                         if recorded is not None:
@@ -280,6 +286,7 @@ class ConnectivityRecorder:
         recorded: connectivity_pb2.LinkState | None,
         grace_s: float,
     ) -> None:
+        """Adds a node to the connectivity table in its recorded mode, and allows it `grace_s` seconds to reconnect."""
         node = subject.partition("/")[2]
         if node in self._table or recorded is None or recorded.mode not in _MODES:
             return
@@ -306,9 +313,10 @@ class ConnectivityRecorder:
         )
 
     def _draft_changes(self, proposal: Proposal, due: list[PendingChange]) -> None:
+        """Writes a link state record for each change that differs from the node's recorded state."""
         table = proposal.state.authority
         domains = delivered_domains(table, proposal.identity.controller)
-        for change, coalesced, path in due:
+        for change, coalesced_count, path in due:
             subject = f"nodes/{change.node}"
             home = find_node_home(proposal, subject)
             if (
@@ -327,7 +335,7 @@ class ConnectivityRecorder:
             is_scheduled = is_same_mode and change.mode is Mode.EDGE_CACHED
             if is_same_mode and not is_scheduled and (relay, run) == recorded_path:
                 continue
-            message = _build_link_state(change, 0 if is_scheduled else coalesced)
+            message = _build_link_state(change, 0 if is_scheduled else coalesced_count)
             if is_scheduled:
                 message.since.CopyFrom(recorded.since)
             message.previous_mode, message.relay, message.run = recorded.mode, relay, run

@@ -94,7 +94,11 @@ class ChangeQueue:
         limiter = self._limiters.get(node)
         if limiter is None:
             if len(self._limiters) >= self._max_tracked:
-                self._limiters = {n: r for n, r in self._limiters.items() if not r.is_full(now_s)}
+                self._limiters = {
+                    node_id: bucket
+                    for node_id, bucket in self._limiters.items()
+                    if not bucket.is_full(now_s)
+                }
                 self._max_tracked = max(MAX_TRACKED_NODES, 2 * len(self._limiters))
             limiter = TokenBucket(TRANSITIONS_PER_S, TRANSITIONS_BURST, now_s)
             self._limiters[node] = limiter

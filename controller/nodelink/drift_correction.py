@@ -78,7 +78,7 @@ class DriftCorrector:
         self.withheld: dict[str, bytes] = {}
 
     def link_opened(self, link: Link) -> None:
-        """Enqueues a node that has connected or been unlocked. Locked and quarantined sessions are ignored."""
+        """Schedules sending the desired state to a node, provided that its session is LIVE."""
         if link.session.state is SessionState.LIVE:
             link.awaits_desired_state = True
             self._nodes.add(link.node)
@@ -125,7 +125,7 @@ class DriftCorrector:
                 await self._nodes.wait()
 
     def _send_successions(self, link: Link) -> None:
-        """Sends the key successions unless the node already has them. They must be sent before any release."""
+        """Sends the signing key successions unless the node already has them. Call this before sending any release."""
         if link.pin_successions is not None:
             successions, digest = collect_pin_successions(self._replica.state, link.domain)
             if digest != link.pin_successions:
@@ -144,9 +144,9 @@ class DriftCorrector:
                 self._nodes.add(link.node)
         changed_domains = {key.domain for key in applied.keys_for(*_DOMAIN_ASPECTS)}
         changed_domains |= {
-            k.domain
-            for k in applied.keys_for(EXISTENCE)
-            if k.subject.startswith(_DELETABLE_PREFIXES)
+            existence_key.domain
+            for existence_key in applied.keys_for(EXISTENCE)
+            if existence_key.subject.startswith(_DELETABLE_PREFIXES)
         }
         if changed_domains:
             self._desired = DesiredStates(self._replica.state)

@@ -129,8 +129,8 @@ def count_backlog(hello: nodelink_pb2.AgentHello, last_committed: int) -> int:
     return int(max(0, min(hello.backlog_reports, last_buffered - last_committed, MAX_BACKLOG)))
 
 
-def find_home(facts: Facts, controller: str, node: str) -> Home | None:
-    """Returns the node's home domain, or None if the node is unknown.
+def locate_served_node(facts: Facts, controller: str, node: str) -> Home | None:
+    """Returns the location of a node that this controller serves, or None if the node is unknown.
 
     Raises:
         ConnectionRejected: If the node was deleted or belongs to another controller.
@@ -174,7 +174,11 @@ class OpenEnrollment:
     lacks_autonomy: Callable[[], bool] = lambda: False
 
     def check(self, journal: Journal, hello: nodelink_pb2.AgentHello, now_s: float) -> Home:
-        """Returns the home that a new node will get. Raises `ConnectionRejected` if the node cannot enroll now."""
+        """Checks that an unknown node may enroll now, and returns the domain in which it will be created.
+
+        Raises:
+            ConnectionRejected: If enrollment is closed, unavailable or rate-limited.
+        """
         if not self.is_open:
             raise ConnectionRejected(
                 nodelink_pb2.LINK_END_UNKNOWN_NODE,
@@ -234,8 +238,8 @@ class OpenEnrollment:
         try:
             await commit(
                 journal,
-                lambda p: _draft_enrollment(
-                    p, hello, source, is_relay, encryption_key, certificate_owner
+                lambda proposal: _draft_enrollment(
+                    proposal, hello, source, is_relay, encryption_key, certificate_owner
                 ),
             )
         except AlreadyExists as error:

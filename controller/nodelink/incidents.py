@@ -85,6 +85,9 @@ class IncidentRecorder:
             await commit(journal, lambda proposal: write_audit(proposal, record, domain=domain))
 
     def _admit(self, name: str, incident: reconnect_pb2.ReconnectIncident, now_s: float) -> bool:
+        """Returns whether an incident passes deduplication and rate limiting, and if so counts it against the
+        limits.
+        """
         key = (name, int(incident.kind), incident.reason + incident.offered_key_id)
         last_recorded_s = self._recorded.get(key)
         if last_recorded_s is not None and now_s - last_recorded_s < DEDUP_WINDOW_S:

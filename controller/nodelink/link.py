@@ -202,14 +202,14 @@ class Link:
             self.on_answer(self)
 
     def next_connection_s(self) -> float | None:
-        """Returns when the next connection is due if the agent disconnected with permission, otherwise None."""
+        """Returns when the next scheduled connection is due, or None if the agent did not disconnect as scheduled."""
         if self.granted_leave is None:
             return None
-        granted_s, return_s = self.granted_leave
-        has_stayed = self.heard_s - granted_s > LEAVE_GRACE_S + 2 * (
+        granted_s, reconnect_s = self.granted_leave
+        stayed_connected = self.heard_s - granted_s > LEAVE_GRACE_S + 2 * (
             self.rtt_s or self.handshake_rtt_s
         )
-        return None if has_stayed else return_s
+        return None if stayed_connected else reconnect_s
 
     def has_completed_scheduled_connection(self) -> bool:
         """Returns whether the link closed because a scheduled connection completed normally."""
@@ -317,6 +317,7 @@ class Link:
                 self._cancel_timer.cancel()
 
     def _next_frame(self) -> nodelink_pb2.ConnectResponse | None:
+        """Returns the next frame that flow control allows, or None. Urgent frames bypass flow control."""
         flow, outbox, now_s = self.flow, self._outbox, time.monotonic()
         if (frame := flow.next_frame(now_s)) is not None:
             return self._add_fence(frame)
@@ -329,6 +330,7 @@ class Link:
         return None
 
     def _add_fence(self, frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
+        """Attaches the leader's fencing information to a frame, unless the frame has no effect on the node."""
         if frame.WhichOneof("kind") not in _UNFENCED_KINDS:
             frame.fence.CopyFrom(self.fence)
         return frame

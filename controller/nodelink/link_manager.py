@@ -129,7 +129,7 @@ class LinkManager:
         )
 
     def fence(self, placement_epoch: int) -> nodelink_pb2.Fence:
-        """Builds the fence that lets a node reject frames from a former leader or controller."""
+        """Builds the fencing information that lets a node reject frames from a former leader or controller."""
         return nodelink_pb2.Fence(
             placement_epoch=placement_epoch,
             controller=self.controller,
@@ -148,42 +148,42 @@ class LinkManager:
         Raises:
             ConnectionRejected: If the link limit is reached, or a different agent for the node is still alive.
         """
-        current, now_s = self.links.get(hello.node), attempt.at_s
-        if current is not None:
-            same_run = (current.run, current.source) == (hello.run, hello.source)
-            if self.links.is_alive(current, now_s) and not same_run:
-                current.challenger = attempt
+        existing_link, now_s = self.links.get(hello.node), attempt.at_s
+        if existing_link is not None:
+            same_run = (existing_link.run, existing_link.source) == (hello.run, hello.source)
+            if self.links.is_alive(existing_link, now_s) and not same_run:
+                existing_link.challenger = attempt
                 # Probe the old connection. If the host has rebooted, the connection is reset long before it would time
                 # out.
-                current.send_timing(self.links.timing, now_s)
-                wait_s = current.allowed_silence_s - (now_s - current.heard_s)
+                existing_link.send_timing(self.links.timing, now_s)
+                wait_s = existing_link.allowed_silence_s - (now_s - existing_link.heard_s)
                 wait_s = min(wait_s, replace(self.links.timing, nodes=0).node_silence_s)
                 raise ConnectionRejected(
                     nodelink_pb2.LINK_END_DUPLICATE,
                     f"another agent is already connected as node {hello.node} (last seen "
-                    f"{now_s - current.heard_s:.1f} s ago); stop that agent, or wait for its "
+                    f"{now_s - existing_link.heard_s:.1f} s ago); stop that agent, or wait for its "
                     "connection to time out",
                     max(1.0, wait_s),
                 )
             if same_run:
                 path = f"through relay {attempt.relay}" if attempt.relay else "directly"
-                message = f"node {current.node} has reconnected {path}"
-                current.close(
+                message = f"node {existing_link.node} has reconnected {path}"
+                existing_link.close(
                     nodelink_pb2.LINK_END_HANDED_OVER, "handed_over", message, is_transition=False
                 )
             else:
                 message = "the connection was replaced by a newer connection from the same node"
-                current.close(
+                existing_link.close(
                     nodelink_pb2.LINK_END_DUPLICATE, "replaced", message, is_transition=False
                 )
-            current.save_for_next_link()
-            self.suspended_fragments.suspend(current.node, current.flow.reassembler)
-            self.links.remove(current)
-            self.dispatcher.link_closed(current)
+            existing_link.save_for_next_link()
+            self.suspended_fragments.suspend(existing_link.node, existing_link.flow.reassembler)
+            self.links.remove(existing_link)
+            self.dispatcher.link_closed(existing_link)
             self.connectivity.record_disconnect(
-                current.node, Disconnect("connection_lost", message)
+                existing_link.node, Disconnect("connection_lost", message)
             )
-            self.attestation.link_closed(current)
+            self.attestation.link_closed(existing_link)
         self.check_capacity(hello.node)
 
     def check_capacity(self, node: str) -> None:
@@ -197,7 +197,9 @@ class LinkManager:
             )
 
     async def record_duplicate_agent(self, link: Link, journal: Journal) -> None:
-        """Records a duplicate-agent incident. Called when a link proves alive after a second agent was rejected."""
+        """Records a duplicate-agent incident. Called if the original agent is still active after a second agent was
+        rejected.
+        """
         duplicate, link.challenger = link.challenger, None
         if duplicate is None:
             return
@@ -214,7 +216,7 @@ class LinkManager:
         await self.record_incident(link.domain, link.node, incident, journal)
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Starts a task that outlives its link, but not the leadership term."""
+        """Starts a background task that keeps running after the link closes, until the leadership term ends."""
         task = spawn(work, on_failure=None)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -231,7 +233,9 @@ class LinkManager:
     async def record_caller_incident(
         self, caller: Identity, incident: reconnect_pb2.ReconnectIncident, journal: Journal
     ) -> None:
-        """Records an incident against the caller's own node, or only audits it if this controller has no such node."""
+        """Records an incident against the caller's own node. If this controller has no such node, only writes an audit
+        entry.
+        """
         facts = self.replica.state
         home = find_node_home(facts, f"nodes/{caller.name}")
         if (

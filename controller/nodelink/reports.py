@@ -92,7 +92,7 @@ class _PendingReport:
 
 
 def report_pacer() -> Pacer:
-    """Returns a pacer for the commits of reports. All links of a replica share one."""
+    """Returns a pacer that batches report commits. All links of a replica share one pacer."""
     return Pacer(COMMIT_INTERVAL_S, COMMITS_BURST, REPORTS_PER_COMMIT)
 
 
@@ -267,7 +267,7 @@ class ReportIntake:
             if len(self._requested) + len(digests) > MAX_REQUESTED_CHUNKS and self._requested:
                 return
             missing_chunks = await self._blobs.missing_for_owners(
-                ContentClaim(self._link.domain, d) for d in digests
+                ContentClaim(self._link.domain, chunk_digest) for chunk_digest in digests
             )
             missing = [chunk.digest for chunk in missing_chunks]
             pending.missing = set(missing)
@@ -277,6 +277,7 @@ class ReportIntake:
                 self._request(new_digests)
 
     def _postpone(self, digest: str, cause: str, wait_s: float) -> None:
+        """Schedules a chunk to be requested again after at least `wait_s` seconds."""
         if not self._deferred:
             fields = {"node": self._link.node, "error": cause}
             _log.warning(

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from controller.fleet.facts import find_node_home
 from controller.nodelink.agent_keys import pinned_key
-from controller.nodelink.handshake import ConnectionRejected, find_home
+from controller.nodelink.handshake import ConnectionRejected, locate_served_node
 from controller.replica.children import child_controllers
 from controller.replica.replica import Replica
 from souverix.trust.identity import Identity, Kind
@@ -45,7 +45,7 @@ def _check_node(replica: Replica, caller: Identity) -> access_pb2.LinkCheck:
             "controller"
         )
     try:
-        home = find_home(state, config.controller.id, node)
+        home = locate_served_node(state, config.controller.id, node)
     except ConnectionRejected as rejection:
         return access_pb2.LinkCheck(rejection=str(rejection))
     if home is not None:

@@ -12,7 +12,7 @@ from controller.auth.client_identity import current_client
 from controller.fleet.attestation.bindings import read_active_binding, tls_key_hash
 from controller.fleet.facts import Home
 from controller.nodelink.agent_keys import is_bound_to_certificate, pinned_key
-from controller.nodelink.handshake import ConnectionRejected, check_names, find_home
+from controller.nodelink.handshake import ConnectionRejected, check_names, locate_served_node
 from controller.nodelink.incidents import is_backlog_rejected
 from controller.nodelink.link_manager import LinkManager
 from controller.nodelink.report_events import (
@@ -46,10 +46,13 @@ class DepositHandler:
     async def handle(
         self, relay: str, peer: str, journal: Journal, deposit: relay_pb2.Deposit
     ) -> relay_pb2.DepositAck:
-        """Verifies and commits a deposit, and returns its acknowledgement. `peer` is the relay's network address.
+        """Verifies and commits a deposit (a batch of node reports that a relay buffered), and returns its
+        acknowledgement.
+
+        `peer` is the relay's network address.
 
         Raises:
-            ProtocolBroken: If the batch is empty or has too many reports.
+            LinkProtocolError: If the batch is empty or has too many reports.
         """
         batch = deposit.batch
         if not 0 < len(batch.reports) <= MAX_CUSTODY_REPORTS:
@@ -106,11 +109,13 @@ class DepositHandler:
         return ack
 
     def _require_home(self, relay: str, deposit: relay_pb2.Deposit) -> Home:
-        """Returns the node's home. Raises `_DepositDeferred` if this relay cannot deposit its reports now."""
+        """Returns the node's location. Raises `_DepositDeferred` if this relay may not submit the node's
+        reports now.
+        """
         facts = self._link_manager.replica.state
         try:
             check_names(deposit.node, deposit.source)
-            home = find_home(facts, self._link_manager.controller, deposit.node)
+            home = locate_served_node(facts, self._link_manager.controller, deposit.node)
         except ConnectionRejected as error:
             raise _DepositDeferred(str(error)) from error
         if home is None:
@@ -127,7 +132,7 @@ class DepositHandler:
         return home
 
     def _require_agent_key(self, home: Home, deposit: relay_pb2.Deposit) -> bytes:
-        """Returns the key that must have signed the deposit. Raises `_DepositDeferred` if no key is trusted."""
+        """Returns the key that must have signed the relayed reports. Raises `_DepositDeferred` if no key is trusted."""
         facts = self._link_manager.replica.state
         key = pinned_key(facts, home.domain, deposit.node)
         if not key:

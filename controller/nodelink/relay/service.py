@@ -18,7 +18,7 @@ from controller.nodelink.handshake import (
     REJECTED_RETRY_S,
     ConnectionRejected,
     check_names,
-    find_home,
+    locate_served_node,
     next_frame,
 )
 from controller.nodelink.link import NOT_LEADER_MESSAGE, build_goodbye
@@ -139,7 +139,9 @@ class RelayLinkService(relay_pb2_grpc.RelayLinkServiceServicer):
         """Rejects a relay that does not belong to this controller, or a node that is not a relay."""
         check_names(hello.relay, hello.source, hello.relay_version)
         check_client(Kind.RELAY, hello.relay, self._replica.config.controller.domain)
-        home = find_home(self._replica.state, self._replica.config.controller.id, hello.relay)
+        home = locate_served_node(
+            self._replica.state, self._replica.config.controller.id, hello.relay
+        )
         if home is None:
             return
         spec = NODE_SPEC.read(self._replica.state, home.domain, f"nodes/{hello.relay}")

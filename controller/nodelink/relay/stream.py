@@ -50,7 +50,7 @@ MAX_OUTBOX_FRAMES = 4 * MAX_BATCH_FRAMES
 #: Maximum number of queued responses to the relay itself: about 50 seconds of heartbeat and deposit acknowledgements
 #: for the largest relay. A healthy relay times out long before that. On overflow the stream is closed. Nothing is lost,
 #: because the relay resends its buffered reports.
-MAX_ANSWERS = 1024
+MAX_QUEUED_RESPONSES = 1024
 
 #: Retry delay for a relay that read too slowly.
 SLOW_RETRY_S = 5.0
@@ -157,11 +157,11 @@ class RelayStream:
         """Why the controller closed the stream, or an empty string if it did not."""
         return "" if self._goodbye is None else self._goodbye.message
 
-    def allowed_silence_s(self, floor_s: float) -> float:
-        """Returns the idle timeout, adjusted for the link's latency. The result is at least `floor_s`."""
+    def allowed_silence_s(self, min_timeout_s: float) -> float:
+        """Returns the idle timeout, adjusted for the link's latency. The result is at least `min_timeout_s`."""
         if not self._has_answered:
-            return max(floor_s, MAX_SILENCE_S)
-        return self.flow.silence_limit_s(floor_s)
+            return max(min_timeout_s, MAX_SILENCE_S)
+        return self.flow.silence_limit_s(min_timeout_s)
 
     # Incoming frames.
 
@@ -173,7 +173,8 @@ class RelayStream:
         """
         self.heard_s, self._has_answered = now_s, True
         if now_s > self._late_at_s:
-            # Data is arriving but heartbeats are not, so they are probably queued behind it on a congested link.
+            # Data is arriving but heartbeats are not, so the heartbeats are probably queued behind other data on a
+            # congested link.
             self._late_at_s = now_s + HEARTBEATS_LATE_S
             self._heartbeats.extend_timeouts(now_s)
         complete_request = self.flow.receive(request, now_s)
@@ -293,10 +294,10 @@ class RelayStream:
         """Queues a response to the relay itself. Closes the stream if the queue is full."""
         if self._is_closed:
             return
-        if len(self._answers) >= MAX_ANSWERS:
+        if len(self._answers) >= MAX_QUEUED_RESPONSES:
             self.close(
                 nodelink_pb2.LINK_END_UNSPECIFIED,
-                f"send queue is full ({MAX_ANSWERS} responses): the relay is reading too slowly",
+                f"send queue is full ({MAX_QUEUED_RESPONSES} responses): the relay is reading too slowly",
                 SLOW_RETRY_S,
             )
             return

@@ -1,7 +1,7 @@
-"""The session of one agent: hello, proof, replay of the backlog, then live traffic.
+"""The session of one agent: hello, proof, backlog replay, then live traffic.
 
-The session does not depend on the transport. It reads frames from any iterator and yields frames from `frames`. So it
-works on the agent's own gRPC stream and on a relay's stream, which carries many agents.
+The session is independent of the transport: it reads frames from any iterator and yields responses from `frames`. It
+can therefore run on the agent's own gRPC stream or on a multiplexed relay stream.
 """
 
 from __future__ import annotations
@@ -74,8 +74,8 @@ TOKEN_BYTES = 16
 async def _while_leading(journal: Journal) -> AsyncIterator[None]:
     """Interrupts the block with `ConnectionRejected` if the replica loses leadership.
 
-    After leadership is lost, `commit` blocks until it is cancelled. Closing the link normally cancels it, but during
-    the handshake there is no link yet.
+    After leadership is lost, `commit` blocks until it is cancelled. Closing the link normally cancels the commit, but
+    during the handshake there is no link yet.
     """
     scope, is_active = asyncio.timeout(None), True
 
@@ -218,6 +218,9 @@ class AgentSession:
         return frame
 
     async def _open_link(self, identification: Identification, home: Home) -> Reconnect:
+        """Completes the handshake: records the agent's keys, replaces any previous link, and sends the welcome
+        frame.
+        """
         link_manager, hello, certificate_owner, journal = (
             self._link_manager,
             identification.hello,
@@ -242,8 +245,13 @@ class AgentSession:
         ):
             key = await commit(
                 journal,
-                lambda p: draft_pin(
-                    p, home.domain, hello.node, hello.public_key, encryption_key, certificate_owner
+                lambda proposal: draft_pin(
+                    proposal,
+                    home.domain,
+                    hello.node,
+                    hello.public_key,
+                    encryption_key,
+                    certificate_owner,
                 ),
             )
             if key != hello.public_key:
@@ -260,8 +268,8 @@ class AgentSession:
             chain = link_manager.authenticator.build_chain(certificate_owner)
             await commit(
                 journal,
-                lambda p: draft_trust_chain(
-                    p, home.domain, hello.node, certificate_owner, chain, installed_trust
+                lambda proposal: draft_trust_chain(
+                    proposal, home.domain, hello.node, certificate_owner, chain, installed_trust
                 ),
             )
         identification.check_unchanged(home)
@@ -380,6 +388,7 @@ class AgentSession:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _read(self, reconnect: Reconnect) -> None:
+        """Reads and dispatches the agent's frames until the stream closes."""
         link_manager, link = self._link_manager, reconnect.link
         async for received in self._requests:
             if not link.is_open:

@@ -26,7 +26,7 @@ from controller.nodelink.handshake import (
     ConnectionRejected,
     check_encryption_key,
     count_backlog,
-    find_home,
+    locate_served_node,
 )
 from controller.nodelink.link import NOT_LEADER_MESSAGE, Link
 from controller.nodelink.link_manager import LinkManager
@@ -75,16 +75,16 @@ class Identification:
         self.encryption_key = reconnect_pb2.EncryptionKey()
 
     async def check_hello(self) -> Home:
-        """Checks the claimed identity and returns the node's home, or the home that it will get on enrollment.
+        """Checks the claimed identity, and returns the domain that the node belongs to or will be enrolled in.
 
         Raises:
-            ConnectionRejected: If the caller may not connect to this controller as that node.
+            ConnectionRejected: If the caller may not connect to this controller as the claimed node.
         """
         link_manager, hello, now_s = self._link_manager, self.hello, time.monotonic()
         await self._check_client()
         facts = link_manager.replica.state
         try:
-            home = find_home(facts, link_manager.controller, hello.node)
+            home = locate_served_node(facts, link_manager.controller, hello.node)
         except ConnectionRejected as rejection:
             if rejection.reason == nodelink_pb2.LINK_END_MOVED:
                 await self._check_duplicate(now_s)
@@ -120,7 +120,7 @@ class Identification:
         link_manager, node = self._link_manager, self.hello.node
         if link_manager.journal is not self.journal:
             raise ConnectionRejected(nodelink_pb2.LINK_END_NOT_LEADER, NOT_LEADER_MESSAGE)
-        current_home = find_home(link_manager.replica.state, link_manager.controller, node)
+        current_home = locate_served_node(link_manager.replica.state, link_manager.controller, node)
         if current_home is not None and current_home != home:
             message = f"node {node} has moved to domain {current_home.domain}"
             raise ConnectionRejected(nodelink_pb2.LINK_END_MOVED, message)
@@ -153,6 +153,7 @@ class Identification:
         nonce: bytes,
         binding: nodelink_pb2.KeyBinding,
     ) -> None:
+        """Verifies that the agent key is bound to a valid certificate for the claimed node."""
         hello, key_id = self.hello, compute_key_id(self.hello.public_key)
         fields = (self._link_manager.controller, hello.node, hello.source, hello.run)
         self._has_node_credential |= hello.public_key == pinned_key(
@@ -294,8 +295,8 @@ class Identification:
         )
 
     async def _check_duplicate(self, now_s: float) -> None:
-        """Records an incident if the node certificate is used here while the node is connected to its own
-        controller.
+        """Records an incident if a node's certificate is presented to this controller while the node is connected
+        elsewhere.
         """
         link_manager, node, client = self._link_manager, self.hello.node, current_client()
         home = find_node_home(link_manager.replica.state, f"nodes/{node}")

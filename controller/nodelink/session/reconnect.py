@@ -81,7 +81,7 @@ class Reconnect:
             link_manager.replays.add(self._replay)
 
     async def run(self) -> None:
-        """Replays the node's backlog if the session is locked, then waits until cancelled."""
+        """Replays the node's backlog, if it has one, then waits until cancelled."""
         while self.link.session.state is SessionState.ADMITTED:
             is_small = self._remaining <= SMALL_BACKLOG
             async with contextlib.nullcontext() if is_small else self._link_manager.replay_slots:
@@ -130,6 +130,7 @@ class Reconnect:
         self._link_manager.replays.set_state(self._replay, SessionState.ENDED, time.monotonic())
 
     async def _replay_backlog(self) -> None:
+        """Receives, verifies and applies one round of the node's buffered reports."""
         link, link_manager = self.link, self._link_manager
         self._heard_s = time.monotonic()
         staging = link_manager.suspended_replays.resume(
@@ -188,7 +189,7 @@ class Reconnect:
         return result.result()
 
     def _unlock(self) -> None:
-        """Unlocks the session."""
+        """Marks the session as live after the replay, and resumes commands, attestation and drift correction."""
         link, link_manager = self.link, self._link_manager
         self._replay.drift_objects = self._count_drifted_objects()
         self._transition(SessionTrigger.BACKLOG_APPLIED)
@@ -201,6 +202,7 @@ class Reconnect:
         _log.info("node reconnected", extra=fields)
 
     async def _isolate(self, violation: BacklogViolation) -> None:
+        """Quarantines the node because its backlog failed verification."""
         link = self.link
         self._staging = None
         incident = reconnect_pb2.ReconnectIncident(

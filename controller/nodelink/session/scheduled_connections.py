@@ -20,7 +20,11 @@ def connect_interval_s(hello: nodelink_pb2.AgentHello) -> float:
 def answer_leave_request(
     link_manager: LinkManager, link: Link, request: nodelink_pb2.LeaveRequest
 ) -> None:
-    """Grants or denies an agent's request to disconnect. Raises `LinkProtocolError` if it has no schedule."""
+    """Grants or denies an agent's request to disconnect until its next scheduled connection.
+
+    Raises:
+        LinkProtocolError: If the agent does not use scheduled connections.
+    """
     if not link.connect_interval_s:
         raise LinkProtocolError(
             "unexpected leave request from an agent that has no connection interval"
@@ -31,19 +35,19 @@ def answer_leave_request(
     )
     # A repeated request means that the agent stayed connected to finish earlier work. Resume command delivery, which
     # was paused when the previous request was granted.
-    has_stayed, link.granted_leave = link.granted_leave is not None, None
-    if has_stayed:
+    is_repeated_request, link.granted_leave = link.granted_leave is not None, None
+    if is_repeated_request:
         link_manager.dispatcher.link_opened(link)
     is_granted = not (
-        has_stayed
+        is_repeated_request
         or link.awaits_desired_state
         or link.awaits_challenge
         or link_manager.dispatcher.has_work_for(link)
     )
-    return_s = link.heard_s + _clamp_seconds(request.return_after, link.connect_interval_s)
+    reconnect_s = link.heard_s + _clamp_seconds(request.return_after, link.connect_interval_s)
     if is_granted:
         # Pause delivery. A command queued after the grant would be recorded as sent, but never arrive.
-        link.granted_leave = link.heard_s, return_s
+        link.granted_leave = link.heard_s, reconnect_s
         link_manager.dispatcher.link_closed(link)
     link.send(nodelink_pb2.ConnectResponse(leave_answer={"granted": is_granted}))
 

@@ -20,7 +20,11 @@ class Sealer:
     def __init__(
         self, credentials: Credentials, hello: nodelink_pb2.AgentHello, challenge: Response
     ) -> None:
-        """Raises `ConnectionRejected` if the hello has no usable exchange key."""
+        """Completes the key exchange and signs the challenge.
+
+        Raises:
+            ConnectionRejected: If the hello frame has no usable exchange key.
+        """
         own_key = X25519PrivateKey.generate()
         answer = nodelink_pb2.Challenge(
             hello=hello, exchange_key=own_key.public_key().public_bytes_raw()
@@ -40,13 +44,17 @@ class Sealer:
             frame=raw,
             seal=sign_with_tls_key(credentials.key, challenge_message(raw)),
             certificates=[
-                to_der(c) for c in credentials.certificates if c not in credentials.roots
+                to_der(certificate)
+                for certificate in credentials.certificates
+                if certificate not in credentials.roots
             ],
         )
         self.challenge = Response(sealed=sealed)
 
     def seal(self, frame: Response) -> Response:
-        """Seals a frame that follows the challenge. Frames that a relay may generate itself are returned unchanged."""
+        """Adds an authentication tag to a frame. Frame types that a relay may generate itself are returned
+        unchanged.
+        """
         kind = frame.WhichOneof("kind")
         if kind == "goodbye" or (kind == "heartbeat_ack" and not frame.heartbeat_ack.nonce):
             return frame

@@ -8,7 +8,7 @@ import contextlib
 import grpc
 import pytest
 
-from controller.nodelink.relay.stream import MAX_ANSWERS
+from controller.nodelink.relay.stream import MAX_QUEUED_RESPONSES
 from federation.events.aspects import ACTUAL_STATE
 from souverix.agent.v1 import relay_pb2
 from tests.federation_fixture import ROOT
@@ -44,7 +44,7 @@ async def test_stalled_relay_is_disconnected_and_its_buffered_reports_are_applie
                 said += 1
                 await relay.say(heartbeats=relay_pb2.HeartbeatBatch(number=said))
         await until(lambda: not served.host.relay_links.streams)
-    assert said > MAX_ANSWERS - FRAMES
+    assert said > MAX_QUEUED_RESPONSES - FRAMES
     again = ScriptedRelay(served)
     await again.greet()
     offset = served.replica.state.next_offset

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from controller.nodelink.relay.stream import (
-    MAX_ANSWERS,
     MAX_BATCH_FRAMES,
     MAX_NODES_PER_RELAY,
+    MAX_QUEUED_RESPONSES,
     RelayStream,
 )
 from federation.events.aspects import ACTUAL_STATE, NODE_SPEC
@@ -224,7 +224,7 @@ async def test_ordinary_node_cannot_act_as_a_relay(served: Controller) -> None:
 async def test_slow_relay_receives_the_reason_for_its_disconnection(served: Controller) -> None:
     hello = relay_pb2.RelayHello(relay="relay-1", source="rs1")
     stream = RelayStream(served.host.node_links.link_manager, hello, "ipv4:127.0.0.1:1", 0.0)
-    for number in range(MAX_ANSWERS + 1):
+    for number in range(MAX_QUEUED_RESPONSES + 1):
         assert not stream.is_closed
         stream.handle_heartbeats(relay_pb2.HeartbeatBatch(number=number), 0.0)
     assert stream.is_closed
