@@ -21,7 +21,7 @@ _SIZE_UNITS = {"": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9} | {
 }
 
 
-def duration_ms(text: str) -> float | None:
+def parse_duration_ms(text: str) -> float | None:
     """Parses a duration such as "250ms", "3.75h" or "1h30m" into milliseconds. Returns None if it is invalid."""
     if not _DURATION.fullmatch(text):
         return None
@@ -56,7 +56,7 @@ def _unit_for(seconds: float) -> str:
     return next(unit for unit, threshold_s in _THRESHOLDS_S.items() if seconds >= threshold_s)
 
 
-def size_bytes(text: str) -> int | None:
+def parse_size_bytes(text: str) -> int | None:
     """Parses a size such as "100MB", "4MiB" or "512" into bytes. Returns None if it is invalid."""
     parts = re.fullmatch(r"([0-9]{1,30})([a-z]*)", text.strip().lower())
     return int(parts[1]) * _SIZE_UNITS[parts[2]] if parts and parts[2] in _SIZE_UNITS else None
@@ -81,7 +81,7 @@ def normalize_numbers(value: Any) -> Any:
     return int(value) if is_exact else value
 
 
-def counted(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     """Formats a count with a singular or plural noun: "1 node", "2 nodes", "2 batches"."""
     ending = "" if number == 1 else "es" if noun.endswith("ch") else "s"
     return f"{number} {noun}{ending}"
@@ -97,7 +97,7 @@ def format_fault_tolerance(failures: int | None) -> str:
 def format_availability(reply: Any) -> str:
     """Summarizes a `ListReplicasResponse`: "3 of 3 replicas up, fault tolerance 1"."""
     states = [enum_field_name(replica, "liveness") for replica in reply.replicas]
-    replicas = f"{states.count('UP')} of {counted(len(states), 'replica')} up"
+    replicas = f"{states.count('UP')} of {format_count(len(states), 'replica')} up"
     return ", ".join(
         [
             replicas if all(states) else "etcd is unreachable",
@@ -135,7 +135,7 @@ def enum_field_name(message: Any, field: str) -> str:
 
 
 def format_node_verification(component: Any) -> str:
-    """Describes a node's own verification of a `ComponentState`, including the pins that it used."""
+    """Describes how a node verified a component's release signature, including the pinned signers that it used."""
     if not component.HasField("verification"):
         return "unknown"
     verification = component.verification
@@ -152,7 +152,10 @@ def format_node_verification(component: Any) -> str:
 
 
 def is_linked(link: Any) -> bool:
-    """Returns whether a `LinkState` shows a connected node, whose `last_seen_time` is not its latest contact."""
+    """Returns whether a `LinkState` shows that the node is currently connected.
+
+    While a node is connected, its `last_seen_time` does not reflect its most recent contact.
+    """
     mode = enum_field_name(link, "mode")
     has_scheduled_connection = mode == "EDGE_CACHED" and not link.HasField("return_time")
     return has_scheduled_connection or mode in ("LIVE", "DELAYED", "RETURNING", "REPLAYING")

@@ -29,11 +29,12 @@ def extract_known_good_state(report: node_pb2.ActualState) -> node_pb2.KnownGood
         report_time=report.report_time if report.HasField("report_time") else None,
     )
     for component in report.components:
-        is_open = any(update.state in OPEN_UPDATE_STATES for update in component.updates)
+        is_updating = any(update.state in OPEN_UPDATE_STATES for update in component.updates)
         is_stuck = any(
-            last.state == node_pb2.UPDATE_STATE_STUCK for last in started_updates(component)[:1]
+            latest_update.state == node_pb2.UPDATE_STATE_STUCK
+            for latest_update in started_updates(component)[:1]
         )
-        if is_open or is_stuck or component.damage or component.files.changed_paths:
+        if is_updating or is_stuck or component.damage or component.files.changed_paths:
             return None
         if component.version or component.config_hash:
             good_state.components.add(

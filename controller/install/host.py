@@ -40,7 +40,7 @@ from federation.events.identifiers import controller_id_for_domain
 from souverix.diagnosis.service import Service, explain_unwritable
 from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import PinnedRoots, call_controller
-from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
+from souverix.join.service import SETTINGS_DIRECTORY, is_systemd_managed, start_service
 from souverix.join.token import Token
 from souverix.pkcs11.keys import (
     ensure_ca_key,
@@ -235,7 +235,7 @@ class Installation:
         """Raises `LogRequestRejected` if the controller will run in a systemd sandbox that hides a file needed
         for etcd.
         """
-        if is_service(self.config_file):
+        if is_systemd_managed(self.config_file):
             self.log.check_visible_to_unit()
 
     def check_host(self) -> None:

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from federation.errors import InvalidWrite
-from souverix.formatting import duration_ms
+from souverix.formatting import parse_duration_ms
 from souverix.versions import Version, prerelease_key, read_version
 
 #: Maximum filter length, far more than a hand-written filter needs.
@@ -257,7 +257,7 @@ def parse_time(text: str) -> tuple[int, bool] | None:
 
 def parse_duration(text: str) -> float | None:
     """Parses a duration such as 1h30m into milliseconds. Returns None if it is invalid."""
-    return duration_ms(text) if len(text) <= MAX_DURATION_LENGTH else None
+    return parse_duration_ms(text) if len(text) <= MAX_DURATION_LENGTH else None
 
 
 def text_predicate(value: str, comparator: str) -> ValuePredicate:

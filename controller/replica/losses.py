@@ -21,7 +21,7 @@ from federation.events.codec import stream_from_message
 from federation.events.identifiers import Origin, StreamId
 from federation.state.audit_gaps import AuditGapFinder
 from federation.state.state import FederationState
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.v1 import backup_pb2
 from souverix.v1.backup_pb2 import Loss
 
@@ -97,7 +97,7 @@ async def _find_audit_gaps(replica: Replica) -> list[Loss]:
             kind=backup_pb2.LOSS_KIND_AUDIT_ENTRIES,
             domain=gap.domain,
             resource=f"domains/{gap.domain}",
-            message=f"recovered {counted(gap.write_count, 'write')} without audit entries (gap {gap.id})",
+            message=f"recovered {format_count(gap.write_count, 'write')} without audit entries (gap {gap.id})",
             fix=f"souverixctl audit verify --domain {gap.domain}",
         )
         for gap in finder.gaps().values()

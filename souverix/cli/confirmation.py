@@ -11,7 +11,7 @@ import click
 
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.v1 import domain_pb2, node_pb2
 from souverix.v1.connectivity_pb2 import CONNECTIVITY_MODE_LIVE
@@ -83,7 +83,7 @@ def confirm(session: Session, node_count: int | None, option_values: Mapping[str
     nodes = (
         "an unknown number of nodes"
         if node_count is None
-        else f"up to {counted(node_count, 'node')}"
+        else f"up to {format_count(node_count, 'node')}"
     )
     if option_values.get("yes") or option_values.get("validate_only"):
         session.output.note(f"this changes {nodes}")

@@ -15,7 +15,7 @@ from souverix.cli.output import describe
 from souverix.cli.output.output import Cell, escape_unprintable, styled
 from souverix.cli.output.times import format_age, format_time
 from souverix.cli.session import Session
-from souverix.formatting import counted, enum_field_name
+from souverix.formatting import enum_field_name, format_count
 from souverix.v1.reads_pb2 import ReadModelFreshness
 from souverix.v1.receipt_pb2 import WriteReceipt
 
@@ -257,6 +257,6 @@ def note_freshness(session: Session, reply: Any) -> None:
     pending_count = getattr(reply, "read_model", ReadModelFreshness()).pending_node_count
     if pending_count:
         session.output.note(
-            f"recent changes to {counted(pending_count, 'node')} are not included yet, so results may be "
+            f"recent changes to {format_count(pending_count, 'node')} are not included yet, so results may be "
             "incomplete or stale; use `current` to wait for them"
         )

@@ -16,7 +16,7 @@ import grpc
 
 from souverix.client.errors import BadInput
 from souverix.client.reasons import AUDIT_METADATA
-from souverix.formatting import duration_ms
+from souverix.formatting import parse_duration_ms
 
 #: The environment variable that overrides the contexts file path, and the default path.
 CONTEXTS_VARIABLE = "SOUVERIX_CONTEXTS"
@@ -273,7 +273,7 @@ def _read_environment() -> dict[str, Any]:
         field: _read_variable(field) for field in _ENVIRONMENT_FIELDS if _read_variable(field)
     }
     if timeout := _read_variable("timeout"):
-        milliseconds = duration_ms(timeout.strip().lower())
+        milliseconds = parse_duration_ms(timeout.strip().lower())
         if milliseconds is None:
             raise BadInput(
                 f"invalid duration {timeout!r} in SOUVERIX_TIMEOUT", "use a value such as 30s"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence, Set
 
-from souverix.formatting import counted, enum_name
+from souverix.formatting import enum_name, format_count
 from souverix.v1 import plan_pb2, rollout_pb2, supply_chain_pb2
 
 #: Labels for the `RolloutWaveCounts` fields that count nodes which are neither up to date nor making progress.
@@ -118,5 +118,5 @@ def _describe_disconnected_domain(domain: rollout_pb2.RolloutDomain) -> str:
     if not domain.parent:
         return "it owns the rollout, so this is the last known status"
     if domain.may_update:
-        return f"it may update up to {counted(domain.may_update, 'node')} before it learns of a pause or an abort"
+        return f"it may update up to {format_count(domain.may_update, 'node')} before it learns of a pause or an abort"
     return "it has no update slots or no nodes left to update"

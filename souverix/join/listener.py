@@ -43,7 +43,7 @@ from souverix.trust.moves import apply_move_notices
 from souverix.trust.succession import MAX_SUCCESSIONS, Succession, find_reachable_roots
 from souverix.v1.trust_pb2 import TrustBundle
 
-RETRY_S = 2.0
+RETRY_INTERVAL_S = 2.0
 """Seconds to wait before retrying when no address responds."""
 
 SLOW_RESPONSE_NOTICE_S = 5.0
@@ -89,7 +89,7 @@ class PinnedRoots:
         return cls(fingerprint=token.details.root_sha256.hex(), path=tuple(token.details.path))
 
     def select_trusted(
-        self, offered: Sequence[x509.Certificate], successions: Sequence[Succession] = ()
+        self, offered_roots: Sequence[x509.Certificate], successions: Sequence[Succession] = ()
     ) -> tuple[x509.Certificate, ...]:
         """Returns the offered root CAs that are pinned or are successors of a pinned root.
 
@@ -98,18 +98,20 @@ class PinnedRoots:
         if self.roots and not successions:
             return self.roots
         known_roots = (
-            *offered,
+            *offered_roots,
             *(parse_der(succession.previous) for succession in successions[-MAX_SUCCESSIONS:]),
         )
-        pinned = self.roots or [
+        pinned_roots = self.roots or [
             root for root in known_roots if fingerprint(root) == self.fingerprint
         ]
-        successor_roots = find_reachable_roots(pinned, successions)
-        trusted_roots = tuple(root for root in offered if root in successor_roots) or self.roots
+        successor_roots = find_reachable_roots(pinned_roots, successions)
+        trusted_roots = (
+            tuple(root for root in offered_roots if root in successor_roots) or self.roots
+        )
         if not trusted_roots:
-            presented = ", ".join(fingerprint(root) for root in offered) or "none"
+            offered_fingerprints = ", ".join(fingerprint(root) for root in offered_roots) or "none"
             raise JoinRejected(
-                f"the server has no root CA with fingerprint {self.fingerprint} (found: {presented}). "
+                f"the server has no root CA with fingerprint {self.fingerprint} (found: {offered_fingerprints}). "
                 "It belongs to another federation, or the connection is being intercepted. No "
                 "credentials were sent; contact the token's issuer"
             )
@@ -162,18 +164,20 @@ async def call_controller(
         failure: JoinRejected | JoinUnavailable | None = None
         while True:
             try:
-                route, presented = await dialer.fetch_certificate(addresses)
+                route, server_certificate = await dialer.fetch_certificate(addresses)
             except Unreachable as error:
                 raise failure or JoinUnavailable(str(error)) from error
-            verified = None
+            controller = None
             try:
-                verified = await _verify_controller(route, presented, domain, pinned, now())
-                async with _open_stub(route, verified.tls) as stub:
-                    return await call(verified, stub)
+                controller = await _verify_controller(
+                    route, server_certificate, domain, pinned, now()
+                )
+                async with _open_stub(route, controller.tls) as stub:
+                    return await call(controller, stub)
             except (JoinRejected, JoinUnavailable) as error:
                 # Only a rejection by the verified controller is final. An untrusted server at one address must not
                 # prevent trying the other addresses.
-                is_final = verified is not None and isinstance(error, JoinRejected)
+                is_final = controller is not None and isinstance(error, JoinRejected)
                 if is_final or not dialer.record_rejection(route):
                     raise
                 failure = error
@@ -190,30 +194,36 @@ async def call_token_issuer(
 
 
 async def _verify_controller(
-    route: Route, certificate: bytes, domain: str | None, pinned: PinnedRoots, now: datetime
+    route: Route, certificate: bytes, domain: str | None, pinned_roots: PinnedRoots, now: datetime
 ) -> VerifiedController:
     """Verifies that a server is the domain's controller, without sending secrets. Raises JoinRejected,
     JoinUnavailable.
     """
     try:
-        presented = parse_der(certificate)
+        server_certificate = parse_der(certificate)
         # No root CA is available yet, so trust only the presented certificate. Its chain is fetched and verified next.
-        leaf_tls = ClientTls(to_pem([presented]), next(iter(get_dns_names(presented)), None))
+        leaf_tls = ClientTls(
+            to_pem([server_certificate]), next(iter(get_dns_names(server_certificate)), None)
+        )
         async with _open_stub(route, leaf_tls) as stub:
             reply = await call_join_method(
                 route, stub.GetTrustAnchors, join_pb2.GetTrustAnchorsRequest()
             )
-        roots = pinned.select_trusted([parse_der(root) for root in reply.roots], reply.successions)
-        chain = verify_chain([parse_der(c) for c in reply.certificates], roots, now)
+        roots = pinned_roots.select_trusted(
+            [parse_der(root) for root in reply.roots], reply.successions
+        )
+        chain = verify_chain([parse_der(der) for der in reply.certificates], roots, now)
     except TrustError as error:
         raise JoinRejected(f"failed to verify the certificate of {route}: {error}") from error
-    peer, path = chain.identity, pinned.path
-    if pinned.since is not None and chain.path != path:
-        path = apply_move_notices(path, reply.moves, (*pinned.roots, *roots), pinned.since)
+    peer, path = chain.identity, pinned_roots.path
+    if pinned_roots.since is not None and chain.path != path:
+        path = apply_move_notices(
+            path, reply.moves, (*pinned_roots.roots, *roots), pinned_roots.since
+        )
         domain = path[-1]
     if domain is None:
         domain = peer.domain
-    if chain.leaf != presented or (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
+    if chain.leaf != server_certificate or (peer.kind, peer.domain) != (Kind.CONTROLLER, domain):
         raise JoinRejected(
             f"{route} is {peer.principal} of domain {peer.domain}, not the controller of {domain}; no "
             "credentials were sent"
@@ -233,7 +243,7 @@ async def _verify_controller(
     return VerifiedController(ClientTls(to_pem(roots), name), roots, chain.path, route, bundle)
 
 
-def check_issued(
+def verify_issued_certificate(
     issued: join_pb2.IssuedCertificate,
     roots: tuple[x509.Certificate, ...],
     key: TlsKey,
@@ -252,7 +262,7 @@ def check_issued(
         name: The expected identity name, or None if the controller chooses it.
     """
     try:
-        certificates = tuple(parse_der(c) for c in issued.certificates)
+        certificates = tuple(parse_der(der) for der in issued.certificates)
         chain = verify_chain(certificates, roots, datetime.now(UTC))
     except TrustError as error:
         raise JoinRejected(f"the issued certificate is invalid: {error}") from error
@@ -335,9 +345,9 @@ async def retry_until_available(deadline_s: float, call: Callable[[], Awaitable[
         try:
             return await call()
         except JoinUnavailable as error:
-            if time.monotonic() + RETRY_S > deadline_s:
+            if time.monotonic() + RETRY_INTERVAL_S > deadline_s:
                 raise
             print_once(str(error))
         finally:
             timer.cancel()
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(RETRY_INTERVAL_S)

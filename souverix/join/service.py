@@ -14,7 +14,7 @@ SETTINGS_DIRECTORY = Path("/etc/souverix")
 _SYSTEMD = Path("/run/systemd/system")
 
 
-def is_service(settings: Path) -> bool:
+def is_systemd_managed(settings: Path) -> bool:
     """Returns whether systemd is running and the `settings` file is in the packaged units' configuration directory."""
     return settings.absolute().parent == SETTINGS_DIRECTORY and _SYSTEMD.is_dir()
 
@@ -25,7 +25,7 @@ def start_service(unit: str, settings: Path, *, restart: bool = False) -> bool:
     Returns False if systemd is not running or the unit would not read the `settings` file. Raises `JoinRejected` if
     systemctl fails.
     """
-    if not is_service(settings):
+    if not is_systemd_managed(settings):
         return False
     for verb in ("enable", "restart" if restart else "start"):
         result = subprocess.run(

@@ -29,7 +29,7 @@ from souverix.node.link.link_states import LinkState, LinkTrigger
 from souverix.node.link.link_status import LinkStatus, LinkWatch
 from souverix.node.link.proof import build_proof
 from souverix.node.link.replay import Replay
-from souverix.node.link.schedule import ConnectionSchedule, Renew, keep_pause
+from souverix.node.link.schedule import ConnectionSchedule, Renew, skip_renewal
 from souverix.node.logs import EventLog
 from souverix.node.settings import Settings
 from souverix.node.storage.backlog import Backlog
@@ -216,11 +216,13 @@ class Agent:
         return self._link.state is LinkState.LINKED
 
     def _is_working(self) -> bool:
+        """Returns whether a command, update, attestation or report is in progress."""
         workers = (self._applier, self._attestations, self._reporter)
         is_busy = self._ledger.count_open() > 0 or any(worker.is_working for worker in workers)
         return is_busy or self._components.is_updating()
 
     def _has_unacknowledged(self) -> bool:
+        """Returns whether any report or command result is awaiting the controller's acknowledgement."""
         # An isolated node cannot send its backlog, so only count the backlog while linked.
         return bool((self._backlog.waiting and self._is_linked()) or self._ledger.unacknowledged())
 
@@ -228,7 +230,7 @@ class Agent:
         await self._schedule.wait_until_active()
         return await self._fetch_payload(digest, directory)
 
-    async def run(self, stop: asyncio.Event, renew: Renew = keep_pause) -> None:
+    async def run(self, stop: asyncio.Event, renew: Renew = skip_renewal) -> None:
         """Runs the agent until `stop` is set, even if no controller is reachable. Raises StateUnavailable."""
         await first_done(self._applier.secrets.restore(), stop.wait())
         self._commands.recover()
@@ -282,6 +284,7 @@ class Agent:
         )
 
     def _apply_effect(self, effect: effects.Effect) -> None:
+        """Executes one side effect requested by the link state machine."""
         if isinstance(effect, effects.LinkClosed):
             self._link_watch.record_close(effect, self._clock.monotonic_s())
             if self._tunnels is not None:
@@ -375,6 +378,7 @@ class Agent:
                 )
 
     async def _build_frame(self, send: effects.Send) -> nodelink_pb2.ConnectRequest | None:
+        """Builds the frame that the link state machine is ready to send. Returns None if there is no data for it."""
         match send:
             case effects.SendHello():
                 return _build_request(hello=self._build_hello())
@@ -436,15 +440,16 @@ class Agent:
         signed = nodelink_pb2.SignedFrame(frame=raw, signature=signature, number=number)
         return nodelink_pb2.ConnectRequest(signed=signed)
 
-    def _try_write(self, work: Callable[[], T]) -> T | None:
-        """Returns the result of `work`, or None if a disk write fails. The controller or agent retries later."""
+    def _try_write(self, write: Callable[[], T]) -> T | None:
+        """Returns the result of `write`, or None if a disk write fails. The controller or agent retries later."""
         try:
-            return work()
+            return write()
         except DiskUnwritable as error:
             self._log.error("disk_write_failed", cause=error)
             return None
 
     def _build_hello(self) -> nodelink_pb2.AgentHello:
+        """Builds the first handshake message, which describes the agent's identity, state and capabilities."""
         hello = nodelink_pb2.AgentHello(
             node=self._settings.node,
             agent_version=AGENT_VERSION,
@@ -474,6 +479,9 @@ class Agent:
         return hello
 
     def _on_welcome(self, welcome: nodelink_pb2.Welcome) -> None:
+        """Completes the handshake: drops the reports that the controller has acknowledged, and resends command
+        results.
+        """
         self._welcome = welcome
         if self._certificate is not None:
             self._certificate.is_connect_failing.clear()

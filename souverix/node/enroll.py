@@ -13,7 +13,11 @@ from souverix.join.listener import PinnedRoots
 from souverix.join.token import MAX_FILE_CHARACTERS, find_token
 from souverix.node.errors import SettingsInvalid, StateUnavailable
 from souverix.node.link.addresses import AddressBook
-from souverix.node.link.joining import enroll_into, load_pinned_roots, recover_in_directory
+from souverix.node.link.joining import (
+    enroll_into_directory,
+    load_pinned_roots,
+    recover_in_directory,
+)
 from souverix.node.settings import (
     Settings,
     load_settings,
@@ -155,7 +159,9 @@ def enroll(
     )
     is_relay = bool(settings.listen)
     asyncio.run(
-        enroll_into(directory, settings.enrollment, secret, settings.node, pinned, wait_s, is_relay)
+        enroll_into_directory(
+            directory, settings.enrollment, secret, settings.node, pinned, wait_s, is_relay
+        )
     )
 
 

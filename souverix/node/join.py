@@ -16,11 +16,11 @@ import click
 from souverix.agent.v1.join_pb2 import JoinTokenDetails
 from souverix.join.errors import JoinRejected, JoinUnavailable
 from souverix.join.listener import PinnedRoots
-from souverix.join.service import SETTINGS_DIRECTORY, is_service, start_service
+from souverix.join.service import SETTINGS_DIRECTORY, is_systemd_managed, start_service
 from souverix.join.token import Token, read_token_options, token_options
 from souverix.node.enroll import ensure_tpm_certificate, tpm_options
 from souverix.node.errors import SettingsInvalid
-from souverix.node.link.joining import enroll_into, find_own_controller, load_pinned_roots
+from souverix.node.link.joining import enroll_into_directory, find_own_controller, load_pinned_roots
 from souverix.node.settings import load_settings, split_addresses
 from souverix.node.status import is_running, link_status
 from souverix.node.storage.state_format import check_state_format
@@ -171,7 +171,7 @@ def join(
         elif replace or not _has_joined(files, join_token, settings.node, settings.enrollment):
             pinned = PinnedRoots.from_token(join_token)
             asyncio.run(
-                enroll_into(
+                enroll_into_directory(
                     directory, settings.enrollment, join_token.secret, settings.node, pinned, wait_s
                 )
             )
@@ -249,7 +249,7 @@ def _find_missing_settings(
                     "that section instead"
                 )
         # The agent's own systemd unit is not permitted to install software.
-        if is_service(config):
+        if is_systemd_managed(config):
             defaults["use_updater_service"] = True
     return {
         name: requested.get(name) or value
@@ -274,7 +274,7 @@ def _has_joined(files: TrustFiles, token: Token, node: str, enrollment: Sequence
             f"this host has already joined as {credentials.identity}, but the token is for another node, "
             "domain or federation; pass --replace to discard the existing certificate"
         )
-    if _is_ca_replaced(credentials, enrollment):
+    if _is_ca_rotated_out(credentials, enrollment):
         click.echo(
             f"the CA that issued {node}'s certificate has been rotated out; requesting a new "
             "certificate with the token"
@@ -284,8 +284,10 @@ def _has_joined(files: TrustFiles, token: Token, node: str, enrollment: Sequence
     return True
 
 
-def _is_ca_replaced(credentials: Credentials, enrollment: Sequence[str]) -> bool:
-    """Returns whether the controller is reachable and has replaced the CA that issued the certificate."""
+def _is_ca_rotated_out(credentials: Credentials, enrollment: Sequence[str]) -> bool:
+    """Returns whether the certificate's issuing CA has been rotated out. Returns False if the controller is
+    unreachable.
+    """
     try:
         return must_renew(
             credentials, asyncio.run(find_own_controller(enrollment, credentials)).bundle
@@ -294,13 +296,17 @@ def _is_ca_replaced(credentials: Credentials, enrollment: Sequence[str]) -> bool
         return False  # The agent reports connection problems when it starts.
 
 
-def _add_settings(config: Path, missing: dict[str, Any]) -> None:
+def _add_settings(config: Path, missing_settings: dict[str, Any]) -> None:
     """Prepends settings to the file, because appended keys could fall into a TOML table. Raises `OSError`."""
-    if missing:
-        flat = dict(missing)
-        flat |= {f"applications.{k}": v for k, v in flat.pop("applications", {}).items()}
+    if missing_settings:
+        dotted_settings = dict(missing_settings)
+        dotted_settings |= {
+            f"applications.{key}": setting
+            for key, setting in dotted_settings.pop("applications", {}).items()
+        }
         lines = (
-            f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in flat.items()
+            f"{name} = {json.dumps(value, ensure_ascii=False)}\n"
+            for name, value in dotted_settings.items()
         )
         text = "# Written by souverix-node join.\n" + "".join(lines)
         if config.exists():

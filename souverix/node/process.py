@@ -21,7 +21,7 @@ from souverix.node.link.certificates import AgentCertificate, load_agent_certifi
 from souverix.node.link.connection import new_dialler
 from souverix.node.link.dialling import DialPlan
 from souverix.node.link.renewing import Renewer
-from souverix.node.link.schedule import Renew, keep_pause
+from souverix.node.link.schedule import Renew, skip_renewal
 from souverix.node.link.status_socket import serve_status
 from souverix.node.link.tpm_watch import TpmWatch
 from souverix.node.link.uplink import Uplink
@@ -92,7 +92,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 ),
                 asyncio.TaskGroup() as tasks,
             ):
-                renew: Renew = keep_pause
+                renew: Renew = skip_renewal
                 if (
                     settings.manages_components
                     and not settings.use_updater_service

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from souverix.formatting import (
-    duration_ms,
     enum_name,
     format_exact_duration,
     format_size,
-    size_bytes,
+    parse_duration_ms,
+    parse_size_bytes,
 )
 from souverix.v1.connectivity_pb2 import CONNECTIVITY_MODE_EDGE_CACHED, ConnectivityMode
 
@@ -33,7 +33,7 @@ def test_a_configured_duration_is_not_rounded(seconds: float, text: str) -> None
     ],
 )
 def test_sizes_are_parsed(text: str, size: int | None) -> None:
-    assert size_bytes(text) == size
+    assert parse_size_bytes(text) == size
 
 
 def test_sizes_are_written_in_binary_units() -> None:
@@ -55,5 +55,5 @@ def test_enum_value_is_formatted_without_its_prefix() -> None:
 
 
 def test_decimal_seconds_are_exact_milliseconds() -> None:
-    assert duration_ms("1.001s") == 1001
-    assert duration_ms("4169.734s") == 4_169_734
+    assert parse_duration_ms("1.001s") == 1001
+    assert parse_duration_ms("4169.734s") == 4_169_734

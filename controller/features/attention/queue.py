@@ -24,7 +24,7 @@ from typing import NamedTuple
 from controller.features.attention.checks.connectivity import NODE_AUTONOMOUS, NODE_DISCONNECTED
 from controller.features.attention.conditions import AttentionKind, Cause, Condition, item_id
 from controller.fleet.attention.rules import Severity
-from souverix.formatting import counted
+from souverix.formatting import format_count
 
 #: Maximum number of example members listed in a group item.
 MAX_EXAMPLES = 5
@@ -430,7 +430,7 @@ def _build_single_item(condition: Condition, relayed_severities: Sequence[int]) 
         relay = condition.subject.partition("/")[2]
         condition = replace(
             condition,
-            message=f"{condition.message}; {counted(len(relayed_severities), 'node')} "
+            message=f"{condition.message}; {format_count(len(relayed_severities), 'node')} "
             "behind this relay cannot be reached",
             next_step=f"souverixctl get nodes --domain {condition.domain} --filter relay={relay}",
             nodes=condition.nodes + len(relayed_severities),
@@ -453,7 +453,7 @@ def _build_group_item(
     count = len(bucket.members)
     since = datetime.fromtimestamp(since_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     relay_note = (
-        f"; {counted(len(relayed_severities), 'more node')} behind these relays cannot be reached"
+        f"; {format_count(len(relayed_severities), 'more node')} behind these relays cannot be reached"
         if relayed_severities
         else ""
     )

@@ -19,7 +19,7 @@ from controller.fleet.facts import Facts, exists, summarize_names
 from controller.fleet.revisions.history import histories_on_path
 from federation.events.aspects import ATTESTATION_POLICY, DOMAIN_SPEC, JOIN_TOKEN, SUPPLY_POLICY
 from federation.state.state import FederationState
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import enrollment_pb2
 
@@ -115,7 +115,7 @@ def describe_effects(
     for node, field, values in changes:
         nodes[f"{field} changes ({values})" if values else f"{field} changes"].append(node)
     for change, ids in sorted(nodes.items()):
-        yield f"{change} for {counted(len(ids), 'node')}: {summarize_names(sorted(ids), MAX_LISTED)}"
+        yield f"{change} for {format_count(len(ids), 'node')}: {summarize_names(sorted(ids), MAX_LISTED)}"
     if not nodes:
         yield "the new parent's policies do not change the desired state of any node"
     table = state.authority
@@ -128,7 +128,7 @@ def describe_effects(
             if resources := "; ".join(_describe_inherited(state, domain)):
                 yield f"{prefix} from {domain}: {resources}"
     if count := _count_open_tokens(state, move.source, now_ms):
-        yield f"not copied: {counted(count, 'unused join token')}; create new tokens for {move.successor}"
+        yield f"not copied: {format_count(count, 'unused join token')}; create new tokens for {move.successor}"
     yield f"not copied: the history and audit log of {move.source}, which remain readable at {move.coordinator}"
     if move.authority:
         yield f"users with a certificate issued by {move.source} need a new certificate from {move.successor}"

@@ -39,7 +39,7 @@ from controller.fleet.twin.compliance import is_policy
 from controller.fleet.twin.node import find_node
 from controller.readmodel.columns import NodeColumns
 from federation.state.state import FederationState
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.v1 import policy_pb2
 
 #: Maximum number of nodes to read for a normal and a thorough plan. Reading a node takes about half a millisecond.
@@ -162,7 +162,7 @@ class PolicyEffects:
                 nodes = f"at least {nodes}"
             reply.warnings.append(f"{nodes} {self._examples[warning][0]}: {warning}")
         if (omitted := len(self._warnings) - MAX_WARNINGS) > 0:
-            reply.warnings.append(f"{counted(omitted, 'more warning')} omitted")
+            reply.warnings.append(f"{format_count(omitted, 'more warning')} omitted")
         return reply
 
     def _unknown_components(self) -> Iterator[str]:

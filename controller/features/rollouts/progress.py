@@ -28,7 +28,7 @@ from controller.features.rollouts.verdict import (
     why_wave_unfinished,
 )
 from controller.fleet.rollouts.strategy import disruption_budget
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.internal.v1.facts_pb2 import RolloutRun
 from souverix.v1 import rollout_pb2
 
@@ -43,7 +43,7 @@ def advance_waves(run: RolloutRun, rollout: Rollout) -> bool:
     `run.reason` explains why.
     """
     if run.awaited_domains:
-        run.reason = f"no report yet from {counted(run.awaited_domains, 'domain')}"
+        run.reason = f"no report yet from {format_count(run.awaited_domains, 'domain')}"
         return False
     if not has_successful_canary(run):
         return _advance_before_canary(run, rollout)
@@ -84,7 +84,7 @@ def _advance_before_canary(run: RolloutRun, rollout: Rollout) -> bool:
             return not count_nodes(run.waves, *UNFINISHED)
     run.reason = f"no node is available as a canary{format_other_counts(run.waves)}"
     if run.silent_domains:
-        run.reason += f"; no report yet from {counted(run.silent_domains, 'domain')}"
+        run.reason += f"; no report yet from {format_count(run.silent_domains, 'domain')}"
     run.is_stalled = not run.expects_nodes
     return False
 

@@ -46,7 +46,7 @@ from controller.replica.node_rules import current_freshness
 from controller.rpc.paging import parse_page
 from controller.rpc.services import ServicePart
 from federation.state.state import FederationState
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.internal.v1.assignment_pb2 import Standing
 from souverix.v1 import rollout_pb2
 
@@ -78,7 +78,7 @@ class RolloutReports(ServicePart):
             stale_reasons = freshness.explain_unreachable(subtree)
             if silent_count := read_run_record(state, run, run.owner).silent_domains:
                 stale_reasons.append(
-                    f"no report on this revision yet from {counted(silent_count, 'domain')}"
+                    f"no report on this revision yet from {format_count(silent_count, 'domain')}"
                 )
             reply.advice, reasons = advise(status, stale_reasons)
             reply.reasons.extend(reasons)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from controller.features.rollouts.counts import ACTIVE, FAILED, IN_PROGRESS, Counts, count_nodes
-from souverix.formatting import counted, enum_field_name
+from souverix.formatting import enum_field_name, format_count
 from souverix.v1 import advice_pb2, rollout_pb2
 
 
@@ -26,7 +26,9 @@ def why_unsafe(
     for index, (wave, counts) in enumerate(zip(strategy.waves, waves, strict=False)):
         failed = count_nodes([counts], *FAILED)
         started = failed + count_nodes([counts], *IN_PROGRESS, "succeeded")
-        summary = f"{wave_display_name(wave, index)}: {failed} of {counted(started, 'node')} failed"
+        summary = (
+            f"{wave_display_name(wave, index)}: {failed} of {format_count(started, 'node')} failed"
+        )
         has_percentage = wave.HasField("max_failed_percent")
         if wave.HasField("max_failed") or (index == 0 and not has_percentage):
             if failed > wave.max_failed:
@@ -36,20 +38,18 @@ def why_unsafe(
         if is_whole and has_percentage and failed * 100 > wave.max_failed_percent * started:
             return f"{summary}, and the limit is {wave.max_failed_percent} %"
     if (failed := count_nodes(without_limit, *FAILED)) > strategy.max_failures:
-        return f"{counted(failed, 'node')} failed, and the limit is {strategy.max_failures}"
+        return f"{format_count(failed, 'node')} failed, and the limit is {strategy.max_failures}"
     return ""
 
 
 def why_wave_unfinished(wave: rollout_pb2.RolloutWave, counts: Counts) -> str:
     """Returns why a wave is not finished, or an empty string if the next wave may open."""
     if counts.succeeded < wave.min_succeeded:
-        return f"{counts.succeeded} of {counted(wave.min_succeeded, 'node')} updated"
+        return f"{counts.succeeded} of {format_count(wave.min_succeeded, 'node')} updated"
     if not wave.min_succeeded and (active := count_nodes([counts], *ACTIVE)):
-        return f"{counted(active, 'node')} not updated yet"
+        return f"{format_count(active, 'node')} not updated yet"
     if counts.succeeded_domains < wave.min_domains:
-        return (
-            f"nodes updated in {counts.succeeded_domains} of {counted(wave.min_domains, 'domain')}"
-        )
+        return f"nodes updated in {counts.succeeded_domains} of {format_count(wave.min_domains, 'domain')}"
     return ""
 
 
@@ -76,7 +76,7 @@ def advise(
     updated = count_nodes(waves, "succeeded")
     is_unproven = status.state == rollout_pb2.ROLLOUT_STATE_RUNNING and not updated
     advice = advice_pb2.ADVICE_WAIT if is_unproven else advice_pb2.ADVICE_SAFE
-    return advice, [f"{counted(updated, 'node')} updated{format_other_counts(waves)}"]
+    return advice, [f"{format_count(updated, 'node')} updated{format_other_counts(waves)}"]
 
 
 def format_other_counts(waves: Sequence[Counts]) -> str:

@@ -15,7 +15,7 @@ from souverix.cli.output.output import as_document
 from souverix.cli.output.table import Minor
 from souverix.cli.results import Columns, note_freshness, show_table
 from souverix.cli.session import Session
-from souverix.formatting import counted, enum_field_name
+from souverix.formatting import enum_field_name, format_count
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 
 NODE_FIELDS = FieldMask(paths=["name", "id", "domain", "drift"])
@@ -37,9 +37,7 @@ def format_compliance(drift: drift_pb2.Drift) -> str:
     """Formats a node's compliance for display. Returns an empty string if the controller did not report it."""
     policy = drift.policy_drift
     if policy.violations:
-        return (
-            f"{_format_percent(policy.compliance_score)}, {counted(policy.violations, 'violation')}"
-        )
+        return f"{_format_percent(policy.compliance_score)}, {format_count(policy.violations, 'violation')}"
     state = enum_field_name(drift.compliance, "state")
     return _format_score(drift.compliance) or state.lower().replace("_", " ")
 

@@ -42,7 +42,7 @@ from souverix.cli.results import scoped_id, warn_about_writes
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import ApiError, ClientError
 from souverix.client.rollouts import describe_not_updated
-from souverix.formatting import counted, enum_field_name
+from souverix.formatting import enum_field_name, format_count
 from souverix.settings.options import combined, option
 from souverix.v1 import rollout_pb2
 
@@ -139,7 +139,7 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
     if node_count is None or node_count > MAX_NODES_WITHOUT_PROMPT:
         confirm(session, node_count, {"yes": yes})
     elif sys.stdin.isatty() and not yes:
-        click.confirm(f"Apply {counted(len(changes), 'change')}?", abort=True, err=True)
+        click.confirm(f"Apply {format_count(len(changes), 'change')}?", abort=True, err=True)
     receipts, failures, deferred_prunes = [], [], {}
     pending = {change.name: change for change in changes}
     with output.progress() as progress:
@@ -155,7 +155,7 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
                     del pending[change.name]
             except ClientError as failure:
                 failures.append((change, failure))
-    output.note(f"{counted(len(receipts), 'change')} applied")
+    output.note(f"{format_count(len(receipts), 'change')} applied")
     warn_about_writes(session, receipts)
     for subject, blockers in deferred_prunes.items():
         output.warn(f"{subject}: {_format_deferred_prune(blockers)}; run `apply` again afterwards")
@@ -167,7 +167,7 @@ def apply(session: Session, path: Path, prune: bool, take_over: bool, yes: bool)
         is_unknown = any(error.outcome_unknown for _, error in failures)
         outcome = "may not have been applied" if is_unknown else "could not be applied"
         raise ClientError(
-            f"{len(failures)} of {counted(len(changes), 'change')} {outcome}",
+            f"{len(failures)} of {format_count(len(changes), 'change')} {outcome}",
             "fix the errors above and run the command again; only the remaining changes will be applied",
         )
 
@@ -201,7 +201,7 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
             file.write_text(f"{write_yaml(document)}\n", encoding="utf-8")
             written_files.add(file)
             domain_directories.add(directory / resource_domain)
-    session.output.note(f"{counted(len(written_files), 'file')} written to {directory}")
+    session.output.note(f"{format_count(len(written_files), 'file')} written to {directory}")
     extra_files = [
         f
         for resource_domain in sorted(domain_directories)
@@ -210,7 +210,7 @@ def export(session: Session, directory: Path, domain: str | None, include_subtre
     ]
     if extra_files:
         session.output.warn(
-            f"found {counted(len(extra_files), 'file')} that this export did not write, such as "
+            f"found {format_count(len(extra_files), 'file')} that this export did not write, such as "
             f"{extra_files[0]}; `apply` would recreate any deleted resources declared there"
         )
 

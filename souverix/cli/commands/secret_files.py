@@ -21,7 +21,7 @@ from souverix.cli.encryption import domain_encryptor, node_encryptor
 from souverix.cli.output.yaml_dialect import Loader
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.trust.durable_files import write_durably
 from souverix.trust.secret_values import SecretPath
@@ -55,7 +55,7 @@ def encrypt_secrets(session: Session, path: Path, key_holder: str | None) -> Non
         return domain_encryptor(session, name, key_holder)
 
     count = sum(_encrypt_file(file, encryption_for) for file in find_resource_files(path))
-    session.output.note(f"{counted(count, 'secret')} encrypted", "")
+    session.output.note(f"{format_count(count, 'secret')} encrypted", "")
 
 
 def _encrypt_file(file: Path, encryption_for: Callable[[str, str], Encrypt]) -> int:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from souverix.client.errors import BadInput
-from souverix.formatting import size_bytes
+from souverix.formatting import parse_size_bytes
 
 
 def parse_size(text: str) -> int:
     """Parses "100MB", "4MiB" or a number of bytes. Raises BadInput."""
-    size = size_bytes(text)
+    size = parse_size_bytes(text)
     if size is None:
         raise BadInput(
             f"invalid size {text!r}", "use a value such as 100MB or 4GiB, or a number of bytes"

@@ -9,7 +9,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from souverix.cli.output.table import NOTHING
 from souverix.client.errors import BadInput
-from souverix.formatting import duration_ms, format_whole_duration
+from souverix.formatting import format_whole_duration, parse_duration_ms
 
 # google.protobuf.Duration can hold about ten thousand years, but more than a century is almost certainly a typo.
 MAX_DURATION_S = 100 * 365 * 86400.0
@@ -17,7 +17,7 @@ MAX_DURATION_S = 100 * 365 * 86400.0
 
 def parse_duration(text: str) -> Duration:
     """Parses durations such as "17h", "3.75h", "1h30m", "250ms" and "2d". Raises BadInput."""
-    milliseconds = duration_ms(text.strip().lower())
+    milliseconds = parse_duration_ms(text.strip().lower())
     if milliseconds is None:
         raise BadInput(
             f"invalid duration {text!r}",

@@ -17,7 +17,7 @@ from souverix.console.forms.action import (
 )
 from souverix.console.lists import Columns, fetch_page, paginate
 from souverix.console.view import PageView
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.v1 import domain_pb2, enrollment_pb2
 
 COLUMNS: Columns = {
@@ -75,7 +75,7 @@ async def _load_domain_choices(client: AsyncClient, form: Form) -> dict[str, str
 
 async def _build_decision_notice(client: AsyncClient, outcome: FormOutcome) -> str:
     is_approval = isinstance(outcome.request, enrollment_pb2.ApproveEnrollmentRequest)
-    return f"{'Approved' if is_approval else 'Rejected'} {counted(len(outcome.writes), 'machine')}."
+    return f"{'Approved' if is_approval else 'Rejected'} {format_count(len(outcome.writes), 'machine')}."
 
 
 ACTIONS = {

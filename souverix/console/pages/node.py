@@ -23,7 +23,7 @@ from souverix.console.pages.nodes import quote_filter_value
 from souverix.console.pages.rollouts import fetch_rollouts
 from souverix.console.pages.timelines import SPANS, StateChange, TimeAxis
 from souverix.console.view import PageView
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.v1 import (
     aspect_names,
     command_pb2,
@@ -115,7 +115,7 @@ async def show_node(
         ],
         **_build_timelines(node, link_events, lifecycle_events, query.get("span", ""), past),
         "quote_filter_value": quote_filter_value,
-        "counted": counted,
+        "counted": format_count,
         "past": past,
     }
     return PageView("node", node.id, values, node.domain)

@@ -189,6 +189,7 @@ def find_pin_warnings(settings_file: Path | None, settings: Settings) -> Iterato
 
 
 def _read_reported_problem(state_dir: Path, component: str) -> str:
+    """Returns the signer pin error stored in a component's record, or an empty string if there is none."""
     with contextlib.suppress(OSError, ValueError):
         record = read_record(state_dir / COMPONENTS_DIRECTORY / component, ComponentRecord)
         if record is not None and record.verification is not None:

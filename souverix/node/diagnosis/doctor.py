@@ -79,31 +79,31 @@ def _list_destinations(
     installation: Installation, loaded: LoadedInstallation
 ) -> Iterator[Destination]:
     """Yields the destinations to test: first the controller, then its enrollment listener."""
-    book, certificate, tls = AddressBook(loaded.settings), loaded.certificate, None
+    address_book, certificate, tls = AddressBook(loaded.settings), loaded.certificate, None
     if certificate is not None:
         tls = certificate.controller_tls() if installation.is_relay else certificate.agent_tls()
     yield Destination(
         name="controller",
         setting="controllers",
-        addresses=tuple(book.controllers),
+        addresses=tuple(address_book.controllers),
         tls=tls,
         renewal=_RENEWAL_ADVICE,
         check_role=partial(_check_role, loaded),
     )
-    if certificate is not None and book.enrollment:
+    if certificate is not None and address_book.enrollment:
         controller_tls = certificate.controller_tls()
         yield Destination(
             name="enrollment listener",
             setting="enrollment",
-            addresses=tuple(book.enrollment),
+            addresses=tuple(address_book.enrollment),
             tls=ClientTls(controller_tls.roots_pem, controller_tls.server_name),
             renewal=_RENEWAL_ADVICE,
         )
 
 
-def _check_role(loaded: LoadedInstallation, answer: Answer) -> Finding:
-    if answer.link.agent_key not in (b"", loaded.agent_key):
-        node = loaded.settings.node
+def _check_role(installation: LoadedInstallation, response: Answer) -> Finding:
+    if response.link.agent_key not in (b"", installation.agent_key):
+        node = installation.settings.node
         return Finding(
             CheckStep.ROLE,
             CheckOutcome.FAILED,
@@ -112,7 +112,7 @@ def _check_role(loaded: LoadedInstallation, answer: Answer) -> Finding:
             f"if the state directory was lost, run `souverixctl delete agent-key {node} --reason "
             f"TEXT`; if another machine is using the ID {node}, give this machine a different ID",
         )
-    return check_link_role(answer, "resolve the error reported by the controller")
+    return check_link_role(response, "resolve the error reported by the controller")
 
 
 def _check_running_service(installation: Installation) -> Finding:

@@ -58,7 +58,7 @@ class ObservedInventory:
     package_count: int
 
 
-def observe(host: Host, now_us: int) -> ObservedInventory:
+def collect_inventory(host: Host, now_us: int) -> ObservedInventory:
     """Collects the host's inventory and packages. Blocks on disk I/O."""
     inventory = host.inventory()
     inventory.observe_time.CopyFrom(timestamp(now_us))

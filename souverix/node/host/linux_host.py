@@ -112,7 +112,7 @@ class LinuxHost:
         ]
 
     def _measure_text_files(self, register: str, directory: str, files: Sequence[str]) -> Register:
-        """Builds a register from short text files, ignoring surrounding whitespace."""
+        """Hashes short text files into a PCR-style measurement register, ignoring surrounding whitespace."""
         parts = [measure_text(file, self._read_text(f"{directory}/{file}")) for file in files]
         return Register(register, tuple(parts))
 
@@ -152,12 +152,12 @@ class LinuxHost:
         if capacity.isdecimal():
             return min(int(capacity), 100)
         for unit in ("energy", "charge"):
-            now, full = (
+            current_level, full_level = (
                 self._read_text(f"{supply}/{unit}_now"),
                 _parse_int(self._read_text(f"{supply}/{unit}_full")),
             )
-            if now.isdecimal() and full:
-                return min(100 * int(now) // full, 100)
+            if current_level.isdecimal() and full_level:
+                return min(100 * int(current_level) // full_level, 100)
         return None
 
     def _battery_size_uwh(self, supply: str) -> int:

@@ -77,6 +77,7 @@ class AddressBook:
         self._activate(stored)
 
     def _activate(self, stored: _StoredAddresses) -> None:
+        """Rebuilds the controller and enrollment address lists from the stored and configured addresses."""
         self._stored, settings = stored, self._settings
         assigned, learned = stored.assigned, stored.learned
         self.controllers[:] = dict.fromkeys(

@@ -36,7 +36,9 @@ class Authenticator:
         self._tags: FrameTags | None = None
 
     def add_exchange_key(self, hello: nodelink_pb2.AgentHello) -> None:
-        """Adds this stream's key exchange public key to the hello. The controller must sign exactly this hello."""
+        """Adds this stream's key exchange public key to the hello message, and saves the message for verifying the
+        reply.
+        """
         hello.exchange_key = self._own_key.public_key().public_bytes_raw()
         self._hello = hello.SerializeToString(deterministic=True)
 
@@ -58,6 +60,7 @@ class Authenticator:
                 raise NotAuthentic(f"received an unauthenticated frame of kind {kind or 'unknown'}")
 
     def _unseal(self, sealed: nodelink_pb2.SealedFrame) -> Response:
+        """Verifies a frame's signature (first frame) or authentication tag (later frames), and returns its content."""
         if self._tags is None:
             return self._verify_challenge(sealed)
         if not hmac.compare_digest(sealed.seal, self._tags.next_tag(sealed.frame)):

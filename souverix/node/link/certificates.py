@@ -112,14 +112,19 @@ class AgentCertificate:
         """Returns the server credentials for a relay's agent listener."""
         return ListenerTls(self._credentials).credentials()
 
-    async def wait_for_renewal(self, used: ClientTls, route: Route) -> None:
-        """Waits until the certificate or root CAs differ from `used` and the server at `route` accepts the change."""
+    async def wait_for_renewal(self, active_tls: ClientTls, route: Route) -> None:
+        """Waits until the certificate or root CAs differ from `active_tls` and the server at `route` accepts the
+        change.
+        """
         while True:
             await asyncio.sleep(POLL_S)
             credentials = self.current()
-            if (credentials.chain_pem, credentials.roots_pem) == (used.chain_pem, used.roots_pem):
+            if (credentials.chain_pem, credentials.roots_pem) == (
+                active_tls.chain_pem,
+                active_tls.roots_pem,
+            ):
                 continue
-            renewed_tls = ClientTls.from_credentials(credentials, used.server_name)
+            renewed_tls = ClientTls.from_credentials(credentials, active_tls.server_name)
             if await _is_accepted(renewed_tls, route):
                 return
             self._log.warning("certificate_rejected", controller=route.address)
@@ -136,8 +141,8 @@ class AgentCertificate:
     def apply_trust_bundle(self, bundle: TrustBundle) -> None:
         """Installs the root and intermediate CAs that the controller sent. Failures are logged."""
         try:
-            offered = map(parse_der, bundle.authorities)
-            check_not_withdrawn(offered, self.current(), self.withdrawn_keys)
+            offered_cas = map(parse_der, bundle.authorities)
+            check_not_withdrawn(offered_cas, self.current(), self.withdrawn_keys)
             self.replace(credentials := apply_trust_bundle(self.current(), bundle))
             if must_renew(credentials, bundle):
                 self.is_outdated.set()

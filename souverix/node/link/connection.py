@@ -286,8 +286,8 @@ class LinkConnection:
                     last_sequence = (
                         frame.report.sequence or chunk.first_sequence + len(chunk.reports) - 1
                     )
-                    is_end = bool(chunk.signature)
-                    self.link.record_sent(send, now_s, last_sequence, is_end=is_end)
+                    is_replay_end = bool(chunk.signature)
+                    self.link.record_sent(send, now_s, last_sequence, is_end=is_replay_end)
                 is_urgent = skips_queue or isinstance(send, SendHeartbeat | SendGoodbye)
                 return frame if is_urgent else flow.send(frame, now_s)
         except StateUnavailable as error:

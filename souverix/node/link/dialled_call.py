@@ -106,9 +106,10 @@ class DialledCall:
 
 
 def _is_welcome(frame: Any) -> bool:
-    """Returns whether a frame is the welcome.
+    """Returns whether a frame is the controller's welcome message, which completes the handshake.
 
-    With TLS, the welcome is the first sealed frame without certificates, because only the challenge carries them.
+    With TLS the content is wrapped in a `SealedFrame`. The challenge that precedes the welcome message is the only such
+    frame that contains certificates.
     """
     kind = frame.WhichOneof("kind")
     return bool(kind == "welcome" or (kind == "sealed" and not frame.sealed.certificates))

@@ -17,10 +17,10 @@ from dataclasses import dataclass
 
 from souverix.dial.routes import Route
 
-INITIAL_PAUSE_S = 0.25
+INITIAL_BACKOFF_S = 0.25
 """Maximum delay after the first failed round. It is short, because most outages are failovers."""
 
-MAX_PAUSE_S = 10.0
+MAX_BACKOFF_S = 10.0
 """Maximum backoff delay. TCP's own retransmission delays add to it when an attempt gets no response."""
 
 NEXT_ADDRESS_PAUSE_S = 0.1
@@ -35,7 +35,7 @@ MAX_SPREAD_S = 60.0
 RETRY_AFTER_JITTER = 0.2
 """Maximum jitter added to retry_after, as a fraction. It spreads out nodes that were rejected at the same time."""
 
-Chance = Callable[[], float]
+RandomSource = Callable[[], float]
 """Returns a random number in [0, 1)."""
 
 
@@ -50,7 +50,7 @@ class NextDial:
 class DialPlan:
     """The backoff state for one node's controller addresses. The caller may modify the address list in place."""
 
-    def __init__(self, addresses: Sequence[str], chance: Chance) -> None:
+    def __init__(self, addresses: Sequence[str], chance: RandomSource) -> None:
         self.addresses = addresses
         self._chance = chance
         #: The address of the current connection, or the first candidate address while connecting.
@@ -68,8 +68,15 @@ class DialPlan:
 
     def next(self) -> NextDial:
         """Returns the next dial, excluding addresses whose retry-after delay will not have expired by then."""
-        at_s = min(map(self._earliest_dial_s, self.addresses))
-        return NextDial(tuple(a for a in self.addresses if self._earliest_dial_s(a) <= at_s), at_s)
+        dial_time_s = min(map(self._earliest_dial_s, self.addresses))
+        return NextDial(
+            tuple(
+                address
+                for address in self.addresses
+                if self._earliest_dial_s(address) <= dial_time_s
+            ),
+            dial_time_s,
+        )
 
     def is_backing_off(self, address: str) -> bool:
         """Returns whether `address` is excluded from the next dial by a retry-after delay."""
@@ -92,19 +99,23 @@ class DialPlan:
         """
         if steady:
             self._failed_rounds = 0
-        round_over, self.has_other_route = not self.has_other_route, False
-        if round_over:
-            pause_s = min(INITIAL_PAUSE_S * 2**self._failed_rounds, MAX_PAUSE_S)
+        is_round_over, self.has_other_route = not self.has_other_route, False
+        if is_round_over:
+            pause_s = min(INITIAL_BACKOFF_S * 2**self._failed_rounds, MAX_BACKOFF_S)
             self._failed_rounds = min(self._failed_rounds + 1, 16)
         else:
             pause_s = NEXT_ADDRESS_PAUSE_S
         self._pause_until_s = now_s + pause_s * self._chance()
         if retry_after_s is None:
-            if steady or round_over:
+            if steady or is_round_over:
                 self._pause_until_s += self._spread_s * self._chance()
         else:
             requested_s = min(max(retry_after_s, 0.0), MAX_RETRY_AFTER_S)
-            self._blocked_until_s = {a: s for a, s in self._blocked_until_s.items() if s > now_s}
+            self._blocked_until_s = {
+                blocked: until_s
+                for blocked, until_s in self._blocked_until_s.items()
+                if until_s > now_s
+            }
             self._blocked_until_s[address] = now_s + requested_s * (
                 1 + RETRY_AFTER_JITTER * self._chance()
             )

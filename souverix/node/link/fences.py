@@ -6,11 +6,10 @@ from souverix.agent.v1 import nodelink_pb2
 
 
 def is_stale_fence(offered: nodelink_pb2.Fence, highest: nodelink_pb2.Fence) -> bool:
-    """Returns whether the `offered` fence is lower than the highest fence seen, and its frame must be rejected.
+    """Returns whether the `offered` fencing token is lower than the highest token seen, and must be rejected.
 
-    Fences are ordered by placement epoch first. Only one controller manages a node within an epoch, so another
-    controller's fence in the same epoch is always stale. Its fencing token comes from a different etcd cluster and
-    cannot be compared.
+    Tokens are ordered first by placement epoch, which increases when the node moves to another controller. Only one
+    controller manages a node within an epoch, so a token from a different controller in the same epoch is always stale.
     """
     if offered.placement_epoch != highest.placement_epoch:
         return offered.placement_epoch < highest.placement_epoch

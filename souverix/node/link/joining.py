@@ -25,8 +25,8 @@ from souverix.join.listener import (
     VerifiedController,
     call_controller,
     call_join_method,
-    check_issued,
     retry_until_available,
+    verify_issued_certificate,
 )
 from souverix.join.pending_key import KEY_FILE, TPM_KEYS_FILE, load_or_create_pending_key
 from souverix.node.errors import SettingsInvalid
@@ -112,7 +112,7 @@ async def enroll(
         response = await call_join_method(verified.route, stub.Enroll, request)
         if response.HasField("pending"):
             return PendingApproval.from_proto(response.pending)
-        return check_issued(
+        return verify_issued_certificate(
             response.issued, verified.roots, key, (Kind.NODE, Kind.RELAY), verified.path, node
         )
 
@@ -131,23 +131,23 @@ async def find_own_controller(
 
 
 async def build_signed_request(
-    old: files.Credentials, key: TlsKey, nonce: bytes
+    old_credentials: files.Credentials, key: TlsKey, nonce: bytes
 ) -> tuple[bytes, bytes]:
     """Returns a CSR for `key`, and a signature over it made with the old key. Raises JoinUnavailable."""
 
     def build() -> tuple[bytes, bytes]:
         request = new_csr(key)
-        return request, sign(old.key, nonce, request)
+        return request, sign(old_credentials.key, nonce, request)
 
     try:
-        return await run_with_key(old, build)
+        return await run_with_key(old_credentials, build)
     except TpmError as error:
         raise JoinUnavailable(str(error)) from error
 
 
 async def recover(
     addresses: Sequence[str],
-    old: files.Credentials,
+    old_credentials: files.Credentials,
     key: TlsKey,
     sign_as_agent: Sign | None = None,
     root_fingerprint: str = "",
@@ -159,50 +159,52 @@ async def recover(
     """
 
     async def send_request(verified: VerifiedController, stub: Any) -> IssuedChain:
-        route, identity = verified.route, old.identity
+        route, identity = verified.route, old_credentials.identity
         challenge = await call_join_method(
             route, stub.BeginRecovery, join_pb2.BeginRecoveryRequest()
         )
-        request, signature = await build_signed_request(old, key, challenge.nonce)
+        request, signature = await build_signed_request(old_credentials, key, challenge.nonce)
         call_request = join_pb2.RecoverCertificateRequest(
-            certificate=to_der(old.leaf),
+            certificate=to_der(old_credentials.leaf),
             request=request,
             nonce=challenge.nonce,
             signature=signature,
         )
-        if sign_as_agent is not None and _has_ca_changed(old, verified):
+        if sign_as_agent is not None and _has_ca_changed(old_credentials, verified):
             call_request.agent_signature = sign_as_agent(
                 pinned_key_message(challenge.nonce, request)
             )
         response = await call_join_method(route, stub.RecoverCertificate, call_request)
-        return check_issued(
+        return verify_issued_certificate(
             response.issued, verified.roots, key, (identity.kind,), verified.path, identity.name
         )
 
-    return await call_own_controller(addresses, old, send_request, root_fingerprint)
+    return await call_own_controller(addresses, old_credentials, send_request, root_fingerprint)
 
 
-def _has_ca_changed(old: files.Credentials, verified: VerifiedController) -> bool:
+def _has_ca_changed(old_credentials: files.Credentials, controller: VerifiedController) -> bool:
     """Returns whether the issuing CA's key has changed. A domain move alone does not change the key."""
-    if verified.path == old.path:
-        return must_renew(old, verified.bundle)
-    return certificate_key_hash(parse_der(verified.bundle.authorities[0])) != certificate_key_hash(
-        old.ca_chain[0]
-    )
+    if controller.path == old_credentials.path:
+        return must_renew(old_credentials, controller.bundle)
+    return certificate_key_hash(
+        parse_der(controller.bundle.authorities[0])
+    ) != certificate_key_hash(old_credentials.ca_chain[0])
 
 
-async def fetch_wipe_order(addresses: Sequence[str], old: files.Credentials) -> tuple[str, str]:
+async def fetch_wipe_order(
+    addresses: Sequence[str], credentials: files.Credentials
+) -> tuple[str, str]:
     """Returns the ID of this node's wipe order and the domain that issued it.
 
     Raises JoinRejected (including when there is no order) or JoinUnavailable.
     """
 
     async def send_request(verified: VerifiedController, stub: Any) -> tuple[str, str]:
-        request = join_pb2.GetWipeOrderRequest(certificate=to_der(old.leaf))
+        request = join_pb2.GetWipeOrderRequest(certificate=to_der(credentials.leaf))
         response = await call_join_method(verified.route, stub.GetWipeOrder, request)
         return response.order, verified.path[-1]
 
-    return await call_own_controller(addresses, old, send_request)
+    return await call_own_controller(addresses, credentials, send_request)
 
 
 async def confirm_wipe(
@@ -236,7 +238,7 @@ def load_pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> 
     """
     if fingerprint:
         normalized = fingerprint.replace(":", "").lower()
-        if len(normalized) != 64 or any(c not in "0123456789abcdef" for c in normalized):
+        if len(normalized) != 64 or any(digit not in "0123456789abcdef" for digit in normalized):
             raise SettingsInvalid(
                 "--root-fingerprint must be the root CA's SHA-256 fingerprint (64 hexadecimal digits)"
             )
@@ -250,7 +252,7 @@ def load_pinned_roots(directory: Path, fingerprint: str, roots: Path | None) -> 
     return PinnedRoots(roots=files.read_roots(path))
 
 
-async def enroll_into(
+async def enroll_into_directory(
     directory: Path,
     addresses: Sequence[str],
     token: str,
@@ -324,20 +326,23 @@ async def recover_in_directory(
                 "the CA was replaced, so recovery requires the agent key; pass --state-dir DIR"
             )
         with closing(open_read_only(Path(state_dir))) as database:
-            return AgentIdentity(database, old.identity.name).sign(message)
+            return AgentIdentity(database, old_credentials.identity.name).sign(message)
 
     paths = files.TrustFiles.in_directory(directory)
-    old = paths.read()
-    key, deadline_s = next_key(old), time.monotonic() + timeout_s
+    old_credentials = paths.read()
+    key, deadline_s = next_key(old_credentials), time.monotonic() + timeout_s
     issued = await retry_until_available(
-        deadline_s, lambda: recover(addresses, old, key, sign_as_agent, root_fingerprint)
+        deadline_s,
+        lambda: recover(addresses, old_credentials, key, sign_as_agent, root_fingerprint),
     )
     write_credentials(
-        paths, old, files.Credentials(key, issued.certificates, issued.roots, old.tpm_keys)
+        paths,
+        old_credentials,
+        files.Credentials(key, issued.certificates, issued.roots, old_credentials.tpm_keys),
     )
     expiry = issued.certificates[0].not_valid_after_utc
     click.echo(
-        f"the certificate of {old.identity.principal} is valid until {expiry:%Y-%m-%d %H:%M} UTC"
+        f"the certificate of {old_credentials.identity.principal} is valid until {expiry:%Y-%m-%d %H:%M} UTC"
     )
 
 

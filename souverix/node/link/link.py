@@ -89,7 +89,7 @@ MAX_SILENCE_LIMIT_S = 300.0
 MAX_HEARTBEAT_FRACTION = 2 / 3
 """Maximum heartbeat interval as a fraction of the idle timeout, so that a healthy stream never times out."""
 
-STEADY_LINK_S = 5.0
+MIN_STABLE_LINK_S = 5.0
 """How long a link must stay up to reset the backoff. Otherwise links that close immediately would cause a busy loop."""
 
 CONFIRMATION_INTERVAL_S = 240.0
@@ -167,7 +167,7 @@ class Link:
 
     @property
     def closing_timeout_s(self) -> float:
-        """The goodbye timeout for the current network path."""
+        """The timeout for sending the goodbye message, scaled to the measured network latency."""
         return min(max(CLOSING_TIMEOUT_S, self._path.timeout_s), MAX_CLOSING_TIMEOUT_S)
 
     def deadline_s(self) -> float:
@@ -296,6 +296,9 @@ class Link:
         return ""
 
     def _on_welcome(self, welcome: nodelink_pb2.Welcome, now_s: float) -> None:
+        """Marks the link as established and resets the per-stream state when the controller's welcome message
+        arrives.
+        """
         self._transition(LinkTrigger.WELCOMED_LOCKED if welcome.locked else LinkTrigger.WELCOMED)
         self._plan.spread_over(to_seconds(welcome.return_spread))
         self._path.record_round_trip(now_s - self._opened_s, now_s)
@@ -334,6 +337,7 @@ class Link:
     def _set_timing(
         self, timing: nodelink_pb2.Welcome | nodelink_pb2.HeartbeatTiming, now_s: float
     ) -> None:
+        """Applies the controller's idle timeout and heartbeat interval, clamped to safe limits."""
         limit_s, heartbeat_s = DEFAULT_SILENCE_LIMIT_S, self._default_heartbeat_s
         if timing.HasField("silence_limit"):
             limit_s = to_seconds(timing.silence_limit)
@@ -345,6 +349,7 @@ class Link:
         self._heartbeat_at_s = now_s
 
     def _on_confirmed(self, now_s: float) -> None:
+        """Schedules the next heartbeat that the controller itself, rather than a relay, must answer."""
         self._confirm_at_s = now_s + CONFIRMATION_INTERVAL_S
         self._nonce, self._nonce_sent_s = secrets.token_bytes(NONCE_BYTES), math.inf
 
@@ -352,7 +357,9 @@ class Link:
         return now_s > self._confirm_at_s + max(CONFIRMATION_TIMEOUT_S, self._silence_limit_s)
 
     def on_fence_stored(self, fence: nodelink_pb2.Fence) -> None:
-        """Records that the fence has been persisted. Until then, every frame that carries it emits StoreFence again."""
+        """Records that a fencing token has been persisted, so that later frames with this token do not emit
+        `StoreFence`.
+        """
         self._fence = fence
 
     def close_stream(
@@ -366,15 +373,15 @@ class Link:
         self.flow = self._new_flow()
         if was_established and trigger is LinkTrigger.SILENCE:
             self._path.record_timeout()
-        steady = was_established and now_s - self._linked_at_s >= STEADY_LINK_S
+        steady = was_established and now_s - self._linked_at_s >= MIN_STABLE_LINK_S
         self._plan.record_close(self.address, now_s, steady=steady, retry_after_s=retry_after_s)
         return [LinkClosed(self.address, trigger, detail, was_established)]
 
     @property
     def has_unsent(self) -> bool:
         """Whether data that the controller requested is ready but has not been sent."""
-        is_waiting = self._has_attested or self._results or self._requested_chunks
-        return bool(is_waiting) or self.flow.is_sending
+        has_queued_data = self._has_attested or self._results or self._requested_chunks
+        return bool(has_queued_data) or self.flow.is_sending
 
     def request_leave(self, pause_s: float) -> None:
         """Queues a request to close the scheduled connection."""

@@ -27,8 +27,8 @@ from souverix.join.listener import (
     CALL_TIMEOUT_S,
     OPTIONS,
     IssuedChain,
-    check_issued,
     format_rpc_error,
+    verify_issued_certificate,
 )
 from souverix.node.clock import wait_for_any
 from souverix.node.link.certificates import AgentCertificate
@@ -90,10 +90,10 @@ class Renewer:
     async def run(self, stop: asyncio.Event) -> None:
         """Renews the certificate whenever it is due, until `stop` is set."""
         async with asyncio.TaskGroup() as tasks:
-            catching_up = tasks.create_task(self._poll_trust_changes())
+            trust_poller = tasks.create_task(self._poll_trust_changes())
             await self._renew_when_due(stop)
             await stop.wait()
-            catching_up.cancel()
+            trust_poller.cancel()
 
     async def _poll_trust_changes(self) -> None:
         """Polls the enrollment listener for CA changes and domain moves while connections fail. Runs until
@@ -129,20 +129,20 @@ class Renewer:
                 cause="automatic renewal requires the certificate and key to be in the same file",
             )
             return
-        pause_s, jitter = INITIAL_PAUSE_S, self.chance() * RENEWAL_JITTER
+        backoff_s, jitter = INITIAL_PAUSE_S, self.chance() * RENEWAL_JITTER
         while not stop.is_set():
             leaf = self.certificate.current().leaf
-            due = renewal_time(leaf)
-            due += (leaf.not_valid_after_utc - due) * jitter
+            due_time = renewal_time(leaf)
+            due_time += (leaf.not_valid_after_utc - due_time) * jitter
             wait_s, outdated = POLL_S, self.certificate.is_outdated
-            if datetime.now(UTC) >= due or _is_outside_validity(leaf) or outdated.is_set():
+            if datetime.now(UTC) >= due_time or _is_outside_validity(leaf) or outdated.is_set():
                 if await self.renew():
-                    pause_s, jitter = INITIAL_PAUSE_S, self.chance() * RENEWAL_JITTER
+                    backoff_s, jitter = INITIAL_PAUSE_S, self.chance() * RENEWAL_JITTER
                 else:
                     if _is_outside_validity(leaf) or outdated.is_set():
-                        pause_s = min(pause_s, MAX_RECOVERY_PAUSE_S)
-                    wait_s = pause_s * (0.5 + self.chance() / 2)
-                    pause_s = min(2 * pause_s, MAX_PAUSE_S)
+                        backoff_s = min(backoff_s, MAX_RECOVERY_PAUSE_S)
+                    wait_s = backoff_s * (0.5 + self.chance() / 2)
+                    backoff_s = min(2 * backoff_s, MAX_PAUSE_S)
             lifetime_s = (leaf.not_valid_after_utc - issue_time(leaf)).total_seconds()
             wait_s = min(wait_s, max(1.0, lifetime_s * MAX_WAIT_FRACTION))
             await wait_for_any(stop, *(() if outdated.is_set() else (outdated,)), timeout_s=wait_s)
@@ -159,20 +159,20 @@ class Renewer:
         is_due = (renewal_time(leaf) - now).total_seconds() < pause_s
         if is_due and now >= renewal_time(leaf, RENEWABLE_AT) and await self.renew():
             leaf = self.certificate.current().leaf
-        due = renewal_time(leaf)
-        start = min(max(datetime.now(UTC), issue_time(leaf)), renewal_time(leaf, RENEWABLE_AT))
-        return min(pause_s, (due - start).total_seconds())
+        due_time = renewal_time(leaf)
+        start_time = min(max(datetime.now(UTC), issue_time(leaf)), renewal_time(leaf, RENEWABLE_AT))
+        return min(pause_s, (due_time - start_time).total_seconds())
 
     async def renew(self) -> bool:
         """Renews the certificate through the first address that responds. Returns whether renewal succeeded."""
-        old = self.certificate.current()
-        key = next_key(old)
-        addresses, call = self.addresses, self._request_renewal
+        old_credentials = self.certificate.current()
+        key = next_key(old_credentials)
+        addresses, request_certificate = self.addresses, self._request_renewal
         is_rejected = (
             self.certificate.is_outdated.is_set() and self.certificate.is_connect_failing.is_set()
         )
-        if _is_outside_validity(old.leaf) or (is_rejected and self.enrollment):
-            addresses, call = self.enrollment, self._recover
+        if _is_outside_validity(old_credentials.leaf) or (is_rejected and self.enrollment):
+            addresses, request_certificate = self.enrollment, self._recover
             if not addresses:
                 self._log.error(
                     "certificate_invalid",
@@ -181,18 +181,18 @@ class Renewer:
                 )
                 return False
         try:
-            issued = await call(addresses, old, key)
+            issued = await request_certificate(addresses, old_credentials, key)
         except (JoinRejected, JoinUnavailable) as error:
             self._log.warning("renewal_failed", controller=",".join(addresses), cause=error)
             if isinstance(error, JoinRejected):
                 self.on_rejected()
             return False
-        if self.certificate.current().leaf != old.leaf:
+        if self.certificate.current().leaf != old_credentials.leaf:
             # The certificate was replaced concurrently. Keep it, because it may be for new TPM keys.
             return True
         try:
             self.certificate.replace(
-                Credentials(key, issued.certificates, issued.roots, old.tpm_keys)
+                Credentials(key, issued.certificates, issued.roots, old_credentials.tpm_keys)
             )
         except TrustError as error:
             self._log.error("renewal_failed", cause=error)
@@ -200,16 +200,16 @@ class Renewer:
         return True
 
     async def _recover(
-        self, addresses: Sequence[str], old: Credentials, key: TlsKey
+        self, addresses: Sequence[str], old_credentials: Credentials, key: TlsKey
     ) -> IssuedChain:
-        return await recover(addresses, old, key, self.sign_as_agent)
+        return await recover(addresses, old_credentials, key, self.sign_as_agent)
 
     async def _request_renewal(
-        self, addresses: Sequence[str], old: Credentials, key: TlsKey
+        self, addresses: Sequence[str], old_credentials: Credentials, key: TlsKey
     ) -> IssuedChain:
-        request, signature = await build_signed_request(old, key, b"")
+        request, signature = await build_signed_request(old_credentials, key, b"")
         call_request = renewal_pb2.RenewCertificateRequest(
-            certificate=to_der(old.leaf), request=request, signature=signature
+            certificate=to_der(old_credentials.leaf), request=request, signature=signature
         )
 
         async def send_request(connection: Connection) -> Any:
@@ -223,9 +223,14 @@ class Renewer:
                 )
         except grpc.aio.AioRpcError as error:
             raise JoinUnavailable(format_rpc_error(error)) from error
-        identity = old.identity
-        return check_issued(
-            response.issued, old.roots, key, (identity.kind,), old.path, identity.name
+        identity = old_credentials.identity
+        return verify_issued_certificate(
+            response.issued,
+            old_credentials.roots,
+            key,
+            (identity.kind,),
+            old_credentials.path,
+            identity.name,
         )
 
 

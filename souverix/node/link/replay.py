@@ -23,7 +23,7 @@ from souverix.trust.agent_proofs import (
 CHUNK_BYTES = 128 * 1024
 """Maximum report bytes per chunk, even on a fast link. The controller's limit is four times as large."""
 
-CHUNK_REPORTS = 256
+MAX_REPORTS_PER_CHUNK = 256
 """Maximum number of reports per chunk, equal to the number that the controller commits at once."""
 
 
@@ -77,7 +77,7 @@ class Replay:
         """
         remaining_bytes = min(max_bytes, CHUNK_BYTES)
         chunk = nodelink_pb2.ReplayChunk(number=self._number, first_sequence=self._last + 1)
-        while len(chunk.reports) < CHUNK_REPORTS and not self._is_full():
+        while len(chunk.reports) < MAX_REPORTS_PER_CHUNK and not self._is_full():
             raw = self._next_report(remaining_bytes if chunk.reports else math.inf)
             if raw is None:
                 break
@@ -88,10 +88,10 @@ class Replay:
         if self._is_full() or not chunk.reports or self._token is None:
             chunk.remaining_reports = self._remaining
             if self._token is None:
-                end = custody_message(self._last, self._head)
+                message_to_sign = custody_message(self._last, self._head)
             else:
-                end = end_message(self._token, self._last, self._remaining, self._head)
-            chunk.signature = self._identity.sign(end)
+                message_to_sign = end_message(self._token, self._last, self._remaining, self._head)
+            chunk.signature = self._identity.sign(message_to_sign)
         return chunk
 
     def _skip_staged(self) -> None:

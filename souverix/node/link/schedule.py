@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from souverix.agent.v1 import nodelink_pb2
 from souverix.node.clock import wait_for_any
 from souverix.node.link.connection import LinkConnection
-from souverix.node.link.dialling import Chance
+from souverix.node.link.dialling import RandomSource
 from souverix.node.link.link_states import ESTABLISHED, LinkState
 from souverix.tasks import first_done
 
@@ -30,8 +30,8 @@ earlier.
 """
 
 
-async def keep_pause(pause_s: float) -> float:
-    """Implements `Renew` for an agent without a certificate by returning the pause unchanged."""
+async def skip_renewal(pause_s: float) -> float:
+    """Returns the offline period unchanged. Used by agents that have no certificate to renew."""
     return pause_s
 
 
@@ -45,7 +45,7 @@ class ConnectionSchedule:
 
     interval_s: float
     connection: LinkConnection
-    chance: Chance
+    chance: RandomSource
     is_working: Callable[[], bool]
     has_unconfirmed: Callable[[], bool]
     report: Callable[[], None]
@@ -63,7 +63,9 @@ class ConnectionSchedule:
         self._active.set()
 
     def on_leave_answer(self, answer: nodelink_pb2.LeaveAnswer) -> None:
-        """Disconnects if the controller granted the leave request and no new work has arrived since."""
+        """Disconnects if the controller approved the agent's request to disconnect and no new work has
+        arrived since.
+        """
         has_asked, self._has_requested_leave = self._has_requested_leave, False
         if has_asked and answer.granted and self._is_idle():
             self._active.clear()
@@ -84,9 +86,11 @@ class ConnectionSchedule:
             await self._leave_when_idle(stop)
 
     async def _plan_pause(self, renew: Renew) -> None:
+        """Chooses the time until the next scheduled connection, renewing the certificate first if necessary."""
         self._pause_s = await renew(self.interval_s * (1 - JITTER * self.chance()))
 
     async def _leave_when_idle(self, stop: asyncio.Event) -> None:
+        """Waits for all work to finish, sends a final report, and asks the controller for permission to disconnect."""
         has_reported = False
         while self._active.is_set() and not stop.is_set():
             if self.is_working():

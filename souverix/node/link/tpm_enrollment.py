@@ -26,8 +26,8 @@ from souverix.join.listener import (
     VerifiedController,
     call_controller,
     call_join_method,
-    check_issued,
     retry_until_available,
+    verify_issued_certificate,
 )
 from souverix.join.pending_key import TPM_KEYS_FILE
 from souverix.node.errors import SettingsInvalid
@@ -110,9 +110,12 @@ class TpmEnrollment:
     async def _prove(
         self, keys: NodeKeys, verified: VerifiedController, stub: Any
     ) -> IssuedChain | PendingApproval:
-        old = None if isinstance(self.trust, PinnedRoots) else self.trust
-        file_credentials = old if old and not old.tpm_keys else None
-        node = old.identity.name if old else self.settings.node
+        """Proves to the controller that the keys reside in this TPM, and requests a certificate for them."""
+        old_credentials = None if isinstance(self.trust, PinnedRoots) else self.trust
+        file_credentials = (
+            old_credentials if old_credentials and not old_credentials.tpm_keys else None
+        )
+        node = old_credentials.identity.name if old_credentials else self.settings.node
         endorsement_keys = await self._run_on_tpm(self.tpm.endorsement_keys)
         claim = join_pb2.TpmClaim(
             endorsement_keys=[
@@ -162,7 +165,7 @@ class TpmEnrollment:
         response = await call_join_method(verified.route, stub.EnrollByTpm, request)
         if response.HasField("pending"):
             return PendingApproval.from_proto(response.pending)
-        issued = check_issued(
+        issued = verify_issued_certificate(
             response.issued, verified.roots, keys.tls, (Kind.NODE,), verified.path, None
         )
         if node not in ("", issued_name := certificate_identity(issued.certificates[0]).name):
@@ -219,8 +222,8 @@ async def enroll_by_tpm(
 
     Raises SettingsInvalid, StateDirUnusable, JoinRejected, JoinUnavailable, TrustError.
     """
-    old = None if isinstance(trust, PinnedRoots) else trust
-    if settings.listen or (old and old.identity.kind is not Kind.NODE):
+    old_credentials = None if isinstance(trust, PinnedRoots) else trust
+    if settings.listen or (old_credentials and old_credentials.identity.kind is not Kind.NODE):
         raise SettingsInvalid(
             "--tpm is not supported for relays, because a relay's TLS listener requires a key file"
         )
@@ -242,19 +245,19 @@ async def enroll_by_tpm(
 
         await retry_until_available(deadline_s, lock)
         try:
-            new = await _wait_for_approval(enrollment, deadline_s)
+            new_credentials = await _wait_for_approval(enrollment, deadline_s)
         except JoinRejected:
             enrollment.pending_file.unlink(missing_ok=True)  # Stop the agent from retrying.
             raise
-        if old:
-            write_credentials(paths, paths.read(), new)
+        if old_credentials:
+            write_credentials(paths, paths.read(), new_credentials)
         else:
-            files.write_roots(directory, new.roots)
-            files.write_identity(directory, new.key_pem, new.certificates)
+            files.write_roots(directory, new_credentials.roots)
+            files.write_identity(directory, new_credentials.key_pem, new_credentials.certificates)
         enrollment.pending_file.unlink(missing_ok=True)
     click.echo(
-        f"{new.identity.name} is enrolled in {new.identity.domain} with keys in TPM {device}: "
-        f"{paths.certificate}, valid until {new.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
+        f"{new_credentials.identity.name} is enrolled in {new_credentials.identity.domain} with keys in TPM {device}: "
+        f"{paths.certificate}, valid until {new_credentials.leaf.not_valid_after_utc:%Y-%m-%d %H:%M} UTC"
     )
 
 

@@ -85,15 +85,15 @@ class Uplink:
         self._kbps = 0
         #: Payload download and delta lookup within the uplink limits (`Source` and `FindDelta` in
         #: `souverix.payloads.download`).
-        self.fetch, self.find_delta, carry = apply_link_limits(
+        self.fetch, self.find_delta, limit_traffic = apply_link_limits(
             self._fetch, self._find_delta, settings.uplink, state_dir
         )
-        self._attacher = Attacher(settings.node, tls, carry)
+        self._attacher = Attacher(settings.node, tls, limit_traffic)
 
-    async def attach(self, node: str, id: bytes, work: TunnelHandler) -> None:
-        """Attaches to a tunnel (`Attacher.attach`)."""
+    async def attach(self, node: str, id: bytes, handler: TunnelHandler) -> None:
+        """Attaches to a node's tunnel at the controller, trying the preferred address first. See `Attacher.attach`."""
         addresses = dict.fromkeys(filter(None, (self._preferred, *self._controllers)))
-        await self._attacher.attach(list(addresses), node, id, work)
+        await self._attacher.attach(list(addresses), node, id, handler)
 
     def prefer(self, address: str) -> None:
         """Prefers `address` for payload downloads, because the controller has authenticated there.

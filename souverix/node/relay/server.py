@@ -32,7 +32,7 @@ from souverix.join.listener import CALL_TIMEOUT_S
 from souverix.node.clock import Clock, duration, wait_for_any
 from souverix.node.errors import StateUnavailable
 from souverix.node.link.certificates import AgentCertificate, caller_key_hash
-from souverix.node.link.dialling import MAX_PAUSE_S, MAX_SPREAD_S, DialPlan
+from souverix.node.link.dialling import MAX_BACKOFF_S, MAX_SPREAD_S, DialPlan
 from souverix.node.link.link import HANDSHAKE_TIMEOUT_S
 from souverix.node.logs import EventLog
 from souverix.node.relay.session import AgentStream, RelaySession, RelaySessionFull, unwrap_frame
@@ -221,7 +221,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         now_s = self._clock.monotonic_s()
         turn_s = max(self._last_turn_s, now_s) + 1 / MAX_REDIALS_PER_S
         self._last_turn_s = min(turn_s, now_s + MAX_SPREAD_S)
-        outage_delay_s = min(OUTAGE_DELAY_FRACTION * (now_s - self._changed_s), MAX_PAUSE_S)
+        outage_delay_s = min(OUTAGE_DELAY_FRACTION * (now_s - self._changed_s), MAX_BACKOFF_S)
         return max(UNAVAILABLE_RETRY_S, outage_delay_s, self._last_turn_s - now_s)
 
     def _can_store_for(self, hello: nodelink_pb2.AgentHello) -> bool:

@@ -21,7 +21,7 @@ from souverix.node.link.certificates import AgentCertificate
 from souverix.node.link.connection import channel_options
 from souverix.node.link.dialled_call import DialledCall
 from souverix.node.link.dialling import DialPlan
-from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, STEADY_LINK_S, parse_goodbye
+from souverix.node.link.link import HANDSHAKE_TIMEOUT_S, MIN_STABLE_LINK_S, parse_goodbye
 from souverix.node.logs import EventLog
 from souverix.node.relay.session import (
     MAX_MESSAGE_BYTES,
@@ -116,7 +116,7 @@ class Upstream:
                 if self.certificate is not None and retry_after_s is None:
                     self.certificate.is_connect_failing.set()
             now_s = self._now_s()
-            steady = now_s - start_s >= STEADY_LINK_S
+            steady = now_s - start_s >= MIN_STABLE_LINK_S
             self.plan.record_close(
                 self.plan.address, now_s, steady=steady, retry_after_s=retry_after_s
             )

@@ -14,8 +14,8 @@ from souverix.node.host.inventory import (
     Host,
     ObservedInventory,
     change_digest,
+    collect_inventory,
     evaluate_health,
-    observe,
 )
 from souverix.node.host.packages import Blob
 from souverix.node.logs import EventLog
@@ -120,7 +120,7 @@ class Reporter:
         return observed
 
     def _observe(self) -> ObservedInventory:
-        observed, logs = observe(self.host, self.clock.wall_us()), self.collected_logs()
+        observed, logs = collect_inventory(self.host, self.clock.wall_us()), self.collected_logs()
         if logs is not None:
             observed.inventory.blobs.append(logs.reference)
             observed.chunks.update(logs.chunks)

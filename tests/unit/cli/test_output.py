@@ -14,7 +14,7 @@ from souverix.cli.exit_codes import ExitCode
 from souverix.cli.global_options import Format
 from souverix.cli.output.describe import describe
 from souverix.cli.output.output import Cell, Output, styled
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.v1 import domain_pb2, node_pb2, reconnect_pb2
 from tests.unit.cli.listed_nodes import address as address
 from tests.unit.cli.listed_nodes import node
@@ -117,8 +117,12 @@ def test_describe_omits_empty_fields() -> None:
 
 
 def test_nouns_are_pluralized_by_count() -> None:
-    assert [counted(number, "node") for number in (0, 1, 2)] == ["0 nodes", "1 node", "2 nodes"]
-    assert counted(2, "more batch") == "2 more batches"
+    assert [format_count(number, "node") for number in (0, 1, 2)] == [
+        "0 nodes",
+        "1 node",
+        "2 nodes",
+    ]
+    assert format_count(2, "more batch") == "2 more batches"
 
 
 def test_describe_shows_the_remainder_of_a_rejected_backlog() -> None:

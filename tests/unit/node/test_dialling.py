@@ -1,8 +1,8 @@
 from __future__ import annotations
 
 from souverix.node.link.dialling import (
-    INITIAL_PAUSE_S,
-    MAX_PAUSE_S,
+    INITIAL_BACKOFF_S,
+    MAX_BACKOFF_S,
     MAX_RETRY_AFTER_S,
     MAX_SPREAD_S,
     NEXT_ADDRESS_PAUSE_S,
@@ -32,7 +32,7 @@ def test_backoff_is_short_within_a_round_and_grows_between_rounds() -> None:
         plan.has_other_route = turn % 3 < 2
         assert fail(plan, 10.0) == ("a", "b", "c")
         pauses.append(plan.next().not_before_s - 10.0)
-    short, first = NEXT_ADDRESS_PAUSE_S, INITIAL_PAUSE_S
+    short, first = NEXT_ADDRESS_PAUSE_S, INITIAL_BACKOFF_S
     expected = [short, short, first, short, short, 2 * first, short]
     assert [round(pause, 6) for pause in pauses] == expected
 
@@ -41,15 +41,15 @@ def test_backoff_is_capped_and_shrinks_after_a_stable_connection() -> None:
     plan = DialPlan(["a"], most)
     for _ in range(40):
         fail(plan, 0.0)
-    assert plan.next().not_before_s == MAX_PAUSE_S
+    assert plan.next().not_before_s == MAX_BACKOFF_S
     plan.record_close("a", 0.0, steady=True, retry_after_s=None)
-    assert plan.next().not_before_s == INITIAL_PAUSE_S
+    assert plan.next().not_before_s == INITIAL_BACKOFF_S
 
 
 def test_jitter_covers_the_whole_backoff_interval() -> None:
     plan = DialPlan(["a"], lambda: 0.125)
     fail(plan, 0.0)
-    assert plan.next().not_before_s == INITIAL_PAUSE_S / 8
+    assert plan.next().not_before_s == INITIAL_BACKOFF_S / 8
 
 
 def test_address_is_skipped_during_its_retry_after_period() -> None:
@@ -82,7 +82,7 @@ def test_spread_applies_between_rounds_only() -> None:
     fail(plan, 0.0)
     assert plan.next().not_before_s == NEXT_ADDRESS_PAUSE_S
     fail(plan, 0.0)
-    assert plan.next().not_before_s == INITIAL_PAUSE_S + 20.0
+    assert plan.next().not_before_s == INITIAL_BACKOFF_S + 20.0
 
 
 def test_node_specific_retry_after_is_not_spread() -> None:
@@ -96,4 +96,4 @@ def test_spread_window_is_capped() -> None:
     plan = DialPlan(["a"], most)
     plan.spread_over(1e9)
     fail(plan, 0.0)
-    assert plan.next().not_before_s == INITIAL_PAUSE_S + MAX_SPREAD_S
+    assert plan.next().not_before_s == INITIAL_BACKOFF_S + MAX_SPREAD_S

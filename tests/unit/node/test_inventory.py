@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from souverix.fleetsim.host import SyntheticHost
-from souverix.node.host.inventory import change_digest, evaluate_health, observe
+from souverix.node.host.inventory import change_digest, collect_inventory, evaluate_health
 from souverix.v1 import node_pb2, observation_pb2
 from tests.unit.node.made_up import NOW_US
 
@@ -20,7 +20,7 @@ def inventory(available_bytes: int = 50 * GIB) -> observation_pb2.Inventory:
 
 
 def test_observation_includes_its_packages_and_timestamp() -> None:
-    observed = observe(SyntheticHost("edge-7", 1), NOW_US)
+    observed = collect_inventory(SyntheticHost("edge-7", 1), NOW_US)
     assert [value.name for value in observed.inventory.blobs] == ["packages", "sbom"]
     assert list(observed.chunks) == [value.digest for value in observed.inventory.blobs]
     assert observed.inventory.observe_time.ToMicroseconds() == NOW_US

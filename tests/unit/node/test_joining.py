@@ -11,11 +11,11 @@ import pytest
 
 from souverix.agent.v1 import join_pb2, join_pb2_grpc
 from souverix.join.errors import JoinRejected, JoinUnavailable
-from souverix.join.listener import check_issued
+from souverix.join.listener import verify_issued_certificate
 from souverix.join.pending_key import KEY_FILE
 from souverix.node.errors import SettingsInvalid
 from souverix.node.link.joining import (
-    enroll_into,
+    enroll_into_directory,
     fetch_wipe_order,
     load_pinned_roots,
     recover_in_directory,
@@ -55,7 +55,7 @@ async def test_key_is_retained_while_the_controller_is_unreachable(
     kept = []
     for _ in range(2):
         with pytest.raises(JoinUnavailable, match="refused"):
-            await enroll_into(tmp_path, ["127.0.0.1:1"], TOKEN, "n1", pinned, 0)
+            await enroll_into_directory(tmp_path, ["127.0.0.1:1"], TOKEN, "n1", pinned, 0)
         kept.append((tmp_path / KEY_FILE).read_bytes())
     assert kept[0] == kept[1]
     assert stat.S_IMODE((tmp_path / KEY_FILE).stat().st_mode) == 0o600
@@ -64,7 +64,7 @@ async def test_key_is_retained_while_the_controller_is_unreachable(
 async def test_invalid_token_is_reported_before_connecting(tmp_path: Path) -> None:
     pinned = load_pinned_roots(tmp_path, "0" * 64, None)
     with pytest.raises(SettingsInvalid, match=r"DOMAIN\.ID\.SECRET"):
-        await enroll_into(tmp_path, ["127.0.0.1:1"], "abc", "n1", pinned, 0)
+        await enroll_into_directory(tmp_path, ["127.0.0.1:1"], "abc", "n1", pinned, 0)
     with pytest.raises(FilesUnusable, match="failed to read"):
         await recover_in_directory(tmp_path, ["127.0.0.1:1"], 0)
 
@@ -82,7 +82,7 @@ def test_renewed_certificate_from_another_domain_with_the_same_name_is_rejected(
     fed = of_a_namesake(certificate_tree, Kind.NODE, "n1").read()
     issued = join_pb2.IssuedCertificate(certificates=map(to_der, fed.certificates))
     with pytest.raises(JoinRejected, match="not the requested identity"):
-        check_issued(issued, old.roots, fed.key, [Kind.NODE], old.path, "n1")
+        verify_issued_certificate(issued, old.roots, fed.key, [Kind.NODE], old.path, "n1")
 
 
 class Wiping(join_pb2_grpc.JoinServiceServicer):

@@ -29,8 +29,8 @@ from souverix.node.link.link import (
     DEFAULT_SILENCE_LIMIT_S,
     HANDSHAKE_TIMEOUT_S,
     MAX_REQUESTED_CHUNKS,
+    MIN_STABLE_LINK_S,
     REPORT_WINDOW,
-    STEADY_LINK_S,
     Link,
 )
 from souverix.node.link.link_states import TRANSITIONS, LinkState, LinkTrigger
@@ -268,7 +268,7 @@ def test_challenge_resets_the_handshake_timeout() -> None:
 
 
 @pytest.mark.parametrize(
-    ("stood_s", "pause_s"), [(STEADY_LINK_S - 1, 0.25), (STEADY_LINK_S, 0.125)]
+    ("stood_s", "pause_s"), [(MIN_STABLE_LINK_S - 1, 0.25), (MIN_STABLE_LINK_S, 0.125)]
 )
 def test_only_a_stable_link_resets_the_backoff(stood_s: float, pause_s: float) -> None:
     link = dialled()

@@ -33,7 +33,7 @@ from controller.telemetry import catalogue
 from federation.events import aspects
 from federation.events.identifiers import Aspect
 from federation.state.applied import AppliedCommit
-from souverix.formatting import counted
+from souverix.formatting import format_count
 
 #: Interval between checks for changes, in seconds.
 POLL_S: Final = 1.0
@@ -153,7 +153,7 @@ def _build_item(affected: AffectedNodes, suggestion: FixSuggestion) -> Vulnerabi
     )
     parts = (
         f"severity {level.name.lower()}{f' ({score:g})' if score else ''}",
-        f"{format_list(packages, MAX_NAMES_PER_ITEM)} on {counted(node_count, 'node')}",
+        f"{format_list(packages, MAX_NAMES_PER_ITEM)} on {format_count(node_count, 'node')}",
         suggestion.text
         if affected.is_known
         else "cannot determine whether the currently installed version is affected",

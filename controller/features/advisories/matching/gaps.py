@@ -14,7 +14,7 @@ from controller.features.advisories.osv.evaluation import UnknownReason
 from controller.features.supply.sboms.distributions import matches_release
 from controller.features.supply.sboms.purls import DISTRIBUTION_TYPES
 from controller.features.supply.sboms.sbom import ALL_TYPES
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.v1 import advisory_feed_pb2, artifact_pb2
 from souverix.v1.artifact_pb2 import EXPOSURE_UNKNOWN_NO_FEED, EXPOSURE_UNKNOWN_NOT_COVERED
 
@@ -42,7 +42,7 @@ def general_gaps(
         if gap := _feed_gap(origin, feeds) or _release_gap(origin, feeds) or _metadata_gap(origin):
             yield gap, documents
         if count := unreadable.get(name := origin.ecosystem):
-            reason = f"{counted(count, 'unreadable record')} in the {name} archive"
+            reason = f"{format_count(count, 'unreadable record')} in the {name} archive"
             yield Gap(EXPOSURE_UNKNOWN_NO_FEED, reason, name), documents
     yield _INCOMPLETE, _sboms_without_coverage(matches, matches.covering)
 

@@ -27,7 +27,7 @@ from souverix.client.errors import BadInput, ClientError
 from souverix.formats.bundle.audit import AuditReport, ProofStatus, StreamReport, verify_audit
 from souverix.formats.bundle.errors import InvalidBundle
 from souverix.formats.bundle.root_chain import root_keys
-from souverix.formatting import counted, enum_field_name
+from souverix.formatting import enum_field_name, format_count
 from souverix.settings.options import option
 from souverix.v1 import audit_pb2, controller_pb2
 
@@ -245,7 +245,9 @@ def export(session: Session, path: Path) -> None:
     request = controller_pb2.ExportBundleRequest(for_auditors=True)
     summary, _ = fetch_export(session, request, path.parent, path.name)
     present(
-        session, summary, lambda: session.output.line(f"{path}: {counted(summary.events, 'event')}")
+        session,
+        summary,
+        lambda: session.output.line(f"{path}: {format_count(summary.events, 'event')}"),
     )
 
 
@@ -326,7 +328,7 @@ def verify(
     )
     if corrupt_count:
         raise IntegrityError(
-            f"{corrupt_count} of {counted(summary.streams, 'stream')} failed verification",
+            f"{corrupt_count} of {format_count(summary.streams, 'stream')} failed verification",
             "preserve this log as evidence and compare it with the same streams on the parent controller",
         )
     _check_gaps(
@@ -345,7 +347,7 @@ def _check_gaps(
     if session.output.is_table:
         for gap in gaps:
             session.output.line(
-                f"gap {gap.id}: no audit entries for {counted(gap.write_count, 'write')} in {gap.domain},"
+                f"gap {gap.id}: no audit entries for {format_count(gap.write_count, 'write')} in {gap.domain},"
                 f" from {format_time(gap.start_time)} to {format_time(gap.end_time)}"
             )
             show_table(session, UNAUDITED_WRITE_COLUMNS, gap.writes, "no writes")
@@ -374,7 +376,7 @@ def _present_verdicts(
             f", {summary.incomplete_streams} incomplete" if summary.incomplete_streams else ""
         )
         session.output.line(
-            f"{counted(summary.streams, 'stream')}, {counted(summary.events, 'event')}, "
+            f"{format_count(summary.streams, 'stream')}, {format_count(summary.events, 'event')}, "
             f"{summary.corrupt_streams} corrupt{incomplete}; head {summary.head_hash or '-'}"
         )
 

@@ -18,7 +18,7 @@ from souverix.cli.output.output import as_document
 from souverix.cli.output.times import duration_seconds, format_time, time_ago
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput, ClientError
-from souverix.formatting import counted, format_duration
+from souverix.formatting import format_count, format_duration
 from souverix.settings.options import option
 from souverix.v1 import availability_pb2
 
@@ -123,7 +123,7 @@ def get_availability(
             f"showing {start.ToDatetime():%Y-%m}, the last complete month; use --month to select another"
         )
     if path is not None:
-        session.output.note(f"{path}: {counted(len(nodes), 'node')}")
+        session.output.note(f"{path}: {format_count(len(nodes), 'node')}")
 
 
 def _fetch_report(
@@ -212,6 +212,6 @@ def _present_report(
         )
     if summary.incomplete_nodes:
         session.output.warn(
-            f"the retained history of {counted(summary.incomplete_nodes, 'node')} starts after "
+            f"the retained history of {format_count(summary.incomplete_nodes, 'node')} starts after "
             f"{format_time(summary.start_time)}; the missing time is counted as unknown"
         )

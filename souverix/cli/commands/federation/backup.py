@@ -26,7 +26,7 @@ from souverix.client.errors import BadInput, ClientError
 from souverix.formats.backup import keys
 from souverix.formats.backup.layout import BackupEncrypted, InvalidBackup, file_name
 from souverix.formats.backup.reader import BackupReader
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.errors import KeyUnreadable
@@ -252,8 +252,8 @@ def _show_manifest(session: Session, path: Path, backup: backup_pb2.Backup) -> N
     )
     session.output.line(f"  created {format_time(backup.create_time)}, {encryption_status}")
     session.output.line(
-        f"  event log with {counted(backup.commits, 'commit')}, "
-        f"{counted(backup.blobs, 'blob chunk')}, {counted(backup.payloads, 'payload')}"
+        f"  event log with {format_count(backup.commits, 'commit')}, "
+        f"{format_count(backup.blobs, 'blob chunk')}, {format_count(backup.payloads, 'payload')}"
     )
     session.output.line(f"  files: {', '.join(backup.files) or 'none'}")
     for omission in backup.omissions:

@@ -23,7 +23,7 @@ from souverix.cli.results import enum_cell, present
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import ApiError, BadInput, ClientError
 from souverix.formats.bundle.errors import InvalidBundle
-from souverix.formatting import counted, enum_field_name
+from souverix.formatting import enum_field_name, format_count
 from souverix.internal.v1 import bundle_pb2
 from souverix.settings.options import option
 from souverix.v1 import controller_pb2, payload_pb2, release_pb2
@@ -255,7 +255,7 @@ def _show_export(
             session.output.note(f"payload {payload.digest}, {decimal(payload.size_bytes)}")
     expiry = format_time(summary.expire_time)
     session.output.note(
-        f"{counted(summary.events, 'event')} for {audience}; the bundle can be imported until {expiry}"
+        f"{format_count(summary.events, 'event')} for {audience}; the bundle can be imported until {expiry}"
     )
 
 
@@ -302,7 +302,7 @@ def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
             for path, result in gaps:
                 _show_import(session, path, result)
             raise ClientError(
-                f"cannot import {counted(len(gaps), 'file')} because earlier data is missing, such as "
+                f"cannot import {format_count(len(gaps), 'file')} because earlier data is missing, such as "
                 f"{_describe_missing_data(gaps[0][1])[0]}",
                 "import the earlier bundle or volume, or export again with --full; then import these files again",
             )
@@ -385,11 +385,11 @@ def _show_import(session: Session, path: Path, result: controller_pb2.ImportResu
     parts: list[Cell] = [
         f"{path.name}:",
         enum_cell(result, "outcome"),
-        f"{counted(result.events_applied, 'event')} applied, {result.events_repeated} already known",
+        f"{format_count(result.events_applied, 'event')} applied, {result.events_repeated} already known",
     ]
     if result.rejected_batches:
         parts.append(
-            f"{counted(result.rejected_batches, 'batch')} rejected: see `get unapplied-batches`"
+            f"{format_count(result.rejected_batches, 'batch')} rejected: see `get unapplied-batches`"
         )
     if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP:
         parts += [f"missing {description}" for description in _describe_missing_data(result)]

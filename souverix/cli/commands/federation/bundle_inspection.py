@@ -26,7 +26,7 @@ from souverix.formats.bundle.encryption import recipient_key_id
 from souverix.formats.bundle.errors import InvalidBundle
 from souverix.formats.bundle.reader import BundleReader, open_with_key
 from souverix.formats.bundle.root_chain import root_keys
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.internal.v1 import bundle_pb2
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
@@ -115,8 +115,8 @@ def _show_manifest(session: Session, path: Path, manifest: bundle_pb2.Manifest) 
         else "not encrypted"
     )
     session.output.line(
-        f"  {counted(event_count, 'event')} of {counted(len(manifest.ranges), 'stream')}"
-        f" in {counted(len(manifest.segments), 'segment')}, {encryption_status}"
+        f"  {format_count(event_count, 'event')} of {format_count(len(manifest.ranges), 'stream')}"
+        f" in {format_count(len(manifest.segments), 'segment')}, {encryption_status}"
     )
     for part in manifest.payloads:
         size = decimal(part.size_bytes)
@@ -171,7 +171,7 @@ def verify(
                     event_count += sum(len(run.events) for run in content.runs)
             except InvalidBundle as error:
                 raise to_integrity_error(path, error) from error
-        session.output.line(f"{path}: valid, {counted(event_count, 'event')}")
+        session.output.line(f"{path}: valid, {format_count(event_count, 'event')}")
         if reader.manifest.root_chain:
             session.output.line(f"  {format_root_chain(reader.manifest)}")
 

@@ -15,7 +15,7 @@ from souverix.cli.results import Columns, field_columns, present_details, presen
 from souverix.cli.session import Session
 from souverix.cli.waiting import add_wait
 from souverix.client.errors import BadInput
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.v1 import aspect_names, conflict_pb2
 
@@ -105,7 +105,7 @@ def describe_conflict(session: Session, name: str) -> None:
 def _build_diff_rows(diff: conflict_pb2.ConflictDiff) -> list[tuple[str, str, str]]:
     rows = [(change.field, change.old_value, change.new_value) for change in diff.changes]
     if diff.omitted_change_count:
-        rows.append((f"({counted(diff.omitted_change_count, 'more change')})", "", ""))
+        rows.append((f"({format_count(diff.omitted_change_count, 'more change')})", "", ""))
     return rows
 
 

@@ -15,7 +15,7 @@ from souverix.cli.requests import fill
 from souverix.cli.results import Columns, present, present_rows, present_write
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import BadInput, WaitedTooLong
-from souverix.formatting import counted, enum_field_name, format_duration
+from souverix.formatting import enum_field_name, format_count, format_duration
 from souverix.settings.options import option
 from souverix.v1 import move_pb2
 
@@ -43,7 +43,7 @@ def _describe_pending_nodes(move: move_pb2.Move) -> str:
     if not move.absent_node_count:
         return ""
     more = ", …" if move.absent_node_count > len(move.absent_nodes) else ""
-    return f"{counted(move.absent_node_count, 'node')} to migrate: {', '.join(move.absent_nodes)}{more}"
+    return f"{format_count(move.absent_node_count, 'node')} to migrate: {', '.join(move.absent_nodes)}{more}"
 
 
 @verbs.get.command("move")

@@ -43,9 +43,9 @@ from souverix.cli.session import Session, Verbs
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, WaitedTooLong
 from souverix.formatting import (
-    counted,
     enum_field_name,
     format_availability,
+    format_count,
     format_duration,
     format_size,
 )
@@ -129,12 +129,12 @@ def format_lag(lag: connectivity_pb2.ReplicationLag) -> str:
     if not behind_s and not events:
         return _NO_LAG
     kinds = ", ".join(
-        counted(count, "message")
+        format_count(count, "message")
         if field.name == "messages"
         else f"{count} {field.name.removesuffix('_updates')}"
         for field, count in lag.backlog.ListFields()
     )
-    text = f"{format_duration(behind_s)} behind, {counted(events, 'event')}"
+    text = f"{format_duration(behind_s)} behind, {format_count(events, 'event')}"
     text += f" ({kinds})" if events > lag.backlog.messages else ""
     if lag.HasField("estimated_duration"):
         text += f", about {format_duration(duration_seconds(lag.estimated_duration))} to catch up"
@@ -175,9 +175,9 @@ def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | 
         details.append((f"being transferred to {record.next_master}", "yellow"))
     if record.forced:
         details.append(("forced", "yellow"))
-    state = [(counted(domain.summary.node_count, "node"), "")]
+    state = [(format_count(domain.summary.node_count, "node"), "")]
     if domain.summary.open_conflict_count:
-        state.append((counted(domain.summary.open_conflict_count, "open conflict"), "red"))
+        state.append((format_count(domain.summary.open_conflict_count, "open conflict"), "red"))
     if domain.HasField("as_of_time"):
         state.append((f"as of {age(domain, 'as_of_time')} ago", ""))
     else:
@@ -221,7 +221,7 @@ def format_storage(storage: controller_pb2.LogStorage) -> list[str]:
         usage += f" (quota {format_size(storage.store_quota_bytes)})"
     parts = [
         f"store {usage} from commit {storage.start_offset}",
-        f"archive {archive} in {counted(storage.archive_segments, 'file')} before commit {storage.archived_offset}",
+        f"archive {archive} in {format_count(storage.archive_segments, 'file')} before commit {storage.archived_offset}",
     ]
     if storage.limit_gib:
         parts.append(f"{storage.limit_used_share:.0%} of the {storage.limit_gib:g} GiB limit")
@@ -293,7 +293,7 @@ def status(session: Session, domain: str) -> None:
         f"sync {format_sync_strategy(controller_status.sync)}"
         if controller_status.HasField("sync")
         else "no parent",
-        f"{counted(controller_status.connected_nodes, 'node')} connected",
+        f"{format_count(controller_status.connected_nodes, 'node')} connected",
     )
     if controller_status.HasField("log_storage"):
         for line in format_storage(controller_status.log_storage):

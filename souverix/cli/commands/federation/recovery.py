@@ -15,7 +15,7 @@ from souverix.cli.requests import fill
 from souverix.cli.results import Columns, field_columns, present_write, show_table
 from souverix.cli.session import Session, Verb
 from souverix.client.errors import BadInput
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.v1 import controller_pb2
 
@@ -74,7 +74,7 @@ def confirm_membership(session: Session, **option_values: Any) -> None:
         )
     if reply.lost_exclusion_count:
         session.output.warn(
-            f"the event log is missing {counted(reply.lost_exclusion_count, 'exclusion')} made after "
+            f"the event log is missing {format_count(reply.lost_exclusion_count, 'exclusion')} made after "
             "the backup, so a retired or revoked controller may be listed as TRUSTED; wait for more "
             "children to sync, or exclude that controller again"
         )

@@ -17,7 +17,7 @@ from souverix.cli.output.times import time_ago
 from souverix.cli.requests import send
 from souverix.cli.results import Columns, field_columns, present, present_write
 from souverix.cli.session import Session
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.trust.bounded_files import read_bounded
 from souverix.trust.certificates import MAX_CHAIN, MAX_PEM_BYTES, parse_pem, to_der
@@ -134,7 +134,7 @@ def revoke_controller(session: Session, controller: str, **option_values: Any) -
     warn_about_exposed_secrets(session, controller)
     reply = send(session, request, option_values)
     streams, events = reply.stream_count, reply.voided_event_count
-    outcome = f"{controller}: {counted(streams, 'stream')} revoked, {counted(events, 'event')} invalidated"
+    outcome = f"{controller}: {format_count(streams, 'stream')} revoked, {format_count(events, 'event')} invalidated"
     if option_values["validate_only"]:
         session.output.note(f"dry run result: {outcome}")
     present_write(session, reply, outcome)

@@ -44,8 +44,8 @@ from souverix.cli.waiting import add_wait, check_fields
 from souverix.client import Client
 from souverix.client.errors import BadInput, ClientError, WaitedTooLong
 from souverix.formatting import (
-    counted,
     enum_field_name,
+    format_count,
     format_duration,
     format_exact_duration,
     format_whole_duration,
@@ -226,7 +226,7 @@ def _issue_command(
     if option_values["validate_only"]:
         present_rows(session, reply, FORECAST_COLUMNS, reply.forecasts)
         session.output.note(
-            f"the command would be sent to {counted(reply.command.target_count, 'node')}; nothing was sent"
+            f"the command would be sent to {format_count(reply.command.target_count, 'node')}; nothing was sent"
         )
         return
     if option_values["wait"]:
@@ -246,7 +246,7 @@ def _issue_command(
 
 
 def _format_issued_message(command: command_pb2.Command) -> str:
-    return f"command {command.id} issued to {counted(command.target_count, 'node')}"
+    return f"command {command.id} issued to {format_count(command.target_count, 'node')}"
 
 
 def _watch_deliveries(
@@ -565,7 +565,7 @@ def _present_command(
 
 def format_delivery_delay(wait: command_pb2.CommandWait) -> str:
     """Describes a delivery delay: the affected nodes, the cause and the expected times."""
-    text = f"{counted(wait.node_count, 'node')} in {wait.domain} ({wait.cause})"
+    text = f"{format_count(wait.node_count, 'node')} in {wait.domain} ({wait.cause})"
     if not wait.HasField("delivery_time"):
         return f"{text}: delivery time unknown"
     arrival, result = format_due_time(wait, "delivery_time"), format_due_time(wait, "result_time")
@@ -601,7 +601,7 @@ def print_delivery_delays(session: Session, command: command_pb2.Command) -> Non
                 "`souverixctl federation status`, and use a longer --ttl if the outage may continue"
             )
     if len(waits) > MAX_DELAYS_SHOWN:
-        omitted = counted(len(waits) - MAX_DELAYS_SHOWN, "more delay")
+        omitted = format_count(len(waits) - MAX_DELAYS_SHOWN, "more delay")
         session.output.note(f"{omitted} not shown; see: souverixctl describe command {command.id}")
 
 

@@ -28,7 +28,7 @@ from souverix.cli.results import (
 from souverix.cli.session import Session
 from souverix.client.errors import BadInput
 from souverix.client.vulnerabilities import count_unknown_nodes, is_vulnerability_id
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.v1 import artifact_pb2, vulnerability_pb2
 
@@ -163,7 +163,7 @@ def _print_counts(
     text = ", ".join(f"{number} {label}" for label, number in unknown_counts.items() if number)
     suppressed = f", {counts.suppressed} suppressed" if counts.suppressed else ""
     session.output.line(
-        f"{counts.affected} of {counted(counts.nodes, 'node')} affected, {counts.not_affected} "
+        f"{counts.affected} of {format_count(counts.nodes, 'node')} affected, {counts.not_affected} "
         f"unaffected{suppressed}; unknown: {text or 'none'}"
     )
     if count_unknown_nodes(counts) and not option_values["include_unknown"]:
@@ -229,6 +229,6 @@ def list_unverified(session: Session, **option_values: Any) -> None:
     )
     if session.output.is_table:
         session.output.line(
-            f"{reply.unverified_count} of {counted(reply.node_count, 'node')} with unverified software,"
+            f"{reply.unverified_count} of {format_count(reply.node_count, 'node')} with unverified software,"
             f" {reply.verified_count} verified; {reply.unknown_count} unknown"
         )

@@ -36,7 +36,7 @@ from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError
 from souverix.client.software import component_field
-from souverix.formatting import counted, format_duration, normalize_numbers
+from souverix.formatting import format_count, format_duration, normalize_numbers
 from souverix.settings.options import option
 from souverix.v1 import domain_pb2, drift_pb2, node_pb2
 
@@ -202,7 +202,7 @@ def _show_node(session: Session, id: str, watch: bool, selection: Mapping[str, A
             session.output.note(f"policy compliance: {text}")
         if config.objects > len(config.details):
             omitted_count = config.objects - len(config.details)
-            session.output.note(f"and {counted(omitted_count, 'more difference')}")
+            session.output.note(f"and {format_count(omitted_count, 'more difference')}")
 
     if watch:
         _watch_nodes(session, filter=f"id = {node.id}")

@@ -39,7 +39,7 @@ from souverix.cli.results import (
 from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput
-from souverix.formatting import counted, enum_field_name
+from souverix.formatting import enum_field_name, format_count
 from souverix.settings.options import Decorator, option
 from souverix.v1 import graph_pb2
 
@@ -272,7 +272,9 @@ def get_paths(session: Session, start: str, end: str, **option_values: Any) -> N
                     status_cell(edge_health(edge)),
                 )
         if not reply.paths:
-            session.output.note(f"no path with at most {counted(option_values['depth'], 'edge')}")
+            session.output.note(
+                f"no path with at most {format_count(option_values['depth'], 'edge')}"
+            )
 
     if session.output.rows_only:
         rows = [

@@ -9,7 +9,7 @@ from rich.tree import Tree
 
 from souverix.cli.output.output import escape_unprintable, styled
 from souverix.cli.results import status_cell
-from souverix.formatting import counted, enum_field_name
+from souverix.formatting import enum_field_name, format_count
 from souverix.v1 import graph_pb2
 
 _HEALTH_STYLES = {"OK": "green", "DEGRADED": "yellow", "DOWN": "red", "UNKNOWN": "magenta"}
@@ -38,7 +38,7 @@ def vertex_labels(vertex: graph_pb2.Vertex) -> list[str]:
     if vertex.missing:
         parts.append("MISSING")
     if vertex.HasField("group"):
-        parts.append(counted(vertex.group.node_count, "node"))
+        parts.append(format_count(vertex.group.node_count, "node"))
     return [part for part in parts if part]
 
 

@@ -53,7 +53,7 @@ from souverix.client.software import (
     describe_step_targets,
     reported_versions,
 )
-from souverix.formatting import counted, enum_field_name, normalize_numbers
+from souverix.formatting import enum_field_name, format_count, normalize_numbers
 from souverix.settings.applications import REMOVALS
 from souverix.settings.options import option
 from souverix.trust.documents import sha256_digest, struct_to_document
@@ -404,7 +404,7 @@ def _format_backlog(node: node_pb2.Node) -> str:
         "policy update": backlog.policy_updates,
         "rollout": backlog.pending_rollouts,
     }
-    return ", ".join(counted(count, noun) for noun, count in counts.items() if count)
+    return ", ".join(format_count(count, noun) for noun, count in counts.items() if count)
 
 
 def _build_comparison_rows(node: node_pb2.Node) -> list[list[Cell]]:

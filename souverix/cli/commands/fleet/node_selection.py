@@ -11,7 +11,7 @@ from souverix.cli.confirmation import confirm, yes_option
 from souverix.cli.requests import fill
 from souverix.cli.session import Session
 from souverix.client.errors import ApiError, BadInput, ClientError
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.settings.options import combined
 from souverix.v1 import node_pb2
 
@@ -83,16 +83,16 @@ def change_selected_nodes(
         ):
             if failures:
                 output.table(("NODE", heading), list(failures.items()), "")
-    changed = counted(len(nodes) - len(rejections) - len(unknown_outcomes), "node")
+    changed = format_count(len(nodes) - len(rejections) - len(unknown_outcomes), "node")
     output.note("nothing was changed" if is_dry_run else f"{changed} changed")
     if unknown_outcomes:
         raise ClientError(
-            f"the outcome is unknown for {len(unknown_outcomes)} of {counted(len(nodes), 'node')}",
+            f"the outcome is unknown for {len(unknown_outcomes)} of {format_count(len(nodes), 'node')}",
             "run the command again; this is safe for nodes that were already changed",
         )
     if rejections:
         raise ClientError(
-            f"{len(rejections)} of {counted(len(nodes), 'node')} could not be changed",
+            f"{len(rejections)} of {format_count(len(nodes), 'node')} could not be changed",
             "fix the listed errors and run the command again; this is safe for nodes that were "
             "already changed",
         )

@@ -8,7 +8,7 @@ from souverix.cli import options
 from souverix.cli.output.times import duration_seconds
 from souverix.cli.session import Session
 from souverix.client.rollouts import describe_update, vulnerability_lines
-from souverix.formatting import counted, format_whole_duration
+from souverix.formatting import format_count, format_whole_duration
 from souverix.v1 import job_pb2, plan_pb2, policy_pb2
 
 #: Maximum number of domains in a printed plan. JSON and YAML contain all of them.
@@ -60,20 +60,20 @@ def format_plan(preview: policy_pb2.PreviewPolicyResponse) -> Iterator[str]:
     if preview.HasField("plan"):
         yield from _format_rollout_plan(preview.plan, f"updates{qualifier}")
     elif changed_count := preview.changed_node_count + unexamined_count:
-        yield f"plan: changes the desired state of{qualifier} {counted(changed_count, 'node')} at once"
+        yield f"plan: changes the desired state of{qualifier} {format_count(changed_count, 'node')} at once"
     else:
         yield "plan: changes no nodes"
     if unexamined_count:
-        yield f"warning: the plan includes {counted(unexamined_count, 'unexamined node')}; see `diff --thorough`"
+        yield f"warning: the plan includes {format_count(unexamined_count, 'unexamined node')}; see `diff --thorough`"
     for effect in preview.effects:
         if source := effect.overridden_by:
             sources = {"node": "a node override", "supply": "the supply policy"}
             winner = sources.get(source) or f"policy {options.short_name(source)}"
-            yield f"overridden: {effect.field} on {counted(effect.node_count, 'node')}, by {winner}"
+            yield f"overridden: {effect.field} on {format_count(effect.node_count, 'node')}, by {winner}"
     for change in preview.vulnerability_changes:
         heading = f"vulnerabilities, {describe_update(change)}"
         if change.to_version:
-            heading += f" on {counted(change.nodes, 'node')}"
+            heading += f" on {format_count(change.nodes, 'node')}"
         if change.HasField("feed_time"):
             heading += f", based on advisories up to {change.feed_time.ToDatetime():%Y-%m-%d}"
         yield f"{heading}:"
@@ -103,7 +103,7 @@ def _format_rollout_plan(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]
     if not plan.domains:
         yield f"plan: {verb} no nodes"
         return
-    nodes = counted(sum(wave.ready + wave.deferred for wave in plan.waves), "node")
+    nodes = format_count(sum(wave.ready + wave.deferred for wave in plan.waves), "node")
     yield f"plan: {verb} {nodes} in about {format_whole_duration(duration_seconds(plan.estimated_duration))}"
     for number, wave in enumerate(plan.waves, 1):
         name = f" ({wave.name})" if wave.name else ""
@@ -114,9 +114,9 @@ def _format_rollout_plan(plan: plan_pb2.RolloutPlan, verb: str) -> Iterator[str]
             for domain in plan.domains[:MAX_DOMAINS]
         )
     if omitted := plan.domains[MAX_DOMAINS:]:
-        yield f"  and in {counted(len(omitted), 'more domain')}"
+        yield f"  and in {format_count(len(omitted), 'more domain')}"
 
 
 def _describe_nodes(nodes: plan_pb2.PlannedNodes) -> str:
-    total = counted(nodes.ready + nodes.deferred, "node")
+    total = format_count(nodes.ready + nodes.deferred, "node")
     return f"{total}, {nodes.deferred} offline" if nodes.deferred else total

@@ -12,7 +12,7 @@ from souverix.cli.output.table import Minor
 from souverix.cli.requests import fill
 from souverix.cli.results import Columns, field_columns, format_row, present_rows
 from souverix.cli.session import Session
-from souverix.formatting import counted, format_duration
+from souverix.formatting import format_count, format_duration
 from souverix.settings.options import option
 from souverix.v1 import node_pb2, reconnect_pb2
 
@@ -93,5 +93,5 @@ def get_reconnects(session: Session, watch: bool, limit: int, **option_values: A
     present_rows(session, reply, COLUMNS, reply.reconnects, "no nodes are replaying a backlog")
     if reply.deferred_nodes:
         session.output.note(
-            f"at least {counted(reply.deferred_nodes, 'more node')} waiting to connect"
+            f"at least {format_count(reply.deferred_nodes, 'more node')} waiting to connect"
         )

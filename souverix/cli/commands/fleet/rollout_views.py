@@ -13,7 +13,7 @@ from souverix.client.rollouts import (
     disconnected_domain_warnings,
     is_job,
 )
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.v1 import rollout_pb2
 
 BAR_WIDTH = 20
@@ -111,7 +111,9 @@ def show_rollout_details(
         output.line()
         show_table(session, NODE_COLUMNS, report.nodes)
     omitted = {"domain": len(report.domains) - limit, "node": report.node_count - len(report.nodes)}
-    if more := [counted(number, f"more {noun}") for noun, number in omitted.items() if number > 0]:
+    if more := [
+        format_count(number, f"more {noun}") for noun, number in omitted.items() if number > 0
+    ]:
         output.note(f"{' and '.join(more)} not shown; raise --limit")
     for note in (*report.warnings, *disconnected_domain_warnings(report.domains)):
         output.warn(note)

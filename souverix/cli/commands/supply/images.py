@@ -23,7 +23,7 @@ from souverix.cli.session import Session
 from souverix.client import StatusCode
 from souverix.client.errors import ApiError, BadInput
 from souverix.formats import oci
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.payloads.platforms import oci_architecture
 from souverix.settings.options import option
 from souverix.v1 import artifact_pb2, release_pb2, supply_chain_pb2
@@ -321,7 +321,7 @@ class _ImageImporter:
                 upload_file(session, str(path), self._domain)
         size_bytes = sum(blob.size_bytes for blob in missing_blobs)
         session.output.note(
-            f"{counted(len(missing_blobs), 'payload')} uploaded ({size_bytes:,} bytes); "
+            f"{format_count(len(missing_blobs), 'payload')} uploaded ({size_bytes:,} bytes); "
             f"{len(blobs) - len(missing_blobs)} already present"
         )
 

@@ -16,7 +16,7 @@ from souverix.cli.requests import send
 from souverix.cli.resources import Resource
 from souverix.cli.results import scoped_id
 from souverix.cli.session import Session
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.v1 import vex_pb2
 
@@ -29,7 +29,9 @@ def _format_problems(document: vex_pb2.VexDocument) -> str:
         "dated in the future": document.postdated_count,
     }
     return "; ".join(
-        f"ignored {counted(count, 'statement')} {cause}" for cause, count in counts.items() if count
+        f"ignored {format_count(count, 'statement')} {cause}"
+        for cause, count in counts.items()
+        if count
     )
 
 

@@ -27,7 +27,7 @@ from souverix.client.vulnerabilities import (
     format_fixed_versions,
     format_purl,
 )
-from souverix.formatting import counted, enum_field_name
+from souverix.formatting import enum_field_name, format_count
 from souverix.settings.options import option
 from souverix.v1 import advisory_feed_pb2, supply_chain_pb2, vulnerability_pb2
 
@@ -121,7 +121,7 @@ def get_vulnerabilities(
         if artifact is None and not reply.coverage.nodes:
             session.output.line("no nodes were checked")
         for gap in reply.coverage.gaps:
-            nodes = f" for {gap.nodes} of {counted(reply.coverage.nodes, 'node')}"
+            nodes = f" for {gap.nodes} of {format_count(reply.coverage.nodes, 'node')}"
             session.output.line(f"unknown{nodes if gap.nodes else ''}: {gap.reason}")
         if reply.counts.suppressed and not option_values["include_suppressed"]:
             session.output.note(

@@ -19,7 +19,7 @@ from souverix.cli.resources import Resource
 from souverix.cli.results import present, scoped_id, warn_about_writes
 from souverix.cli.session import Session
 from souverix.client.errors import ApiError, BadInput, ClientError
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.settings.options import option
 from souverix.tpm.endorsement import UNUSABLE, read_certificate
 from souverix.trust.bounded_files import read_bounded
@@ -109,7 +109,7 @@ def import_keys(
         for number, text in sorted(key_list.problems.items())[:MAX_PROBLEMS]:
             session.output.warn(f"line {number}: {text}")
         raise BadInput(
-            f"{file} has {counted(len(key_list.problems), 'invalid line')}; nothing was imported",
+            f"{file} has {format_count(len(key_list.problems), 'invalid line')}; nothing was imported",
             "fix or remove the lines listed above and run the command again",
         )
     if not option_values["validate_only"]:
@@ -127,7 +127,7 @@ def import_keys(
         )
     changed_count = sum(reply.changed_count for reply in replies)
     outcome = "would be imported (--dry-run)" if option_values["validate_only"] else "imported"
-    text = f"{counted(changed_count, 'endorsement key')} {outcome}, {len(key_list.lines) - changed_count} unchanged"
+    text = f"{format_count(changed_count, 'endorsement key')} {outcome}, {len(key_list.lines) - changed_count} unchanged"
     total = endorsement_pb2.ImportEndorsementKeysResponse(changed_count=changed_count)
     present(session, total, lambda: session.output.line(text))
 

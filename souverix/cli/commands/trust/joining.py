@@ -26,7 +26,7 @@ from souverix.join.listener import (
     VerifiedController,
     call_join_method,
     call_token_issuer,
-    check_issued,
+    verify_issued_certificate,
 )
 from souverix.join.pending_key import KEY_FILE, load_or_create_pending_key
 from souverix.join.replica import download_replica_backup
@@ -114,7 +114,9 @@ async def _request_certificate(
         request = join_pb2.JoinUserRequest(token=token.secret, request=new_csr(key))
         issued = (await call_join_method(verified.route, stub.JoinUser, request)).issued
         name = token.details.name
-        return check_issued(issued, verified.roots, key, (Kind.USER,), verified.path, name)
+        return verify_issued_certificate(
+            issued, verified.roots, key, (Kind.USER,), verified.path, name
+        )
 
     return await call_token_issuer(token, send_request, RETRY_WINDOW_S)
 

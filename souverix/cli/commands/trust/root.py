@@ -30,7 +30,7 @@ from souverix.formats.bundle.root_chain import (
     read_genesis,
     root_keys,
 )
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.pkcs11.keys import (
     as_signing_key,
     open_key,
@@ -130,7 +130,7 @@ def publish(session: Session, file: Path, **option_values: Any) -> None:
     """
     chain = _parse_file(file, MAX_CHAIN_BYTES, read_chain)
     reply = send(session, signing_key_pb2.PublishRootChainRequest(chain=chain), option_values)
-    present_write(session, reply, f"{counted(reply.published_count, 'new root')} published")
+    present_write(session, reply, f"{format_count(reply.published_count, 'new root')} published")
 
 
 @group.command("chain", short_help="Show the controller's root key chain.")

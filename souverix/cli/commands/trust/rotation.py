@@ -32,7 +32,7 @@ from souverix.cli.session import Session, Verbs
 from souverix.client import ApiError, Context, WaitedTooLong
 from souverix.client.contexts import ContextsFile
 from souverix.client.errors import BadInput
-from souverix.formatting import counted, enum_field_name
+from souverix.formatting import enum_field_name, format_count
 from souverix.settings.options import combined, option
 from souverix.trust.ca import IssuingCa, verify_csr
 from souverix.trust.certificates import certificate_identity, fingerprint, parse_der, to_der
@@ -410,4 +410,4 @@ def _show_stragglers(session: Session, rotation: Rotation) -> None:
     )
     show_table(session, columns, stragglers, empty_note)
     if count > len(stragglers):
-        session.output.note(f"{counted(count - len(stragglers), 'other')} not listed")
+        session.output.note(f"{format_count(count - len(stragglers), 'other')} not listed")

@@ -22,7 +22,7 @@ from souverix.cli.requests import retry_on_etag_mismatch
 from souverix.cli.results import present_write
 from souverix.cli.session import Session, Verbs
 from souverix.client.errors import BadInput
-from souverix.formatting import counted
+from souverix.formatting import format_count
 from souverix.payloads.files import is_digest
 from souverix.payloads.platforms import platform_list
 from souverix.settings.options import combined, option
@@ -217,7 +217,7 @@ def sign_pins(
         signers = old_pins.find_valid_signers(envelope)
     missing_count = old_pins.threshold - len(signers)
     state = (
-        f"{counted(missing_count, 'more signature')} required"
+        f"{format_count(missing_count, 'more signature')} required"
         if missing_count > 0
         else "ready to publish"
     )

@@ -18,7 +18,7 @@ from souverix.cli.renewal import follow_rotations, renew
 from souverix.client import Context
 from souverix.internal.v1 import sync_pb2_grpc
 from souverix.internal.v1.facts_pb2 import TrustReport
-from souverix.node.join import _is_ca_replaced
+from souverix.node.join import _is_ca_rotated_out
 from souverix.node.link.certificates import AgentCertificate
 from souverix.node.logs import EventLog
 from souverix.trust.ca import new_csr
@@ -128,7 +128,7 @@ async def test_stragglers_are_listed_and_do_not_block_a_later_rotation(
     operator, bob = tree.operator, Operator(tree.federation, ZONE)
     old, agent_key = await tree.add_node(ZONE, "away")
     addresses = [tree.federation.enrollment_address(ZONE)]
-    assert not await to_thread(_is_ca_replaced, old, addresses)
+    assert not await to_thread(_is_ca_rotated_out, old, addresses)
     await to_thread(bob.follow)
     await to_thread(operator.start, ZONE)
     await to_thread(operator.advance, ZONE, SWITCH)
@@ -140,7 +140,7 @@ async def test_stragglers_are_listed_and_do_not_block_a_later_rotation(
     await tree.until_stragglers(ZONE, {"node:away": OFFLINE, "user:operator": MANUAL})
     assert "souverixctl auth join" in (await refusal(bob.call, WHO_AM_I)).next_step
     await to_thread(operator.advance, ZONE, FINISH)
-    assert await to_thread(_is_ca_replaced, old, addresses)
+    assert await to_thread(_is_ca_rotated_out, old, addresses)
 
     authenticator = tree.hosts[ZONE].authenticator
     assert authenticator is not None
