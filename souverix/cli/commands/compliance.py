@@ -34,7 +34,7 @@ def _format_score(message: drift_pb2.Compliance | drift_pb2.ComplianceSums) -> s
 
 
 def format_compliance(drift: drift_pb2.Drift) -> str:
-    """Formats a node's compliance for display. Returns an empty string if the controller did not report it."""
+    """Formats a node's compliance for display. Returns an empty string if no compliance data is available."""
     policy = drift.policy_drift
     if policy.violations:
         return f"{_format_percent(policy.compliance_score)}, {format_count(policy.violations, 'violation')}"

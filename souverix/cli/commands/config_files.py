@@ -66,7 +66,7 @@ def get_files(session: Session, node: str, path: Path | None, archives: Sequence
     if path is not None:
         for error in errors:
             output.warn(f"the current configuration fails to render: {error}")
-        _add_changes(session, request, path)
+        _add_proposed_changes(session, request, path)
         proposed_files, errors, unknown_components = _render_files(session, request, releases)
         diffs = {
             name: _format_diff(name, files.get(name), proposed_files.get(name))
@@ -92,22 +92,28 @@ def get_files(session: Session, node: str, path: Path | None, archives: Sequence
             for line in (
                 (text if path else f"==> {name} <==\n{text}").removesuffix("\n").split("\n")
             ):
-                # Escape control characters, so that a template cannot inject terminal escape sequences.
+                # Escape control characters to prevent a template from injecting terminal escape sequences.
                 click.echo(
-                    "".join(c if c.isprintable() or c == "\t" else ascii(c)[1:-1] for c in line)
+                    "".join(
+                        char if char.isprintable() or char == "\t" else ascii(char)[1:-1]
+                        for char in line
+                    )
                 )
     if path and files:
         raise click.exceptions.Exit(ExitCode.DIFFERENT)
 
 
-def _add_changes(session: Session, request: policy_pb2.PreviewNodeRequest, path: Path) -> None:
+def _add_proposed_changes(
+    session: Session, request: policy_pb2.PreviewNodeRequest, path: Path
+) -> None:
+    """Adds the policy and node changes from the resource files at `path` to a preview request."""
     for change in plan_changes(session, *read_declarations(path), prune=False, take_over=True):
-        after = change.after
+        proposed = change.after
         if change.kind.noun == "policy":
-            request.policies.add(name=after.name, spec=after.spec)
-        elif after.name == request.name:
-            request.spec.CopyFrom(after.spec)
-            request.desired_state.CopyFrom(after.desired_state)
+            request.policies.add(name=proposed.name, spec=proposed.spec)
+        elif proposed.name == request.name:
+            request.spec.CopyFrom(proposed.spec)
+            request.desired_state.CopyFrom(proposed.desired_state)
             if "domain" in change.values:
                 session.output.warn("the preview ignores the node's move to another domain")
         elif change.kind.field == "artifact":

@@ -61,18 +61,19 @@ class Declaration:
 
     def apply_to(self, current: Any) -> Any:
         """Returns a copy of `current` with the declared fields applied, or a new resource if `current` is None."""
-        changed = self.kind.message(name=self.resource.name)
+        updated = self.kind.message(name=self.resource.name)
         if current is not None:
-            changed.CopyFrom(current)
+            updated.CopyFrom(current)
         self.field_mask.MergeMessage(
-            self.resource, changed, replace_message_field=True, replace_repeated_field=True
+            self.resource, updated, replace_message_field=True, replace_repeated_field=True
         )
         if self.kind is SUPPLY_POLICIES and current is not None:
-            # An older file must not drop published successions, because offline nodes need all of them.
+            # Applying an outdated file must not remove published key rotation records, because offline nodes need the
+            # full chain.
             published = current.spec.pin_successions
-            if set(changed.spec.pin_successions) < set(published):
-                changed.spec.pin_successions[:] = published
-        return changed
+            if set(updated.spec.pin_successions) < set(published):
+                updated.spec.pin_successions[:] = published
+        return updated
 
 
 def read_declarations(path: Path) -> tuple[str, list[Declaration]]:
@@ -121,21 +122,21 @@ def serialize_resource(kind: Resource, resource: Any) -> tuple[Path, dict[str, A
         path = Path(resource.domain, resource.name.removeprefix(f"domains/{resource.domain}/"))
     if path.is_absolute() or ".." in path.parts:
         raise ClientError(f"the controller returned an invalid resource name: {resource.name}")
-    unowned = kind.message()
-    unowned.CopyFrom(resource)
-    if get_owner(unowned):
-        del unowned.spec.labels[OWNER_LABEL]
+    exported = kind.message()
+    exported.CopyFrom(resource)
+    if get_owner(exported):
+        del exported.spec.labels[OWNER_LABEL]
     content = {
         # Protobuf maps are unordered, so sort the keys to keep exports stable.
-        part: json.loads(json.dumps(value, sort_keys=True))
-        for part, value in declared_fields(kind, unowned).items()
+        field: json.loads(json.dumps(value, sort_keys=True))
+        for field, value in declared_fields(kind, exported).items()
     }
     key = next(key for key, candidate in KINDS.items() if candidate is kind)
     return path.with_suffix(".yaml"), {key: {"name": resource.name} | content}
 
 
 def get_owner(resource: Any) -> str:
-    """Returns the owner of the files that declare a resource, or an empty string. `resource` may be None."""
+    """Returns the value of a resource's owner label, or an empty string if the label is unset or `resource` is None."""
     labels: Mapping[str, str] = getattr(resource.spec, "labels", {}) if resource else {}
     return labels.get(OWNER_LABEL, "")
 
@@ -146,7 +147,9 @@ def declared_fields(kind: Resource, resource: Any) -> dict[str, Any]:
 
 
 def _declarable_fields(kind: Resource) -> Sequence[str]:
-    """Returns the top-level fields that a file can set. Nodes also have `domain`, which their names do not include."""
+    """Returns the top-level fields that a file can set. For nodes this includes `domain`, because the domain is not
+    part of a node's name.
+    """
     return ("domain", *kind.writable) if kind is NODES else kind.writable
 
 
@@ -175,7 +178,7 @@ def _parse_owner(name: Any) -> str:
     return name
 
 
-def parse_declaration(document: Mapping[str, Any], where: str) -> Declaration:
+def parse_declaration(document: Mapping[str, Any], location: str) -> Declaration:
     """Parses a resource document in the format printed by `get … -o yaml`. Raises BadInput."""
     field, content = next(iter(document.items()), ("", None))
     kind = KINDS.get(field)
@@ -192,10 +195,10 @@ def parse_declaration(document: Mapping[str, Any], where: str) -> Declaration:
     paths = (
         ["spec"] if kind in POLICY_KINDS else _iter_field_paths(content, kind.message.DESCRIPTOR)
     )
-    mentioned = FieldMask(
-        paths=[p for p in paths if p.partition(".")[0] in _declarable_fields(kind)]
+    field_mask = FieldMask(
+        paths=[path for path in paths if path.partition(".")[0] in _declarable_fields(kind)]
     )
-    return Declaration(kind, resource, mentioned, where)
+    return Declaration(kind, resource, field_mask, location)
 
 
 def _iter_field_paths(content: Mapping[str, Any], message: Any) -> Iterator[str]:
@@ -230,9 +233,9 @@ def _sort_by_dependency(declarations: Mapping[str, Declaration]) -> list[Declara
         cycle = ", ".join(f"{name} ({location})" for location, name in locations.items())
         raise BadInput(f"the domain hierarchy contains a cycle: {cycle}") from error
     kinds = list(KINDS.values())
-    others = [
+    non_domains = [
         declaration for declaration in declarations.values() if declaration.kind is not DOMAINS
     ]
     return [declarations[name] for name in domains] + sorted(
-        others, key=lambda d: kinds.index(d.kind)
+        non_domains, key=lambda d: kinds.index(d.kind)
     )

@@ -83,9 +83,9 @@ def support_bundle(session: Session, out: Path | None) -> None:
 
 def _run_checks(context: Context) -> list[Finding]:
     """Runs the connection checks for a context. Raises `BadInput` if the context itself is invalid."""
-    settings = Finding(CheckStep.SETTINGS, CheckOutcome.OK, f"server {context.server}")
+    settings_finding = Finding(CheckStep.SETTINGS, CheckOutcome.OK, f"server {context.server}")
     return [
-        settings,
+        settings_finding,
         *diagnose_destination(_build_destination(context), os.environ, context.timeout_s),
     ]
 
@@ -94,7 +94,9 @@ def _build_destination(context: Context) -> Destination:
     """Builds the target of the connection checks. Raises `BadInput` if the context is invalid."""
     addresses, tls = context.addresses(), None
     if context.credentials() is not None:
-        chain, key, roots = (Path(f).read_bytes() if f else None for f in context.tls_files())
+        chain, key, roots = (
+            Path(path).read_bytes() if path else None for path in context.tls_files()
+        )
         tls = ClientTls(roots or b"", context.server_name or None, key, chain)
     return Destination(
         name="controller",
@@ -109,22 +111,23 @@ def _build_destination(context: Context) -> Destination:
     )
 
 
-def _check_role(answer: Answer) -> Finding:
-    if not answer.enforced:
+def _check_role(identity: Answer) -> Finding:
+    """Checks that the caller has at least one role on the controller, unless RBAC is disabled."""
+    if not identity.enforced:
         return Finding(CheckStep.ROLE, CheckOutcome.OK, "RBAC is disabled on this controller")
-    if not answer.grants:
+    if not identity.grants:
         fix = (
             "ask an administrator to run: souverixctl create role-binding DOMAIN --role ROLE --member "
-            f"{answer.principal}"
+            f"{identity.principal}"
         )
         return Finding(
             CheckStep.ROLE,
             CheckOutcome.FAILED,
-            f"{answer.principal} has no roles on this controller",
+            f"{identity.principal} has no roles on this controller",
             fix,
         )
     roles = (
         f"{to_kebab_case(enum_field_name(grant, 'role'))} of {grant.domain}"
-        for grant in answer.grants
+        for grant in identity.grants
     )
     return Finding(CheckStep.ROLE, CheckOutcome.OK, ", ".join(roles))

@@ -57,6 +57,7 @@ def format_audit_changes(entry: audit_pb2.AuditEntry) -> list[str]:
 
 
 def _format_entry_origin(entry: audit_pb2.AuditEntry) -> str:
+    """Formats where a request came from. An origin that the client reported itself is marked "(declared)"."""
     origin = (
         options.to_kebab_case(enum_field_name(entry.record, "origin"))
         if entry.record.origin
@@ -308,15 +309,17 @@ def verify(
     with session.output.progress() as progress:
         task = progress.add_task("reading the log", total=None)
         for reply in session.connection.stream(request):
-            step = reply.WhichOneof("step")
-            if step == "progress":
-                reported = reply.progress
+            reply_kind = reply.WhichOneof("step")
+            if reply_kind == "progress":
+                progress_report = reply.progress
                 progress.update(
-                    task, total=reported.commits_total or None, completed=reported.commits_read
+                    task,
+                    total=progress_report.commits_total or None,
+                    completed=progress_report.commits_read,
                 )
-            elif step == "stream":
+            elif reply_kind == "stream":
                 verdicts.append(reply.stream)
-            elif step == "summary":
+            elif reply_kind == "summary":
                 summary = reply.summary
     _present_verdicts(session, verdicts, summary)
     if summary is None:
@@ -364,6 +367,7 @@ def _present_verdicts(
     verdicts: Iterable[audit_pb2.StreamVerdict],
     summary: audit_pb2.VerifySummary | None,
 ) -> None:
+    """Prints the verification result for each event stream, followed by the totals."""
     if not session.output.is_table:
         document: dict[str, object] = {"streams": [as_document(verdict) for verdict in verdicts]}
         if summary is not None:
@@ -388,7 +392,7 @@ def _verify_file(
     with path.open("rb") as file, session.output.progress() as progress:
         task = progress.add_task("audit events", total=None)
         try:
-            report = verify_audit(file, root_key, lambda n: progress.advance(task, n))
+            report = verify_audit(file, root_key, lambda count: progress.advance(task, count))
         except InvalidBundle as error:
             raise to_integrity_error(path, error) from error
     if session.output.is_table:

@@ -36,19 +36,19 @@ AUTONOMY_FLAGS = {
 
 def format_autonomy(record: authority_pb2.AuthorityRecord) -> str:
     """Formats the autonomy flags, which determine the changes that a disconnected controller may make."""
-    granted = [word for word, field in AUTONOMY_FLAGS.items() if getattr(record.autonomy, field)]
+    granted = [flag for flag, field in AUTONOMY_FLAGS.items() if getattr(record.autonomy, field)]
     return ", ".join(granted) or "none"
 
 
 def parse_autonomy(text: str) -> authority_pb2.Autonomy:
     """Parses "full", "none", or a comma-separated list such as "isolated,policies". Raises BadInput."""
-    words = {"full": list(AUTONOMY_FLAGS), "none": []}.get(text, text.split(","))
-    if unknown := [word for word in words if word not in AUTONOMY_FLAGS]:
+    flags = {"full": list(AUTONOMY_FLAGS), "none": []}.get(text, text.split(","))
+    if unknown := [flag for flag in flags if flag not in AUTONOMY_FLAGS]:
         raise BadInput(
             f"unknown autonomy flag {unknown[0]!r}",
             f"use full, none, or any combination of {','.join(AUTONOMY_FLAGS)}",
         )
-    return authority_pb2.Autonomy(**{AUTONOMY_FLAGS[word]: True for word in words})
+    return authority_pb2.Autonomy(**{AUTONOMY_FLAGS[flag]: True for flag in flags})
 
 
 def format_sync_strategy(sync: authority_pb2.SyncStrategy) -> str:
@@ -167,11 +167,15 @@ def set_authority(session: Session, domain: str, **option_values: Any) -> None:
     souverixctl set authority edge-zone-a1 --autonomy isolated,policies
     souverixctl set authority edge-zone-a1 --sync periodic --sync-frequency 15m
     """
-    has_details = option_values["sync__frequency"] is not None or option_values["sync__batch_size"]
-    if not option_values["sync__mode"] and (has_details or option_values["autonomy"] is None):
+    has_sync_parameters = (
+        option_values["sync__frequency"] is not None or option_values["sync__batch_size"]
+    )
+    if not option_values["sync__mode"] and (
+        has_sync_parameters or option_values["autonomy"] is None
+    ):
         raise BadInput(
             "--sync-frequency and --sync-batch-size require --sync"
-            if has_details
+            if has_sync_parameters
             else "no changes specified",
             "use --autonomy to change the autonomy, or --sync to change the sync mode",
         )

@@ -36,7 +36,7 @@ INCOMPLETE_EXPORT_MESSAGE = "the controller closed the stream before the export 
 #: Length of raw Ed25519 and X25519 public keys.
 KEY_BYTES = 32
 
-#: Rejection reasons for a bundle that used to be valid.
+#: The error reasons for a bundle that has expired or whose signing key has been revoked.
 OUTDATED_REASONS = ("BUNDLE_EXPIRED", "BUNDLE_KEY_REVOKED")
 
 files_argument = click.argument("files", metavar="FILE...", nargs=-1, required=True, type=FILE)
@@ -149,13 +149,18 @@ def fetch_export(
         replies = session.connection.stream(request)
         for reply in replies:
             if reply.HasField("progress"):
-                reported = reply.progress
+                progress_report = reply.progress
                 progress.update(
-                    task, completed=reported.events, total=reported.events_total or None
+                    task,
+                    completed=progress_report.events,
+                    total=progress_report.events_total or None,
                 )
-                size = reported.payload_bytes_total
+                size = progress_report.payload_bytes_total
                 progress.update(
-                    payload_task, completed=reported.payload_bytes, total=size, visible=size > 0
+                    payload_task,
+                    completed=progress_report.payload_bytes,
+                    total=size,
+                    visible=size > 0,
                 )
             elif reply.HasField("volume"):
                 remaining_bytes, path = (
@@ -164,10 +169,10 @@ def fetch_export(
                 )
                 with create_file_atomically(path) as file:
                     task = progress.add_task(path.name, total=remaining_bytes)
-                    while remaining_bytes and (part := next(replies, None)) is not None:
-                        file.write(part.data)
-                        remaining_bytes -= len(part.data)
-                        progress.advance(task, len(part.data))
+                    while remaining_bytes and (chunk := next(replies, None)) is not None:
+                        file.write(chunk.data)
+                        remaining_bytes -= len(chunk.data)
+                        progress.advance(task, len(chunk.data))
                     if remaining_bytes:
                         raise ClientError(INCOMPLETE_EXPORT_MESSAGE)
                 paths.append(path)
@@ -177,7 +182,9 @@ def fetch_export(
 
 
 def validate_file_name(name: str) -> str:
-    """Returns a file name suggested by the controller. Raises ClientError if it is empty, hidden or a path."""
+    """Validates and returns a file name suggested by the controller. Raises ClientError if the name is empty, starts
+    with a dot or contains a directory.
+    """
     if not name or name != Path(name).name or name.startswith("."):
         raise ClientError(f"the controller suggested an unsafe file name: {name!r}")
     return name
@@ -279,7 +286,7 @@ def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
     pending_paths = list(manifests)
     outdated_errors: list[ApiError] = []
     while pending_paths:
-        gaps = []
+        blocked_files = []
         for path in pending_paths:
             try:
                 result = _import_file(session, path, check_only=check_only)
@@ -295,26 +302,28 @@ def import_(session: Session, files: Sequence[Path], check_only: bool) -> None:
                     outdated_errors.append(error)
                 continue
             if result.outcome == controller_pb2.IMPORT_OUTCOME_GAP and not check_only:
-                gaps.append((path, result))
+                blocked_files.append((path, result))
             else:
                 _show_import(session, path, result)
-        if len(gaps) == len(pending_paths):
-            for path, result in gaps:
+        if len(blocked_files) == len(pending_paths):
+            for path, result in blocked_files:
                 _show_import(session, path, result)
             raise ClientError(
-                f"cannot import {format_count(len(gaps), 'file')} because earlier data is missing, such as "
-                f"{_describe_missing_data(gaps[0][1])[0]}",
+                f"cannot import {format_count(len(blocked_files), 'file')} because earlier data is missing, such as "
+                f"{_describe_missing_data(blocked_files[0][1])[0]}",
                 "import the earlier bundle or volume, or export again with --full; then import these files again",
             )
-        pending_paths = [path for path, _ in gaps]
-    # Raised last, so that one exporter's old file does not block the bundles of the others.
+        pending_paths = [path for path, _ in blocked_files]
+    # Raise this error last, so that one outdated bundle does not prevent the remaining bundles from being imported.
     if outdated_errors:
         raise outdated_errors[0]
 
 
 def _read_manifest(path: Path) -> bundle_pb2.Manifest:
-    """Returns the unverified manifest, or an empty one for a corrupt file so that the controller audits the
-    rejection.
+    """Reads a bundle's manifest without verifying it.
+
+    Returns an empty manifest for a corrupt file, so that the file is still uploaded and its rejection is recorded in
+    the audit log.
     """
     # Imported lazily, because many commands load this module and few need cryptography.
     from souverix.formats.bundle.reader import read_unverified_manifest
@@ -327,7 +336,10 @@ def _read_manifest(path: Path) -> bundle_pb2.Manifest:
 def _skip_other_recipients(
     session: Session, manifests: Mapping[Path, bundle_pb2.Manifest]
 ) -> Mapping[Path, bundle_pb2.Manifest]:
-    """Filters out bundles for other controllers. If none would remain, returns them all so that the import fails."""
+    """Filters out bundles addressed to other controllers.
+
+    If no bundle is addressed to this controller, nothing is filtered out, so that the import fails with an error.
+    """
     if len({manifest.audience for manifest in manifests.values()}) == 1:
         return manifests
     controller = session.connection.call(controller_pb2.GetStatusRequest()).controller
@@ -344,10 +356,14 @@ def _skip_other_recipients(
 
 
 def _is_superseded(path: Path, manifests: Mapping[Path, bundle_pb2.Manifest]) -> bool:
-    """Returns whether a newer bundle from the same exporter, which repeats all unacknowledged events, is present."""
-    old = manifests[path]
+    """Returns whether `manifests` contains a newer bundle from the same exporter.
+
+    A newer bundle supersedes an older bundle because it includes all unacknowledged events again.
+    """
+    candidate = manifests[path]
     return any(
-        manifest.exporter == old.exporter and manifest.create_time.seconds > old.create_time.seconds
+        manifest.exporter == candidate.exporter
+        and manifest.create_time.seconds > candidate.create_time.seconds
         for manifest in manifests.values()
     )
 
@@ -367,10 +383,13 @@ def _import_file(session: Session, path: Path, *, check_only: bool) -> controlle
         for reply in session.connection.stream(iter_requests):
             if reply.HasField("result"):
                 return reply.result
-            reported = reply.progress
-            description = f"{enum_field_name(reported, 'phase').lower()} {path.name}"
+            progress_report = reply.progress
+            description = f"{enum_field_name(progress_report, 'phase').lower()} {path.name}"
             progress.update(
-                task, description=description, completed=reported.done, total=reported.total or None
+                task,
+                description=description,
+                completed=progress_report.done,
+                total=progress_report.total or None,
             )
     raise ClientError(
         f"the controller did not report the import result for {path}",

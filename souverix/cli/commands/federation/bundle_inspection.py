@@ -90,7 +90,7 @@ def inspect(session: Session, files: Sequence[Path], chain_file: Path | None) ->
 
 
 def to_integrity_error(path: Path, error: InvalidBundle) -> IntegrityError:
-    """Converts a bundle rejection into a `IntegrityError` error."""
+    """Converts a bundle validation error into an `IntegrityError`."""
     return IntegrityError(
         f"{path}: {error.reason.value}: {error}",
         "copy the file again from its source, or export again",

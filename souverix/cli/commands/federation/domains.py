@@ -70,7 +70,8 @@ def parse_freeze(text: str) -> domain_pb2.ChangeFreeze:
             f"invalid freeze {text!r}",
             "use 'START/END REASON', such as '2026-12-20/2027-01-02 holidays'",
         )
-    # Reject typos now. Otherwise they would surface during an emergency, when the site may be disconnected.
+    # Reject a mistyped modifier now. Otherwise the typo would only be noticed during an emergency, when the site may be
+    # disconnected.
     if reason.startswith("+") or _LOCAL_EMERGENCIES in reason:
         raise BadInput(
             f"invalid freeze {text!r}: the only supported modifier is {_LOCAL_EMERGENCIES}, which "
@@ -126,6 +127,7 @@ def _make_list_callback(
 def _format_inherited_requirement_warning(
     domain: domain_pb2.Domain, option_values: Mapping[str, Any]
 ) -> str:
+    """Returns a warning if the user disabled a requirement that an ancestor domain still enforces."""
     if option_values.get("requires_approval") is False and domain.approval_domain not in (
         "",
         domain.id,
@@ -243,15 +245,18 @@ add_edit(DOMAINS)
 add_label(DOMAINS)
 
 
-def _check_fields(client: Client, name: str, conditions: Sequence[str]) -> str:
-    """Implements `waiting.Check` for domains. Conditions on the summary also require current data from subdomains."""
+def _check_wait_conditions(client: Client, name: str, conditions: Sequence[str]) -> str:
+    """Checks the `wait` conditions for a domain, and returns the first unmet condition or an empty string.
+
+    Conditions on `summary` fields also require up-to-date data from all subdomains.
+    """
     if any(condition.strip().startswith("summary.") for condition in conditions):
         domain = options.short_name(name)
         client.call(domain_pb2.ListDomainsRequest(domain=domain, include_subtree=True, page_size=1))
     return check_fields(DOMAINS, client, name, conditions)
 
 
-add_wait(DOMAINS, "summary.node_count=0", _check_fields)
+add_wait(DOMAINS, "summary.node_count=0", _check_wait_conditions)
 
 
 def fetch_domains(
@@ -273,7 +278,9 @@ def fetch_domains(
 
 
 def with_cluster_members(domain: domain_pb2.Domain) -> domain_pb2.Domain:
-    """Returns a copy of a cluster whose summary and as-of time cover its members. Other domains are unchanged."""
+    """If the domain is a cluster, returns a copy whose summary and as-of time include the cluster's members. Otherwise
+    returns the domain unchanged.
+    """
     if not domain.HasField("cluster_summary"):
         return domain
     cluster = domain_pb2.Domain()

@@ -27,12 +27,12 @@ COLUMNS: Columns = {
     "SUCCESSOR": "successor",
     "PHASE": "phase",
     "AGE": "start_time",
-    "WAITING FOR": lambda move: move.waiting_for or "; ".join(_describe_outstanding(move)),
+    "WAITING FOR": lambda move: move.waiting_for or "; ".join(_describe_pending_work(move)),
 }
 
 
-def _describe_outstanding(move: move_pb2.Move) -> list[str]:
-    """Describes the nodes and confirmations that are still outstanding after a move has completed."""
+def _describe_pending_work(move: move_pb2.Move) -> list[str]:
+    """Lists the node migrations and retirement confirmations that are still pending after a domain move."""
     unconfirmed = move.open_writers and f"{', '.join(move.open_writers)} to confirm the retirement"
     return [
         description for description in (_describe_pending_nodes(move), unconfirmed) if description
@@ -42,8 +42,8 @@ def _describe_outstanding(move: move_pb2.Move) -> list[str]:
 def _describe_pending_nodes(move: move_pb2.Move) -> str:
     if not move.absent_node_count:
         return ""
-    more = ", …" if move.absent_node_count > len(move.absent_nodes) else ""
-    return f"{format_count(move.absent_node_count, 'node')} to migrate: {', '.join(move.absent_nodes)}{more}"
+    ellipsis = ", …" if move.absent_node_count > len(move.absent_nodes) else ""
+    return f"{format_count(move.absent_node_count, 'node')} to migrate: {', '.join(move.absent_nodes)}{ellipsis}"
 
 
 @verbs.get.command("move")
@@ -95,14 +95,16 @@ def move(session: Session, **option_values: Any) -> None:
     if option_values["cancel"] and option_values["close"]:
         raise BadInput("--cancel and --close are mutually exclusive")
     if option_values["cancel"]:
-        cancel = move_pb2.CancelMoveRequest()
-        fill(cancel, option_values)
-        present_write(session, session.connection.call(cancel), f"move of {domain} cancelled")
+        cancel_request = move_pb2.CancelMoveRequest()
+        fill(cancel_request, option_values)
+        present_write(
+            session, session.connection.call(cancel_request), f"move of {domain} cancelled"
+        )
         return
     if option_values["close"]:
-        close = move_pb2.CloseMoveRequest()
-        fill(close, option_values)
-        present_write(session, session.connection.call(close), f"move of {domain} closed")
+        close_request = move_pb2.CloseMoveRequest()
+        fill(close_request, option_values)
+        present_write(session, session.connection.call(close_request), f"move of {domain} closed")
         return
     if not (option_values["parent"] and option_values["successor"]):
         raise BadInput("--new-parent and --as are required to start a move")
@@ -128,7 +130,7 @@ def move(session: Session, **option_values: Any) -> None:
 
     def show() -> None:
         session.output.line(f"{domain} moved under {request.parent} as {request.successor}")
-        for waiting_for in _describe_outstanding(reply.move):
+        for waiting_for in _describe_pending_work(reply.move):
             session.output.note(f"waiting for {waiting_for}; see: souverixctl get move {domain}")
 
     present(session, reply, show)

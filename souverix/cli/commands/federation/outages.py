@@ -87,7 +87,7 @@ def describe_outage(session: Session, **option_values: Any) -> None:
     request = outage_pb2.ExplainOutageRequest()
     fill(request, option_values)
     report = listing.fetch_list(session, request, option_values["limit"])
-    report.gaps[:] = list(dict.fromkeys(report.gaps))  # Every page repeats the gaps.
+    report.gaps[:] = list(dict.fromkeys(report.gaps))  # Deduplicate across pages.
     present(session, report, lambda: _show_report(session, report))
 
 
@@ -130,6 +130,7 @@ def _show_report(session: Session, report: outage_pb2.ExplainOutageResponse) -> 
 
 
 def _show_decision(session: Session, decision: outage_pb2.OutageDecision) -> None:
+    """Prints a change made during an outage, with its author, reason and modified fields."""
     print_line, entry, record = session.output.line, decision.entry, decision.entry.record
     time = format_time(entry.time)
     print_line(
@@ -146,4 +147,6 @@ def _show_decision(session: Session, decision: outage_pb2.OutageDecision) -> Non
 
 
 def _format_counts(message: Any) -> str:
-    return ", ".join(f"{f.name.replace('_', ' ')} {count}" for f, count in message.ListFields())
+    return ", ".join(
+        f"{field.name.replace('_', ' ')} {count}" for field, count in message.ListFields()
+    )

@@ -58,7 +58,9 @@ def _format_origin(row: Any) -> str:
 
 
 def _format_limit_usage(peer: controller_pb2.Peer) -> Text:
-    """Formats a child's highest quota usage as a percentage or, if the child is throttled, when throttling ends."""
+    """Formats a child controller's highest quota usage as a percentage. For a throttled child, shows the end time and
+    reason instead.
+    """
     if peer.limit_waits:
         longest_wait = max(peer.limit_waits, key=lambda wait: wait.until_time.ToNanoseconds())
         return styled(
@@ -69,7 +71,7 @@ def _format_limit_usage(peer: controller_pb2.Peer) -> Text:
     return styled(f"{max(usage_ratios):.0%}" if usage_ratios else "")
 
 
-#: The columns that identify an event stream. A row about the log as a whole has no lane.
+#: The columns that identify an event stream. LANE shows "log" for a row that describes the entire event log.
 STREAM_KEY_COLUMNS: Columns = {
     Key("DOMAIN"): "stream.domain",
     Key("ORIGIN"): _format_origin,
@@ -163,6 +165,7 @@ def _format_peer(peer: controller_pb2.Peer) -> Text:
 
 
 def _format_domain_label(domain: domain_pb2.Domain, peer: controller_pb2.Peer | None) -> Text:
+    """Formats a domain's entry in the domain tree: its authority, node count, sync status and peer link."""
     record = domain.authority.record
     authority = [
         (domain.id, "bold"),

@@ -1,4 +1,4 @@
-"""Lists secrets, and warns about the secrets that a departing controller can still decrypt."""
+"""Lists secrets, and warns about the secrets that a retired, revoked or moved controller can still decrypt."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ def list_secrets(session: Session, **option_values: Any) -> None:
 
 
 def warn_about_exposed_secrets(session: Session, departing_id: str) -> None:
-    """Warns about the secrets that a domain or controller can decrypt. Call before retiring, revoking or moving it."""
+    """Warns about the secrets that a domain or controller can decrypt before it is retired, revoked or moved."""
     request = secret_pb2.ListSecretsRequest(readable_by=departing_id)
     try:
         secrets = listing.fetch_list(session, request, 0).secrets
-    except ApiError as error:  # A failed lookup must not prevent locking out a controller.
+    except ApiError as error:  # A failed lookup must not block the revocation.
         session.output.warn(
             f"failed to list the secrets that {departing_id} can read: {error.message}"
         )

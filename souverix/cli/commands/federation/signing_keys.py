@@ -202,6 +202,7 @@ def discard_batch(session: Session, **option_values: Any) -> None:
 
 
 def _send_batch_decision(session: Session, decision: str, option_values: dict[str, Any]) -> None:
+    """Asks the controller to accept or discard an unapplied event batch, and prints the result."""
     request = controller_pb2.DecideUnappliedBatchRequest(decision=f"BATCH_DECISION_{decision}")
     reply = send(session, request, option_values)
     present_write(session, reply, f"{option_values['name']} {decision.lower()}ed")

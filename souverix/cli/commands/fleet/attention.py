@@ -123,7 +123,8 @@ def get_attention(session: Session, name: str, **option_values: Any) -> None:
             )
         if reply.unknown_kinds:
             kinds = (
-                enum_name(attention_pb2.AttentionKind.DESCRIPTOR, k) for k in reply.unknown_kinds
+                enum_name(attention_pb2.AttentionKind.DESCRIPTOR, kind)
+                for kind in reply.unknown_kinds
             )
             session.output.note(
                 "these attention item kinds are not available in a point-in-time view: "

@@ -71,11 +71,13 @@ def _format_progress(command: command_pb2.Command) -> str:
 
 def _format_delivery_states(command: command_pb2.Command) -> str:
     """Formats the target counts by delivery state, such as "1 PENDING, 2 SUCCEEDED"."""
-    return _format_counts({field.name.upper(): n for field, n in command.deliveries.ListFields()})
+    return _format_counts(
+        {field.name.upper(): count for field, count in command.deliveries.ListFields()}
+    )
 
 
-def _format_counts(states: Mapping[str, int]) -> str:
-    return ", ".join(f"{n} {state}" for state, n in states.items())
+def _format_counts(counts_by_state: Mapping[str, int]) -> str:
+    return ", ".join(f"{count} {state}" for state, count in counts_by_state.items())
 
 
 def _format_result(delivery: command_pb2.Delivery) -> str:
@@ -150,7 +152,10 @@ COMMANDS = Resource(
 
 
 def _check_wait_conditions(client: Client, name: str, conditions: Sequence[str]) -> str:
-    """Implements `waiting.Check` for commands. A stale read is sufficient once all results are final."""
+    """Checks the `wait` conditions for a command, and returns the reason to keep waiting or an empty string.
+
+    Satisfied conditions are confirmed against up-to-date data, unless all results are already final.
+    """
     unmet = check_fields(COMMANDS, client, name, conditions)
     command = client.call(command_pb2.GetCommandRequest(name=name)).command
     if unmet:
@@ -198,6 +203,7 @@ _override_option = option("--override-constraints REASON", options.OVERRIDE_HELP
 def _issue_command(
     session: Session, action: command_pb2.Action, option_values: dict[str, Any]
 ) -> None:
+    """Sends an action to the selected nodes, handling confirmation, --dry-run and --wait."""
     nodes, domain = option_values["nodes"], option_values["domain"]
     if bool(nodes) == bool(domain or option_values["filter"]):
         raise BadInput(
@@ -256,19 +262,19 @@ def _watch_deliveries(
 
     Stops when all targets have finished or `timeout_s` has elapsed.
     """
-    finished: dict[str, str] = {}
-    results: Counter[str] = Counter()
+    final_states: dict[str, str] = {}
+    state_counts: Counter[str] = Counter()
     for reply in session.connection.watch(
         command_pb2.WatchDeliveriesRequest(name=command.name), timeout_s
     ):
         delivery = reply.changed
-        if delivery.node in finished:
-            results -= Counter([finished.pop(delivery.node)])
+        if delivery.node in final_states:
+            state_counts -= Counter([final_states.pop(delivery.node)])
         if delivery.state > command_pb2.DELIVERY_STATE_DISPATCHED:
-            finished[delivery.node] = enum_field_name(delivery, "state")
-            results[finished[delivery.node]] += 1
-        yield reply, results
-        if len(finished) >= command.target_count and not reply.awaits_late_results:
+            final_states[delivery.node] = enum_field_name(delivery, "state")
+            state_counts[final_states[delivery.node]] += 1
+        yield reply, state_counts
+        if len(final_states) >= command.target_count and not reply.awaits_late_results:
             return
 
 
@@ -281,9 +287,11 @@ def _wait_for_command(session: Session, command: command_pb2.Command, timeout_s:
     session.output.note(_format_issued_message(command))
     with session.output.progress() as progress:
         task = progress.add_task(command.id, total=command.target_count or None)
-        for _, results in _watch_deliveries(session, command, timeout_s):
+        for _, state_counts in _watch_deliveries(session, command, timeout_s):
             progress.update(
-                task, completed=results.total(), description=_format_counts(results) or command.id
+                task,
+                completed=state_counts.total(),
+                description=_format_counts(state_counts) or command.id,
             )
     latest = _present_command(
         session, command.name, only_failed=command.target_count > MAX_NODES_WITHOUT_PROMPT
@@ -549,12 +557,12 @@ def _present_command(
         if session.output.rows_only:
             return command
         if command.HasField("cancel_time"):
-            requested, reason = (
+            cancel_time, reason = (
                 format_time_with_age(command.cancel_time),
                 command.cancel_reason or "no reason given",
             )
             session.output.line(
-                f"cancellation requested {requested} by {command.cancel_principal}: {reason}"
+                f"cancellation requested {cancel_time} by {command.cancel_principal}: {reason}"
             )
         session.output.line()
         empty_note = "all nodes succeeded" if only_failed else "no deliveries recorded yet"
@@ -563,45 +571,48 @@ def _present_command(
     return command
 
 
-def format_delivery_delay(wait: command_pb2.CommandWait) -> str:
+def format_delivery_delay(delay: command_pb2.CommandWait) -> str:
     """Describes a delivery delay: the affected nodes, the cause and the expected times."""
-    text = f"{format_count(wait.node_count, 'node')} in {wait.domain} ({wait.cause})"
-    if not wait.HasField("delivery_time"):
+    text = f"{format_count(delay.node_count, 'node')} in {delay.domain} ({delay.cause})"
+    if not delay.HasField("delivery_time"):
         return f"{text}: delivery time unknown"
-    arrival, result = format_due_time(wait, "delivery_time"), format_due_time(wait, "result_time")
-    if arrival == "now":
-        return f"{text}: result expected {result}"
-    return f"{text}: delivery expected {arrival}" + (
-        "" if wait.expires_first or result == arrival else f", result {result}"
+    delivery_time, result_time = (
+        format_due_time(delay, "delivery_time"),
+        format_due_time(delay, "result_time"),
+    )
+    if delivery_time == "now":
+        return f"{text}: result expected {result_time}"
+    return f"{text}: delivery expected {delivery_time}" + (
+        "" if delay.expires_first or result_time == delivery_time else f", result {result_time}"
     )
 
 
 def print_delivery_delays(session: Session, command: command_pb2.Command) -> None:
     """Prints a command's delivery delays, as warnings if the command could expire before it is delivered."""
-    waits = sorted(
-        command.waits, key=lambda wait: (not wait.expires_first, wait.HasField("delivery_time"))
+    delays = sorted(
+        command.waits, key=lambda delay: (not delay.expires_first, delay.HasField("delivery_time"))
     )
     ttl_ms = command.expire_time.ToMilliseconds() - command.issue_time.ToMilliseconds()
     ttl_description = f"TTL is {format_whole_duration(ttl_ms / 1000)} (expires at {format_time(command.expire_time)})"
-    for wait in waits[:MAX_DELAYS_SHOWN]:
-        if wait.expires_first:
-            needed_s = wait.delivery_time.seconds - command.issue_time.seconds + TTL_MARGIN_S
-            ttl = format_exact_duration(math.ceil(needed_s / 60) * 60)
+    for delay in delays[:MAX_DELAYS_SHOWN]:
+        if delay.expires_first:
+            required_ttl_s = delay.delivery_time.seconds - command.issue_time.seconds + TTL_MARGIN_S
+            suggested_ttl = format_exact_duration(math.ceil(required_ttl_s / 60) * 60)
             session.output.warn(
-                f"the command will expire before it reaches {format_delivery_delay(wait)}, but its {ttl_description}. "
-                f"Reissue it for these nodes with --ttl {ttl}"
+                f"the command will expire before it reaches {format_delivery_delay(delay)}, but its {ttl_description}. "
+                f"Reissue it for these nodes with --ttl {suggested_ttl}"
             )
-        elif wait.HasField("delivery_time"):
+        elif delay.HasField("delivery_time"):
             session.output.note(
-                f"waiting for {format_delivery_delay(wait)}; the command's {ttl_description}"
+                f"waiting for {format_delivery_delay(delay)}; the command's {ttl_description}"
             )
         else:
             session.output.warn(
-                f"waiting for {format_delivery_delay(wait)}; the command's {ttl_description}. Check the link with "
+                f"waiting for {format_delivery_delay(delay)}; the command's {ttl_description}. Check the link with "
                 "`souverixctl federation status`, and use a longer --ttl if the outage may continue"
             )
-    if len(waits) > MAX_DELAYS_SHOWN:
-        omitted = format_count(len(waits) - MAX_DELAYS_SHOWN, "more delay")
+    if len(delays) > MAX_DELAYS_SHOWN:
+        omitted = format_count(len(delays) - MAX_DELAYS_SHOWN, "more delay")
         session.output.note(f"{omitted} not shown; see: souverixctl describe command {command.id}")
 
 

@@ -40,17 +40,21 @@ HOST_LABEL = "(host)"
 
 
 def _find_exposure_sources(node: artifact_pb2.NodeExposure) -> list[artifact_pb2.ComponentExposure]:
-    """Returns the components, including the host, that determine a node's overall exposure."""
+    """Returns the components, including the host, whose vulnerability exposure equals the node's overall exposure."""
     return [component for component in node.components if component.exposure == node.exposure]
 
 
 def _format_packages(node: artifact_pb2.NodeExposure) -> str:
     """Formats the first few matching packages. A single source package can produce many matches."""
     purls = list(
-        dict.fromkeys(p for component in _find_exposure_sources(node) for p in component.purls)
+        dict.fromkeys(
+            purl for component in _find_exposure_sources(node) for purl in component.purls
+        )
     )
-    more = len(purls) - MAX_PURLS_SHOWN
-    return ", ".join(purls[:MAX_PURLS_SHOWN]) + (f" and {more} more" if more > 0 else "")
+    omitted_count = len(purls) - MAX_PURLS_SHOWN
+    return ", ".join(purls[:MAX_PURLS_SHOWN]) + (
+        f" and {omitted_count} more" if omitted_count > 0 else ""
+    )
 
 
 AFFECTED_NODE_COLUMNS: Columns = {

@@ -193,7 +193,7 @@ def _show_node(session: Session, id: str, watch: bool, selection: Mapping[str, A
     reply, node = NODES.fetch(session, f"nodes/{id}", as_of_time=selection["as_of_time"])
     listing.reject_selector(selection)
 
-    def show_parts() -> None:
+    def show_tables() -> None:
         show_table(session, NODE_COLUMNS, [node])
         session.output.line()
         show_differences(session, node.drift)
@@ -207,7 +207,7 @@ def _show_node(session: Session, id: str, watch: bool, selection: Mapping[str, A
     if watch:
         _watch_nodes(session, filter=f"id = {node.id}")
     else:
-        present(session, reply, show_parts)
+        present(session, reply, show_tables)
 
 
 def _watch_nodes(session: Session, **selection: Any) -> None:
@@ -324,9 +324,8 @@ def _build_field_row(
 
 
 def _has_policy_mismatch(difference: drift_pb2.PolicyDrift) -> bool:
-    """Returns whether the node reports a different policy or policy version than desired.
-
-    If not, `difference` only counts rule violations, which are shown in separate rows.
+    """Returns whether the node's reported policy or policy version differs from the desired policy. Rule violations are
+    not considered.
     """
     return any(
         desired and actual and desired != actual

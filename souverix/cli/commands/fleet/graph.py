@@ -93,18 +93,18 @@ def depth_option(default: int, help: str) -> Decorator:
     return option("--depth N", help, type=click.IntRange(1, 32), default=default)
 
 
-def query_vertex(vertex: str, call: Callable[[str], Any]) -> Any:
-    """Calls `call` with the vertex's full name and returns the result. A bare name is tried as a domain, then
-    a node.
+def query_vertex(vertex: str, query: Callable[[str], Any]) -> Any:
+    """Calls `query` with the vertex's full name and returns the result. An unqualified name is tried first as a domain,
+    then as a node.
     """
     if not vertex or vertex.partition("/")[0] in VERTEX_COLLECTIONS:
-        return call(vertex)
+        return query(vertex)
     try:
-        return call(f"domains/{vertex}")
+        return query(f"domains/{vertex}")
     except ApiError as error:
         if error.code is not StatusCode.NOT_FOUND:
             raise
-        return call(f"nodes/{vertex}")
+        return query(f"nodes/{vertex}")
 
 
 @verbs.get.command(
@@ -319,7 +319,8 @@ class _GraphView:
 
     def __init__(self) -> None:
         self._items: dict[GraphItemKey, Any] = {}
-        #: Items from a previous stream that the current stream has not resent yet. None until its first response.
+        #: Items from a previous stream that the current stream has not resent yet. None until the current stream's
+        #: first response arrives.
         self._unconfirmed: set[GraphItemKey] | None = None
         self._drawn = False
         self.is_first_bookmark = False
@@ -359,6 +360,7 @@ class _GraphView:
             yield from self._drop(response.removed_vertex or _item_key(response.removed_edge))
 
     def _drop(self, key: GraphItemKey) -> Iterator[Text]:
+        """Removes a vertex or edge from the local graph, and yields a line that reports the removal."""
         removed = self._items.pop(key, None)
         if removed is not None:
             if isinstance(removed, graph_pb2.Edge):

@@ -54,7 +54,7 @@ def _format_status(event: history_pb2.NodeEvent) -> str:
 
 
 def _parse_local_event(event: history_pb2.NodeEvent) -> observation_pb2.LocalEvent:
-    """Parses the node-generated event contained in a log event with the "local_event" aspect."""
+    """Parses the node-generated event from a log event of type "local_event"."""
     document = MessageToDict(event.document)
     return ParseDict(document, observation_pb2.LocalEvent(), ignore_unknown_fields=True)
 
@@ -73,8 +73,8 @@ def _format_values(local_event: observation_pb2.LocalEvent) -> str:
 def format_event_content(event: history_pb2.NodeEvent) -> str:
     """Formats an event's content on a single line."""
     if event.aspect == aspect_names.LOCAL_EVENT:
-        local = _parse_local_event(event)
-        return f"{enum_field_name(local, 'severity')} {local.program}: {local.type} {local.text}".strip()
+        local_event = _parse_local_event(event)
+        return f"{enum_field_name(local_event, 'severity')} {local_event.program}: {local_event.type} {local_event.text}".strip()
     parts = []
     for name, value in MessageToDict(event.document).items():
         if isinstance(value, (dict, list)):
@@ -154,7 +154,7 @@ def event_columns(events: Iterable[history_pb2.NodeEvent]) -> Columns:
 def _show_history(
     session: Session, name: str, limit: int, *aspects: str, severity: str | None = None
 ) -> None:
-    """Prints a node's history, oldest first, with one table per aspect. Raises ApiError."""
+    """Prints a node's history, oldest first, with one table per aspect (category of node state). Raises ApiError."""
     request = node_pb2.ListNodeEventsRequest(name=name, aspects=aspects)
     fill(request, {"min_severity": severity})
     reply = session.connection.fetch_all(request, limit)
@@ -164,7 +164,7 @@ def _show_history(
             message_type, columns = HISTORY_TABLES[aspect]
             rows = []
             # Skip attestation renewals, and the copy of the last transition that is written when a node moves.
-            for event in (e for e in reversed(reply.events) if not e.moved_from_domain):
+            for event in (entry for entry in reversed(reply.events) if not entry.moved_from_domain):
                 document = MessageToDict(event.document)
                 if event.aspect == aspect and not document.get("renewal"):
                     body = ParseDict(document, message_type(), ignore_unknown_fields=True)
@@ -321,6 +321,7 @@ def show_recent_changes(
 
 
 def _print_gap_notes(session: Session, reply: node_pb2.ListEventsResponse) -> None:
+    """Prints a note if events may be missing because of retention limits or a data policy."""
     if reply.HasField("incomplete_until_time"):
         session.output.note(
             f"events before {format_time(reply.incomplete_until_time)} may be missing, because they "

@@ -55,13 +55,13 @@ _transition_options = combined(
 
 
 def _validate_transition_options(option_values: dict[str, Any]) -> None:
-    details = {
+    fields_by_flag = {
         "--duration": "expire_time",
         "--exit-condition": "exit_condition",
         "--step": "step",
         "--hardware-serial": "hardware__serial",
     }
-    flags = [flag for flag, field in details.items() if option_values[field]]
+    flags = [flag for flag, field in fields_by_flag.items() if option_values[field]]
     if len(flags) > 1:
         raise BadInput(
             f"{' and '.join(flags)} cannot be combined, because they apply to different transitions"

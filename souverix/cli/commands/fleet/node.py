@@ -99,8 +99,8 @@ class _ComponentComparison(NamedTuple):
 
 
 def _format_declared_value(event: history_pb2.NodeEvent, field: str) -> str:
-    """Formats the value that an event sets for a desired-state field, or the whole event if it does not set
-    the field.
+    """Formats the value that an event assigns to a desired-state field. Falls back to the event's full content if the
+    field is absent.
     """
     value: Any = MessageToDict(event.document)
     for key in field.removeprefix("effective_desired_state.desired_state.").split("."):
@@ -199,13 +199,15 @@ def describe_node(
         options.reject_other_options("--summary", "name", "summary", "as_of_time")
         events = 0
     reply, node = NODES.fetch(session, name, **as_of)
-    query = node_pb2.ListNodeEventsRequest(
+    events_request = node_pb2.ListNodeEventsRequest(
         name=name,
         page_size=events,
         aspects=() if reports else TIMELINE_ASPECTS,
         end_time=as_of_time,
     )
-    timeline = session.connection.call(query) if events else node_pb2.ListNodeEventsResponse()
+    timeline = (
+        session.connection.call(events_request) if events else node_pb2.ListNodeEventsResponse()
+    )
     if not session.output.is_table:
         session.output.document({"node": as_document(node), **as_document(timeline)})
         return
@@ -300,11 +302,11 @@ def _pair_by_component(
     ]
 
 
-def _format_comparisons(values: list[_ComponentComparison]) -> str:
+def _format_comparisons(comparisons: list[_ComponentComparison]) -> str:
     parts = [
         f"{name} {actual or 'not reported'}"
         + (f" (desired: {desired})" if desired not in ("", actual) else "")
-        for name, desired, actual in values
+        for name, desired, actual in comparisons
     ]
     return ", ".join(parts) or "not reported"
 
@@ -411,7 +413,7 @@ def _build_comparison_rows(node: node_pb2.Node) -> list[list[Cell]]:
     """Builds the table rows that compare the node's desired and actual state."""
     actual, drift = node.actual_state, node.drift
     sources = dict(node.effective_desired_state.decided_by)
-    # Equal versions can still differ in content.
+    # Use the controller's drift results too, because two builds can share a version number but differ in content.
     drifting_fields = {
         *(difference.field for difference in drift.component_drifts),
         *(
@@ -454,7 +456,8 @@ def _build_policy_row(node: node_pb2.Node) -> list[Cell]:
         desired_text,
         f"{desired_text} {actual.policy_version}",
     )
-    # A node reports no policy after a rollback. That is not flagged as long as the node is fully compliant.
+    # A node reports no policy after a rollback. The missing policy is not shown as a difference if the node is fully
+    # compliant.
     is_compliant = node.drift.compliance.score == 1 and not active_text
     difference = "differs" if active_text or policy_drift.violations else "UNKNOWN"
     return [
