@@ -47,26 +47,30 @@ class DomainLags(ServicePart):
                 "max_points",
                 f"must not be negative; omit it to use the default of {DEFAULT_POINTS}",
             )
-        end = now = wall_clock_ms() // MINUTE_MS + 1
+        end_minute = current_minute = wall_clock_ms() // MINUTE_MS + 1
         if request.HasField("end_time"):
-            end = min(now, -(-request.end_time.ToMilliseconds() // MINUTE_MS))
-        start = end - DEFAULT_MINUTES
+            end_minute = min(current_minute, -(-request.end_time.ToMilliseconds() // MINUTE_MS))
+        start_minute = end_minute - DEFAULT_MINUTES
         if request.HasField("start_time"):
-            start = -(-request.start_time.ToMilliseconds() // MINUTE_MS)
-        start = max(start, now - RETENTION_MINUTES)
+            start_minute = -(-request.start_time.ToMilliseconds() // MINUTE_MS)
+        start_minute = max(start_minute, current_minute - RETENTION_MINUTES)
         max_points = min(request.max_points or DEFAULT_POINTS, MAX_POINTS)
-        interval = max(1, -(-(end - start) // max_points))
+        interval_minutes = max(1, -(-(end_minute - start_minute) // max_points))
         controller = find_serving_controller(self._state, request.domain)
         # Align the intervals so that all responses use the same boundaries. A partial first interval is omitted.
-        start = -(-start // interval) * interval
-        points = await asyncio.to_thread(self._history.read, controller, start, end, interval)
-        baseline = await asyncio.to_thread(self._history.compute_baseline, controller, now)
+        start_minute = -(-start_minute // interval_minutes) * interval_minutes
+        points = await asyncio.to_thread(
+            self._history.read, controller, start_minute, end_minute, interval_minutes
+        )
+        baseline = await asyncio.to_thread(
+            self._history.compute_baseline, controller, current_minute
+        )
         reply = domain_pb2.GetDomainLagResponse(
             controller=controller,
             points=map(to_lag_message, points),
             usual=to_lag_message(_clamp_baseline(baseline)) if baseline is not None else None,
         )
-        reply.interval.FromSeconds(interval * 60)
+        reply.interval.FromSeconds(interval_minutes * 60)
         return reply
 
 
@@ -81,8 +85,9 @@ def _clamp_baseline(usual: Lag) -> Lag:
 
 
 def find_serving_controller(state: FederationState, domain: str) -> str:
-    """Returns the controller of a domain or of its nearest ancestor that has one, or an empty string if none
-    is known.
+    """Returns the ID of the controller that serves a domain, or an empty string if it is unknown.
+
+    A domain without its own controller is served by the nearest ancestor's controller.
     """
     return next(iter(state.authority.controllers_on_path(domain)), "")
 

@@ -28,11 +28,12 @@ class NameCollisionReconciler(Reconciler[str]):
         self.queue.scan(self._scan_nodes)
 
     def _scan_nodes(self) -> Iterator[str | None]:
+        """Yields each node whose ID occurs in several domains, and None for every other node."""
         for _, subject in self.state.subjects_in_all_domains("nodes"):
             yield subject if len(self.state.domains_of_subject[subject]) > 1 else None
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """See `Reconciler.note`."""
+        """Queues the node and domain IDs whose collision status a commit may have changed."""
         for key in applied.keys_for(PLACEMENT, EXISTENCE, NAME_COLLISION):
             subject = key.subject.removeprefix(f"{COLLECTION}/")
             if subject.startswith(f"{DOMAINS}/"):
@@ -41,7 +42,7 @@ class NameCollisionReconciler(Reconciler[str]):
                 self.queue.add(subject)
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Records a node ID collision, or withdraws the ID claims of rejected domains that have been deleted."""
         if key == DOMAINS:
             own_domain = self.replica.config.controller.domain
             return write_withdrawals if pending_withdrawals(self.state, own_domain) else None

@@ -98,6 +98,7 @@ class ChildRegistration(ServicePart):
             raise AlreadyExists(reason, domain=child.domain, next_step=NEW_ID_HINT)
 
     def _add_child(self, context: WriteContext, child: DomainDeclaration) -> None:
+        """Validates a new child domain and adds its records to the pending write."""
         table, parent = self._state.authority, child.spec.parent
         check_domain(context.proposal, parent)
         check_autonomy(context, OPERATE, parent)

@@ -62,8 +62,8 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
 
         def validate(facts: Facts) -> bool:
             check_domain(facts, domain)
-            check = KeyImportValidator(facts, self._index, domain, request.replace, can_view)
-            problems = check.find_problems(request.entries)
+            validator = KeyImportValidator(facts, self._index, domain, request.replace, can_view)
+            problems = validator.find_problems(request.entries)
             if problems and not request.validate_only:
                 position, problem = min(problems.items())
                 raise WrongState(f"entries[{position}]: {problem}", domain=domain)
@@ -128,6 +128,7 @@ class EndorsementKeyMethods(ResourceMethods[endorsement_pb2.EndorsementKey]):
         subject: str,
         entry: endorsement_pb2.EndorsementKeySpec,
     ) -> None:
+        """Writes an allowlist entry, and deletes any other entry for the same node."""
         now = timestamp(context.proposal.wall_ms)
         for _, replaced in self._index.find(context.proposal, entry.node):
             if replaced != subject:

@@ -285,8 +285,9 @@ class JoinTokenMethods(_IssuerMethods[enrollment_pb2.JoinToken]):
         return not request.states or resource.state in request.states
 
     def _prepare_for_storage(self, context: WriteContext, record: tokens.Record) -> tokens.Record:
-        """Returns the token record to store. A child controller's details are encrypted, and added to the
-        audit entry.
+        """Returns the token record to store.
+
+        For a child controller's token, the child's details are added to the audit entry and encrypted in the record.
         """
         spec = record.spec
         if spec.kind != enrollment_pb2.ENROLLMENT_KIND_CONTROLLER:

@@ -11,7 +11,10 @@ from cryptography import x509
 from controller.auth.client_identity import CertificateAuthenticator
 from controller.features.enrollment.child_tokens import decrypt_record, encrypt_record
 from controller.features.enrollment.renewal import parse_csr_key
-from controller.features.enrollment.replacement import draft_replacement, report_losses
+from controller.features.enrollment.replacement import (
+    build_key_loss_report,
+    write_controller_replacement,
+)
 from controller.fleet import recovery
 from controller.fleet.audit.entries import write_audit
 from controller.fleet.enrollment import tokens
@@ -77,7 +80,9 @@ class ChildAdmission:
         journal = self._replica.journal()
         # Authenticate the token first, so that an unauthenticated client cannot trigger the reads below.
         spec = self._read_token(self._replica.state, token).spec
-        replacement = await report_losses(self._replica, spec.name) if spec.replace else None
+        replacement = (
+            await build_key_loss_report(self._replica, spec.name) if spec.replace else None
+        )
         config = self._replica.config
         root_chain = await asyncio.to_thread(read_root_chain, config.trust)
         bundle = self._authenticator.trust_bundle()
@@ -164,7 +169,7 @@ class ChildAdmission:
         signing_key: bytes,
         source: str,
     ) -> None:
-        """Adds the redeemed token, the child's records and an audit entry to the proposal.
+        """Adds the redeemed token, the child's records and an audit entry to the pending commit.
 
         Raises `EnrollmentRejected` if the domain cannot be created or replaced.
         """
@@ -179,7 +184,7 @@ class ChildAdmission:
             self._own_domain, token.subject, JOIN_TOKEN, encrypted_record, principal=principal
         )
         if spec.replace:
-            draft_replacement(
+            write_controller_replacement(
                 proposal,
                 domain,
                 signing_key,

@@ -279,9 +279,15 @@ class JoinService(ServicePart):
 
         domain, now_ms = self._own_domain, proposal.wall_ms
         pending_count = self._enrollment_index().count_pending(domain, now_ms)
-        is_open = self._replica.config.agents.enrollment == "open"
+        is_open_enrollment = self._replica.config.agents.enrollment == "open"
         outcome = admit(
-            proposal, applicant, domain, now_ms, pending_count, issue_certificate, is_open=is_open
+            proposal,
+            applicant,
+            domain,
+            now_ms,
+            pending_count,
+            issue_certificate,
+            is_open=is_open_enrollment,
         )
         is_generic_token = outcome.token is not None and not outcome.token.spec.node
         if is_generic_token and self._enrollment_index().is_listed(domain, applicant.node):
@@ -321,7 +327,7 @@ class JoinService(ServicePart):
         if subject_domains(proposal, subject):
             return
         check_can_create_nodes(self._replica)
-        principal, mark = f"token:{applicant.token.id}", proposal.mark()
+        principal, proposal_position = f"token:{applicant.token.id}", proposal.mark()
         is_relay = enrollments.KINDS[record.kind] is Kind.RELAY
         draft_enrolled_node(
             proposal, principal, domain, applicant.node, record.node_spec, is_relay=is_relay
@@ -333,7 +339,7 @@ class JoinService(ServicePart):
             source=applicant.source,
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
         )
-        write_audit(proposal, entry, domain=domain, since=mark)
+        write_audit(proposal, entry, domain=domain, since=proposal_position)
 
     def _is_not_yet_valid(self, certificate: bytes) -> bool:
         """Returns whether a certificate is not valid yet, which happens if it was issued while the clock was ahead."""
@@ -398,10 +404,10 @@ def _build_audit_record(
     if outcome.record.certificate:
         details["bearer"] = f"{enrollments.KINDS[outcome.record.kind]}:{applicant.node}"
         details["fingerprint"] = hashlib.sha256(outcome.record.certificate).hexdigest()
-    issued = outcome.stage is EnrollmentStage.ISSUED
+    is_issued = outcome.stage is EnrollmentStage.ISSUED
     return audit_pb2.AuditRecord(
         principal=f"token:{applicant.token.id}",
-        action="certificate.enrolled" if issued else "enrollment.requested",
+        action="certificate.enrolled" if is_issued else "enrollment.requested",
         resource=resource_name(applicant.token.domain, applicant.subject),
         source=applicant.source,
         outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,

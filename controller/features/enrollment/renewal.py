@@ -155,6 +155,7 @@ class CertificateRenewals:
         return self._issuer.to_message(leaf)
 
     def _check_keeps_bound_key(self, client: ClientIdentity, key: EllipticCurvePublicKey) -> None:
+        """Raises `EnrollmentRejected` if a TPM-bound node requests a certificate for a different key."""
         node = client.identity.name
         binding = binding_if_active(read_binding_record(self._replica.state, node, client.domain))
         if binding is not None and encode_ec_point(key) != binding.tls_key:

@@ -58,7 +58,7 @@ def find_replacement_blocker(state: FederationState, domain: str, parent: str) -
     return ""
 
 
-def draft_replacement(
+def write_controller_replacement(
     proposal: Proposal,
     domain: str,
     signing_key: bytes,
@@ -121,7 +121,7 @@ def _replace_cas(
     return ca_record
 
 
-async def report_losses(replica: Replica, domain: str) -> join_pb2.Replacement:
+async def build_key_loss_report(replica: Replica, domain: str) -> join_pb2.Replacement:
     """Lists the secrets and node certificates that depend on the private keys of the controller of `domain`."""
     state, report = replica.state, join_pb2.Replacement()
     served_domains = state.authority.domains_represented_by(controller_id_for_domain(domain))
@@ -146,6 +146,7 @@ async def report_losses(replica: Replica, domain: str) -> join_pb2.Replacement:
 
 
 def _append_within_limit(names: join_pb2.NameList, name: str) -> None:
+    """Counts a name, and appends it to the list unless the list has reached its size limit."""
     is_complete = names.total == len(names.names)
     if is_complete and names.ByteSize() + len(name.encode()) <= MAX_LIST_BYTES:
         names.names.append(name)

@@ -65,9 +65,7 @@ def require_shared_etcd(replica: Replica) -> EtcdReplicas:
 
 
 class _JoinSlot:
-    """A joining replica's exclusive slot, which expires if the leader spends too long waiting for the replica
-    to read.
-    """
+    """A joining replica's exclusive slot, which expires if the replica downloads too slowly."""
 
     def __init__(self) -> None:
         #: Monotonic time after which another replica may take over the slot.
@@ -117,7 +115,7 @@ class ReplicaAdmission:
             LogError: If the log store fails.
         """
         replica, journal = self._replica, self._replica.journal()
-        record, is_repeat = self._redeem(replica.state, request)
+        record, is_retry = self._redeem(replica.state, request)
         new_replica, etcd = (
             self._build_entry(request, record.spec.name),
             require_shared_etcd(replica),
@@ -133,7 +131,7 @@ class ReplicaAdmission:
                     ORIGIN_LABEL + request.recipient_public_key,
                 )
                 files[ORIGIN_PROOF] = await self._issuer.sign(sign_with_tls_key, key, message)
-            await self._check_can_join(etcd, new_replica, is_repeat=is_repeat)
+            await self._check_can_join(etcd, new_replica, is_repeat=is_retry)
             # Register before redeeming the token, so that a used token without a registration implies that the replica
             # was deleted.
             await etcd.put(new_replica.id, new_replica.SerializeToString())
@@ -174,11 +172,11 @@ class ReplicaAdmission:
         token, now_ms = tokens.parse_token(request.token), wall_clock_ms()
         request_hash = hashlib.sha256(request.SerializeToString(deterministic=True)).digest()
         record = tokens.authenticate_token(facts, token, self._own_domain, _KIND)
-        record, is_repeat = tokens.redeem(record, token, request_hash, now_ms)
+        record, is_retry = tokens.redeem(record, token, request_hash, now_ms)
         if not tokens.is_revocable(record, now_ms):
             tokens.check_active(record, token, now_ms)
             raise tokens.used_up_error(record, token)
-        return record, is_repeat
+        return record, is_retry
 
     def _build_entry(self, request: join_pb2.JoinReplicaRequest, name: str) -> replica_pb2.Replica:
         """Builds the directory entry for a joining replica. Raises `InvalidField` if the request is invalid."""
@@ -244,8 +242,8 @@ class ReplicaAdmission:
     ) -> None:
         """Marks the token as used and audits the join. Retries are audited too, because they export the keys again."""
         token = tokens.parse_token(request.token)
-        principal, (record, is_repeat) = f"token:{token.id}", self._redeem(proposal, request)
-        if not is_repeat:
+        principal, (record, is_retry) = f"token:{token.id}", self._redeem(proposal, request)
+        if not is_retry:
             proposal.write(self._own_domain, token.subject, JOIN_TOKEN, record, principal=principal)
         audit = audit_pb2.AuditRecord(
             principal=principal,

@@ -48,7 +48,10 @@ def predates_revocation(state: FederationState, domain: str, subject: str) -> bo
 
 
 def check_token_not_invalidated(replica: Replica, token: str) -> None:
-    """Raises `EnrollmentRejected` for a token that is malformed, orphaned, or older than a restore or revocation."""
+    """Raises `EnrollmentRejected` if a join token is malformed or has been implicitly revoked.
+
+    A token is implicitly revoked when its creator loses the required role, or the controller is restored or revoked.
+    """
     parsed_token, domain = tokens.parse_token(token), replica.config.controller.domain
     record = JOIN_TOKEN.read(replica.state, domain, parsed_token.subject)
     if record is None or not hmac.compare_digest(record.secret_hash, parsed_token.secret_hash):

@@ -54,9 +54,7 @@ class ParsedTpmClaim:
     def create_credentials(
         self, challenge_key: bytes, nonce: bytes
     ) -> list[join_pb2.TpmCredential]:
-        """Creates a credential challenge for each endorsement key, derived from the controller's secret
-        `challenge_key`.
-        """
+        """Creates a credential challenge for each endorsement key, derived from the secret `challenge_key`."""
         pairs = zip(self.endorsement_keys, self._derive_secrets(challenge_key, nonce), strict=True)
         challenges = (
             make_credential(key, self.attestation_key.name, secret) for key, secret in pairs

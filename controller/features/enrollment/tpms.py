@@ -128,6 +128,7 @@ class TpmEnrollments(ServicePart):
     def _verify_applicant(
         self, claim: ParsedTpmClaim, request: join_pb2.EnrollByTpmRequest, source: str
     ) -> TpmApplicant:
+        """Verifies the TPM proof, and collects the evidence needed for the admission decision."""
         try:
             self._nonces.check(request.nonce, wall_clock_ms())
         except EnrollmentRejected as error:
@@ -163,6 +164,7 @@ class TpmEnrollments(ServicePart):
     def _has_agent_key(
         self, claim: join_pb2.TpmClaim, request: join_pb2.EnrollByTpmRequest
     ) -> bool:
+        """Returns whether the request is signed with the node's pinned agent key."""
         home = find_node_home(self._state, f"nodes/{claim.node}", self._own_domain)
         public_key = pinned_key(self._state, home.domain, claim.node) if home is not None else b""
         message = tpm_claim_message(request.nonce, request.claim)
@@ -186,7 +188,8 @@ class TpmEnrollments(ServicePart):
             if binding_if_active(read_binding_record(self._state, claim.node, self._own_domain)):
                 client = error.client
         except (ClientRejected, EnrollmentRejected):
-            return False  # A listed endorsement key or a join token may still admit the machine.
+            # An allowlisted endorsement key or a join token may still admit the machine.
+            return False
         return (
             client is not None
             and (client.principal, client.domain) == (f"node:{claim.node}", self._own_domain)
@@ -198,8 +201,9 @@ class TpmEnrollments(ServicePart):
         )
 
     def _decide(self, facts: Facts, applicant: TpmApplicant, now_ms: int) -> TpmAdmissionDecision:
-        """Decides an enrollment, and checks that the approval queue and this controller's authority allow the
-        decision.
+        """Returns the admission decision for a TPM enrollment.
+
+        Raises `QueueFull` if the approval queue is full, or `ServiceError` if this controller cannot enroll nodes yet.
         """
         check_authority_known(self._replica)
         is_node_listed = partial(self._enrollment_index().is_listed, self._own_domain)
@@ -210,8 +214,8 @@ class TpmEnrollments(ServicePart):
             is_node_listed,
             self._is_other_agent_active,
         )
-        verdict = TpmAdmission(facts, context, applicant, now_ms).decide()
-        record = verdict.record
+        decision = TpmAdmission(facts, context, applicant, now_ms).decide()
+        record = decision.record
         if record.stage == int(EnrollmentStage.PENDING):
             previous, queue = self._read_stored_record(facts, record), select_queue(record)
             is_already_queued = (
@@ -230,11 +234,12 @@ class TpmEnrollments(ServicePart):
                     f"{record.tpm.endorsement_key} to the list of trusted keys",
                     domain=self._own_domain,
                 )
-        elif not exists(facts, verdict.domain, f"nodes/{record.tpm.node}"):
+        elif not exists(facts, decision.domain, f"nodes/{record.tpm.node}"):
             check_can_create_nodes(self._replica)
-        return verdict
+        return decision
 
     def _is_other_agent_active(self, node: str, after_ms: int, ignored_runs: Sequence[str]) -> bool:
+        """Returns whether an agent process whose run ID is not in `ignored_runs` was seen after `after_ms`."""
         link = self._links.get(node)
         if link is not None:
             last_seen_ms = wall_clock_ms() - (time.monotonic() - link.last_frame_s) * 1000
@@ -279,21 +284,21 @@ class TpmEnrollments(ServicePart):
         self, proposal: Proposal, applicant: TpmApplicant, claim: ParsedTpmClaim
     ) -> Record:
         """Writes an enrollment in a single commit. Repeats the decision first, because the state may have changed."""
-        verdict = self._decide(proposal, applicant, proposal.wall_ms)
-        record, domain, key = verdict.record, self._own_domain, claim.tls_key.p256_key
+        decision = self._decide(proposal, applicant, proposal.wall_ms)
+        record, domain, key = decision.record, self._own_domain, claim.tls_key.p256_key
         self._check_rate(record)
         if self._needs_certificate(record):
             record.certificate = to_der(self._issuer.issue(key, Kind.NODE, record.tpm.node))
             record.key_hash = public_key_hash(key)
         self._rate_limiter.record(record.tpm.endorsement_key, time.monotonic())
         principal = f"tpm:{record.tpm.endorsement_key[:16]}"
-        if verdict.token is not None and applicant.token is not None:
+        if decision.token is not None and applicant.token is not None:
             proposal.write(
-                domain, applicant.token.subject, JOIN_TOKEN, verdict.token, principal=principal
+                domain, applicant.token.subject, JOIN_TOKEN, decision.token, principal=principal
             )
-        if verdict.binding is not None:
+        if decision.binding is not None:
             context = WriteContext(proposal, principal, False)
-            _draft_binding(context, verdict, verdict.binding, applicant)
+            _write_tpm_binding(context, decision, decision.binding, applicant)
         if record != self._read_stored_record(proposal, record):
             subject = tpm_enrollment_subject(record.tpm.endorsement_key)
             proposal.write(domain, subject, ENROLLMENT, record, principal=principal)
@@ -328,17 +333,21 @@ class TpmEnrollments(ServicePart):
         )
 
 
-def _draft_binding(
+def _write_tpm_binding(
     context: WriteContext,
-    verdict: TpmAdmissionDecision,
+    decision: TpmAdmissionDecision,
     binding: tpm_pb2.TpmBinding,
     applicant: TpmApplicant,
 ) -> None:
     """Binds the TPM keys to a node. Creates the node if needed, or unpins its agent key if the disk has changed."""
-    proposal, domain, subject = context.proposal, verdict.domain, f"nodes/{verdict.record.tpm.node}"
+    proposal, domain, subject = (
+        context.proposal,
+        decision.domain,
+        f"nodes/{decision.record.tpm.node}",
+    )
     if not exists(proposal, domain, subject):
         draft_enrolled_node(
-            proposal, context.principal, domain, verdict.record.tpm.node, verdict.node_spec
+            proposal, context.principal, domain, decision.record.tpm.node, decision.node_spec
         )
     elif not applicant.has_disk_key:
         draft_key_release(
@@ -346,7 +355,7 @@ def _draft_binding(
         )
     context.write(domain, subject, TPM_BINDING, binding)
     entry = _build_audit_record(
-        verdict.record,
+        decision.record,
         "node.tpm_bound",
         resource_name(domain, subject),
         context.principal,

@@ -128,8 +128,8 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         facts = await all_records_at(self._replica, domains, time_ms)
         freshness = freshness_at(self._replica, facts, time_ms)
         nodes = await self._apply_node_filter(request, domains, can_view)
-        reads = GraphReader(facts, load_declared_edges(facts), freshness, can_view, nodes=nodes)
-        return reads.get_graph(request)
+        reader = GraphReader(facts, load_declared_edges(facts), freshness, can_view, nodes=nodes)
+        return reader.get_graph(request)
 
     async def get_grouped_graph(
         self, request: graph_pb2.GetGroupedGraphRequest, caller: Caller
@@ -142,11 +142,11 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
             facts = await all_records_at(replica, domains, parse_as_of_time_ms(request))
             nodes = await select_nodes(replica, request, domains)
             freshness = freshness_at(replica, facts, parse_as_of_time_ms(request))
-            reads, pending = GraphReader(facts, load_declared_edges(facts), freshness, can_view), 0
+            reader, pending = GraphReader(facts, load_declared_edges(facts), freshness, can_view), 0
         else:
             nodes = await select_nodes(replica, request, domains)
-            reads, pending = self._create_reader(can_view), replica.nodes.freshness().pending
-        graph = GroupedGraph(reads, nodes, domains)
+            reader, pending = self._create_reader(can_view), replica.nodes.freshness().pending
+        graph = GroupedGraph(reader, nodes, domains)
         add_impacts(graph, request.failing_vertex)
         graph.reply.pending_node_count = pending
         return graph.reply
@@ -155,10 +155,10 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         self, request: graph_pb2.WatchGraphRequest, caller: Caller
     ) -> AsyncIterator[graph_pb2.WatchGraphResponse]:
         """Streams the subgraph around a vertex, followed by its changes."""
-        reads = partial(
+        create_reader = partial(
             self._create_filtered_reader, request, self._replica.authorizer.visibility_for(caller)
         )
-        async for response in GraphWatch(reads, self._change_marker, request).stream(
+        async for response in GraphWatch(create_reader, self._change_marker, request).stream(
             request.resume_token
         ):
             yield response
@@ -201,7 +201,7 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
         )
 
     def _vertex_domain(self, vertex: str) -> str:
-        """Returns a vertex's current or last domain, defaulting to this controller's. A domain maps to itself."""
+        """Returns the domain that contains or last contained a vertex. For a domain vertex, returns that domain."""
         collection, _, vertex_id = vertex.partition("/")
         if collection == NODES:
             home = find_node_home(self._state, vertex)
@@ -212,17 +212,17 @@ class GraphService(ResourceMethods[graph_pb2.Relationship]):
 
     def _change_marker(self) -> Hashable:
         """Returns a value that changes on every commit and whenever a sync session changes state."""
-        sessions = frozenset((view.controller, view.phase) for view in self._peers())
+        sessions = frozenset((peer.controller, peer.phase) for peer in self._peers())
         return self._replica.state.next_offset, sessions, self._lagging_peers()
 
     def _lagging_peers(self) -> frozenset[str]:
         return frozenset(
-            view.controller
-            for view in self._peers()
-            if view.phase is SyncPhase.SYNCING
-            and view.next_sync_ms is None  # Lag is expected between scheduled syncs.
-            and view.debt is not None
-            and view.debt.behind_ms >= CATCHING_UP_AFTER_MS
+            peer.controller
+            for peer in self._peers()
+            if peer.phase is SyncPhase.SYNCING
+            and peer.next_sync_ms is None  # Lag is expected between scheduled syncs.
+            and peer.debt is not None
+            and peer.debt.behind_ms >= CATCHING_UP_AFTER_MS
         )
 
 

@@ -61,9 +61,9 @@ _GROUPINGS = [Grouping(column) for column in NodeGroupKey._fields]
 class GroupedGraph:
     """Builds the grouped graph of the selected nodes in `reply`. `domains` must list parents before children."""
 
-    def __init__(self, reads: GraphReader, nodes: NodeSelection, domains: Sequence[str]) -> None:
-        self.topology = reads.topology
-        self._reads, self._nodes = reads, nodes
+    def __init__(self, reader: GraphReader, nodes: NodeSelection, domains: Sequence[str]) -> None:
+        self.topology = reader.topology
+        self._reads, self._nodes = reader, nodes
         self._budget = PageBudget()
         self.reply = graph_pb2.GetGroupedGraphResponse(
             as_of_time=nodes.freshness.oldest_as_of(domains)
@@ -94,20 +94,23 @@ class GroupedGraph:
         self.reply.truncated |= len(first) > MAX_PER_KIND
         return first[:MAX_PER_KIND]
 
-    def resolve_vertex(self, end: str) -> str:
+    def resolve_vertex(self, endpoint: str) -> str:
         """Returns the vertex that represents an edge endpoint: the endpoint itself, its group, or else its domain."""
-        if end in self.vertices or not end.startswith(f"{NODES}/"):
-            return end
+        if endpoint in self.vertices or not endpoint.startswith(f"{NODES}/"):
+            return endpoint
         columns = self._nodes.columns
-        row = columns.ids.find_row(parse_vertex_id(end))
+        row = columns.ids.find_row(parse_vertex_id(endpoint))
         if row is not None and self._nodes.mask[row]:
             group = NodeGroupKey(
-                *(columns.values[c].values[columns.column(c)[row]] for c in NodeGroupKey._fields)
+                *(
+                    columns.values[column].values[columns.column(column)[row]]
+                    for column in NodeGroupKey._fields
+                )
             )
             if group.name in self.vertices:
                 return group.name
-        domain = self.topology.vertex_domain(end)
-        return make_vertex_name(DOMAINS, domain) if domain else end
+        domain = self.topology.vertex_domain(endpoint)
+        return make_vertex_name(DOMAINS, domain) if domain else endpoint
 
     def _add_domains(self, domains: Sequence[str]) -> None:
         for domain in domains:
@@ -124,6 +127,7 @@ class GroupedGraph:
                 self._add_vertex(make_vertex_name(CONTROLLERS, controller))
 
     def _add_with_uplink(self, vertex: str) -> None:
+        """Adds a relay or controller vertex, and the control edge to its upstream vertex."""
         self._add_vertex(vertex)
         for edge in self.topology.outgoing(vertex, (EdgeType.CONTROL,)):
             if not edge.relationship and vertex not in self.uplinks:
@@ -131,6 +135,7 @@ class GroupedGraph:
                 self._count_edge(edge, edge)
 
     def _add_groups(self, rows: Any) -> None:
+        """Adds a vertex for each node group, and an edge to the group's relay or controller."""
         groups = self.truncate(self._count_groups(rows))
         relayed_domains = {group.domain for group, _, _ in groups if group.relay}
         for group, modes, failed_count in sorted(groups):
@@ -186,6 +191,7 @@ class GroupedGraph:
             yield group, modes, failed_count
 
     def _incident_edges(self, domains: Sequence[str]) -> Iterator[Edge]:
+        """Yields the user-declared edges that touch the given domains or the selected nodes."""
         declared, columns = self.topology.declared, self._nodes.columns
         ids = [
             parse_vertex_id(name) for name in declared.vertices() if name.startswith(f"{NODES}/")
@@ -198,10 +204,12 @@ class GroupedGraph:
             yield from (edge for edge in declared.into(vertex) if edge.start not in included)
 
     def _count_edge(self, aggregate: Edge, edge: Edge) -> None:
+        """Counts the health of `edge` towards the aggregated edge that represents it."""
         if condition := self._reads.evaluator.evaluate(edge):
             self._edges[aggregate][condition] += 1
 
     def _add_edge(self, edge: Edge, conditions: Counter[HealthCondition]) -> None:
+        """Adds an aggregated edge with its health counts to the response, if it fits."""
         message = graph_pb2.Edge(to=edge.end, type=graph_pb2.EdgeType.Name(edge.type))
         setattr(message, "from", edge.start)
         message.declared = bool(edge.relationship)
@@ -237,6 +245,7 @@ class GroupedGraph:
         return fits
 
     def _try_reserve(self, message: graph_pb2.Vertex | graph_pb2.Edge) -> bool:
+        """Reserves response space for a message. Returns False and marks the response as truncated if it is full."""
         fits = self._budget.try_add(message)
         self.reply.truncated |= not fits
         return fits

@@ -21,12 +21,14 @@ def add_impacts(graph: GroupedGraph, vertex: str) -> None:
     """Adds the impact of a failure of `vertex` to the graph's response."""
     if vertex not in graph.vertices:
         return
-    sizes = Counter({name: message.group.node_count for name, message in graph.vertices.items()})
-    ends = {
+    group_sizes = Counter(
+        {name: message.group.node_count for name, message in graph.vertices.items()}
+    )
+    vertex_by_endpoint = {
         end: graph.resolve_vertex(end) for edge in graph.declared for end in (edge.start, edge.end)
     }
-    group_by_node = {end: group for end, group in ends.items() if sizes[group]}
-    sizes.subtract(group_by_node.values())
+    group_by_node = {end: group for end, group in vertex_by_endpoint.items() if group_sizes[group]}
+    group_sizes.subtract(group_by_node.values())
     uplinks = graph.uplinks | {node: graph.uplinks[group] for node, group in group_by_node.items()}
     failing = graph.topology.failure_group(vertex)
     failing |= {
@@ -38,11 +40,11 @@ def add_impacts(graph: GroupedGraph, vertex: str) -> None:
     affected = list(_propagate_failure(graph, failing, uplinks))
     impacted = failing | {dependent.vertex for _, dependent in affected}
     impacts: dict[tuple[str, EdgeType], graph_pb2.GroupedImpact] = {}
-    for type_, dependent in affected:
+    for edge_type, dependent in affected:
         name = graph.resolve_vertex(dependent.vertex)
-        empty = graph_pb2.GroupedImpact(vertex=name, edge_type=graph_pb2.EdgeType.Name(type_))
-        impact = impacts.setdefault((name, type_), empty)
-        count = 1 if dependent.vertex.startswith(f"{NODES}/") else sizes[name]
+        empty = graph_pb2.GroupedImpact(vertex=name, edge_type=graph_pb2.EdgeType.Name(edge_type))
+        impact = impacts.setdefault((name, edge_type), empty)
+        count = 1 if dependent.vertex.startswith(f"{NODES}/") else group_sizes[name]
         impact.node_count += count
         if dependent.lost:
             impact.lost_node_count += count

@@ -167,18 +167,23 @@ class EdgeEvaluator:
         is_downstream = get_authority_table(self.facts).is_within(
             parent_domain, self.freshness.own_domain
         )
-        near, far = (parent, child) if is_downstream else (child, parent)
-        if near != local_controller:
+        reporter, peer = (parent, child) if is_downstream else (child, parent)
+        if reporter != local_controller:
             unreachable = self._unreachable_condition(
-                f"{CONTROLLERS}/{near}", parent_domain if is_downstream else domain
+                f"{CONTROLLERS}/{reporter}", parent_domain if is_downstream else domain
             )
             if unreachable is not None:
                 return unreachable
-        since_ms = self.freshness.link_down_since_ms(Hop(near, far, domain))
-        if since_ms is not None and self.freshness.link_schedule(Hop(near, far, domain)) is None:
-            return HealthCondition(HealthState.DOWN, f"{near} is disconnected from {far}", since_ms)
-        if near == local_controller and far in self.catching_up:
-            return HealthCondition(HealthState.DEGRADED, f"sync with {far} is lagging")
+        since_ms = self.freshness.link_down_since_ms(Hop(reporter, peer, domain))
+        if (
+            since_ms is not None
+            and self.freshness.link_schedule(Hop(reporter, peer, domain)) is None
+        ):
+            return HealthCondition(
+                HealthState.DOWN, f"{reporter} is disconnected from {peer}", since_ms
+            )
+        if reporter == local_controller and peer in self.catching_up:
+            return HealthCondition(HealthState.DEGRADED, f"sync with {peer} is lagging")
         return HEALTHY
 
     def _unreachable_condition(self, vertex: str, domain: str) -> HealthCondition | None:
@@ -206,7 +211,9 @@ class EdgeEvaluator:
 def worse_condition(first: HealthCondition, second: HealthCondition) -> HealthCondition:
     """Returns the worse of two conditions. If both are unknown, the earlier `since_ms` is used."""
     if first.health is second.health is HealthState.UNKNOWN:
-        times = [c.since_ms for c in (first, second) if c.since_ms is not None]
+        times = [
+            candidate.since_ms for candidate in (first, second) if candidate.since_ms is not None
+        ]
         return HealthCondition(HealthState.UNKNOWN, first.reason, min(times, default=None))
     return max(first, second, key=lambda condition: _RANK[condition.health])
 

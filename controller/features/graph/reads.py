@@ -88,15 +88,15 @@ class GraphReader:
     def get_graph(self, request: Any) -> graph_pb2.GetGraphResponse:
         """Implements `GraphService.GetGraph`."""
         page = parse_page(request)
-        first = _page_offset(page)
+        start = _page_offset(page)
         neighborhood, truncated = self._neighborhood(request)
         reply = graph_pb2.GetGraphResponse(truncated=truncated)
         budget = PageBudget()
-        end = first
+        end = start
         for vertex, distance, edges in islice(
             zip(neighborhood.vertices, neighborhood.distances, neighborhood.edges, strict=True),
-            first,
-            first + page.size,
+            start,
+            start + page.size,
         ):
             part = graph_pb2.GetGraphResponse()
             self.fill_vertex(part.vertices.add(distance=distance), vertex)
@@ -108,7 +108,7 @@ class GraphReader:
             end += 1
         if end < len(neighborhood.vertices):
             reply.next_page_token = page.token(str(end))
-        self._fill_as_of(reply, neighborhood.vertices[first:end])
+        self._fill_as_of(reply, neighborhood.vertices[start:end])
         return reply
 
     def snapshot(self, request: Any, max_vertices: int, max_edges: int) -> GraphSnapshot:
@@ -145,34 +145,38 @@ class GraphReader:
             return len(kinds) == len(VertexKind) or topology.vertex_kind(vertex) in kinds
 
         neighborhood = find_neighborhood(
-            root, lambda v: topology.edges(v, types, direction), depth, is_included, limit
+            root,
+            lambda current: topology.edges(current, types, direction),
+            depth,
+            is_included,
+            limit,
         )
         return neighborhood, neighborhood.truncated or topology.truncated
 
     def get_impact(self, request: Any) -> graph_pb2.GetImpactResponse:
         """Implements `GraphService.GetImpact`."""
         page = parse_page(request)
-        first = _page_offset(page)
+        start = _page_offset(page)
         self._require_vertex(request.vertex, "vertex")
         depth = _parse_limit(request.depth, MAX_DEPTH, MAX_DEPTH, "depth")
         types = _parse_edge_types(request.edge_types, DEPENDENCY_TYPES, DEPENDENCY_TYPES)
         failing = self.topology.failure_group(request.vertex)
         impacts: list[tuple[EdgeType, AffectedVertex]] = []
         truncated = False
-        for type_ in types:
+        for edge_type in types:
             affected, hit_limit = self._find_affected(
-                failing, type_, depth, MAX_VERTICES - len(impacts)
+                failing, edge_type, depth, MAX_VERTICES - len(impacts)
             )
             truncated = truncated or hit_limit
-            impacts += [(type_, dependent) for dependent in affected]
+            impacts += [(edge_type, dependent) for dependent in affected]
         impacted = {dependent.vertex for _, dependent in impacts} | failing
-        end = first + page.size
+        end = start + page.size
         reply = graph_pb2.GetImpactResponse(truncated=truncated or self.topology.truncated)
-        page_impacts = impacts[first:end]
-        for type_, dependent in page_impacts:
+        page_impacts = impacts[start:end]
+        for edge_type, dependent in page_impacts:
             reply.impacts.add(
                 vertex=dependent.vertex,
-                edge_type=graph_pb2.EdgeType.Name(type_),
+                edge_type=graph_pb2.EdgeType.Name(edge_type),
                 distance=dependent.distance,
                 via=dependent.via,
                 lost=dependent.lost,
@@ -200,7 +204,7 @@ class GraphReader:
         types = _parse_edge_types(request.edge_types, DEFAULT_PATH_TYPES)
         direction = _parse_direction(request.direction)
         found_paths, hit_limit = paths_between(
-            start, end, lambda v: self.topology.edges(v, types, direction), depth, limit
+            start, end, lambda vertex: self.topology.edges(vertex, types, direction), depth, limit
         )
         reply = graph_pb2.FindPathsResponse(truncated=hit_limit or self.topology.truncated)
         for edges in found_paths:
@@ -210,13 +214,13 @@ class GraphReader:
         return reply
 
     def _find_affected(
-        self, failing: set[str], type_: EdgeType, depth: int, limit: int
+        self, failing: set[str], edge_type: EdgeType, depth: int, limit: int
     ) -> tuple[list[AffectedVertex], bool]:
         topology = self.topology
         return find_affected(
             failing,
-            lambda v: topology.incoming(v, (type_,)),
-            lambda v: topology.outgoing(v, (type_,)),
+            lambda vertex: topology.incoming(vertex, (edge_type,)),
+            lambda vertex: topology.outgoing(vertex, (edge_type,)),
             propagates_failure,
             depth,
             limit,
@@ -286,6 +290,7 @@ class GraphReader:
             fill_health(message.health, condition)
 
     def _fill_as_of(self, reply: Any, vertices: Iterable[str]) -> None:
+        """Sets `as_of_time` to the time of the least recently synced domain among the vertices."""
         topology = self.topology
         domains = {
             parse_vertex_id(vertex)

@@ -214,7 +214,9 @@ class FleetTopology:
                 yield node_at
 
     def _child_domains(self, domain: str) -> list[str]:
-        return sorted(d for d in self._children.get(domain, ()) if is_known_domain(self._facts, d))
+        return sorted(
+            child for child in self._children.get(domain, ()) if is_known_domain(self._facts, child)
+        )
 
     def last_relay(self, node_at: NodeAt) -> str:
         """Returns the ID of the relay through which a node last connected, or an empty string if there was none."""

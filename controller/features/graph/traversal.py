@@ -156,7 +156,7 @@ def find_affected(
     """
     distance = dict.fromkeys(failing, 0)
     via: dict[str, str] = {}
-    order: list[str] = []
+    affected_vertices: list[str] = []
     truncated = False
     layer = sorted(failing)
     for step in range(1, depth + 1):
@@ -170,7 +170,7 @@ def find_affected(
                     continue
                 if start in next_layer:
                     next_layer[start] = min(next_layer[start], vertex)
-                elif len(order) + len(next_layer) < limit:
+                elif len(affected_vertices) + len(next_layer) < limit:
                     next_layer[start] = vertex
                 else:
                     truncated = True
@@ -178,26 +178,27 @@ def find_affected(
         for start in layer:
             distance[start] = step
             via[start] = next_layer[start]
-        order.extend(layer)
+        affected_vertices.extend(layer)
         if not layer:
             break
-    remaining = _count_working_edges(failing, order, outgoing, propagates)
+    remaining = _count_working_edges(failing, affected_vertices, outgoing, propagates)
     affected = [
-        AffectedVertex(v, distance[v], via[v], remaining[v] == 0, remaining[v]) for v in order
+        AffectedVertex(name, distance[name], via[name], remaining[name] == 0, remaining[name])
+        for name in affected_vertices
     ]
     return affected, truncated
 
 
 def _count_working_edges(
     failing: Collection[str],
-    order: list[str],
+    affected_vertices: list[str],
     outgoing: Callable[[str], Iterable[Edge]],
     propagates: Callable[[str], bool],
 ) -> dict[str, int]:
     """Returns each affected vertex's number of working edges after all failures have propagated."""
     remaining: dict[str, int] = {}
     dependents: dict[str, list[str]] = {}
-    for vertex in order:
+    for vertex in affected_vertices:
         ends = [edge.end for edge in outgoing(vertex)]
         remaining[vertex] = len(ends)
         for end in ends:

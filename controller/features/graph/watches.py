@@ -31,16 +31,16 @@ IDLE_POLL_INTERVAL_S = 5.0
 
 
 class GraphWatch:
-    """A single watch stream. `reads` creates a fresh reader, and `marker` returns a new value after any change."""
+    """A single graph watch stream. `change_marker` returns a new value after any change."""
 
     def __init__(
         self,
-        reads: Callable[[], Awaitable[GraphReader]],
-        marker: Callable[[], Hashable],
+        create_reader: Callable[[], Awaitable[GraphReader]],
+        change_marker: Callable[[], Hashable],
         request: Any,
     ) -> None:
-        self._reads = reads
-        self._change_marker = marker
+        self._reads = create_reader
+        self._change_marker = change_marker
         self._request = request
         self._query = query_digest(request)
 

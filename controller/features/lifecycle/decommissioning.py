@@ -60,16 +60,16 @@ class DecommissionReconciler(Reconciler[str]):
     needs_recovery = True
 
     def enqueue_initial(self) -> None:
-        """See `Reconciler.begin`."""
+        """Queues a scan of all nodes."""
         self.queue.add(_ALL_NODES)
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """See `Reconciler.note`."""
+        """Queues the nodes whose lifecycle state a commit changed."""
         for key in applied.keys_for(LIFECYCLE):
             self.queue.add(key.subject)
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Advances one node's decommissioning, or queues all decommissioning nodes if `key` is `_ALL_NODES`."""
         if key == _ALL_NODES:
             columns = self.replica.nodes.columns
             phase = lifecycle_pb2.LIFECYCLE_PHASE_DECOMMISSIONING
@@ -110,6 +110,7 @@ class DecommissionReconciler(Reconciler[str]):
     def _plan_node_step(
         self, facts: Facts, key: Key, step: lifecycle_pb2.DecommissionStep
     ) -> _DecommissionAction | None:
+        """Plans a step that runs on the node: sends its command, or completes it once the command has succeeded."""
         node = key.subject.partition("/")[2]
         start_ms = decommission_start_ms(
             self.replica.histories.get_transitions(key.subject, LIFECYCLE)
@@ -125,6 +126,7 @@ class DecommissionReconciler(Reconciler[str]):
         return _DecommissionAction(key, None, step, extract_evidence(delivery)) if is_done else None
 
     def _advance(self, proposal: Proposal, subject: str) -> None:
+        """Performs the next decommissioning step, and retires the node after the last step."""
         action = self._plan_action(proposal, subject)
         if action is None:
             return

@@ -36,14 +36,14 @@ class MaintenanceExpiry(Reconciler[Key]):
             yield Key(domain, subject, LIFECYCLE) if can_expire else None
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """See `Reconciler.note`."""
+        """Queues the nodes whose lifecycle state changed, and rescans all nodes if authority changed."""
         if applied.authority_changed:
             self.enqueue_initial()
         for key in applied.keys_for(LIFECYCLE):
             self.queue.add(key)
 
     async def reconcile(self, key: Key) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Ends a node's maintenance if it has expired, or returns the seconds until the next check."""
         lifecycle = self._read_lifecycle(StateScan(self.state), key)
         if lifecycle is None or not lifecycle.HasField("expire_time"):
             return None
@@ -65,8 +65,9 @@ class MaintenanceExpiry(Reconciler[Key]):
             self.audit(proposal, key.domain, record)
 
     def _read_lifecycle(self, facts: Facts, key: Key) -> lifecycle_pb2.LifecycleState | None:
-        """Returns a node's lifecycle state, or None if the node was deleted or moved, or has another
-        master-of-record.
+        """Returns a node's lifecycle state.
+
+        Returns None if the node was deleted or moved, or if this controller is not its master-of-record.
         """
         home = find_node_home(facts, key.subject) if self.has_authority(key.domain) else None
         if home is None or home.domain != key.domain or not exists(facts, *key[:2]):

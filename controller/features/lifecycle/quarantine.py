@@ -111,12 +111,12 @@ class QuarantineReconciler(Reconciler[str]):
         self.queue.add(_ALL_NODES)
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """See `Reconciler.note`."""
+        """Invalidates the cached quarantine rules if a domain spec or authority record changed."""
         if applied.authority_changed or applied.keys_for(DOMAIN_SPEC):
             self._rules = None
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Quarantines one node if necessary, or scans all nodes if `key` is `_ALL_NODES`."""
         if key == _ALL_NODES:
             self._requeue_all()
             return POLL_INTERVAL_S
@@ -124,6 +124,7 @@ class QuarantineReconciler(Reconciler[str]):
         return partial(self._quarantine, subject=key) if is_due else None
 
     def _requeue_all(self) -> None:
+        """Queues the nodes that have violated a quarantine rule for longer than its grace period."""
         if self._rules is None:
             domains = filter(self.has_authority, self.state.authority.records)
             domain_rules = (
@@ -158,9 +159,7 @@ class QuarantineReconciler(Reconciler[str]):
         self.audit(proposal, key.domain, record)
 
     def _plan_quarantine(self, facts: Facts, subject: str) -> tuple[Key, TransitionRequest] | None:
-        """Returns a node's lifecycle key and quarantine transition, or None if its current state does not warrant
-        quarantine.
-        """
+        """Returns a node's lifecycle key and quarantine transition, or None if it should not be quarantined."""
         location, breach = find_node(facts, subject), self._overdue_breaches.get(subject)
         if location is None or breach is None or not self.has_authority(location.home.domain):
             return None

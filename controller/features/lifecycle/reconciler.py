@@ -52,8 +52,9 @@ class _TransitionTimer(NamedTuple):
 
 
 class LifecycleReconciler(Reconciler[str]):
-    """Reconciles node lifecycles in the domains for which this controller is master-of-record. Keys are
-    "nodes/{id}".
+    """Reconciles node lifecycles in the domains for which this controller is master-of-record.
+
+    Queue keys have the form "nodes/{id}".
     """
 
     #: Batches transitions, so that powering on a whole rack takes only a few commits.
@@ -77,7 +78,7 @@ class LifecycleReconciler(Reconciler[str]):
         self._refresh_domains()
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """See `Reconciler.note`."""
+        """Queues the nodes whose lifecycle, connectivity or report changed in a way that may trigger a transition."""
         if applied.authority_changed:
             self._refresh_domains()
         self.queue.add_all(
@@ -89,9 +90,7 @@ class LifecycleReconciler(Reconciler[str]):
         )
 
     def _needs_evaluation(self, domain: str, subject: str) -> bool:
-        """Returns whether a node needs to be evaluated. This skips most reports, which come from healthy,
-        active nodes.
-        """
+        """Returns whether a node needs to be evaluated. Healthy, active nodes are skipped."""
         report = self.state.winner(Key(domain, subject, ACTUAL_STATE))
         if report is None or subject in self._timers:
             return True
@@ -99,8 +98,9 @@ class LifecycleReconciler(Reconciler[str]):
         return lifecycle is None or not is_stable(lifecycle, report.unchecked_body())
 
     def _refresh_domains(self) -> None:
-        """Queues the nodes of newly acquired domains. Starts over if a domain was lost, because its timers are
-        invalid.
+        """Queues the nodes of the domains for which this controller has become master-of-record.
+
+        If the controller has lost authority over any domain, resets all timers and rescans.
         """
         domains = frozenset(filter(self.has_authority, self.state.authority.records))
         if self._domains - domains:
@@ -115,7 +115,7 @@ class LifecycleReconciler(Reconciler[str]):
             yield subject if may_have_flags(self.state, domain, subject, MAY_TRANSITION) else None
 
     async def reconcile(self, key: str) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Applies a node's due lifecycle transitions, or returns the seconds until the next check."""
         transitions = self._due_transitions(StateScan(self.state), key)
         return (
             partial(self._apply_transitions, subject=key)
@@ -165,8 +165,9 @@ class LifecycleReconciler(Reconciler[str]):
         )
 
     def _find_managed_domain(self, facts: Facts, subject: str) -> str | None:
-        """Returns the node's domain, or None if it has another master-of-record or the node's lifecycle has a
-        conflict.
+        """Returns the node's domain if this controller may change the node's lifecycle, and otherwise None.
+
+        This controller must be master-of-record, and the lifecycle state must have no open conflict.
         """
         home = find_node_home(facts, subject)
         if home is None or home.domain not in self._domains:

@@ -140,9 +140,7 @@ class GaugeCollector:
                     yield catalogue.SYNC_BACKLOG, count, peer.controller, kind
 
     def _node_gauges(self) -> Iterator[GaugeValue]:
-        """Yields node counts from the read model's running totals. The cost grows with the number of domains, not
-        nodes.
-        """
+        """Yields node counts from the read model's per-domain totals, without scanning the nodes."""
         columns, freshness = self._replica.nodes.columns, current_freshness(self._replica)
         for domain in self._replica.state.authority.records:
             scope = ScopeSums(columns, [domain], freshness)

@@ -10,7 +10,7 @@ from controller.auth.client_identity import published_cas
 from controller.auth.methods import method_for_request
 from controller.auth.roles import Role
 from controller.features.moves.blockers import (
-    MAX_LISTED,
+    MAX_LISTED_IDS,
     find_move_blockers,
     find_rotation_blockers,
     find_stranded_nodes,
@@ -68,11 +68,11 @@ class MoveService(ServicePart):
         check_id(controller_id_for_domain(move.successor), "successor")
         check_text(request.reason, "reason")
         previous_move = self._find_latest_move(move.source, caller)
-        is_repeat = previous_move and (previous_move.parent, previous_move.successor) == (
+        is_retry = previous_move and (previous_move.parent, previous_move.successor) == (
             move.parent,
             move.successor,
         )
-        if previous_move and is_repeat and self._has_effect(previous_move):
+        if previous_move and is_retry and self._has_effect(previous_move):
             self._require_admin(request, caller, previous_move.ancestor)
             return move_pb2.StartMoveResponse(move=build_move_message(self._state, previous_move))
         move.ancestor = self._find_common_ancestor(move, caller)
@@ -120,20 +120,21 @@ class MoveService(ServicePart):
         move = self._require_move(request.domain, caller)
         message = build_move_message(self._state, move)
         if MovePhase(move.phase) == MovePhase.DONE:
-            absent_ids = await scan_nodes(
+            unmigrated_ids = await scan_nodes(
                 self._state,
                 move.successor,
                 lambda scan, subjects: find_unmigrated_nodes(scan, move, subjects),
             )
-            message.absent_node_count = len(absent_ids)
-            message.absent_nodes.extend(sorted(absent_ids)[:MAX_LISTED])
+            message.absent_node_count = len(unmigrated_ids)
+            message.absent_nodes.extend(sorted(unmigrated_ids)[:MAX_LISTED_IDS])
         return move_pb2.GetMoveResponse(move=message)
 
     async def cancel_move(
         self, request: move_pb2.CancelMoveRequest, caller: Caller
     ) -> move_pb2.CancelMoveResponse:
-        """Cancels a move. Raises `WrongState` if the successor already exists, or if another controller is the
-        coordinator.
+        """Cancels a domain move.
+
+        Raises `WrongState` if the successor domain already exists, or if another controller is the coordinator.
         """
 
         def cancel(proposal: Proposal, move: DomainMove) -> None:
@@ -195,16 +196,14 @@ class MoveService(ServicePart):
         )
 
     def _has_effect(self, move: DomainMove) -> bool:
-        """Returns whether a move is neither cancelled nor merely an unverified claim by a downstream controller."""
+        """Returns whether a move is verified and not cancelled. A downstream controller's claim alone is unverified."""
         is_verified = is_trusted_move(self._state, move) or self._state.authority.path_of(
             move.successor
         )
         return bool(is_verified) and MovePhase(move.phase) != MovePhase.CANCELLED
 
     def _require_admin(self, request: Any, caller: Caller, ancestor: str) -> None:
-        """Raises `AccessDenied` unless the caller administers the common ancestor, because a move affects both
-        parents.
-        """
+        """Raises `AccessDenied` unless the caller administers the common ancestor of the old and new parents."""
         self._replica.authorizer.require(
             Role.DOMAIN_ADMIN, method_for_request(request), caller, ancestor
         )
@@ -241,8 +240,9 @@ class MoveService(ServicePart):
         return move
 
     def _find_common_ancestor(self, move: DomainMove, caller: Caller) -> str:
-        """Validates a move, and returns the lowest common ancestor of both parents. Raises `NotFound` or
-        `InvalidField`.
+        """Validates a move, and returns the lowest common ancestor of the old and new parents.
+
+        Raises `NotFound` or `InvalidField` if the move is invalid.
         """
         table, is_visible = self._state.authority, self._replica.authorizer.visibility_for(caller)
         for domain in (move.source, move.parent):
@@ -276,8 +276,8 @@ class MoveService(ServicePart):
                 other.source,
                 other.successor,
             }
-            is_open = MovePhase(other.phase) in OPEN_PHASES and other.domain != other.parent
-            is_conflicting = is_open and (shared_domains or other.parent == move.source)
+            is_in_progress = MovePhase(other.phase) in OPEN_PHASES and other.domain != other.parent
+            is_conflicting = is_in_progress and (shared_domains or other.parent == move.source)
             if is_conflicting and is_trusted_move(self._state, other):
                 raise WrongState(
                     f"{other.source} is already being moved under {other.parent} as "
@@ -290,6 +290,7 @@ class MoveService(ServicePart):
     def _find_blockers(
         self, move: DomainMove, changes: list[NodeChange], stranded_nodes: list[str], now_ms: int
     ) -> Iterator[str]:
+        """Yields the reasons why a domain move cannot start."""
         state, freshness = self._state, current_freshness(self._replica)
         for domain in (move.source, move.parent):
             if freshness.is_reachable(domain) is False:

@@ -29,7 +29,7 @@ from federation.state.state import FederationState
 from souverix.v1 import move_pb2, rollout_pb2
 
 #: Maximum number of IDs listed in a message. The rest are summarized as a count.
-MAX_LISTED = 5
+MAX_LISTED_IDS = 5
 
 _REVOKED_STAGES = (LifecycleStage.DECOMMISSIONING_EMERGENCY, LifecycleStage.RETIRED)
 
@@ -59,7 +59,7 @@ def find_move_blockers(
     table = state.authority
     if children := [child for child in table.children_of(source) if is_known_domain(state, child)]:
         yield (
-            f"{source} has child domains {summarize_names(children, MAX_LISTED)} (move them first, or "
+            f"{source} has child domains {summarize_names(children, MAX_LISTED_IDS)} (move them first, or "
             "move their nodes elsewhere and delete them)"
         )
     if table.records[source].next_master:
@@ -67,7 +67,7 @@ def find_move_blockers(
     yield from find_rotation_blockers(state, source)
     for previous_move in moves_in_domain(state, source):
         if previous_move.successor == source and previous_move.open_writers:
-            writers = summarize_names(previous_move.open_writers, MAX_LISTED)
+            writers = summarize_names(previous_move.open_writers, MAX_LISTED_IDS)
             yield (
                 f"{writers} may still write to {source} under its former ID {previous_move.source} (wait for the "
                 "previous move to close, or close it manually)"
@@ -79,7 +79,7 @@ def find_move_blockers(
         )
     if commands := list(_find_unfinished_commands(state, source, now_ms)):
         yield (
-            f"unfinished commands {summarize_names(commands, MAX_LISTED)} would be lost (wait for them, or "
+            f"unfinished commands {summarize_names(commands, MAX_LISTED_IDS)} would be lost (wait for them, or "
             "cancel them)"
         )
     if rollouts := sorted(
@@ -89,7 +89,7 @@ def find_move_blockers(
         }
     ):
         yield (
-            f"unfinished rollouts {summarize_names(rollouts, MAX_LISTED)} would be lost (wait for them, or "
+            f"unfinished rollouts {summarize_names(rollouts, MAX_LISTED_IDS)} would be lost (wait for them, or "
             "abort them)"
         )
 
@@ -102,8 +102,8 @@ def find_incoming_move_blockers(state: FederationState, domain: str) -> Iterator
     """
     for move in moves_in_domain(state, domain):
         is_accepted = move.parent == domain and read_reply(state, move, domain).HasField("offer")
-        is_open = move.phase != move_pb2.MOVE_PHASE_CANCELLED
-        if is_accepted and is_open and state.authority.path_of(move.successor) is None:
+        is_active = move.phase != move_pb2.MOVE_PHASE_CANCELLED
+        if is_accepted and is_active and state.authority.path_of(move.successor) is None:
             yield (
                 f"{move.source} is being moved under {domain} (cancel that move at {move.coordinator}, or "
                 "cancel this move)"
@@ -140,7 +140,7 @@ def find_stranded_nodes(facts: Facts, domain: str, subjects: list[str]) -> Itera
 def format_stranded_nodes(nodes: list[str]) -> str:
     """Formats the blocker for the nodes found by `find_stranded_nodes`."""
     return (
-        f"the agents on {summarize_names(nodes, MAX_LISTED)} cannot migrate to the new domain (upgrade "
+        f"the agents on {summarize_names(nodes, MAX_LISTED_IDS)} cannot migrate to the new domain (upgrade "
         "them and configure an enrollment address and a certificate directory, or delete these nodes)"
     )
 
@@ -164,21 +164,21 @@ def _find_unfinished_rollouts(state: FederationState, source: str, ancestor: str
     for run in runs_in(state, source):
         record = run.key_in(run.owner).read(state)
         if not run.is_job:
-            is_open = (
+            is_unfinished = (
                 record is not None
                 and record.state in _ACTIVE_ROLLOUT_STATES
                 and not record.is_stable
             )
         else:
-            states = (
+            unfinished_states = (
                 _ACTIVE_ROLLOUT_STATES
                 if state.authority.is_within(ancestor, run.owner)
                 else _PENDING_JOB_STATES
             )
-            is_open = exists(state, run.owner, run.subject) and (
-                record is None or record.state in states
+            is_unfinished = exists(state, run.owner, run.subject) and (
+                record is None or record.state in unfinished_states
             )
-        if is_open:
+        if is_unfinished:
             yield f"{run.owner}/{run.id}"
 
 

@@ -24,8 +24,9 @@ from souverix.trust.keys import TlsKey
 
 
 def certify_successor(parent_ca: IssuingCa, move: DomainMove, now: datetime) -> list[bytes]:
-    """Issues the successor's CA certificate at the new parent, and returns the DER-encoded chain. Raises
-    `TrustError`.
+    """Issues the CA certificate for a moved domain under its new parent, and returns the DER-encoded chain.
+
+    Raises `TrustError` if the certificate cannot be issued.
     """
     source_certificate = parse_der(move.authority)
     constraints = get_extension(source_certificate, x509.BasicConstraints)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from controller.features.moves.blockers import MAX_LISTED
+from controller.features.moves.blockers import MAX_LISTED_IDS
 from controller.features.moves.node_scan import scan_nodes
 from controller.fleet.assignment.membership import assignment_after_reparenting
 from controller.fleet.domain_rules import find_approval_domain
@@ -50,7 +50,7 @@ class MoveCoordinator(Reconciler[int]):
             self.queue.add_all(key for key, move in self._moves.items() if move.source in domains)
 
     async def reconcile(self, key: int) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Copies a moving domain's remaining nodes, or advances the move to its next phase."""
         move = self._moves.get(key)
         if move is None:
             return None
@@ -72,6 +72,7 @@ class MoveCoordinator(Reconciler[int]):
     def _move_nodes(
         self, proposal: Proposal, move: DomainMove, pending_nodes: Sequence[str]
     ) -> PendingWrite | None:
+        """Copies a batch of nodes to the successor domain. Returns a follow-up write if nodes remain."""
         remaining = move_nodes(
             proposal,
             moves.reload_move(self.state, move),
@@ -92,6 +93,7 @@ class MoveCoordinator(Reconciler[int]):
                 proposal.write(*key, marks, principal=move.principal)
 
     def _advance(self, proposal: Proposal, move: DomainMove) -> None:
+        """Performs the coordinator's next step in a domain move, and records it in the audit log."""
         current_move = moves.reload_move(self.state, move)
         if current_move.phase != move.phase:
             return  # The phase changed after the nodes were scanned.
@@ -103,7 +105,10 @@ class MoveCoordinator(Reconciler[int]):
             record = audit_pb2.AuditRecord(
                 action="move.late_writes_copied",
                 resource=f"domains/{move.successor}",
-                details={"source": move.source, "writers": summarize_names(writers, MAX_LISTED)},
+                details={
+                    "source": move.source,
+                    "writers": summarize_names(writers, MAX_LISTED_IDS),
+                },
             )
             self.audit(proposal, move.ancestor, record)
         if updated_move := moves.coordinate(proposal, move):

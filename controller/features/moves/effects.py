@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from controller.features.moves.blockers import MAX_LISTED, is_placed_in
+from controller.features.moves.blockers import MAX_LISTED_IDS, is_placed_in
 from controller.fleet.desired.effective import (
     PolicyAtRevision,
     effective_state,
@@ -50,9 +50,7 @@ class NodeChange(NamedTuple):
 
 
 def find_policies_released_by_move(state: FederationState, move: DomainMove) -> list[str]:
-    """Returns the unapproved policies ("domain/id") that would be released if the move lifts an approval
-    requirement.
-    """
+    """Returns the unapproved policies ("domain/id") that would roll out if the move lifted the need for approval."""
     retained_domains = [*path_to(state, move.ancestor), move.source]
     former_ancestors = [
         domain for domain in path_to(state, move.source) if domain not in retained_domains
@@ -115,7 +113,7 @@ def describe_effects(
     for node, field, values in changes:
         nodes[f"{field} changes ({values})" if values else f"{field} changes"].append(node)
     for change, ids in sorted(nodes.items()):
-        yield f"{change} for {format_count(len(ids), 'node')}: {summarize_names(sorted(ids), MAX_LISTED)}"
+        yield f"{change} for {format_count(len(ids), 'node')}: {summarize_names(sorted(ids), MAX_LISTED_IDS)}"
     if not nodes:
         yield "the new parent's policies do not change the desired state of any node"
     table = state.authority
@@ -135,12 +133,13 @@ def describe_effects(
 
 
 def _describe_inherited(state: FederationState, domain: str) -> Iterator[str]:
+    """Yields descriptions of the resources and settings that subdomains inherit from `domain`."""
     for collection, label in _INHERITED_COLLECTIONS.items():
         subjects = (
             name for name in state.subjects_of(domain, collection) if exists(state, domain, name)
         )
         if ids := sorted(subject.partition("/")[2] for subject in subjects):
-            yield f"{label} {summarize_names(ids, MAX_LISTED)}"
+            yield f"{label} {summarize_names(ids, MAX_LISTED_IDS)}"
     subject = f"domains/{domain}"
     if SUPPLY_POLICY.read(state, domain, subject) is not None:
         yield "supply policy"

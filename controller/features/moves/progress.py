@@ -72,6 +72,7 @@ def _has_enrolled(facts: Facts, move: DomainMove, node: str) -> bool:
 
 
 def _describe_wait(state: FederationState, move: DomainMove) -> str:
+    """Describes what a domain move is waiting for, as a phrase that follows "waiting for"."""
     match move.phase:
         case MovePhase.ORDERED | MovePhase.OFFERED if (
             move.coordinator == state.controller and not can_declare(state, move)

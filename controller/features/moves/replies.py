@@ -79,7 +79,7 @@ class MoveResponder(Reconciler[tuple[str, int]]):
             self.enqueue_initial()
 
     async def reconcile(self, key: tuple[str, int]) -> ReconcileResult:
-        """See `Reconciler.reconcile`."""
+        """Performs this controller's step in a move's current phase, and replies to the coordinator."""
         move = next(
             (
                 candidate
@@ -92,13 +92,13 @@ class MoveResponder(Reconciler[tuple[str, int]]):
             return partial(moves.report_cutoff, move=move)
         if move is None or move.phase not in self._steps:
             return None
-        role_field, step = self._steps[move.phase]
+        role_field, handler = self._steps[move.phase]
         existing_reply = read_reply(self.state, move, self._domain)
         is_answered = existing_reply.WhichOneof("answer") not in (None, "problem")
         if getattr(move, role_field) != self._domain or is_answered:
             return None
         try:
-            return await step(move)
+            return await handler(move)
         except (WrongState, CaUnavailable, TrustError) as error:
             problem = str(error)[:MAX_TEXT_CHARACTERS]
             # Ignore the details after the colon, which may differ on every attempt.

@@ -54,8 +54,9 @@ class DomainMoved(Exception):
 
 
 class SuccessorSwitch:
-    """Shares each moved domain's blobs with its successor, and stages the switch if this replica's own domain has
-    moved.
+    """Shares each moved domain's blobs with its successor domain.
+
+    If this replica's own domain has moved, also prepares the replica to restart as the successor.
     """
 
     def __init__(self, replica: Replica, issuer: Issuer | None, blobs: BlobStore) -> None:
@@ -85,6 +86,7 @@ class SuccessorSwitch:
                     await changed.wait()
 
     async def _process_moves(self) -> None:
+        """Shares blobs with successor domains. Raises `DomainMoved` if this replica's own domain has moved."""
         state = self._replica.state
         outgoing_move = find_outgoing_move(state, self._replica.config.controller.domain)
         for move in known_moves(state):

@@ -30,10 +30,10 @@ from federation.events.identifiers import Lane, StreamId
 from souverix.v1 import outage_pb2
 
 #: Maximum number of events examined per page. Each event may require a log read.
-MAX_SCANNED = 2_000
+MAX_SCANNED_EVENTS = 2_000
 
 #: Maximum number of names listed in a gap message.
-MAX_LISTED = 5
+MAX_LISTED_NAMES = 5
 
 TRUNCATED_MESSAGE = (
     "earlier outages are not shown: their records were pruned or exceed the read limit"
@@ -79,10 +79,10 @@ class OutageService(ServicePart):
         time_ms = request.time.seconds * 1000 + 999 if request.HasField("time") else NEVER
         time_ms, after = _parse_position(page.after) if page.after else (time_ms, None)
         history, period = await self._find_outage(domain, time_ms)
-        tree, allows = self._state.authority, self._replica.authorizer.allows
+        tree, has_role = self._state.authority, self._replica.authorizer.allows
         ancestors = set(tree.path_of(domain) or ()) - {domain}
         hidden_ancestors = {
-            ancestor for ancestor in ancestors if not allows(Role.OPERATOR, caller, ancestor)
+            ancestor for ancestor in ancestors if not has_role(Role.OPERATOR, caller, ancestor)
         }
         events = {}
         for stream, stream_state in list(self._state.streams.items()):
@@ -90,9 +90,9 @@ class OutageService(ServicePart):
                 stream.domain, domain
             )
             if is_relevant and stream.lane is not Lane.TELEMETRY:
-                far_end, is_end = history.hop.far, history.is_end
+                remote_controller, is_end = history.hop.far, history.is_end
                 events[stream] = find_outage_events(
-                    period, stream, stream_state, far_end, is_end=is_end
+                    period, stream, stream_state, remote_controller, is_end=is_end
                 )
                 await asyncio.sleep(0)
         reply = outage_pb2.ExplainOutageResponse(
@@ -107,7 +107,7 @@ class OutageService(ServicePart):
                 if stream.domain not in ancestors
             }
             await add_consequences(reply, self._state, subtree_events, budget)
-            if history.is_end and allows(Role.VIEWER, caller, history.hop.domain):
+            if history.is_end and has_role(Role.VIEWER, caller, history.hop.domain):
                 backlog = await self._controllers().backlog_for(history.hop.far)
                 reply.consequences.MergeFrom(outage_pb2.OutageConsequences(backlog=backlog))
         decisions = DecisionReader(self._replica, domain, history.hop.domain, events)
@@ -156,15 +156,17 @@ class OutageService(ServicePart):
         hidden_ancestors: set[str],
     ) -> Iterator[str]:
         """Yields the reasons why a report may be incomplete."""
-        near, far, _ = history.hop
+        near_controller, far_controller, _ = history.hop
         # An outage ends only after the far controller's own events have arrived.
-        synced_domains = self._state.authority.domains_represented_by(far) if history.is_end else ()
+        synced_domains = (
+            self._state.authority.domains_represented_by(far_controller) if history.is_end else ()
+        )
         other_domains = {stream.domain for stream in events}.difference(synced_domains)
         disconnected_since = current_freshness(self._replica).unreachable_domains(
             sorted(other_domains)
         )
         if period.end_ms == NEVER:
-            yield f"the outage is ongoing, so changes made at {far} or on its side of the link may be missing"
+            yield f"the outage is ongoing, so changes made at {far_controller} or on its side of the link may be missing"
         elif stale_domains := {
             domain for domain, since_ms in disconnected_since.items() if since_ms < period.end_ms
         }:
@@ -184,7 +186,7 @@ class OutageService(ServicePart):
         if delayed_origins := {
             stream.origin.controller
             for stream, sequences in events.items()
-            if stream.origin.controller not in (near, far)
+            if stream.origin.controller not in (near_controller, far_controller)
             and has_delayed_events(period, self._state.streams[stream], sequences)
         }:
             yield (
@@ -199,7 +201,7 @@ class OutageService(ServicePart):
         if not history.is_end:
             yield (
                 "this report relies on the clocks of other controllers; for an exact report, query "
-                f"{near}, which is an endpoint of the link"
+                f"{near_controller}, which is an endpoint of the link"
             )
 
 
@@ -210,7 +212,7 @@ async def _add_decisions(
     size: int,
     budget: PageBudget,
 ) -> AuditCursor | None:
-    """Fills a page with decisions. Returns the cursor for the next page, or None if this is the last page."""
+    """Fills a page with the changes made during an outage. Returns the next page's cursor, or None at the end."""
     for scanned, cursor in enumerate(decisions.candidates(after)):
         try:
             decision = await decisions.read_at(cursor)
@@ -220,7 +222,7 @@ async def _add_decisions(
             decision = None  # Skip the event, which would also exceed the limit on the next page.
             decisions.reader.missing_count += 1
         is_full = decision and (len(reply.decisions) == size or not budget.try_add(decision))
-        if scanned == MAX_SCANNED or (is_full and scanned):
+        if scanned == MAX_SCANNED_EVENTS or (is_full and scanned):
             return after
         if decision is not None:
             reply.decisions.append(decision)
@@ -230,8 +232,9 @@ async def _add_decisions(
 
 
 def _parse_position(text: str) -> tuple[int, AuditCursor]:
-    """Parses a page position into a time within the outage and the previous page's last event. Raises
-    `InvalidField`.
+    """Parses a page token's position into a time within the outage and the previous page's last event.
+
+    Raises `InvalidField` if the position is malformed.
     """
     try:
         time_ms, lane, rest = text.split("/", 2)
@@ -242,5 +245,5 @@ def _parse_position(text: str) -> tuple[int, AuditCursor]:
 
 
 def _format_names(names: set[str]) -> str:
-    more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
-    return ", ".join(sorted(names)[:MAX_LISTED]) + more
+    more = f" and {len(names) - MAX_LISTED_NAMES} more" if len(names) > MAX_LISTED_NAMES else ""
+    return ", ".join(sorted(names)[:MAX_LISTED_NAMES]) + more

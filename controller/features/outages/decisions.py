@@ -30,20 +30,21 @@ INHERITED_COLLECTIONS = frozenset({"", "policies", "jobs", "bindings", "artifact
 
 
 class DecisionReader:
-    """Reads the decisions that affect the subtree of `domain`. `link` is the domain at the child end of the failed
-    link.
+    """Reads the changes that affected the subtree of `domain` during an outage.
+
+    `link_domain` is the domain at the child end of the failed link.
     """
 
     def __init__(
-        self, replica: Replica, domain: str, link: str, events: Mapping[StreamId, range]
+        self, replica: Replica, domain: str, link_domain: str, events: Mapping[StreamId, range]
     ) -> None:
         self.reader = HistoryReader(replica)
         self._state = replica.state
         self._own_domain = replica.config.controller.domain
-        self._domain, self._link, self._events = domain, link, events
+        self._domain, self._link, self._events = domain, link_domain, events
 
     def candidates(self, after: AuditCursor | None) -> Iterator[AuditCursor]:
-        """Yields the events after a cursor that may be decisions, newest first, without reading the event log."""
+        """Yields the positions of events that may be auditable changes, newest first, without reading the log."""
         tree = self._state.authority
         upstream_controllers = {*tree.controllers_on_path(self._own_domain)} - {
             self._state.controller
@@ -66,6 +67,7 @@ class DecisionReader:
     def _stream_candidates(
         self, stream: StreamId, after: AuditCursor | None
     ) -> Iterator[AuditCursor]:
+        """Yields the positions of one stream's events that may be auditable changes, newest first."""
         stream_state, sequences = self._state.streams[stream], self._events[stream][::-1]
         index = stream_state.index
 
@@ -78,20 +80,24 @@ class DecisionReader:
 
         if after is not None:
             sequences = sequences[
-                bisect_right(sequences, after.sort_key, key=lambda n: cursor(n).sort_key) :
+                bisect_right(
+                    sequences, after.sort_key, key=lambda candidate: cursor(candidate).sort_key
+                ) :
             ]
         while sequences:
             if stream.lane is Lane.STATE:  # Skip event runs that contain only node reports.
                 later_count = declarations_after(index.last_sequence(index.find_run(sequences[0])))
                 skipped = bisect_left(
-                    sequences, later_count + 1, key=lambda n: declarations_after(n - 1)
+                    sequences,
+                    later_count + 1,
+                    key=lambda candidate: declarations_after(candidate - 1),
                 )
                 sequences = sequences[skipped:]
             yield from map(cursor, sequences[:1])
             sequences = sequences[1:]
 
     async def read_at(self, cursor: AuditCursor) -> outage_pb2.OutageDecision | None:
-        """Returns the decision at a cursor, or None if the event is not a relevant decision.
+        """Returns the change at a cursor, or None if the event is not a change that affects the subtree.
 
         Raises `ReadLimitExceeded` or `LogError`.
         """
@@ -99,14 +105,14 @@ class DecisionReader:
         stream_state, tree = self._state.streams[stream], self._state.authority
         if sequence > stream_state.applied or stream_state.has_skipped(sequence):
             return None
-        historical = await self.reader.read_event_at(stream, sequence)
-        if historical is None:
+        stored_event = await self.reader.read_event_at(stream, sequence)
+        if stored_event is None:
             return None
-        is_derived = historical.write.aspect != AUDIT
+        is_derived = stored_event.write.aspect != AUDIT
         entry = (
-            await self._derive_entry(historical)
+            await self._derive_entry(stored_event)
             if is_derived
-            else to_audit_entry(stream, sequence, historical.event)
+            else to_audit_entry(stream, sequence, stored_event.event)
         )
         if entry is None or not (is_derived or _is_change(entry.record)):
             return None
@@ -127,23 +133,24 @@ class DecisionReader:
         tree = self._state.authority
         kind, owner, collection, *_ = *resource.split("/"), "", ""
         if kind != "domains":
-            homes = self._state.domains_of_subject.get(resource, ())
-            return any(tree.is_within(home, self._domain) for home in homes)
+            domains = self._state.domains_of_subject.get(resource, ())
+            return any(tree.is_within(domain, self._domain) for domain in domains)
         is_inherited = collection in INHERITED_COLLECTIONS and tree.is_within(self._domain, owner)
         return is_inherited or tree.is_within(owner, self._domain)
 
-    async def _derive_entry(self, historical: HistoricalEvent) -> audit_pb2.AuditEntry | None:
-        key, body = historical.ref.key, historical.write.body()
-        aspect, predecessors = key.aspect, causal_predecessors(historical.ref, historical.event)
+    async def _derive_entry(self, stored_event: HistoricalEvent) -> audit_pb2.AuditEntry | None:
+        """Reconstructs an audit entry from an upstream controller's write. Returns None for internal writes."""
+        key, body = stored_event.ref.key, stored_event.write.body()
+        aspect, predecessors = key.aspect, causal_predecessors(stored_event.ref, stored_event.event)
         is_declared = aspect.contested or aspect.options.HasField("write")
-        is_by_user = is_member(historical.write.principal) and aspect not in UNAUDITED_ASPECTS
+        is_by_user = is_member(stored_event.write.principal) and aspect not in UNAUDITED_ASPECTS
         if not (is_declared or is_by_user or aspect in (COMMAND_CANCEL, REVOCATION)):
             return None
-        # The value written alongside it is more informative.
+        # Skip the creation marker, because the value written alongside it is more informative.
         if aspect == EXISTENCE and body.exists:
             return None
         record = audit_pb2.AuditRecord(
-            principal=historical.write.principal,
+            principal=stored_event.write.principal,
             verb="delete" if aspect == EXISTENCE else "set",
             resource=audit_resource_name(key.domain, key.subject),
             outcome=audit_pb2.AUDIT_OUTCOME_ALLOWED,
@@ -154,21 +161,23 @@ class DecisionReader:
             await self.reader.read_event(ref) if ref.key == key else None for ref in predecessors
         ]
         writes = [event.write for event in earlier_events if event is not None]
-        is_known = len(writes) == len(earlier_events)
+        is_old_value_known = len(writes) == len(earlier_events)
         old_value = (
             pick_winner(key, merge_writes(writes), self._state.rank).body()
-            if writes and is_known
+            if writes and is_old_value_known
             else None
         )
         changes = changes_between(aspect, old_value, body)
         add_changes(
             record,
-            changes if is_known else ((field, "(unknown)", value) for field, _, value in changes),
+            changes
+            if is_old_value_known
+            else ((field, "(unknown)", value) for field, _, value in changes),
         )
         return audit_pb2.AuditEntry(
             domain=key.domain,
-            controller=historical.write.origin.controller,
-            time=timestamp(hlc_to_ms(historical.event.stamp)),
+            controller=stored_event.write.origin.controller,
+            time=timestamp(hlc_to_ms(stored_event.event.stamp)),
             record=record,
         )
 

@@ -51,12 +51,13 @@ class LinkHistory:
             planned=period.is_planned,
         )
 
-    async def read_periods(self, back_to_ms: int = 0) -> list[OutagePeriod]:
-        """Returns the outages, newest first, at least back to the latest that started by `back_to_ms`. Raises
-        `LogError`.
+    async def read_periods(self, earliest_ms: int = 0) -> list[OutagePeriod]:
+        """Returns the outages, newest first. Raises `LogError`.
+
+        The list goes back at least to the last outage that started at or before `earliest_ms`.
         """
         hop = self.hop
-        records, is_complete = await self._read_records(hop, back_to_ms, 0)
+        records, is_complete = await self._read_records(hop, earliest_ms, 0)
         near_periods = list(derive_periods(records))
         if is_complete and is_manual(self._replica.state.authority, hop):
             # Syncing by bundle creates no link records.
@@ -87,25 +88,25 @@ class LinkHistory:
         return [OutagePeriod(0 if was_never_connected else since_ms)]
 
     async def _read_records(
-        self, hop: Hop, back_to_ms: int, back_to_offset: int
+        self, hop: Hop, earliest_ms: int, earliest_offset: int
     ) -> tuple[list[LinkRecord], bool]:
-        """Returns the link records written by `hop.near`, oldest first, and whether the list is complete."""
+        """Returns the link states recorded by controller `hop.near`, oldest first, and whether the list is complete."""
         key, reader = link_key(hop), HistoryReader(self._replica)
         start_refs = head_refs(key, self._replica.state.siblings(key))
         records: list[LinkRecord] = []
         earlier_syncs = 0
         try:
-            async for historical in HistoryWalk(reader, start_refs, hop.domain.__eq__).events():
+            async for stored_event in HistoryWalk(reader, start_refs, hop.domain.__eq__).events():
                 await asyncio.sleep(0)
-                if historical.ref.dot.origin.controller != hop.near:
+                if stored_event.ref.dot.origin.controller != hop.near:
                     continue
                 record = LinkRecord(
-                    historical.event.peer_link, historical.offset, historical.time_ms
+                    stored_event.event.peer_link, stored_event.offset, stored_event.time_ms
                 )
                 records.append(record)
                 time_ms = record.link.time.ToMilliseconds()
                 if record.is_in_sync and (
-                    time_ms < back_to_ms or historical.offset < back_to_offset
+                    time_ms < earliest_ms or stored_event.offset < earliest_offset
                 ):
                     earlier_syncs += 1
                 if earlier_syncs > 1:  # Two in-sync records enclose a complete outage.

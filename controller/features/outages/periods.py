@@ -79,8 +79,8 @@ def derive_periods(records: Iterable[LinkRecord]) -> Iterator[OutagePeriod]:
     for record in records:
         time_ms = record.link.time.ToMilliseconds()
         if not record.is_in_sync:
-            heard_ms = record.link.last_heard_time.ToMilliseconds()
-            period = period or OutagePeriod(heard_ms, start_offset=record.offset)
+            last_contact_ms = record.link.last_heard_time.ToMilliseconds()
+            period = period or OutagePeriod(last_contact_ms, start_offset=record.offset)
             period = period._replace(is_planned=False)
             continue
         if period is not None:
@@ -95,32 +95,36 @@ def derive_periods(records: Iterable[LinkRecord]) -> Iterator[OutagePeriod]:
 
 
 def merge_periods(
-    near: Sequence[OutagePeriod], far: Iterable[OutagePeriod], *, is_end: bool
+    near_periods: Sequence[OutagePeriod], far: Iterable[OutagePeriod], *, is_end: bool
 ) -> list[OutagePeriod]:
     """Merges the outages recorded by both endpoints, newest first and without duplicates.
 
-    Both lists are needed because an endpoint records nothing while it is down. `near` must be ordered oldest first.
+    Both lists are needed because an endpoint records nothing while it is down. `near_periods` must be ordered oldest first.
     `is_end` is true if this controller is the near end.
     """
-    periods = list(near)
+    periods = list(near_periods)
     for far_period in far:
         # Cap timestamps in the same way as the stream index.
         capped_period = far_period.ending_at(
             min(far_period.end_ms, far_period.arrival_ms + MAX_AHEAD_MS)
         )
         local_period = far_period.ending_at(far_period.arrival_ms) if is_end else capped_period
-        time_index = bisect_left(near, local_period.end_ms, key=lambda period: period.start_ms) - 1
-        arrival_index = bisect_left(
-            near, far_period.arrival_ms - END_TOLERANCE_MS, key=lambda p: p.arrival_ms
+        time_index = (
+            bisect_left(near_periods, local_period.end_ms, key=lambda period: period.start_ms) - 1
         )
-        if time_index >= 0 and near[time_index].overlaps(local_period):
-            periods[time_index] = near[time_index]._replace(far=capped_period)
+        arrival_index = bisect_left(
+            near_periods,
+            far_period.arrival_ms - END_TOLERANCE_MS,
+            key=lambda candidate: candidate.arrival_ms,
+        )
+        if time_index >= 0 and near_periods[time_index].overlaps(local_period):
+            periods[time_index] = near_periods[time_index]._replace(far=capped_period)
         elif (
-            arrival_index < len(near)
-            and near[arrival_index].arrival_ms <= far_period.arrival_ms + END_TOLERANCE_MS
+            arrival_index < len(near_periods)
+            and near_periods[arrival_index].arrival_ms <= far_period.arrival_ms + END_TOLERANCE_MS
             and periods[arrival_index].far is None
         ):
-            periods[arrival_index] = near[arrival_index]._replace(far=capped_period)
+            periods[arrival_index] = near_periods[arrival_index]._replace(far=capped_period)
         else:
             periods.append(local_period._replace(far=capped_period))
     return sorted(periods, key=lambda period: (period.end_offset, period.start_ms), reverse=True)
@@ -165,7 +169,9 @@ def find_outage_events(
     # Prefer log offsets to times, because this controller's clock may have been adjusted during the outage.
     detection_index = bisect_right(sequences, period.start_offset, key=index.require_offset)
     first = bisect_left(
-        sequences[:detection_index], period.start_ms, key=lambda n: index.commit_time_ms(n) or 0
+        sequences[:detection_index],
+        period.start_ms,
+        key=lambda sequence: index.commit_time_ms(sequence) or 0,
     )
     last = bisect_right(sequences, period.end_offset, key=index.require_offset)
     # Lanes are synced independently, so some events arrive after the far end's link record.

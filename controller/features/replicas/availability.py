@@ -58,20 +58,20 @@ class AvailabilityMonitor:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def observe(self) -> ListReplicasResponse:
-        """Returns the current view. If etcd is unreachable, lists the last known replicas with unknown liveness."""
+        """Returns the status of all replicas. If etcd is unreachable, their liveness is reported as unknown."""
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
-                view = await self._read()
+                status = await self._read()
         except (LogError, TimeoutError):
             self._is_current = False
-            view = ListReplicasResponse(replicas=self._last_known.replicas)
-            for replica in view.replicas:
+            status = ListReplicasResponse(replicas=self._last_known.replicas)
+            for replica in status.replicas:
                 replica.ClearField("liveness")
                 replica.ClearField("is_leader")
         else:
             self._is_current = True
-            self._last_known.CopyFrom(view)
-        view.etcd_endpoints.extend(
+            self._last_known.CopyFrom(status)
+        status.etcd_endpoints.extend(
             replica_pb2.EtcdEndpoint(
                 address=address, liveness=LIVENESS_UP if health.is_up else LIVENESS_DOWN
             )
@@ -83,17 +83,17 @@ class AvailabilityMonitor:
         ]
         down += [address for address, health in self._endpoints.items() if not health.is_up]
         self._down_since_s = {name: self._down_since_s.get(name, time.monotonic()) for name in down}
-        return view
+        return status
 
     def signals(self) -> Iterator[AvailabilitySignal]:
         """Yields the replicas and endpoints that have been down for longer than the grace period."""
-        cutoff_s, view = time.monotonic() - GRACE_PERIOD_S, self._last_known
+        cutoff_s, status = time.monotonic() - GRACE_PERIOD_S, self._last_known
         down = [name for name, since_s in self._down_since_s.items() if since_s <= cutoff_s]
-        is_known = self._is_current and view.HasField("fault_tolerance")
+        is_known = self._is_current and status.HasField("fault_tolerance")
         yield AvailabilitySignal(
-            down_replicas=[replica.id for replica in view.replicas if replica.id in down],
+            down_replicas=[replica.id for replica in status.replicas if replica.id in down],
             down_endpoints=[name for name in down if name in self._endpoints],
-            fault_tolerance=view.fault_tolerance if is_known else None,
+            fault_tolerance=status.fault_tolerance if is_known else None,
         )
 
     def gauges(self) -> Iterator[catalogue.GaugeValue]:
@@ -103,20 +103,21 @@ class AvailabilityMonitor:
                 yield catalogue.REPLICA_UP, int(replica.liveness == LIVENESS_UP), replica.id
 
     async def _read(self) -> ListReplicasResponse:
+        """Reads each replica's liveness and leadership, and computes the remaining fault tolerance."""
         etcd = self._directory.etcd
-        view = ListReplicasResponse(replicas=(await self._directory.read()).values())
+        status = ListReplicasResponse(replicas=(await self._directory.read()).values())
         live = await self._directory.live_replicas()
         leader = (await self._replica.log.current_leader() or "").partition("@")[0]
-        for replica in view.replicas:
+        for replica in status.replicas:
             replica.liveness = LIVENESS_UP if replica.id in live else LIVENESS_DOWN
             replica.is_leader = replica.id == leader
-        spare_replicas = sum(replica.id in live for replica in view.replicas) - 1
-        spare_voters = 0 if etcd is None else await self._read_members(etcd, view.replicas)
+        spare_replicas = sum(replica.id in live for replica in status.replicas) - 1
+        spare_voters = 0 if etcd is None else await self._read_members(etcd, status.replicas)
         if spare_voters is not None:
-            view.fault_tolerance = min(spare_replicas, spare_voters)
+            status.fault_tolerance = min(spare_replicas, spare_voters)
         elif spare_replicas == 0:
-            view.fault_tolerance = 0
-        return view
+            status.fault_tolerance = 0
+        return status
 
     async def _read_members(
         self, etcd: EtcdReplicas, replicas: Collection[replica_pb2.Replica]
