@@ -69,7 +69,7 @@ class Changes:
             subscription.offer(applied)
 
     def publish_recomputed(self, applied: AppliedCommit) -> None:
-        """Publishes keys whose computed value changed without a commit. Only `views` subscriptions receive them."""
+        """Publishes keys whose computed value changed without a commit, to the subscriptions that opted in."""
         for subscription in self._view_subscriptions:
             subscription.offer(applied)
 

@@ -155,9 +155,14 @@ def parse_column_specs(summary_type: Any) -> list[ColumnSpec]:
     for name, hint in get_type_hints(summary_type, include_extras=True).items():
         value_type, *metadata = get_args(hint) if get_origin(hint) is Annotated else (hint,)
         number = next(
-            (m for m in metadata if isinstance(m, Number)), _PLAIN_NUMBERS.get(value_type)
+            (annotation for annotation in metadata if isinstance(annotation, Number)),
+            _PLAIN_NUMBERS.get(value_type),
         )
-        empty = summary_type._field_defaults.get(name, "")
-        fields = (replace(m, column=name, empty=empty) for m in metadata if isinstance(m, Field))
-        columns.append(ColumnSpec(name, number, empty, tuple(fields)))
+        default = summary_type._field_defaults.get(name, "")
+        fields = (
+            replace(annotation, column=name, empty=default)
+            for annotation in metadata
+            if isinstance(annotation, Field)
+        )
+        columns.append(ColumnSpec(name, number, default, tuple(fields)))
     return columns

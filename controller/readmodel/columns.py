@@ -17,7 +17,7 @@ import numpy.typing as npt
 from controller.fleet.facts import Facts
 from controller.readmodel.drift_cache import (
     DIGEST_BYTES,
-    UNSHARED,
+    UNCACHEABLE,
     DomainInputs,
     DriftComparison,
     RowInputs,
@@ -84,15 +84,17 @@ Column = npt.NDArray[Any]
 Rows = slice | npt.NDArray[np.int64]
 
 #: The dtype and default value of each numeric column, by `NodeSummary` field name.
-NUMBERS: dict[str, tuple[Any, float]] = {
+NUMERIC_COLUMNS: dict[str, tuple[Any, float]] = {
     column.name: (column.number.dtype, column.empty) for column in COLUMNS if column.number
 }
 
 #: The default value of each interned column.
-INTERNED: dict[str, Any] = {column.name: column.empty for column in COLUMNS if not column.number}
+INTERNED_COLUMNS: dict[str, Any] = {
+    column.name: column.empty for column in COLUMNS if not column.number
+}
 
 #: Columns that record the inputs from which a row was computed.
-BASIS: dict[str, Any] = {"inputs": f"S{DIGEST_BYTES}", "domain_inputs": np.int32}
+INPUT_COLUMNS: dict[str, Any] = {"inputs": f"S{DIGEST_BYTES}", "domain_inputs": np.int32}
 
 #: Values of the "stale" column: the node needs a new drift comparison, or must be read again in full.
 COMPARE, READ = 1, 2
@@ -112,15 +114,20 @@ class NodeColumns:
         #: Given a row and a time in ms, fills in why the node's update is delayed. None if unavailable.
         self.explain_wait: Callable[[int, int, DriftDelay], None] | None = None
         self.ids = IdIndex()
-        self.values: dict[str, Interner[Any]] = {n: Interner(v) for n, v in INTERNED.items()}
+        self.values: dict[str, Interner[Any]] = {
+            column_name: Interner(default) for column_name, default in INTERNED_COLUMNS.items()
+        }
         self.totals = Totals()
         self._columns: dict[str, Column] = {
-            **{name: np.full(INITIAL_ROWS, empty, kind) for name, (kind, empty) in NUMBERS.items()},
-            **{name: np.zeros(INITIAL_ROWS, np.int32) for name in INTERNED},
+            **{
+                name: np.full(INITIAL_ROWS, empty, dtype)
+                for name, (dtype, empty) in NUMERIC_COLUMNS.items()
+            },
+            **{name: np.zeros(INITIAL_ROWS, np.int32) for name in INTERNED_COLUMNS},
             "drift_kinds": np.zeros(
                 INITIAL_ROWS, np.uint8
             ),  # Four kinds have only 16 combinations.
-            **{name: np.zeros(INITIAL_ROWS, kind) for name, kind in BASIS.items()},
+            **{name: np.zeros(INITIAL_ROWS, dtype) for name, dtype in INPUT_COLUMNS.items()},
             "present": np.zeros(INITIAL_ROWS, np.bool_),
             "stale": np.zeros(INITIAL_ROWS, np.uint8),
             "unsaved": np.zeros(INITIAL_ROWS, np.bool_),
@@ -149,19 +156,19 @@ class NodeColumns:
             return
         for name, column in self._columns.items():
             padding = np.zeros(missing_rows, column.dtype)
-            if name in NUMBERS:
-                padding.fill(NUMBERS[name][1])
+            if name in NUMERIC_COLUMNS:
+                padding.fill(NUMERIC_COLUMNS[name][1])
             self._columns[name] = np.concatenate([column, padding])
 
     def column(self, name: str, rows: Rows = slice(None)) -> Column:
-        """Returns the selected rows of a column. The result is a view if `rows` is a slice."""
+        """Returns the selected rows of a column. If `rows` is a slice, the result shares memory with the column."""
         return self._columns[name][: len(self.ids)][rows]
 
     def put(
         self,
         node_id: str,
         summary: NodeSummary | None,
-        basis: RowInputs = RowInputs(),  # noqa: B008
+        row_inputs: RowInputs = RowInputs(),  # noqa: B008
     ) -> bool:
         """Stores a node's summary, or marks the node as absent if `summary` is None. Returns whether the row
         changed.
@@ -174,8 +181,8 @@ class NodeColumns:
         previous = self.summary(row)
         self._columns["stale"][row] = 0
         self._columns["unsaved"][row] = True
-        self._columns["inputs"][row] = basis.inputs
-        self._columns["domain_inputs"][row] = self.domain_inputs.code(basis.domain_inputs)
+        self._columns["inputs"][row] = row_inputs.inputs
+        self._columns["domain_inputs"][row] = self.domain_inputs.code(row_inputs.domain_inputs)
         if summary is None:
             self._expiry_ms.pop(row, None)
         else:
@@ -191,7 +198,7 @@ class NodeColumns:
         self._columns["present"][row] = summary is not None
         if summary is not None:
             columns = self._columns
-            for name, value in zip(NUMBERS, _get_numbers(summary), strict=True):
+            for name, value in zip(NUMERIC_COLUMNS, _get_numbers(summary), strict=True):
                 columns[name][row] = value
             for (name, interner), value in zip(
                 self.values.items(), _get_interned(summary), strict=True
@@ -201,7 +208,10 @@ class NodeColumns:
         return True
 
     def load(
-        self, node_ids: Sequence[str], summaries: Sequence[NodeSummary], bases: Sequence[RowInputs]
+        self,
+        node_ids: Sequence[str],
+        summaries: Sequence[NodeSummary],
+        row_inputs: Sequence[RowInputs],
     ) -> None:
         """Bulk-loads summaries from the store. The nodes must not have rows yet."""
         first, end = len(self.ids), len(self.ids) + len(node_ids)
@@ -210,18 +220,18 @@ class NodeColumns:
         self.ids.extend(node_ids)
         fields = dict(zip(NodeSummary._fields, zip(*summaries, strict=True), strict=True))
         columns = {name: column[first:end] for name, column in self._columns.items()}
-        for name in NUMBERS:
+        for name in NUMERIC_COLUMNS:
             columns[name][:] = fields[name]
         for name, interner in self.values.items():
             columns[name][:] = list(map(interner.code, fields[name]))
-        columns["inputs"][:] = [basis.inputs for basis in bases]
+        columns["inputs"][:] = [inputs.inputs for inputs in row_inputs]
         columns["domain_inputs"][:] = [
-            self.domain_inputs.code(basis.domain_inputs) for basis in bases
+            self.domain_inputs.code(inputs.domain_inputs) for inputs in row_inputs
         ]
         columns["present"][:] = True
-        for row, end_ms in enumerate(fields["valid_until_ms"], first):
-            if end_ms != sys.maxsize:
-                self._set_expiry(row, end_ms)
+        for row, expiry_ms in enumerate(fields["valid_until_ms"], first):
+            if expiry_ms != sys.maxsize:
+                self._set_expiry(row, expiry_ms)
         self._update_totals_bulk(columns["domain"], columns, 1, count_nodes=True)
 
     def put_comparisons(
@@ -249,7 +259,13 @@ class NodeColumns:
     def put_fields(self, rows: npt.NDArray[np.int64], fields: Sequence[Mapping[str, Any]]) -> None:
         """Updates selected fields. `fields` has one mapping per row, all with the same keys in the same order."""
         values = zip(*(row_fields.values() for row_fields in fields), strict=True)
-        self._replace(rows, {n: self._encode(n, v) for n, v in zip(fields[0], values, strict=True)})
+        self._replace(
+            rows,
+            {
+                name: self._encode(name, column_values)
+                for name, column_values in zip(fields[0], values, strict=True)
+            },
+        )
 
     def _encode(self, name: str, values: Sequence[Any]) -> Column:
         """Converts values to the column's storage format, interning or clamping them as needed."""
@@ -277,8 +293,12 @@ class NodeColumns:
                 removed[name] = added[name] = self._columns[name][rows]
         self._columns["unsaved"][rows] = True
         domains = self._columns["domain"][rows[changed]]
-        self._update_totals_bulk(domains, {n: array[changed] for n, array in removed.items()}, -1)
-        self._update_totals_bulk(domains, {n: array[changed] for n, array in added.items()}, 1)
+        self._update_totals_bulk(
+            domains, {column_name: array[changed] for column_name, array in removed.items()}, -1
+        )
+        self._update_totals_bulk(
+            domains, {column_name: array[changed] for column_name, array in added.items()}, 1
+        )
         return rows[changed]
 
     def clear_stale(self, node_id: str) -> None:
@@ -297,12 +317,19 @@ class NodeColumns:
 
     def summaries(self, rows: npt.NDArray[np.int64]) -> list[tuple[NodeSummary | None, RowInputs]]:
         """Returns the summary in each row, with the inputs from which it was computed."""
-        lists: dict[str, list[Any]] = {n: self._columns[n][rows].tolist() for n in NUMBERS}
+        values_by_field: dict[str, list[Any]] = {
+            field_name: self._columns[field_name][rows].tolist() for field_name in NUMERIC_COLUMNS
+        }
         for name, interner in self.values.items():
-            lists[name] = [interner.values[code] for code in self._columns[name][rows].tolist()]
-        lists["valid_until_ms"] = [self._expiry_ms.get(row, sys.maxsize) for row in rows.tolist()]
+            values_by_field[name] = [
+                interner.values[code] for code in self._columns[name][rows].tolist()
+            ]
+        values_by_field["valid_until_ms"] = [
+            self._expiry_ms.get(row, sys.maxsize) for row in rows.tolist()
+        ]
         summaries = map(
-            NodeSummary._make, zip(*(lists[n] for n in NodeSummary._fields), strict=True)
+            NodeSummary._make,
+            zip(*(values_by_field[field_name] for field_name in NodeSummary._fields), strict=True),
         )
         domain_inputs = self._columns["domain_inputs"][rows].tolist()
         return [
@@ -321,7 +348,7 @@ class NodeColumns:
         columns = self._columns
         if not columns["present"][row]:
             return None
-        fields: dict[str, Any] = {name: columns[name][row].item() for name in NUMBERS}
+        fields: dict[str, Any] = {name: columns[name][row].item() for name in NUMERIC_COLUMNS}
         for name, interner in self.values.items():
             fields[name] = interner.values[columns[name][row]]
         if row in self._expiry_ms:
@@ -329,10 +356,13 @@ class NodeColumns:
         return NodeSummary(**fields)
 
     def mark_stale(self, rows: npt.NDArray[np.bool_], staleness: int = READ) -> None:
-        """Marks rows to be read or compared again. Nodes that cannot share a comparison are always read."""
+        """Marks rows as needing a full read (`READ`) or only a new drift comparison (`COMPARE`).
+
+        A node whose drift comparison cannot be cached always needs a full read.
+        """
         stale = self.column("stale")
         rows = rows & self.column("present")
-        is_unshared = self.column("inputs", np.flatnonzero(rows)) == UNSHARED
+        is_unshared = self.column("inputs", np.flatnonzero(rows)) == UNCACHEABLE
         stale[rows] = np.maximum(stale[rows], np.where(is_unshared, READ, staleness))
 
     def mark_expired(self, now_ms: int) -> None:
@@ -347,7 +377,7 @@ class NodeColumns:
         )
 
     def stale_rows(self, staleness: int, limit: int) -> npt.NDArray[np.int64]:
-        """Returns up to `limit` rows that have the given staleness (`READ` or `COMPARE`)."""
+        """Returns up to `limit` stale rows that need the given kind of refresh (`READ` or `COMPARE`)."""
         stale = self.column("stale")
         # Fast path: usually no row is stale, and this check is five times faster than the search.
         if not stale.view(np.bool_).any():
@@ -401,8 +431,8 @@ class NodeColumns:
         return row
 
 
-_get_numbers = attrgetter(*NUMBERS)
-_get_interned = attrgetter(*INTERNED)
+_get_numbers = attrgetter(*NUMERIC_COLUMNS)
+_get_interned = attrgetter(*INTERNED_COLUMNS)
 
 #: (minimum, maximum, is_enum) for each integer column.
 _RANGES = {
@@ -420,7 +450,9 @@ def _clamp_summary(summary: NodeSummary) -> NodeSummary:
     values = _get_integers(summary)
     if all(map(le, _MINIMA, values)) and all(map(le, values, _MAXIMA)):
         return summary
-    clamped: dict[str, Any] = {n: _clamp(n, v) for n, v in zip(_RANGES, values, strict=True)}
+    clamped: dict[str, Any] = {
+        name: _clamp(name, value) for name, value in zip(_RANGES, values, strict=True)
+    }
     return summary._replace(**clamped)
 
 

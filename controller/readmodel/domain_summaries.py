@@ -51,11 +51,16 @@ class DomainTree:
         domains = self._subtrees.get(domain)
         if domains is None:
             domains = self._subtrees[domain] = live_subtree(self._state, domain)
-            domains += (d for d in self._retired if self._state.authority.is_within(d, domain))
+            domains += (
+                retired_domain
+                for retired_domain in self._retired
+                if self._state.authority.is_within(retired_domain, domain)
+            )
         return domains
 
 
-#: Row count from which a stale oldest-report time may be served. Scanning more rows takes over a millisecond.
+#: The oldest report time is cached if the table has at least this many rows, because a scan then takes over a
+#: millisecond.
 CACHE_MIN_ROWS = 50_000
 
 #: Maximum age of the cached oldest-report time.
@@ -76,10 +81,10 @@ class OldestReports:
     def oldest_ms(
         self, domains: Sequence[str], now_ms: int, unreachable_since_ms: Mapping[str, int]
     ) -> int | None:
-        """Returns the time up to which every reported state in `domains` is known, or None if no node has reported.
+        """Returns the time of the most outdated node report in `domains`, or None if no node has reported.
 
-        Times are in milliseconds since the epoch. `unreachable_since_ms` contains the domains whose controllers are
-        unreachable.
+        A connected node counts as up to date until its controller becomes unreachable. `unreachable_since_ms` maps each
+        unreachable domain to the time when contact was lost. Times are in milliseconds since the epoch.
         """
         codes = self._columns.values["domain"].existing_codes(domains)
         changes = self._columns.totals.changes
@@ -97,13 +102,13 @@ class OldestReports:
 
     def _recompute(self) -> None:
         columns = self._columns
-        until, domain = columns.column("unchanged_until_ms"), columns.column("domain")
-        has_reported = columns.column("present") & (until != NEVER)
+        current_until_ms, domain = columns.column("unchanged_until_ms"), columns.column("domain")
+        has_reported = columns.column("present") & (current_until_ms != NEVER)
         count = len(columns.values["domain"])
         self._oldest = np.full(count, _NO_REPORT, np.int64)
-        np.minimum.at(self._oldest, domain[has_reported], until[has_reported])
-        linked = domain[has_reported & (until == PRESENT_MS)]
-        self._has_linked = np.bincount(linked, minlength=count) > 0
+        np.minimum.at(self._oldest, domain[has_reported], current_until_ms[has_reported])
+        connected_domains = domain[has_reported & (current_until_ms == PRESENT_MS)]
+        self._has_linked = np.bincount(connected_domains, minlength=count) > 0
 
 
 _NO_REPORT = np.iinfo(np.int64).max
@@ -116,7 +121,9 @@ class ScopeSums:
         self, columns: NodeColumns | NodeSubset, domains: Sequence[str], freshness: Freshness
     ) -> None:
         to_codes, totals = columns.values["domain"].existing_codes, columns.totals
-        unreachable = [d for d in domains if freshness.unreachable_since_ms(d) is not None]
+        unreachable = [
+            domain for domain in domains if freshness.unreachable_since_ms(domain) is not None
+        ]
         self.sums = totals.aggregate(to_codes(domains))
         self._unreachable_sums = (
             totals.aggregate_numeric(to_codes(unreachable)) if unreachable else None
@@ -286,8 +293,8 @@ def cluster_state(scope: ScopeSums, policies: Sequence[PolicyAtRevision]) -> dri
     """Returns the release that a domain's policies require of all nodes, and the most commonly reported release."""
     cluster = drift_pb2.ClusterState()
     desired = merge_untagged_policies(policies).desired
-    labels = [policy_at.spec.version for policy_at in policies if not policy_at.spec.tags]
-    release = drift_pb2.ReleaseState(policy_version=labels[-1] if labels else "")
+    policy_versions = [policy_at.spec.version for policy_at in policies if not policy_at.spec.tags]
+    release = drift_pb2.ReleaseState(policy_version=policy_versions[-1] if policy_versions else "")
     if len(desired.components) == 1:
         (spec,) = desired.components.values()
         release.version = spec.target_version

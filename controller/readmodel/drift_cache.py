@@ -73,14 +73,14 @@ DIGEST_BYTES = 16
 _END = b"\1"
 
 #: Input digest for a node whose drift depends on the time or on measurements, and so cannot be cached.
-UNSHARED = b""
+UNCACHEABLE = b""
 
 
 class DriftComparison(NamedTuple):
     """The result of a comparison, valid for all nodes with the same inputs."""
 
     target_versions: ComponentVersions = ()
-    #: From `AssignedNode.standings`.
+    #: The result of `AssignedNode.serialize_policy_statuses`.
     standings: bytes = b""
     #: True if the version guard is withholding a component.
     is_guarded: bool = False
@@ -131,8 +131,8 @@ class RowInputs(NamedTuple):
     """The inputs from which a row's drift comparison was computed."""
 
     domain_inputs: DomainInputs = DomainInputs()
-    #: Digest of the node records that the comparison uses, or `UNSHARED` if the comparison cannot be cached.
-    inputs: bytes = UNSHARED
+    #: Digest of the node records that the comparison uses, or `UNCACHEABLE` if the comparison cannot be cached.
+    inputs: bytes = UNCACHEABLE
 
 
 def digest_node_inputs(bodies: Bodies, assigned: Callable[[], AssignedNode]) -> bytes:
@@ -142,7 +142,7 @@ def digest_node_inputs(bodies: Bodies, assigned: Callable[[], AssignedNode]) -> 
     an assignment or is expecting one.
     """
     if bodies.get(DRIFT_WAIVER) is not None:
-        return UNSHARED
+        return UNCACHEABLE
     desired, actual = bodies.get(DESIRED_STATE), bodies.get(ACTUAL_STATE)
     spec = bodies.get(NODE_SPEC) or node_pb2.NodeSpec()
     parts = [b"\0" if desired is None else desired.SerializeToString(deterministic=True)]
@@ -158,6 +158,7 @@ def digest_node_inputs(bodies: Bodies, assigned: Callable[[], AssignedNode]) -> 
 def _assignment_inputs(
     node: AssignedNode, placement: facts_pb2.Placement | None
 ) -> Iterator[bytes]:
+    """Yields the parts of a node's assignment that affect its drift, serialized for hashing."""
     # A pinned revision may no longer be in the policy history, in which case the cache key does not cover its tags.
     is_selected = (node.is_selected_by(*pin) for pin in sorted(node.record.pins.items()))
     yield bytes([record.is_in_transit(node.record, placement), *is_selected])
@@ -165,6 +166,7 @@ def _assignment_inputs(
 
 
 def _report_inputs(actual: node_pb2.ActualState, spec: node_pb2.NodeSpec) -> Iterator[bytes]:
+    """Yields the parts of a node's report that affect its drift, serialized for hashing."""
     flags = (actual.stores_documents, actual.HasField("applications"))
     yield repr((actual.policy, actual.policy_version, flags)).encode()
     yield actual.applications.SerializeToString()
@@ -232,8 +234,8 @@ class ComparisonCache:
         return self._by_key.get(cache_key)
 
     def put(self, cache_key: DriftCacheKey, comparison: DriftComparison) -> None:
-        """Caches a comparison, unless it is valid for one node only."""
-        if cache_key.inputs == UNSHARED:
+        """Caches a drift comparison, unless the result cannot be shared between nodes."""
+        if cache_key.inputs == UNCACHEABLE:
             return
         if len(self._by_key) >= MAX_CACHED_COMPARISONS:
             self._by_key.clear()
@@ -313,7 +315,7 @@ class DomainInputsCache:
                 (revision.id, revision.is_aborted, revision.time_ms)
                 for revision in history.revisions
             ],
-            # `AssignedNode.undelivered` reads this setting.
+            # `AssignedNode.undelivered_components` reads this setting.
             history.baseline and effective_drift_correction(self._state, history.domain),
         )
         return repr(values).encode()
@@ -331,6 +333,7 @@ class DomainInputsCache:
         return self._releases[domain]
 
     def _read_timestamp_caps(self) -> dict[str, bytes]:
+        """Returns a digest of each domain's timestamp caps, which limit the effective time of its events."""
         by_domain: dict[str, list[bytes]] = {}
         for stream, ranges in self._state.timestamp_caps.ranges.items():
             preimage = repr((stream.origin, int(stream.lane), sorted(ranges))).encode()

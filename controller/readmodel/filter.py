@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from controller.fleet.facts import committed_state
 from controller.readmodel.column_types import NEVER, Field, FieldType
-from controller.readmodel.columns import INTERNED, CachedPredicate, Rows
+from controller.readmodel.columns import INTERNED_COLUMNS, CachedPredicate, Rows
 from controller.readmodel.fields import BY_NAME, FIELD_NAMES, resolve_field
 from controller.readmodel.filter_syntax import (
     ORDERINGS,
@@ -114,8 +114,8 @@ def compile_comparison(comparison: Comparison) -> Filter:
             )
         return lambda snapshot, rows: snapshot.column(field.column, rows).copy()
     if comparison.operator == "!=":
-        return none_of(_BINDERS[field.type](field, key, comparison, "="))
-    return _BINDERS[field.type](field, key, comparison, comparison.operator)
+        return none_of(_COMPILERS[field.type](field, key, comparison, "="))
+    return _COMPILERS[field.type](field, key, comparison, comparison.operator)
 
 
 def _has_value(field: Field, key: str) -> Filter:
@@ -124,7 +124,7 @@ def _has_value(field: Field, key: str) -> Filter:
         return _match_interned(field, lambda labels: any(name == key for name, _ in labels))
     if field.type in (FieldType.ID, FieldType.SEARCH):
         return all_of(())
-    if field.column in INTERNED:
+    if field.column in INTERNED_COLUMNS:
         return _match_interned(field, bool)
     missing = NEVER if field.type in (FieldType.TIME, FieldType.DURATION) else field.empty
     return lambda snapshot, rows: snapshot.column(field.column, rows) != missing
@@ -149,7 +149,7 @@ def _value_error(comparison: Comparison, expected: str) -> InvalidWrite:
 # Numeric columns.
 
 
-def _bind_enum(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+def _compile_enum(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     names = {value.name: value.number for value in field.descriptor.enum_type.values}
     prefix = enum_prefix(field.descriptor.enum_type)
     word = comparison.value.upper()
@@ -160,14 +160,14 @@ def _bind_enum(field: Field, _: str, comparison: Comparison, comparator: str) ->
     return _compare_column(field.column, comparator, number)
 
 
-def _bind_hashed(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+def _compile_hashed(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     _require_operator(comparison, field.type, *_EQUALITIES)
     if "*" in comparison.value:
         raise _value_error(comparison, "an exact value without wildcards")
     return _compare_column(field.column, comparator, hash_text(comparison.value))
 
 
-def _bind_number(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+def _compile_number(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     try:
         number = float(comparison.value)
     except ValueError as error:
@@ -182,7 +182,7 @@ def _bind_number(field: Field, _: str, comparison: Comparison, comparator: str) 
     return all_of([matches, is_set])
 
 
-def _bind_flag(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+def _compile_flag(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     _require_operator(comparison, field.type, *_EQUALITIES)
     word = comparison.value.lower()
     if word not in ("true", "false"):
@@ -197,7 +197,7 @@ def _compare_column(column: str, comparator: str, number: float) -> Filter:
     return lambda snapshot, rows: compare(snapshot.column(column, rows), number)
 
 
-def _bind_time(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+def _compile_time(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     parsed = parse_time(comparison.value)
     if parsed is None:
         raise _value_error(comparison, "a timestamp such as 2026-02-27T03:45:00Z")
@@ -205,7 +205,7 @@ def _bind_time(field: Field, _: str, comparison: Comparison, comparator: str) ->
     return _compare_milliseconds(field.column, comparator, limit, has_fraction=has_fraction)
 
 
-def _bind_duration(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+def _compile_duration(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     milliseconds = parse_duration(comparison.value)
     if milliseconds is None:
         raise _value_error(comparison, "a duration such as 90s or 1h30m (units ms, s, m, h, d)")
@@ -245,12 +245,14 @@ def _compare_age(comparator: str, limit: int, *, has_fraction: bool) -> Filter:
     """Like `_compare_milliseconds`, but for report age. Compares the stored timestamps to avoid computing ages."""
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
-        report = snapshot.column("unchanged_until_ms", rows)
+        report_ms = snapshot.column("unchanged_until_ms", rows)
 
         def is_older(milliseconds: int) -> Mask:
             # Ages are never negative: a future timestamp has age zero.
             older: Mask = (
-                report < snapshot.now_ms - milliseconds if milliseconds >= 0 else report != NEVER
+                report_ms < snapshot.now_ms - milliseconds
+                if milliseconds >= 0
+                else report_ms != NEVER
             )
             return older
 
@@ -265,7 +267,7 @@ def _compare_age(comparator: str, limit: int, *, has_fraction: bool) -> Filter:
                 mask = ~is_older(limit)
             case _:
                 mask = is_older(limit - 1) & ~is_older(limit) & (not has_fraction)
-        result: Mask = mask & (report != NEVER)
+        result: Mask = mask & (report_ms != NEVER)
         return result
 
     return evaluate
@@ -274,35 +276,41 @@ def _compare_age(comparator: str, limit: int, *, has_fraction: bool) -> Filter:
 # Interned columns. The condition is evaluated once for each distinct value, and looked up for each row.
 
 
-def _bind_text(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+def _compile_text(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     if field.part is None and comparator not in ORDERINGS and "*" not in comparison.value:
         return with_text(field.column, comparison.value)
     return _match_interned(field, text_predicate(comparison.value, comparator))
 
 
-def _bind_version(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
+def _compile_version(field: Field, _: str, comparison: Comparison, comparator: str) -> Filter:
     test = version_predicate(comparison.value, comparator)
     if test is None:
         raise _value_error(comparison, "a version such as 1.4.7 or souverix-rempart-1.4.7")
     return _match_interned(field, test)
 
 
-def _bind_tags(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
+def _compile_tags(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
     _require_operator(comparison, field.type, ":")
     test = text_predicate(comparison.value, "=")
     return _match_interned(field, lambda tags: any(map(test, tags)))
 
 
-def _bind_labels(field: Field, key: str, comparison: Comparison, comparator: str) -> Filter:
+def _compile_labels(field: Field, key: str, comparison: Comparison, comparator: str) -> Filter:
     if not key:
         _require_operator(comparison, field.type, ":")
         matches_name = text_predicate(comparison.value, "=")
         return _match_interned(field, lambda labels: any(matches_name(name) for name, _ in labels))
     test = text_predicate(comparison.value, comparator)
-    return _match_interned(field, lambda labels: any(n == key and test(v) for n, v in labels))
+    return _match_interned(
+        field,
+        lambda labels: any(
+            label_name == key and test(label_value) for label_name, label_value in labels
+        ),
+    )
 
 
 def _match_interned(field: Field, test: ValuePredicate) -> Filter:
+    """Builds a filter that evaluates `test` once for each distinct value in an interned column."""
     predicate = CachedPredicate[Any](lambda value: test(field.extract_value(value)))
 
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
@@ -317,7 +325,7 @@ def _match_interned(field: Field, test: ValuePredicate) -> Filter:
 # Node IDs, which are unique and therefore not interned.
 
 
-def _bind_id(_: Field, __: str, comparison: Comparison, comparator: str) -> Filter:
+def _compile_id(_: Field, __: str, comparison: Comparison, comparator: str) -> Filter:
     def evaluate(snapshot: Snapshot, rows: Rows) -> Mask:
         ids = snapshot.columns.ids
         mask = np.zeros(len(ids), np.bool_)
@@ -366,13 +374,13 @@ def _match_id_pattern(ids: IdIndex, pattern: str) -> npt.NDArray[np.int32]:
     return rows
 
 
-def _bind_search(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
+def _compile_search(field: Field, _: str, comparison: Comparison, __: str) -> Filter:
     _require_operator(comparison, field.type, ":")
     pattern = f"*{comparison.value.casefold()}*"
     test = text_predicate(pattern, "=")
     return any_of(
         [
-            _bind_id(field, "", replace(comparison, value=pattern), "="),
+            _compile_id(field, "", replace(comparison, value=pattern), "="),
             _match_interned(
                 BY_NAME["tags"], lambda tags: any(test(tag.casefold()) for tag in tags)
             ),
@@ -384,19 +392,19 @@ def _bind_search(field: Field, _: str, comparison: Comparison, __: str) -> Filte
     )
 
 
-_BINDERS: dict[FieldType, Callable[[Field, str, Comparison, str], Filter]] = {
-    FieldType.ID: _bind_id,
-    FieldType.TEXT: _bind_text,
-    FieldType.VERSION: _bind_version,
-    FieldType.ENUM: _bind_enum,
-    FieldType.HASHED: _bind_hashed,
-    FieldType.NUMBER: _bind_number,
-    FieldType.FLAG: _bind_flag,
-    FieldType.TIME: _bind_time,
-    FieldType.DURATION: _bind_duration,
-    FieldType.TAGS: _bind_tags,
-    FieldType.LABELS: _bind_labels,
-    FieldType.SEARCH: _bind_search,
+_COMPILERS: dict[FieldType, Callable[[Field, str, Comparison, str], Filter]] = {
+    FieldType.ID: _compile_id,
+    FieldType.TEXT: _compile_text,
+    FieldType.VERSION: _compile_version,
+    FieldType.ENUM: _compile_enum,
+    FieldType.HASHED: _compile_hashed,
+    FieldType.NUMBER: _compile_number,
+    FieldType.FLAG: _compile_flag,
+    FieldType.TIME: _compile_time,
+    FieldType.DURATION: _compile_duration,
+    FieldType.TAGS: _compile_tags,
+    FieldType.LABELS: _compile_labels,
+    FieldType.SEARCH: _compile_search,
 }
 
 
@@ -415,31 +423,33 @@ def compile_filter(text: str, *, for_change: bool = False) -> Filter:
     Raises:
         InvalidWrite: If the filter is invalid. The message includes the position of the error.
     """
-    return _bind(parse_filter(text), for_change)
+    return _compile_expression(parse_filter(text), for_change)
 
 
 def rollout_filter(text: str, owner: str) -> Filter:
     """Compiles the node filter of a rollout that belongs to domain `owner`. An empty filter matches all nodes.
 
-    A filter on inventory fields never matches nodes whose inventory is restricted from `owner`, because the rollout's
-    counts would leak the values. Treating the values as unset would be unsafe: `firmware != 2` would match all of those
-    nodes.
+    A filter on inventory fields never matches a node whose inventory a data policy hides from `owner`, because the
+    rollout's node counts would leak the values. Treating hidden values as unset would be unsafe: `firmware != 2` would
+    then match every such node.
 
     Raises:
         InvalidWrite: If the filter is invalid.
     """
 
-    def is_shared(snapshot: Snapshot, rows: Rows) -> Mask:
+    def is_inventory_visible(snapshot: Snapshot, rows: Rows) -> Mask:
         columns = snapshot.columns
         assert columns.facts is not None  # noqa: S101 always set for columns that are queried
         state, domains = committed_state(columns.facts), columns.values["domain"].values
         unrestricted_domains = {
-            d for d in domains if not restricting_domain(state, OBSERVATIONS, d, owner)
+            domain
+            for domain in domains
+            if not restricting_domain(state, OBSERVATIONS, domain, owner)
         }
         return columns.in_domains(unrestricted_domains, rows)
 
     matches = compile_filter(text, for_change=True) if text else all_of(())
-    return all_of([is_shared, matches]) if reads_inventory(text) else matches
+    return all_of([is_inventory_visible, matches]) if reads_inventory(text) else matches
 
 
 def reads_inventory(text: str) -> bool:
@@ -456,7 +466,7 @@ def reads_inventory(text: str) -> bool:
     return bool(text) and reads(parse_filter(text))
 
 
-def _bind(expression: Expression, for_change: bool) -> Filter:
+def _compile_expression(expression: Expression, for_change: bool) -> Filter:
     match expression:
         case Comparison(path) if for_change and ".".join(path) in ("phase", "lifecycle.phase"):
             return compile_comparison(replace(expression, path=("recorded_phase",)))
@@ -469,11 +479,11 @@ def _bind(expression: Expression, for_change: bool) -> Filter:
         case Comparison():
             return compile_comparison(expression)
         case Negation(of):
-            return none_of(_bind(of, for_change))
+            return none_of(_compile_expression(of, for_change))
         case Conjunction(parts):
-            return all_of([_bind(part, for_change) for part in parts])
+            return all_of([_compile_expression(part, for_change) for part in parts])
         case Disjunction(parts):
-            return any_of([_bind(part, for_change) for part in parts])
+            return any_of([_compile_expression(part, for_change) for part in parts])
 
 
 def _is_pending_rollouts_field(path: tuple[str, ...]) -> bool:

@@ -125,7 +125,7 @@ class Grouping:
         )
 
     def _decode(self, snapshot: Snapshot, code: int) -> tuple[str | None, ...]:
-        """Returns the group values for a column code, with None for an unset value. Only tags can have several."""
+        """Returns the group values for a column code, with None for an unset value. Only tags yield multiple values."""
         field = self._field
         if field.type is FieldType.FLAG:
             return ("true" if code else "false",)

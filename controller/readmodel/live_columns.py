@@ -101,7 +101,7 @@ MAX_COMPARE_BATCH = 512
 LOAD_BATCH_SIZE = 2000
 
 #: Number of loaded rows to spot-check. If any of them is wrong, all rows are recomputed.
-PROBES = 64
+SPOT_CHECK_ROWS = 64
 
 #: Maximum time that a query waits for pending nodes. The response reports how many are still pending.
 MAX_WAIT_S = 0.25
@@ -209,7 +209,11 @@ class LiveColumns:
             self._started = True
             self.domain_inputs.invalidate()
             subjects = self._state.table.subjects
-            self._unread_count = sum(len(s) for (_, k), s in subjects.items() if k == "nodes")
+            self._unread_count = sum(
+                len(node_subjects)
+                for (_, kind), node_subjects in subjects.items()
+                if kind == "nodes"
+            )
             self.columns.reserve(self._unread_count)
             self._unread = self._subjects()
 
@@ -221,7 +225,13 @@ class LiveColumns:
         start_s = time.monotonic()
         self._started = True
         subjects = self._state.table.subjects
-        self.columns.reserve(sum(len(s) for (_, k), s in subjects.items() if k == "nodes"))
+        self.columns.reserve(
+            sum(
+                len(node_subjects)
+                for (_, kind), node_subjects in subjects.items()
+                if kind == "nodes"
+            )
+        )
         unread: dict[str, None] = {}
         async for page in pages:
             for start in range(0, len(page), LOAD_BATCH_SIZE):
@@ -244,7 +254,8 @@ class LiveColumns:
         )
 
     def _load(self, page: list[tuple[str, str, bytes | None]], unread: dict[str, None]) -> None:
-        ids, summaries, bases = [], [], []
+        """Loads a page of stored rows. Nodes whose row is missing or corrupt are added to `unread`."""
+        ids, summaries, row_inputs = [], [], []
         for domain, subject, data in page:
             kind, _, node_id = subject.partition("/")
             if kind != "nodes":
@@ -253,15 +264,15 @@ class LiveColumns:
                 unread[subject] = None
             elif data:
                 try:
-                    summary, basis = unpack(domain, data)
+                    summary, inputs = unpack(domain, data)
                 except (DecodeError, ValueError):
                     unread[subject] = None
                     continue
                 ids.append(node_id)
                 summaries.append(summary)
-                bases.append(basis)
+                row_inputs.append(inputs)
         if ids:
-            self.columns.load(ids, summaries, bases)
+            self.columns.load(ids, summaries, row_inputs)
 
     def _mark_changed_inputs(self) -> None:
         """Marks restored rows as stale if their domain's policies or timestamp caps have changed.
@@ -294,8 +305,10 @@ class LiveColumns:
         Nodes in `unread` are skipped, because they may have a leftover row from their previous domain.
         """
         current_rows = np.flatnonzero(self.columns.column("stale") == 0)
-        probes = current_rows[:: max(1, len(current_rows) // PROBES)]
-        mismatches = self._read(s for s in self.columns.subjects(probes) if s not in unread)
+        sampled_rows = current_rows[:: max(1, len(current_rows) // SPOT_CHECK_ROWS)]
+        mismatches = self._read(
+            subject for subject in self.columns.subjects(sampled_rows) if subject not in unread
+        )
         if mismatches:
             _log.warning(
                 "cached node summaries are outdated; recomputing them",
@@ -324,11 +337,15 @@ class LiveColumns:
             del self._absent[subject]
         domains_by_subject = self._state.domains_of_subject
         to_save = []
-        for subject, (summary, basis) in chain(pairs, ((s, (None, RowInputs())) for s in absent)):
+        for subject, (summary, row_inputs) in chain(
+            pairs, ((absent_subject, (None, RowInputs())) for absent_subject in absent)
+        ):
             domains = domains_by_subject.get(subject, ())
             if len(domains) == 1 and not self.is_dirty(subject):
-                to_save.append((domains[0], subject, summary, basis))
-        return lambda: ((d, subject, pack(summary, b)) for d, subject, summary, b in to_save)
+                to_save.append((domains[0], subject, summary, row_inputs))
+        return lambda: (
+            (domain, subject, pack(summary, inputs)) for domain, subject, summary, inputs in to_save
+        )
 
     async def catch_up(self) -> ViewFreshness:
         """Refreshes pending nodes for up to `MAX_WAIT_S`, and returns the resulting freshness."""
@@ -374,15 +391,15 @@ class LiveColumns:
         self._mark_dirty_domains()
         if self._observed:
             self._observe(dict(islice(self._observed.items(), limit * OBSERVED_PER_READ)))
-        subjects = list(islice(self._dirty, limit))
+        nodes_to_read = list(islice(self._dirty, limit))
         if self._unread is not None:
-            unread = list(islice(self._unread, limit - len(subjects)))
-            subjects += unread
+            unread = list(islice(self._unread, limit - len(nodes_to_read)))
+            nodes_to_read += unread
             self._unread_count = max(0, self._unread_count - len(unread))
-            if len(subjects) < limit:
+            if len(nodes_to_read) < limit:
                 self._unread, self._unread_count = None, 0
-        self._read(subjects)
-        read_count = len(subjects)
+        self._read(nodes_to_read)
+        read_count = len(nodes_to_read)
         if read_count < limit:
             stale = self.columns.stale_rows(READ, limit - read_count)
             self._notify_watchers(self._read(self.columns.subjects(stale)))
@@ -390,7 +407,9 @@ class LiveColumns:
         return read_count == limit or self._compare(limit) or bool(self._observed)
 
     def _observe(self, changes: dict[str, NodeChange]) -> None:
-        """Updates the observed fields of the given nodes, and marks nodes that need a full read as dirty."""
+        """Refreshes the measurement and link state fields of the given nodes. Nodes that need a full read are marked
+        dirty.
+        """
         facts = self._scan(changes)
         by_change: dict[NodeChange, list[str]] = {}
         for subject, change in changes.items():
@@ -462,7 +481,7 @@ class LiveColumns:
             node_id = subject.partition("/")[2]
             try:
                 node_at = find_node(facts, subject)
-                summary, basis = (
+                summary, row_inputs = (
                     self._summariser.summarize(facts, analyzer, node_at)
                     if node_at is not None
                     else (None, RowInputs())
@@ -471,7 +490,7 @@ class LiveColumns:
                 _log.exception("failed to summarise a node", extra={"subject": subject})
                 self.columns.clear_stale(node_id)
                 continue
-            if self.columns.put(node_id, summary, basis):
+            if self.columns.put(node_id, summary, row_inputs):
                 changed.append(subject)
             if (row := self.columns.ids.find_row(node_id)) is None:
                 self._absent[subject] = None
@@ -488,6 +507,7 @@ class LiveColumns:
             yield from self._state.subjects_of(domain, "nodes")
 
     def _mark_dirty_domains(self) -> None:
+        """Marks the rows in every changed domain's subtree as stale."""
         while self._dirty_domains:
             root, staleness = self._dirty_domains.popitem()
             domains = set(self._state.authority.subtree_of(root)) or {root}
@@ -502,6 +522,7 @@ class LiveColumns:
         )
 
     def _on_commit(self, applied: AppliedCommit) -> None:
+        """Marks the nodes and domains that a commit affects for refresh."""
         if applied.authority_changed:
             self._invalidate_tree()
             self.domain_inputs.invalidate()
@@ -549,7 +570,7 @@ def _wall_ms() -> int:
 def observe_rows(
     columns: NodeColumns, facts: StateScan, subjects: list[str], change: NodeChange
 ) -> tuple[npt.NDArray[np.int64], list[str]]:
-    """Updates the observed fields of the given nodes.
+    """Refreshes the measurement, link state and rollout progress fields of the given nodes, without a full read.
 
     Args:
         columns: The node table to update.
@@ -558,7 +579,7 @@ def observe_rows(
         change: Any combination of a new report (MEASUREMENTS), link state (FACTS) and assignment progress (PROGRESS).
 
     Returns:
-        The updated rows, and the subjects that need a full read instead.
+        The updated rows, and the nodes that need a full read instead.
     """
     has_report, has_steps = NodeChange.MEASUREMENTS in change, NodeChange.PROGRESS in change
     read_fields = measured_fields if change is NodeChange.MEASUREMENTS else observed_fields

@@ -41,10 +41,10 @@ from controller.fleet.supply.installed import InstalledComponent, list_installed
 from controller.fleet.trust_score import TRUST_ASPECTS, trust_evidence
 from controller.fleet.twin.component_views import (
     ComponentVersions,
+    find_primary_component,
     reported_versions,
     target_versions,
     to_component_versions,
-    viewed_component,
 )
 from controller.fleet.twin.connectivity import recorded_backlog, unchanged_until_ms
 from controller.fleet.twin.drift import DriftAnalyzer
@@ -330,7 +330,7 @@ def summarize_node(
 
 
 def observed_fields(facts: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
-    """Returns a node's observed fields by name, or None if the node has concurrent writes.
+    """Returns a node's measurement and link state fields by name, or None if the node has concurrent writes.
 
     If only the link state and report have changed, and `report_digest` is the same, all other fields are unchanged.
     """
@@ -344,10 +344,10 @@ def observed_fields(facts: StateScan, domain: str, subject: str) -> dict[str, An
 
 
 def measured_fields(facts: StateScan, domain: str, subject: str) -> dict[str, Any] | None:
-    """Returns the observed fields that depend only on the node's report, or None unless it has exactly one report.
+    """Returns the summary fields that are derived from a node's latest measurements.
 
-    If a newer report is the only change, the caller only needs these fields, and must raise the `NOT_BEFORE_REPORT`
-    fields to the report time.
+    Returns None if the node has no report or has concurrent reports. If a newer report is the only change, the caller
+    only has to update these fields and advance the `NOT_BEFORE_REPORT` fields to the report time.
     """
     siblings = facts.aspects(domain, subject).get(ACTUAL_STATE, ())
     return (
@@ -400,6 +400,7 @@ def _build_reader(field: Field) -> _Reader:
 
 
 def _is_observed(field: Field) -> bool:
+    """Returns whether a field is a measurement or part of the link state."""
     return field.path.startswith("connectivity.link.") or any(map(is_measured, field.descriptors))
 
 
@@ -426,6 +427,7 @@ def _copy_fields(readers: list[_Reader], bodies: Bodies) -> dict[str, Any]:
 
 
 def _derive_fields(bodies: Bodies) -> dict[str, Any]:
+    """Computes the summary fields that are derived from a node's records rather than copied from them."""
     fields: dict[str, Any] = {}
     spec, actual = bodies.get(NODE_SPEC), bodies.get(ACTUAL_STATE)
     incident, attestation = bodies.get(RECONNECT_INCIDENT), bodies.get(ATTESTATION)
@@ -479,20 +481,23 @@ def _derive_fields(bodies: Bodies) -> dict[str, Any]:
 
 
 def _reported_release(actual: node_pb2.ActualState, component_type: str) -> Release:
-    viewed = viewed_component(component_type, actual)
+    primary_name = find_primary_component(component_type, actual)
     versions = reported_versions(component_type, actual)
     hashes = {
         component.name: component.config_hash
         for component in actual.components
         if component.config_hash
     }
-    return versions, to_component_versions(hashes, viewed), actual.policy_version
+    return versions, to_component_versions(hashes, primary_name), actual.policy_version
 
 
 def _compute_measured_fields(
     facts: Facts, domain: str, subject: str, write: Write
 ) -> dict[str, Any]:
-    """Computes the fields that depend only on a report. Only read measurements here; the rest is not validated."""
+    """Computes the summary fields that are derived from a report's measurements.
+
+    Only the measurement fields of the report are validated, so this function must not interpret any other field.
+    """
     report = write.unchecked_body()
     remove_invalid_measurements(report)
     fields = {column: read(report) for column, read in _MEASURED_READERS}
@@ -507,7 +512,7 @@ def _compute_measured_fields(
 def _compute_observed_fields(
     facts: Facts, domain: str, subject: str, winners: Winners
 ) -> dict[str, Any]:
-    """Computes the observed fields.
+    """Computes the summary fields that are derived from a node's measurements and link state.
 
     Any field that depends on the report must come from `_compute_measured_fields` or be listed in `NOT_BEFORE_REPORT`.
     """

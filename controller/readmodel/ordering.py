@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from controller.readmodel.column_types import NEVER, Field, FieldType
-from controller.readmodel.columns import INTERNED
+from controller.readmodel.columns import INTERNED_COLUMNS
 from controller.readmodel.fields import FIELD_NAMES, resolve_field
 from controller.readmodel.snapshot import Snapshot
 from federation.errors import InvalidWrite
@@ -128,7 +128,7 @@ def read_cursor(encoded: str, order: tuple[OrderField, ...]) -> Cursor:
 
 
 def _is_valid_cursor_value(field: Field, value: Any) -> bool:
-    if field.column in INTERNED:
+    if field.column in INTERNED_COLUMNS:
         return isinstance(value, str)
     return isinstance(value, int | float) and NEVER <= value < -NEVER
 
@@ -172,7 +172,7 @@ def _sort_key(snapshot: Snapshot, order_field: OrderField) -> npt.NDArray[Any]:
 def _ranks(snapshot: Snapshot, field: Field) -> tuple[npt.NDArray[np.int64], list[Any]]:
     """Returns the sort rank of each interned code, and the sorted list of distinct sort keys."""
     values = snapshot.columns.values[field.column].values
-    keys = [_value_key(field, field.extract_value(v)) for v in values]
+    keys = [_value_key(field, field.extract_value(value)) for value in values]
     ordered = sorted(set(keys))
     rank = {key: number for number, key in enumerate(ordered)}
     # Ranks are doubled, so that a cursor value that is not in the column can fall between two ranks.

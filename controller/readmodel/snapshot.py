@@ -48,7 +48,9 @@ class Snapshot:
         self.columns = columns
         self.now_ms = now_ms
         self._unreachable_domains = {
-            d: since for d, since in unreachable_since_ms.items() if since is not None
+            domain: since_ms
+            for domain, since_ms in unreachable_since_ms.items()
+            if since_ms is not None
         }
 
     def column(self, name: str, rows: Rows = ALL_ROWS) -> Column:
@@ -155,6 +157,7 @@ class Snapshot:
         return np.where(mode_since_ms == NEVER, NEVER, since)
 
     def _mode(self, rows: Rows, *, last_known: bool) -> Column:
+        """Returns each node's current mode, or with `last_known`, its last mode if its controller is unreachable."""
         mode = self.columns.column("mode", rows)
         if not self._unreachable_domains:
             return np.zeros_like(mode) if last_known else mode
@@ -182,20 +185,26 @@ class Snapshot:
     def _integrity(self, rows: Rows) -> Column:
         """Returns each node's integrity state, reporting EXPIRED for attestations that are past their expiry."""
         recorded = self.columns.column("integrity", rows)
-        until = self.columns.column("attested_until_ms", rows)
-        has_expired = (recorded == Integrity.VERIFIED) & (until <= self.now_ms)
+        expiry_ms = self.columns.column("attested_until_ms", rows)
+        has_expired = (recorded == Integrity.VERIFIED) & (expiry_ms <= self.now_ms)
         integrity: npt.NDArray[Any] = np.where(
             has_expired, recorded.dtype.type(Integrity.EXPIRED), recorded
         )
         return integrity
 
     def _unchanged_until_ms(self, rows: Rows) -> Column:
-        """Returns the time up to which each node's last report is accurate. A future time means that it still is."""
-        until = self.columns.column("unchanged_until_ms", rows)
+        """Returns the time up to which each node's last report is accurate. The time is in the future for connected
+        nodes.
+        """
+        until_ms = self.columns.column("unchanged_until_ms", rows)
         if not self._unreachable_domains:
-            return until
-        since = self._since_by_code[self.columns.column("domain", rows)]
-        capped: Column = np.where((until == PRESENT_MS) & (since != NEVER), since, until)
+            return until_ms
+        unreachable_since_ms = self._since_by_code[self.columns.column("domain", rows)]
+        capped: Column = np.where(
+            (until_ms == PRESENT_MS) & (unreachable_since_ms != NEVER),
+            unreachable_since_ms,
+            until_ms,
+        )
         return capped
 
     def _behind_ms(self, rows: Rows) -> Column:
@@ -213,6 +222,7 @@ class Snapshot:
         return behind
 
     def _stale_ms(self, rows: Rows) -> Column:
+        """Returns the age of each node's reported state, or `NEVER` if the node has not reported."""
         report = self._unchanged_until_ms(rows)
         stale: npt.NDArray[Any] = np.clip(report, 0, self.now_ms)
         # Subtract in place. Avoiding temporary arrays is eight times faster for a million rows.

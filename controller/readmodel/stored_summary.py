@@ -42,7 +42,7 @@ _RULES = repr((SUMMARY_VERSION, NodeSummary._fields, _STORED))
 FORMAT_ID = hashlib.sha256(_RULES.encode()).hexdigest()[:16]
 
 
-def pack(summary: NodeSummary | None, basis: RowInputs) -> bytes:
+def pack(summary: NodeSummary | None, row_inputs: RowInputs) -> bytes:
     """Serializes a summary. A node that does not exist is represented by empty bytes."""
     if summary is None:
         return b""
@@ -60,10 +60,10 @@ def pack(summary: NodeSummary | None, basis: RowInputs) -> bytes:
         config_hashes=_flatten(config_hashes),
         policy_version=policy_version,
         installed=_flatten(summary.installed),
-        inputs=basis.inputs,
-        policies=basis.domain_inputs.policies,
-        admissions=basis.domain_inputs.timestamp_caps,
-        gated=basis.domain_inputs.has_supply_policy,
+        inputs=row_inputs.inputs,
+        policies=row_inputs.domain_inputs.policies,
+        admissions=row_inputs.domain_inputs.timestamp_caps,
+        gated=row_inputs.domain_inputs.has_supply_policy,
         **fields,
     ).SerializeToString()
 

@@ -11,7 +11,7 @@ from controller.fleet.facts import (
 from controller.fleet.twin.drift import DriftAnalyzer
 from controller.fleet.twin.node import NodeAt
 from controller.readmodel.drift_cache import (
-    UNSHARED,
+    UNCACHEABLE,
     ComparisonCache,
     DomainInputsCache,
     DriftComparison,
@@ -38,7 +38,7 @@ class Summarizer:
     ) -> tuple[NodeSummary, RowInputs]:
         """Returns the summary of an existing node, and the inputs from which it was computed."""
         domain_inputs = self.domain_inputs.get(node_at.home.domain)
-        inputs = UNSHARED
+        inputs = UNCACHEABLE
 
         def compare(bodies: Bodies) -> tuple[DriftComparison, int]:
             nonlocal inputs
@@ -57,7 +57,7 @@ class Summarizer:
             drift = analyzer.compute_drift(node_at)
             comparison = summarize_drift(drift)
             if drift.has_limits:
-                inputs = UNSHARED
+                inputs = UNCACHEABLE
             else:
                 self.comparisons.put(cache_key, comparison)
             return comparison, drift.valid_until_ms

@@ -215,12 +215,15 @@ class Totals:
 
     def change_count_in(self, domains: Sequence[int]) -> int:
         """Returns a counter that increases whenever the totals of any of the given domains change."""
-        return int(self._change_counts[[c for c in domains if c < len(self._change_counts)]].sum())
+        return int(
+            self._change_counts[[code for code in domains if code < len(self._change_counts)]].sum()
+        )
 
     def aggregate_numeric(self, domains: Sequence[int]) -> NodeSums:
         """Like `aggregate`, but omits the distributions and caches nothing. Use this for ad hoc groups of domains."""
         return NodeSums(
-            self._sum_rows([c for c in domains if c < len(self._matrix)]), _new_distributions()
+            self._sum_rows([code for code in domains if code < len(self._matrix)]),
+            _new_distributions(),
         )
 
     def clear_groups(self) -> None:

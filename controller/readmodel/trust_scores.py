@@ -40,7 +40,9 @@ def compute_trust_concerns(
     concerns = (
         columns.column("doubts", rows)
         | _map_distinct(
-            lambda p: evaluator.software_concerns(domains[p // width], installed[p % width]),
+            lambda pair: evaluator.software_concerns(
+                domains[pair // width], installed[pair % width]
+            ),
             pairs,
             int,
         )
@@ -55,10 +57,13 @@ def compute_trust_concerns(
     concerns |= has_key_files * _map_distinct(
         lambda code: evaluator.key_file_concerns(domains[code]), codes, int
     )
-    old_ms, until_ms = (
-        columns.column(n, rows) for n in ("attestation_old_ms", "attested_until_ms")
+    attestation_old_ms, until_ms = (
+        columns.column(column_name, rows)
+        for column_name in ("attestation_old_ms", "attested_until_ms")
     )
-    all_concerns: Column = evaluator.add_age_concerns(concerns, old_ms, until_ms, known_until_ms)
+    all_concerns: Column = evaluator.add_age_concerns(
+        concerns, attestation_old_ms, until_ms, known_until_ms
+    )
     return all_concerns
 
 
@@ -78,14 +83,16 @@ def invalidate_trust_after_restore(columns: NodeColumns, state: FederationState)
 def invalidate_trust_after_commit(
     columns: NodeColumns, state: FederationState, applied: AppliedCommit
 ) -> None:
-    """Marks rows as stale if a commit's revocations, TPM list entries or TPM manufacturers may affect them."""
+    """Marks rows as stale if a commit changes the revocations, TPM allowlists or TPM manufacturers that apply
+    to them.
+    """
     changed_domains = set()
     for domain, subject, aspect in applied.non_node_keys():
         collection = subject.partition("/")[0]
         if aspect == REVOCATION:
             _mark_revoked(columns, state, [(domain, subject)])
         elif collection in (ENTRIES, MANUFACTURERS) or (
-            # Deleting a domain also removes its TPM list.
+            # Deleting a domain also removes its TPM allowlist.
             (collection, aspect) == ("domains", EXISTENCE)
             and any(state.subjects_of(domain, ENTRIES))
         ):

@@ -33,7 +33,7 @@ from controller.fleet.revisions.history import read_policy_history
 from controller.fleet.revisions.marks import RolloutId
 from controller.fleet.trust_score import TRUST_ASPECTS
 from controller.fleet.twin.component_views import (
-    viewed_component,
+    find_primary_component,
 )
 from controller.fleet.twin.fields import parse_resource_id
 from controller.fleet.twin.node import DECLARED_ASPECTS, NODE_ASPECTS, NodeAt
@@ -141,7 +141,7 @@ class NodeExplanations(ServicePart):
         value = _value_at(MessageToDict(node, preserving_proto_field_name=True), path)
         if path == f"{DESIRED_STATE_PATH}.{VERSION_FIELD}":
             components = node.effective_desired_state.desired_state.components
-            primary_component = viewed_component(
+            primary_component = find_primary_component(
                 node.spec.component_type, node.actual_state, components
             )
             if components and not primary_component:

@@ -19,7 +19,7 @@ from controller.fleet.desired.effective import PolicyAtRevision
 from controller.fleet.domain_rules import path_to
 from controller.fleet.revisions.history import PolicyHistory
 from controller.readmodel.columns import CachedPredicate, Column, Interner
-from controller.readmodel.drift_cache import UNSHARED
+from controller.readmodel.drift_cache import UNCACHEABLE
 from controller.readmodel.live_columns import LiveColumns
 from federation.events.aspects import SUPPLY_POLICY
 from federation.events.identifiers import Key
@@ -89,7 +89,7 @@ class CandidateNodes:
             self._classify("tags", frozenset(tags).intersection),
         ):
             hashes = (hashes + codes) * _MIXER
-        needs_own_group = (inputs == UNSHARED) | self._is_outdated[self.rows]
+        needs_own_group = (inputs == UNCACHEABLE) | self._is_outdated[self.rows]
         hashes[needs_own_group] = self.rows[needs_own_group]
         return await asyncio.to_thread(_choose_groups, self.rows, hashes, installed, limit)
 

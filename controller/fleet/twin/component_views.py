@@ -18,7 +18,7 @@ ComponentVersions = tuple[tuple[str, str], ...]
 VIEW: Final = ""
 
 
-def viewed_component(
+def find_primary_component(
     component_type: str, actual: node_pb2.ActualState | None, declared_names: Collection[str] = ()
 ) -> str:
     """Returns the component that provides the node's top-level version, or an empty string if the choice is ambiguous.
@@ -52,7 +52,7 @@ def target_versions(
     """Returns the versions that a desired state declares for a node whose latest report is `actual`."""
     specs = desired.components.items()
     versions = {name: spec.target_version for name, spec in specs if spec.target_version}
-    return to_component_versions(versions, viewed_component(component_type, actual, versions))
+    return to_component_versions(versions, find_primary_component(component_type, actual, versions))
 
 
 def fill_target_versions(node: node_pb2.Node, versions: ComponentVersions) -> None:
@@ -68,7 +68,7 @@ def fill_target_versions(node: node_pb2.Node, versions: ComponentVersions) -> No
 def reported_versions(component_type: str, actual: node_pb2.ActualState) -> ComponentVersions:
     """Returns each reported component's version, which is an empty string if the component has none."""
     versions = {component.name: component.version for component in actual.components}
-    return to_component_versions(versions, viewed_component(component_type, actual))
+    return to_component_versions(versions, find_primary_component(component_type, actual))
 
 
 def reported_version(component_type: str, actual: node_pb2.ActualState) -> str:

@@ -19,7 +19,7 @@ from controller.fleet.supply.installed import (
 )
 from controller.fleet.supply.platforms import select_sbom
 from controller.fleet.twin.component_views import (
-    viewed_component,
+    find_primary_component,
 )
 from souverix.v1 import artifact_pb2, node_pb2, supply_chain_pb2
 
@@ -99,7 +99,7 @@ def _fill_software(
     software = node.supply_chain.software
     kind = "payload" if spec.HasField("payload_signature") else "dsse"
     signature = component.signer and f"{kind}:{component.signer}"
-    if component.name == viewed_component(node.spec.component_type, node.actual_state):
+    if component.name == find_primary_component(node.spec.component_type, node.actual_state):
         software.artifact, software.signature = component.artifact, signature
         software.attestations.extend(
             f"{component.artifact}/envelopes/{number}" for number in range(len(spec.envelopes))

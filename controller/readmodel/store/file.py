@@ -335,14 +335,14 @@ class StoreFile:
         rows = self._connections.writer.execute(query, (after_id, limit))
         return [(number, names[domain], subject, data) for number, domain, subject, data in rows]
 
-    def set_summary_format(self, form: str) -> None:
+    def set_summary_format(self, format_id: str) -> None:
         """Deletes all summaries that were stored in another format."""
         connection = self._connections.writer
         stored = connection.execute("SELECT value FROM meta WHERE name = 'summaries'").fetchone()
-        if stored != (form.encode(),):
+        if stored != (format_id.encode(),):
             connection.execute("BEGIN IMMEDIATE")
             connection.execute("DELETE FROM summaries")
-            self._put_meta(summaries=form.encode())
+            self._put_meta(summaries=format_id.encode())
             connection.execute("COMMIT")
 
     # Writing.

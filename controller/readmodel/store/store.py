@@ -142,7 +142,7 @@ class Store:
         self._summaries: Summaries | None = None
 
     def register_fold(self, name: str, fold: Fold) -> None:
-        """Registers a fold to persist at the same log position as the state. Call this before `open`."""
+        """Registers derived state (a `Fold`) to persist with each checkpoint. Call this before `open`."""
         self._folds[name] = fold
 
     def register_summaries(self, summaries: Summaries) -> None:
@@ -260,8 +260,8 @@ class Store:
 
     def load(self, domain: str, subject: str) -> Aspects:
         """Loads an evicted subject back into memory. Raises `StoreFileCorrupt` if it cannot be read."""
-        aspects, mark = self._read(domain, subject)
-        self._clean[domain, subject] = mark
+        aspects, flags = self._read(domain, subject)
+        self._clean[domain, subject] = flags
         if len(self._clean) > self._max_hot and not self._eviction_scheduled:
             self._eviction_scheduled = True
             asyncio.get_running_loop().call_soon(self._evict)
@@ -285,8 +285,8 @@ class Store:
 
     def _read(self, domain: str, subject: str) -> tuple[Aspects, int]:
         try:
-            packed, mark = self._file.load(domain, subject)
-            return unpack_aspects(packed, self._state.decoder), mark
+            packed, flags = self._file.load(domain, subject)
+            return unpack_aspects(packed, self._state.decoder), flags
         except (sqlite3.Error, ValueError, KeyError, CorruptStore) as error:
             raise self._mark_corrupt(error) from error
 
@@ -367,7 +367,7 @@ class Store:
         """Writes a batch, retrying after disk errors. Returns False on corruption, or on failure during shutdown."""
         while True:
             try:
-                marks = await self._run_in_thread(lambda: self._file.write(batch))
+                flags_by_subject = await self._run_in_thread(lambda: self._file.write(batch))
                 break
             except sqlite3.OperationalError as error:
                 _log.error(
@@ -386,9 +386,9 @@ class Store:
         self._written_offset = batch.position.next_offset
         self._writing = frozenset()
         self._histories.mark_saved()
-        for subject_key, mark in marks.items():
+        for subject_key, flags in flags_by_subject.items():
             if subject_key[1].partition("/")[0] in EVICTABLE_KINDS:
-                self._clean[subject_key] = mark
+                self._clean[subject_key] = flags
                 self._clean.move_to_end(subject_key)
         self._evict()
         return True
@@ -398,9 +398,9 @@ class Store:
         self._eviction_scheduled = False
         table = self._state.table
         while len(self._clean) > self._max_hot:
-            subject_key, mark = self._clean.popitem(last=False)
+            subject_key, flags = self._clean.popitem(last=False)
             if subject_key not in self._changed and subject_key not in self._writing:
-                table.evict(*subject_key, mark)
+                table.evict(*subject_key, flags)
 
     # Startup.
 

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.fleet.twin.component_views import viewed_component
+from controller.fleet.twin.component_views import find_primary_component
 from controller.readmodel.changes import Changes
 from controller.readmodel.column_types import FieldType
 from controller.readmodel.fields import BY_NAME, FIELDS
@@ -98,7 +98,7 @@ def value_of(path: str, node: node_pb2.Node) -> Any:
         backlog = node.connectivity.sync_debt.backlog
         return backlog.version_updates + backlog.config_updates + backlog.policy_updates
     reported, declared = node.actual_state.components, node.desired_state.components
-    viewed = viewed_component(node.spec.component_type, node.actual_state, declared)
+    viewed = find_primary_component(node.spec.component_type, node.actual_state, declared)
     if path == "actual_state.components.name":
         return [each.name for each in reported]
     if path == "actual_state.components.config_hash":
