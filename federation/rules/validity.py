@@ -115,9 +115,9 @@ class ValidityChecker:
     ) -> Iterator[MaskedWrite]:
         """Yields the local writes that a merge wrongly treated as superseded after a truncation.
 
-        After a truncation, one sequence number can refer to both a dropped event and its replacement. A write that had
-        seen the dropped event then appears to supersede the replacement. `input_writes` are the inputs to the merge, and
-        `siblings` are the writes that it kept.
+        After a truncation, one sequence number can refer to both a dropped event and its replacement. A write based on
+        the dropped event then appears to supersede the replacement. `input_writes` are the inputs to the merge, and
+        `siblings` are the writes that the merge kept.
         """
         for write in input_writes:
             if write in siblings or write.origin.controller != self._controller:

@@ -83,7 +83,7 @@ class CheckpointRecorder:
             self._dirty_streams.update(stream for stream, _ in applied.quarantined)
 
     def mark_stored(self, stream_numbers: dict[StreamId, int]) -> None:
-        """Marks a freshly restored state as checkpointed. `stream_numbers` maps streams to their numbers in part names."""
+        """Marks a restored state as checkpointed. `stream_numbers` gives each stream's number in the checkpoint."""
         state = self._state
         self._stream_numbers = stream_numbers
         self._dirty_streams.clear()

@@ -154,15 +154,16 @@ class Acknowledgements:
         """Whether the peer has acknowledged every event sent, and no events are being withheld."""
         if any(map(self._is_unacknowledged, self.withheld)):
             return False
-        lanes = self._outbox.paused_lanes
-        if lanes and any(
-            s.lane in lanes and self._is_unacknowledged(s) for s in self._state.streams
+        paused_lanes = self._outbox.paused_lanes
+        if paused_lanes and any(
+            paused_stream.lane in paused_lanes and self._is_unacknowledged(paused_stream)
+            for paused_stream in self._state.streams
         ):
             return False
         return all(
-            self.acked.get(stream, 0) >= min(sent, self._last_valid(stream))
+            self.acked.get(stream, 0) >= min(sent_sequence, self._last_valid(stream))
             or not self._scope.is_unambiguous(stream.domain)
-            for stream, sent in self._outbox.sent.items()
+            for stream, sent_sequence in self._outbox.sent.items()
         )
 
     def debt(self, now_ms: int) -> SyncDebt:
@@ -190,7 +191,9 @@ class Acknowledgements:
         )
 
     def telemetry_frames(self) -> list[sync_pb2.Frame]:
-        """Builds acknowledgements for all telemetry streams, or none if missing blobs are not identified yet."""
+        """Builds acknowledgements for all telemetry streams. Returns nothing until the scan for missing blobs
+        is done.
+        """
         if not self.pending.known:
             return []
         return self.build_ack_frames(
@@ -202,7 +205,7 @@ class Acknowledgements:
     def upstream_ack_frames(
         self, domain: str, positions: Mapping[StreamId, int], child_domain: str
     ) -> list[sync_pb2.Frame]:
-        """Builds frames that tell a child how far the streams in its subtree are durable at the upstream `domain`."""
+        """Builds frames that relay the upstream `domain`'s acknowledgements to a child, for the child's own subtree."""
         table = self._state.authority
         subtree_positions = {
             stream: sequence
@@ -227,7 +230,7 @@ class Acknowledgements:
         ]
 
     def _last_valid(self, stream: StreamId) -> int:
-        """Returns the last event that the peer is expected to accept. Peers reject events beyond a stream's limit."""
+        """Returns the highest sequence number that the peer will accept. Peers reject revoked events."""
         received = self._state.received(stream)
         limit = self._state.limit(stream)
         return received if limit is None else min(received, limit.last)

@@ -32,12 +32,12 @@ from souverix.internal.v1 import event_pb2, sync_pb2
 from souverix.internal.v1.bundle_pb2 import RejectedVersion
 
 #: Maximum bytes per stream buffered for a repair. The remaining events are imported afterwards.
-MAX_VERSION_BYTES = 8 * 1024 * 1024
+MAX_FORK_BYTES = 8 * 1024 * 1024
 
 
 @dataclass(slots=True)
-class _StreamVersion:
-    """The child's version of a stream: its runs after `base`, a position that both logs share."""
+class _StreamFork:
+    """The child's fork of a stream: its event runs after `base`, the last position that both logs share."""
 
     base: PeerPosition
     runs: list[event_pb2.Run] = field(default_factory=list)
@@ -60,29 +60,29 @@ class _StreamVersion:
         return REMOVED not in events and extend_chain(previous_hash, events) == point.chain_hash
 
 
-class ChildVersions:
+class ChildForkDetector:
     """Compares one volume of a child's bundle with the local log.
 
     Call `start`, then `add_run` for every run, and finally `compare`.
     """
 
     def __init__(self, scope: LinkScope, incarnation: int) -> None:
-        #: The stream versions that the child must drop. Their runs must not be imported.
+        #: The stream forks that the child must drop. Their events must not be imported.
         self.rejected: dict[StreamId, RejectedVersion] = {}
         self._scope = scope
         self._state = scope.state
         self._incarnation = incarnation
-        #: The child's positions in this controller's streams, where they are missing from the local log.
+        #: The positions that the child reports in this controller's streams, but that are not in the local log.
         self._heads: dict[StreamId, PeerPosition] = {}
-        #: The child's version of each stream, or None if the volume's runs do not connect to the local log.
-        self._versions: dict[StreamId, _StreamVersion | None] = {}
+        #: The child's fork of each stream, or None if the volume's events do not connect to the local log.
+        self._versions: dict[StreamId, _StreamFork | None] = {}
 
     def start(
         self, positions: Iterable[sync_pb2.StreamPosition], rejected: Iterable[RejectedVersion]
     ) -> LogQuery[None]:
-        """Compares the positions in the manifest. `rejected` is the result of the child's previous volume."""
+        """Compares the manifest's stream positions with the local log. `rejected` lists previously rejected forks."""
         state, scope = self._state, self._scope
-        rejected_ends = {version.head.chain_hash: version.last_sequence for version in rejected}
+        rejected_ends = {fork.head.chain_hash: fork.last_sequence for fork in rejected}
         for position in positions:
             stream = stream_from_message(position.stream)
             head = peer_position(stream, position)
@@ -102,7 +102,7 @@ class ChildVersions:
                         self._reject(head, truncation.last_sequence)
 
     def covers(self, stream: StreamId) -> bool:
-        """Returns whether the child's version of a stream may contradict this log without failing the import."""
+        """Returns whether fork repair handles this stream, so that a hash mismatch in it must not fail the import."""
         return stream in self.rejected or self._versions.get(stream) is not None
 
     def add_run(self, run: event_pb2.Run) -> LogQuery[None]:
@@ -114,11 +114,11 @@ class ChildVersions:
             previous_hash = yield from chain_hash_at(state, stream, run.first_sequence - 1)
             self._versions[stream] = None
             if previous_hash and matches_seal(previous_hash, run):
-                self._versions[stream] = _StreamVersion(
+                self._versions[stream] = _StreamFork(
                     PeerPosition(stream, run.first_sequence - 1, previous_hash)
                 )
-        version = self._versions[stream]
-        if version is None or version.size_bytes >= MAX_VERSION_BYTES:
+        fork = self._versions[stream]
+        if fork is None or fork.size_bytes >= MAX_FORK_BYTES:
             return
         end = PeerPosition(stream, run.seal.sequence, run.seal.chain_hash)
         # A stream can be truncated only where a run ends in this log.
@@ -128,17 +128,20 @@ class ChildVersions:
             and stream_state.index.floor_run_end(end.sequence) == end.sequence
         )
         if is_boundary and (yield from has_position(state, end)):
-            self._versions[stream] = _StreamVersion(end)
+            self._versions[stream] = _StreamFork(end)
         else:
-            version.runs.append(run)
-            version.size_bytes += run.ByteSize()
+            fork.runs.append(run)
+            fork.size_bytes += run.ByteSize()
 
     def compare(self) -> Generator[int | event_pb2.Run, Any, ForkResult]:
-        """Like `fork_search.compare`, but without queries to the peer. Raises `PeerError`."""
-        versions = {stream: v for stream, v in self._versions.items() if v and v.runs}
+        """Finds the forks between the bundle and the local log, and decides which side must truncate.
+
+        Raises `PeerError` if the child's events cannot be verified.
+        """
+        forks = {stream: fork for stream, fork in self._versions.items() if fork and fork.runs}
         ends = [
-            PeerPosition(stream, v.runs[-1].seal.sequence, v.runs[-1].seal.chain_hash)
-            for stream, v in versions.items()
+            PeerPosition(stream, fork.runs[-1].seal.sequence, fork.runs[-1].seal.chain_hash)
+            for stream, fork in forks.items()
         ]
         search = compare(self._state, self._incarnation, self._scope.peer, ends, with_parent=False)
         reply: Any = None
@@ -146,15 +149,15 @@ class ChildVersions:
             while True:
                 request = search.send(reply)
                 if isinstance(request, sync_pb2.FindFork):
-                    reply = _answer_find_fork(versions, request)
+                    reply = _answer_find_fork(forks, request)
                 elif isinstance(request, sync_pb2.ShowRun):
-                    reply = _answer_show_run(versions, request)
+                    reply = _answer_show_run(forks, request)
                 else:
                     reply = yield request
         except StopIteration as done:
             result: ForkResult = done.value
-        for stream, last in result.peer_truncations.items():
-            self._reject(self._heads[stream], last)
+        for stream, last_sequence in result.peer_truncations.items():
+            self._reject(self._heads[stream], last_sequence)
         return result
 
     @property
@@ -167,46 +170,50 @@ class ChildVersions:
             if stream not in self.rejected
         )
 
-    def _reject(self, head: PeerPosition, last: int) -> None:
+    def _reject(self, head: PeerPosition, last_sequence: int) -> None:
         position = sync_pb2.StreamPosition(
             stream=stream_to_message(head.stream),
             sequence=head.sequence,
             chain_hash=head.chain_hash,
         )
-        self.rejected[head.stream] = RejectedVersion(head=position, last_sequence=last)
+        self.rejected[head.stream] = RejectedVersion(head=position, last_sequence=last_sequence)
 
 
 def _answer_find_fork(
-    versions: dict[StreamId, _StreamVersion], query: sync_pb2.FindFork
+    forks: dict[StreamId, _StreamFork], query: sync_pb2.FindFork
 ) -> sync_pb2.ForkFound:
+    """Answers a fork search query on the child's behalf, using the events in its bundle."""
     response = sync_pb2.ForkFound()
     for entry in query.streams:
-        version = versions[stream_from_message(entry.stream)]
+        fork = forks[stream_from_message(entry.stream)]
         if entry.points:
-            common = (point.sequence for point in entry.points if version.contains(point))
-            response.streams.add(stream=entry.stream, sequence=max(common, default=0))
+            common_sequences = (point.sequence for point in entry.points if fork.contains(point))
+            response.streams.add(stream=entry.stream, sequence=max(common_sequences, default=0))
         else:
-            response.seals.append(version.runs[-1].seal)
+            response.seals.append(fork.runs[-1].seal)
     return response
 
 
 def _answer_show_run(
-    versions: dict[StreamId, _StreamVersion], query: sync_pb2.ShowRun
+    forks: dict[StreamId, _StreamFork], query: sync_pb2.ShowRun
 ) -> sync_pb2.RunShown:
-    version, after = versions[stream_from_message(query.after.stream)], query.after.sequence
-    return sync_pb2.RunShown(run=trim_run(version.runs[version.index_of(after + 1)], after))
+    """Returns the requested event run from the child's bundle."""
+    fork, after_sequence = forks[stream_from_message(query.after.stream)], query.after.sequence
+    return sync_pb2.RunShown(
+        run=trim_run(fork.runs[fork.index_of(after_sequence + 1)], after_sequence)
+    )
 
 
 def plan_bundle_truncations(
     state: FederationState, rejected: Iterable[RejectedVersion]
 ) -> LogQuery[dict[StreamId, int]]:
-    """Returns the last event to keep in each stream whose local version the parent has rejected.
+    """Returns the sequence number at which to truncate each stream whose local fork the parent has rejected.
 
     Raises the same errors as `plan_parent_truncations`.
     """
     request = sync_pb2.Truncate()
-    for version in rejected:
-        head = peer_position(stream_from_message(version.head.stream), version.head)
+    for fork in rejected:
+        head = peer_position(stream_from_message(fork.head.stream), fork.head)
         if (yield from chain_hash_at(state, head.stream, head.sequence)) == head.chain_hash:
-            request.streams.add(stream=version.head.stream, sequence=version.last_sequence)
+            request.streams.add(stream=fork.head.stream, sequence=fork.last_sequence)
     return (yield from plan_parent_truncations(state, request))

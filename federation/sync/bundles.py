@@ -44,14 +44,16 @@ class BundleSelection:
 
     def next_read(self) -> ReadLog | None:
         """Returns the next log read to perform, or None when the selection is complete."""
-        reading = self._outbox.next_read()
-        if reading is None or reading.first_offset >= self._end_offset:
+        read_request = self._outbox.next_read()
+        if read_request is None or read_request.first_offset >= self._end_offset:
             return None
-        return reading
+        return read_request
 
-    def add_commits(self, reading: ReadLog, commits: Sequence[event_pb2.Commit]) -> None:
+    def add_commits(self, read_request: ReadLog, commits: Sequence[event_pb2.Commit]) -> None:
         """Adds the commits that a log read returned."""
-        self._outbox.add_commits(reading, [c for c in commits if c.offset < self._end_offset])
+        self._outbox.add_commits(
+            read_request, [commit for commit in commits if commit.offset < self._end_offset]
+        )
 
     def runs(self) -> Iterator[event_pb2.Run]:
         """Removes and yields the runs that are ready to be written."""
@@ -141,8 +143,8 @@ class BundleChecker:
             self._state.chain_hash(stream),
         )
         if run.seal.sequence <= received:
-            is_same_version = run.seal.sequence < received or run.seal.chain_hash == chain_hash
-            return RunStatus.APPLIED if is_same_version else RunStatus.ROLLBACK
+            matches_log = run.seal.sequence < received or run.seal.chain_hash == chain_hash
+            return RunStatus.APPLIED if matches_log else RunStatus.ROLLBACK
         if run.first_sequence > received + 1:
             self.missing.setdefault(
                 stream, MissingRange(stream, received + 1, run.first_sequence - 1)
@@ -159,7 +161,7 @@ class BundleChecker:
         return RunStatus.NEW
 
     def _seal_may_be_valid(self, stream: StreamId, seal: event_pb2.Seal) -> bool:
-        """Returns whether the seal is valid, or cannot be checked yet because its key is unknown."""
+        """Returns False only if the signing key is known and the signature is invalid."""
         keys, name = self._state.keys, (stream.origin.controller, seal.key_id)
         if name not in self._keys:
             self._keys[name] = keys.public_key(*name)
@@ -184,7 +186,9 @@ class SecondPassVerifier:
     verified_keys: Mapping[tuple[str, str], bytes | None]
 
     def verify_run(self, run: event_pb2.Run) -> RunVerification | None:
-        """Returns the next run's verification, or None if the log already had part of it in the first pass."""
+        """Verifies the next event run, reusing the first pass's results. Returns None if the run overlaps the local
+        log.
+        """
         stream = stream_from_message(run.stream)
         head = self.heads.get(stream)
         if head is None or run.seal.sequence <= head.received:

@@ -121,21 +121,21 @@ class ChildBudget:
     def throttles(self, now_ms: int) -> list[ChildThrottle]:
         """Returns the data categories that the child must currently stop sending."""
         throttles: dict[DataCategory, ChildThrottle] = {}
-        for (data, in_bytes), used, limit in self.usage(now_ms):
+        for (category, in_bytes), used, limit in self.usage(now_ms):
             excess = used - limit * (1 - RESUME_FRACTION)
-            if used >= limit or (data in self._throttled and excess > 0):
+            if used >= limit or (category in self._throttled and excess > 0):
                 until_ms = now_ms + int(excess / limit * DAY_MS) + 1
-                if data not in throttles or until_ms > throttles[data].until_ms:
+                if category not in throttles or until_ms > throttles[category].until_ms:
                     unit = "bytes" if in_bytes else "events"
-                    reason = f"daily limit of {limit} {unit} reached for {_DESCRIPTIONS[data]}"
-                    throttles[data] = ChildThrottle(data, until_ms, reason)
+                    reason = f"daily limit of {limit} {unit} reached for {_DESCRIPTIONS[category]}"
+                    throttles[category] = ChildThrottle(category, until_ms, reason)
         self._throttled = set(throttles)
         return list(throttles.values())
 
     def _limits(self) -> dict[LimitMeasure, int]:
         limit = self._limit()
         limits = {LimitMeasure(DataCategory.BLOBS, in_bytes=True): limit.blob_bytes_per_day}
-        for data in (DataCategory.RECORDS, DataCategory.REPORTS):
-            limits[LimitMeasure(data, in_bytes=False)] = limit.events_per_day
-            limits[LimitMeasure(data, in_bytes=True)] = limit.event_bytes_per_day
+        for category in (DataCategory.RECORDS, DataCategory.REPORTS):
+            limits[LimitMeasure(category, in_bytes=False)] = limit.events_per_day
+            limits[LimitMeasure(category, in_bytes=True)] = limit.event_bytes_per_day
         return {measure: maximum for measure, maximum in limits.items() if maximum}

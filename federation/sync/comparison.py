@@ -68,7 +68,11 @@ class LogComparison:
 
     def equal_positions(self) -> Mapping[StreamId, int]:
         """Returns the stream positions in the domains whose digests match on both sides."""
-        return {s: n for s, n in self._positions.items() if s.domain in self._matching_domains}
+        return {
+            stream: sequence
+            for stream, sequence in self._positions.items()
+            if stream.domain in self._matching_domains
+        }
 
     def positions(self) -> list[sync_pb2.HavePositions]:
         """Returns pages of local positions, for audit streams and for the domains whose digests differ."""

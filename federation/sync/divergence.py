@@ -10,9 +10,9 @@ from federation.state.data_policy import OBSERVATIONS, restricting_domain
 from federation.state.name_collisions import is_declined
 from federation.sync.fork_search import (
     PeerPosition,
-    deciding_revocation,
     peer_position,
     resolves_forks,
+    third_party_revocation,
 )
 from federation.sync.link_scope import LinkScope
 from federation.sync.settings import PeerRole
@@ -66,7 +66,7 @@ class DivergenceTracker:
 
     @property
     def to_compare(self) -> list[PeerPosition]:
-        """The differing positions whose forks are resolved by this controller or by a revocation."""
+        """The mismatched peer positions for which this controller must run a fork search."""
         return [*self.differing, *(position for position, end in self._others.values() if end)]
 
     def record_ingested(self, streams: Iterable[StreamId]) -> None:
@@ -80,7 +80,7 @@ class DivergenceTracker:
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether the local log has caught up with all differing positions, ignoring declined domains."""
+        """Whether the local log has caught up with the peer's mismatched positions, ignoring ID collisions."""
         return all(
             self._state.received(stream) >= sequence
             or not self._scope.is_unambiguous(stream.domain)
@@ -99,7 +99,7 @@ class DivergenceTracker:
         )
 
     def _has_new_revocation(self) -> bool:
-        """Returns whether a new revocation specifies events that are missing locally and that the peer may have."""
+        """Returns whether a newly received revocation requires fetching valid events that the peer may have."""
         state = self._state
         return any(
             state.received(stream) < end.last or stream in state.validity.discovered.contradicted
@@ -110,7 +110,7 @@ class DivergenceTracker:
         )
 
     def _revocation(self, stream: StreamId) -> StreamLimit | None:
-        return deciding_revocation(self._state, stream, self._scope.peer)
+        return third_party_revocation(self._state, stream, self._scope.peer)
 
     def _is_restricted(self, stream: StreamId) -> bool:
         return stream.lane is Lane.TELEMETRY and bool(
@@ -136,7 +136,9 @@ class DivergenceTracker:
         """
         state, unknown_writers = self._state, self._unknown_writers
         identified_streams = {
-            s for s in unknown_writers if state.keys.domains_of(s.origin.controller)
+            stream_id
+            for stream_id in unknown_writers
+            if state.keys.domains_of(stream_id.origin.controller)
         }
         unknown_writers -= identified_streams
         return any(

@@ -84,13 +84,13 @@ class ForkResult:
     #: Nonzero if the peer has events from this controller's current or a later incarnation that are missing locally,
     #: which proves a rollback. The value is the highest such incarnation.
     forgotten_incarnation: int = 0
-    #: Streams to truncate locally in favour of the peer's version, with the last event to keep.
+    #: The streams to truncate locally in favour of the peer's fork, with the last sequence number to keep.
     local_truncations: dict[StreamId, int] = field(default_factory=dict)
-    #: Offset of the first commit that contains part of the peer's version, or None if none is stored yet.
+    #: Offset of the first commit that contains part of the peer's fork, or None if none is stored yet.
     adopted_offset: int | None = None
-    #: Streams that the peer must truncate, with the last event to keep.
+    #: The streams that the peer must truncate, with the last sequence number to keep.
     peer_truncations: dict[StreamId, int] = field(default_factory=dict)
-    #: Revoked streams that must not be sent, because they do not continue the peer's version.
+    #: Revoked streams that must not be sent, because the peer has a different fork of them.
     withheld: set[StreamId] = field(default_factory=set)
 
 
@@ -138,10 +138,10 @@ def chain_hash_at(
 
 
 def has_position(state: FederationState, position: PeerPosition) -> LogQuery[bool]:
-    """Returns whether the local log matches the peer's version of a stream up to `position`.
+    """Returns whether the local log and the peer have the same events in a stream, up to `position`.
 
-    If pruning has made either chain hash unavailable, timestamps are compared instead. Events written after a
-    rollback are newer than the events that previously had the same sequence numbers.
+    If pruning has made either chain hash unavailable, timestamps are compared instead. Events written after a rollback
+    are newer than the events that previously had the same sequence numbers.
     """
     stream, sequence, peer_hash, stamp = position
     local_hash = yield from chain_hash_at(state, stream, sequence)
@@ -175,20 +175,20 @@ def answer_find_fork(
         stream = stream_from_message(entry.stream)
         if entry.points:
             points = [peer_position(stream, point) for point in entry.points]
-            last = yield from find_last_common(state, points)
-            response.streams.add(stream=entry.stream, sequence=last)
+            common_sequence = yield from find_last_common(state, points)
+            response.streams.add(stream=entry.stream, sequence=common_sequence)
         else:
             response.seals.append((yield from _last_seal(state, stream)))
     return response
 
 
 def answer_show_run(state: FederationState, query: sync_pb2.ShowRun) -> LogQuery[sync_pb2.RunShown]:
-    """Answers a peer's request for the run after an event. Raises `InvalidWrite` if the stream ID is malformed."""
-    stream, after = stream_from_message(query.after.stream), query.after.sequence
-    if after >= state.received(stream):
+    """Returns the event run that follows the requested position. Raises `InvalidWrite` for a malformed stream ID."""
+    stream, after_sequence = stream_from_message(query.after.stream), query.after.sequence
+    if after_sequence >= state.received(stream):
         return sync_pb2.RunShown()
-    run = yield from read_run(state.streams[stream].index, stream, after + 1)
-    return sync_pb2.RunShown(run=trim_run(run, after))
+    run = yield from read_run(state.streams[stream].index, stream, after_sequence + 1)
+    return sync_pb2.RunShown(run=trim_run(run, after_sequence))
 
 
 def find_last_common(state: FederationState, points: Sequence[PeerPosition]) -> LogQuery[int]:
@@ -230,8 +230,8 @@ def resolves_forks(
 ) -> bool:
     """Returns whether this side of the link is responsible for resolving a fork in `stream`.
 
-    Each side resolves forks in its own streams. Of the others, the child resolves those written in its subtree, and the
-    parent resolves the rest.
+    Each side resolves forks in the streams that it wrote. The child also handles streams written by its descendants,
+    and the parent handles all remaining streams.
 
     Args:
         state: The local state.
@@ -254,8 +254,13 @@ def resolves_forks(
     return bool(writer_domains) and is_in_child_subtree == with_parent
 
 
-def deciding_revocation(state: FederationState, stream: StreamId, peer: str) -> StreamLimit | None:
-    """Returns the end of a stream's valid version if it is revoked and neither side of the link wrote it."""
+def third_party_revocation(
+    state: FederationState, stream: StreamId, peer: str
+) -> StreamLimit | None:
+    """Returns the position at which a third controller's stream was revoked.
+
+    Returns None if the stream is not revoked, or if this controller or the peer wrote it.
+    """
     if stream.origin.controller in (state.controller, peer):
         return None
     return state.validity.restrictions.revoked_end(stream, state.authority.is_within)
@@ -269,26 +274,26 @@ def compare(
     *,
     with_parent: bool,
 ) -> PeerQuery[ForkResult]:
-    """Finds the forks between the local log and a peer's, and decides which side must truncate.
+    """Finds the forks between the local log and a peer's log, and decides which side must truncate.
 
-    A parent's version always wins. A child's version is adopted once, because it may be the only copy of events that
-    were lost locally. If it is replaced later, this controller reappends the events in it that it wrote. A child must
-    prove authorship with a seal. A replaced key may have been stolen, so its seal only allows a child to add events
-    from before the rotation, and never to replace events.
+    A parent's fork always wins. A child's fork is adopted once, because it may be the only copy of events that were
+    lost locally. If that fork is later dropped, this controller reappends its own events from it. A child must present
+    a valid signature for its fork. A rotated-out key may have been stolen, so its signature only lets a child add
+    events from before the rotation, and never replace events.
 
-    Repair terminates regardless of the order in which peers connect. A log drops a version only after storing the first
-    events of the replacement, so a third peer cannot bring the old version back. The log adopts each child's version at
-    most once, and otherwise only the parent's.
+    Repair terminates regardless of the order in which peers connect. A log drops a fork only after storing the first
+    events of the replacement, so a third peer cannot bring the old fork back. Each child's fork is adopted at most
+    once.
 
     Args:
         state: The local state.
         incarnation: This controller's current incarnation.
         peer: The peer's controller ID.
-        positions: The peer's positions in streams that this side (`resolves_forks`) or a revocation resolves.
+        positions: The peer's positions in revoked streams and in the streams selected by `resolves_forks`.
         with_parent: True if the peer is the parent, and false if it is a child.
 
     Raises:
-        PeerError: If the peer sends an invalid response or cannot prove its events.
+        PeerError: If the peer sends an invalid response or invalid signatures.
     """
     result = ForkResult()
     diverged = []
@@ -296,11 +301,11 @@ def compare(
     for position in positions:
         if (yield from has_position(state, position)):
             continue
-        if (limit := deciding_revocation(state, position.stream, peer)) is not None:
+        if (limit := third_party_revocation(state, position.stream, peer)) is not None:
             revoked[position] = limit
         else:
             diverged.append(position)
-    #: The child's positions that are signed with a replaced key, and the ID of that key.
+    #: The child's positions that are signed with a rotated-out key, mapped to the key ID.
     old_keys: dict[PeerPosition, str] = {}
     if not with_parent:
         verified_keys = yield from _verify_positions(state, diverged)
@@ -342,66 +347,75 @@ def compare(
                 to_adopt.append((stream, last_sequence, end))
             continue
         if position in old_keys and (
-            is_fork or _is_superseded(state, position, old_keys[position])
+            is_fork or _is_key_superseded(state, position, old_keys[position])
         ):
             result.peer_truncations[stream] = last_sequence
             continue
         is_own = stream.origin.controller == state.controller
         was_dropped = truncations.has_dropped(stream, chain_hash)
-        # If the child is merely ahead, normal sync returns this controller's own events. Others must be fetched.
+        # If the child is only ahead, normal sync recovers this controller's own events. Events from other writers must
+        # be fetched here.
         must_fetch = sequence > received[stream] and (was_dropped or not is_own)
         if not (is_fork or must_fetch):
             continue
         if (
             was_dropped
             or truncations.has_adopted_from(stream, peer)
-            # Only one child's version of an upstream stream is adopted, until the writer resolves the fork.
+            # Adopt at most one child's fork of an upstream stream. The stream's writer resolves the rest.
             or (is_fork and not is_own and truncations.has_adopted_from_child(stream))
         ):
             result.peer_truncations[stream] = last_sequence
         else:
             to_adopt.append((stream, last_sequence, sequence))
     result.local_truncations = {stream: last_sequence for stream, last_sequence, _ in to_adopt}
-    result.adopted_offset = yield from _adopt(state, to_adopt, with_parent=with_parent)
+    result.adopted_offset = yield from _adopt_peer_events(state, to_adopt, with_parent=with_parent)
     for position, limit in revoked.items():
         yield from _compare_revoked(state, position, limit, result)
     return result
 
 
 def _compare_revoked(
-    state: FederationState, position: PeerPosition, end: StreamLimit, result: ForkResult
+    state: FederationState, position: PeerPosition, revoked_end: StreamLimit, result: ForkResult
 ) -> PeerQuery[None]:
-    """Adopts the peer's version of a revoked stream if it matches the revocation, and updates `result`."""
+    """Adopts the peer's fork of a revoked stream if its hash matches the revocation record, and updates `result`."""
     stream, received = position.stream, state.received(position.stream)
     if position.sequence <= received and not (yield from has_position(state, position)):
         result.withheld.add(stream)
-    if not received or not end.chain_hash or position.sequence < end.last:
+    if not received or not revoked_end.chain_hash or position.sequence < revoked_end.last:
         return
-    if (yield from has_position(state, PeerPosition(stream, end.last, end.chain_hash))):
+    if (
+        yield from has_position(
+            state, PeerPosition(stream, revoked_end.last, revoked_end.chain_hash)
+        )
+    ):
         return
-    common = (yield from _find_forks(state, [stream]))[stream]
-    # Verify the whole version first, so that an invalid one neither grows the log nor closes the session.
-    if common == received or not (yield from _fetch_revoked(state, stream, common, end)):
+    common_sequence = (yield from _find_forks(state, [stream]))[stream]
+    # Verify the whole fork before storing it, so that an invalid fork neither grows the log nor closes the session.
+    if common_sequence == received or not (
+        yield from _fetch_revoked(state, stream, common_sequence, revoked_end)
+    ):
         return
-    if not (yield from _fetch_revoked(state, stream, common, end, adopt_into=result)):
+    if not (
+        yield from _fetch_revoked(state, stream, common_sequence, revoked_end, adopt_into=result)
+    ):
         raise PeerError(f"the peer switched to a different fork of {stream} during the comparison")
-    result.local_truncations[stream] = common
+    result.local_truncations[stream] = common_sequence
 
 
 def _fetch_revoked(
     state: FederationState,
     stream: StreamId,
     after: int,
-    end: StreamLimit,
+    revoked_end: StreamLimit,
     adopt_into: ForkResult | None = None,
 ) -> PeerQuery[bool]:
-    """Fetches the peer's events that follow `after`, and returns whether they match the revocation's chain hash.
+    """Fetches a revoked stream's events from the peer, and returns whether they match the revocation's hash.
 
-    If `adopt_into` is given, the runs are also stored. A pruned version never matches, because it could be verified
-    only by the revoked key's seal.
+    Fetching starts after `after_sequence`. If `adopt_into` is given, the events are also stored. Pruned runs never
+    match, because only a signature from the revoked key could verify them.
     """
     chain_hash = yield from chain_hash_at(state, stream, after)
-    while chain_hash and after < end.last:
+    while chain_hash and after < revoked_end.last:
         run = yield from _fetch_run_after(stream, after)
         is_key_known = state.keys.has_key(stream.origin.controller, run.seal.key_id)
         if (
@@ -419,9 +433,9 @@ def _fetch_revoked(
                 adopt_into.adopted_offset = offset
         after, chain_hash = (
             run.seal.sequence,
-            extend_chain(chain_hash, run.events[: end.last - after]),
+            extend_chain(chain_hash, run.events[: revoked_end.last - after]),
         )
-    return chain_hash == end.chain_hash
+    return chain_hash == revoked_end.chain_hash
 
 
 def _fetch_run_after(stream: StreamId, sequence: int) -> PeerQuery[event_pb2.Run]:
@@ -440,49 +454,50 @@ def _is_continuation(
     )
 
 
-def _is_superseded(state: FederationState, position: PeerPosition, key_id: str) -> bool:
-    stream, last = position.stream, position.sequence
+def _is_key_superseded(state: FederationState, position: PeerPosition, key_id: str) -> bool:
+    """Returns whether the key had already been rotated out at `position`."""
+    stream, sequence = position.stream, position.sequence
     reason = state.keys.check_entitlement(
-        stream, stream.domain, last, last, key_id, state.authority
+        stream, stream.domain, sequence, sequence, key_id, state.authority
     )
     return reason == KEY_SUPERSEDED
 
 
-def _adopt(
-    state: FederationState, versions: Iterable[tuple[StreamId, int, int]], *, with_parent: bool
+def _adopt_peer_events(
+    state: FederationState, ranges: Iterable[tuple[StreamId, int, int]], *, with_parent: bool
 ) -> PeerQuery[int | None]:
-    """Fetches and stores the peer's events for each (stream, last common event, last event to fetch).
+    """Fetches and stores the peer's events for each (stream, last common sequence, end sequence) in `ranges`.
 
     Fetching from a parent stops at the first run with an unknown key. Returns the offset of the first commit that
     stored a run, or None if nothing was stored.
     """
     first_offset = None
-    for stream, last, end in versions:
-        chain_hash = yield from chain_hash_at(state, stream, last)
-        while last < end:
-            run = yield from _fetch_run_after(stream, last)
+    for stream, last_sequence, end_sequence in ranges:
+        chain_hash = yield from chain_hash_at(state, stream, last_sequence)
+        while last_sequence < end_sequence:
+            run = yield from _fetch_run_after(stream, last_sequence)
             if with_parent and not state.keys.has_key(stream.origin.controller, run.seal.key_id):
                 break
             if not (
-                _is_continuation(run, stream, last, chain_hash or b"")
+                _is_continuation(run, stream, last_sequence, chain_hash or b"")
                 and state.keys.is_seal_valid(stream, run.seal)
             ):
                 raise PeerError(
-                    f"the peer did not return valid events after event {last} of {stream}"
+                    f"the peer did not return valid events after event {last_sequence} of {stream}"
                 )
             offset = yield run
             first_offset = first_offset if first_offset is not None else offset
-            last, chain_hash = run.seal.sequence, run.seal.chain_hash
+            last_sequence, chain_hash = run.seal.sequence, run.seal.chain_hash
     return first_offset if isinstance(first_offset, int) else None
 
 
 def _verify_positions(
     state: FederationState, positions: Sequence[PeerPosition]
 ) -> PeerQuery[dict[PeerPosition, str]]:
-    """Requests the peer's seals, and returns the validly signed positions with their signing key IDs.
+    """Asks the peer for a signature over each position. Returns the valid positions, mapped to their key IDs.
 
     Raises:
-        PeerError: If the peer attributes events to this controller that it did not sign.
+        PeerError: If the peer presents events in this controller's name with an invalid signature.
     """
     key_ids = {}
     for first in range(0, len(positions), STREAMS_PER_QUERY):
@@ -519,7 +534,7 @@ def _verify_positions(
 def plan_parent_truncations(
     state: FederationState, request: sync_pb2.Truncate
 ) -> LogQuery[dict[StreamId, int]]:
-    """Validates a parent's truncation request, and returns the last event to keep in each affected stream.
+    """Validates a parent's truncation request, and returns the last sequence number to keep in each stream.
 
     Raises:
         PeerError: If a stream was written in this controller's subtree, where the parent does not resolve forks.
@@ -547,7 +562,7 @@ def plan_parent_truncations(
 
 
 def _round_to_run_end(state: FederationState, stream: StreamId, sequence: int) -> LogQuery[int]:
-    """Returns `sequence` if a stored run ends there, or the previous run's end if pruning joined the run."""
+    """Rounds `sequence` down to the end of a stored run. Pruning may have merged the runs that the index lists."""
     if not sequence:
         return 0
     run = yield from read_run(state.streams[stream].index, stream, sequence)
@@ -557,18 +572,18 @@ def _round_to_run_end(state: FederationState, stream: StreamId, sequence: int) -
 def _find_forks(
     state: FederationState, streams: Sequence[StreamId]
 ) -> PeerQuery[dict[StreamId, int]]:
-    """Returns each stream's last event in common with the peer, rounded down to the end of a local run."""
+    """Returns the last sequence number shared with the peer in each stream, rounded down to a run boundary."""
     forks: dict[StreamId, int] = {}
     unresolved = [_SearchRange(stream, -1, len(state.streams[stream].index)) for stream in streams]
     while unresolved:
         batch = unresolved[:STREAMS_PER_QUERY]
         query = sync_pb2.FindFork()
-        for bracket in batch:
-            index = state.streams[bracket.stream].index
-            points = query.streams.add(stream=stream_to_message(bracket.stream))
-            for run in bracket.points():
+        for search_range in batch:
+            index = state.streams[search_range.stream].index
+            points = query.streams.add(stream=stream_to_message(search_range.stream))
+            for run in search_range.points():
                 sequence = index.last_sequence(run)
-                chain_hash = yield from chain_hash_at(state, bracket.stream, sequence)
+                chain_hash = yield from chain_hash_at(state, search_range.stream, sequence)
                 points.points.add(
                     sequence=sequence, chain_hash=chain_hash, stamp=index.run_timestamp(run)
                 )
@@ -577,20 +592,27 @@ def _find_forks(
             raise PeerError(
                 "the peer did not return the last common event for every stream in the fork query"
             )
-        for bracket, position in zip(batch, response.streams, strict=True):
-            _narrow(state, bracket, position.sequence)
-            if bracket.divergent - bracket.common == 1:
-                index = state.streams[bracket.stream].index
-                last = index.last_sequence(bracket.common) if bracket.common >= 0 else 0
-                forks[bracket.stream] = yield from _round_to_run_end(state, bracket.stream, last)
-        unresolved = [bracket for bracket in unresolved if bracket.stream not in forks]
+        for search_range, position in zip(batch, response.streams, strict=True):
+            _narrow(state, search_range, position.sequence)
+            if search_range.divergent - search_range.common == 1:
+                index = state.streams[search_range.stream].index
+                common_sequence = (
+                    index.last_sequence(search_range.common) if search_range.common >= 0 else 0
+                )
+                forks[search_range.stream] = yield from _round_to_run_end(
+                    state, search_range.stream, common_sequence
+                )
+        unresolved = [
+            search_range for search_range in unresolved if search_range.stream not in forks
+        ]
     return forks
 
 
-def _narrow(state: FederationState, bracket: _SearchRange, sequence: int) -> None:
-    index = state.streams[bracket.stream].index
-    for run in bracket.points():
+def _narrow(state: FederationState, search_range: _SearchRange, sequence: int) -> None:
+    """Narrows the search range, given the last probed sequence number that matched on the peer."""
+    index = state.streams[search_range.stream].index
+    for run in search_range.points():
         if index.last_sequence(run) > sequence:
-            bracket.divergent = run
+            search_range.divergent = run
             return
-        bracket.common = run
+        search_range.common = run

@@ -63,49 +63,53 @@ class Grant:
 
 
 def read_grant(state: FederationState, domain: str, parent: str) -> LogQuery[sync_pb2.SignedGrant]:
-    """Reads the control events that `parent` signed in this controller's `domain`, up to the current key and CA.
+    """Reads this controller's proof of membership: the events in which `parent` declared its domain, key and CA.
 
     The result is truncated to the grant size limits, and is empty before the first sync.
     """
-    current: Sequence[Write] = (
+    current_writes: Sequence[Write] = (
         *state.siblings(Key(domain, f"controllers/{state.controller}", KEY_GRANT)),
         *state.siblings(Key(domain, f"domains/{domain}", CERTIFICATE_AUTHORITY)),
     )
     # The first run of every stream is included, because one of them declares the domain.
-    ends = {
-        stream: max((w.sequence for w in current if w.origin == stream.origin), default=1)
+    end_sequences = {
+        stream: max(
+            (write.sequence for write in current_writes if write.origin == stream.origin), default=1
+        )
         for stream in state.streams
         if (stream.domain, stream.origin.controller, stream.lane) == (domain, parent, Lane.CONTROL)
     }
     grant = sync_pb2.SignedGrant()
-    for stream, end in sorted(ends.items()):
-        last = 0
-        while last < min(end, state.received(stream)):
-            run = yield from read_run(state.streams[stream].index, stream, last + 1)
+    for stream, end_sequence in sorted(end_sequences.items()):
+        last_sequence = 0
+        while last_sequence < min(end_sequence, state.received(stream)):
+            run = yield from read_run(state.streams[stream].index, stream, last_sequence + 1)
             grant.runs.append(run)
             if _is_too_large(grant):
                 del grant.runs[-1]
                 return grant
-            last = run.seal.sequence
+            last_sequence = run.seal.sequence
     return grant
 
 
-def verify_grant(state: FederationState, own_domain: str, signed: sync_pb2.SignedGrant) -> Grant:
-    """Verifies that this controller signed an untrusted grant for a child of `own_domain`. Raises `GrantRejected`."""
-    if _is_too_large(signed):
+def verify_grant(
+    state: FederationState, own_domain: str, signed_grant: sync_pb2.SignedGrant
+) -> Grant:
+    """Verifies that this controller issued the membership grant to a child of `own_domain`. Raises `GrantRejected`."""
+    if _is_too_large(signed_grant):
         raise GrantRejected(
             f"the membership grant exceeds {MAX_GRANT_RUNS} event batches or {MAX_GRANT_BYTES} bytes"
         )
     try:
-        writes = list(_verified_writes(state, own_domain, signed.runs))
+        writes = list(_verified_writes(state, own_domain, signed_grant.runs))
     except InvalidWrite as error:
         raise GrantRejected("the membership grant is malformed") from error
     keys = [write.body() for write in writes if write.aspect == KEY_GRANT]
     if not keys or writes[0].aspect != AUTHORITY or writes[0].body().parent != own_domain:
         raise GrantRejected(f"the membership grant does not declare a child of {own_domain}")
-    seals = (write.body() for write in writes if write.aspect == STREAM_SEALED)
-    revoked_incarnation = max((seal.incarnation for seal in seals), default=0)
-    return Grant(keys[-1], tuple(signed.runs), revoked_incarnation)
+    revocations = (write.body() for write in writes if write.aspect == STREAM_SEALED)
+    revoked_incarnation = max((revocation.incarnation for revocation in revocations), default=0)
+    return Grant(keys[-1], tuple(signed_grant.runs), revoked_incarnation)
 
 
 def admission_blocker(state: FederationState, grant: Grant) -> str:
@@ -128,7 +132,9 @@ def lost_incarnation(state: FederationState, grant: Grant) -> int:
 
     The controller must start a later incarnation before it can `admit` the grant.
     """
-    return max((r.stream.incarnation for r in grant.runs if not _is_in_log(state, r)), default=0)
+    return max(
+        (run.stream.incarnation for run in grant.runs if not _is_in_log(state, run)), default=0
+    )
 
 
 def admit(proposal: Proposal, grant: Grant) -> None:
@@ -156,20 +162,20 @@ def _verified_writes(
         stream = stream_from_message(run.stream)
         validate_run(stream, run)
         head = heads.get(stream) or StreamHead(0, chain_start(stream))
-        first, last = head.received + 1, run.seal.sequence
+        first_sequence, last_sequence = head.received + 1, run.seal.sequence
         if (
             (stream.domain, stream.lane) != (runs[0].stream.domain, Lane.CONTROL)
             or stream.origin.controller != state.controller
-            or run.first_sequence != first
+            or run.first_sequence != first_sequence
             or not state.keys.is_seal_valid(stream, run.seal)
             or extend_chain(head.chain_hash, run.events) != run.seal.chain_hash
             or state.keys.check_entitlement(
-                stream, own_domain, first, last, run.seal.key_id, state.authority
+                stream, own_domain, first_sequence, last_sequence, run.seal.key_id, state.authority
             )
             or state.keys.is_revoked(state.controller, own_domain, run.seal.key_id, state.authority)
         ):
             raise GrantRejected(f"the grant is not signed by a valid key of {state.controller}")
-        heads[stream] = StreamHead(last, run.seal.chain_hash)
+        heads[stream] = StreamHead(last_sequence, run.seal.chain_hash)
         # Decoding is the expensive step, and the caller is not authenticated, so it comes last.
         yield from filter(None, state.decoder.decode_run(stream, run, run.events[:]))
 

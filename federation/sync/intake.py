@@ -137,7 +137,7 @@ class IntakeLimiter:
         """
         if self._budget is None:
             return list(runs)
-        throttled = {wait.data for wait in self._budget.throttles(now_ms)}
+        throttled = {throttle.data for throttle in self._budget.throttles(now_ms)}
         accepted_runs = []
         for stream, run in runs:
             if self._scope.is_from_downstream(stream):
@@ -156,18 +156,18 @@ class IntakeLimiter:
 
     def build_credit_frame(self, size: int, now_ms: int) -> sync_pb2.Frame:
         """Builds a frame that returns `size` bytes of credit and lists the active throttles."""
-        waits = self._budget.throttles(now_ms) if self._budget is not None else []
-        self._announced = {wait.data for wait in waits}
+        throttles = self._budget.throttles(now_ms) if self._budget is not None else []
+        self._announced = {throttle.data for throttle in throttles}
         return sync_pb2.Frame(
             credit=sync_pb2.Credit(
                 bytes=size,
                 waits=[
                     sync_pb2.Wait(
-                        data=f"LIMITED_DATA_{wait.data.name}",
-                        remaining_ms=wait.until_ms - now_ms,
-                        reason=wait.reason,
+                        data=f"LIMITED_DATA_{throttle.data.name}",
+                        remaining_ms=throttle.until_ms - now_ms,
+                        reason=throttle.reason,
                     )
-                    for wait in waits
+                    for throttle in throttles
                 ],
             )
         )
@@ -176,16 +176,16 @@ class IntakeLimiter:
         """Returns a frame to notify the child if the throttled categories have changed."""
         if self._budget is None:
             return []
-        throttled = {wait.data for wait in self._budget.throttles(now_ms)}
+        throttled = {throttle.data for throttle in self._budget.throttles(now_ms)}
         return [self.build_credit_frame(0, now_ms)] if throttled != self._announced else []
 
 
 def parse_throttles(credit: sync_pb2.Credit, now_ms: int) -> tuple[ChildThrottle, ...]:
     """Returns the throttles in a parent's credit frame, skipping categories that this release does not know."""
     return tuple(
-        ChildThrottle(DataCategory(wait.data), now_ms + wait.remaining_ms, wait.reason)
-        for wait in credit.waits
-        if wait.data in _KNOWN_CATEGORIES
+        ChildThrottle(DataCategory(throttle.data), now_ms + throttle.remaining_ms, throttle.reason)
+        for throttle in credit.waits
+        if throttle.data in _KNOWN_CATEGORIES
     )
 
 

@@ -49,7 +49,7 @@ class LinkScope:
 
     @property
     def ancestors(self) -> tuple[str, ...]:
-        """The child's known ancestors. After a rollback, a parent that does not know the child uses its own path."""
+        """The child's ancestors. If a rollback made the child unknown, this controller's own path is used instead."""
         path = self.table.path_of(self.child_domain)
         return path[:-1] if path else self.table.path_of(self.own_domain) or ()
 
@@ -77,7 +77,7 @@ class LinkScope:
         )
 
     def is_unambiguous(self, domain: str) -> bool:
-        """Returns whether the ID `domain` can refer to the same domain on both sides of the link."""
+        """Returns whether the ID `domain` is free of known ID collisions on this link."""
         return not (self.is_foreign(domain) or is_declined(self.state, self.child_domain, domain))
 
     def is_sent(self, stream: StreamId) -> bool:
@@ -98,7 +98,7 @@ class LinkScope:
         )
 
     def is_from_downstream(self, stream: StreamId) -> bool:
-        """Returns whether the stream's writer is in the child's subtree, assuming so if the writer is unknown."""
+        """Returns whether the stream's writer is in the child's subtree. Returns True for an unknown writer."""
         domain = self.table.domain_served_by(stream.origin.controller)
         return domain is None or self.table.is_within(domain, self.peer_domain)
 

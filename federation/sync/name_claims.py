@@ -81,6 +81,7 @@ def _extract_claims(
     run: event_pb2.Run,
     verification: RunVerification | None,
 ) -> list[Write]:
+    """Returns the run's events that assign a controller to a domain."""
     if stream.lane is not Lane.CONTROL:
         return []
     writes = verification.writes if verification is not None else None
@@ -92,7 +93,7 @@ def _extract_claims(
 def _find_collision(
     proposal: Proposal, scope: LinkScope, stream: StreamId, claims: Sequence[Write]
 ) -> facts_pb2.NameCollision | None:
-    """Returns the ID collision that a run's claims would cause, or None."""
+    """Returns the ID collision that the domain and controller declarations in `claims` would cause, or None."""
     state, domain = proposal.state, stream.domain
     if scope.is_foreign(domain):
         return facts_pb2.NameCollision()
@@ -141,31 +142,31 @@ def serves_other_domain(state: FederationState, controller: str, domain: str) ->
 def pending_withdrawals(
     state: FederationState, own_domain: str
 ) -> list[tuple[Key, facts_pb2.NameCollision]]:
-    """Returns the collision record updates that tell the parent whether a declined domain still exists.
+    """Returns updated collision records that tell the parent whether each colliding domain still exists.
 
-    The domain's deletion or retirement is in a declined stream, so the parent would otherwise never see it.
+    A colliding domain's streams are not replicated, so the parent would otherwise never learn of its deletion.
     """
     updates = []
     for subject in state.subjects_of(own_domain, COLLECTION):
         key = Key(own_domain, subject, NAME_COLLISION)
-        _, _, losing_subject = subject.partition("/")
-        kind, _, domain = losing_subject.partition("/")
+        _, _, colliding_subject = subject.partition("/")
+        kind, _, domain = colliding_subject.partition("/")
         write = state.winner(key)
         if kind != "domains" or write is None:
             continue
-        existence = state.winner(Key(domain, losing_subject, EXISTENCE))
-        is_gone = (
+        existence = state.winner(Key(domain, colliding_subject, EXISTENCE))
+        is_deleted = (
             existence is None or not existence.body().exists or domain in state.authority.retired
         )
         collision: facts_pb2.NameCollision = write.body()
-        if collision.given_up != is_gone and not collision.declined_parent:
-            collision.given_up = is_gone
+        if collision.given_up != is_deleted and not collision.declined_parent:
+            collision.given_up = is_deleted
             updates.append((key, collision))
     return updates
 
 
 def write_withdrawals(proposal: Proposal) -> None:
-    """Writes as many of the `pending_withdrawals` as fit in the proposal."""
+    """Writes as many pending collision record updates as fit in the proposal."""
     identity = proposal.identity
     for key, collision in pending_withdrawals(proposal.state, identity.domain):
         proposal.write(*key, collision, principal=f"controller:{identity.controller}")

@@ -295,35 +295,35 @@ class Outbox:
             return ReadLog(control_offset, control_only=True)
         return ReadLog(self._cursor, control_only=False) if may_defer else None
 
-    def add_commits(self, reading: ReadLog, commits: Sequence[event_pb2.Commit]) -> bool:
+    def add_commits(self, read_request: ReadLog, commits: Sequence[event_pb2.Commit]) -> bool:
         """Queues the runs from a log read, and advances the cursors unless `reposition` has moved them.
 
         Returns whether control events written during this session are overtaking a backlog.
         """
-        next_offset = commits[-1].offset + 1 if commits else reading.first_offset
-        if not reading.control_only and self._cursor == reading.first_offset:
+        next_offset = commits[-1].offset + 1 if commits else read_request.first_offset
+        if not read_request.control_only and self._cursor == read_request.first_offset:
             self._cursor = next_offset
-        if reading.first_offset <= self._control_cursor < next_offset:
+        if read_request.first_offset <= self._control_cursor < next_offset:
             self._control_cursor = next_offset
-        overtaking = self._max_deferred_bytes is not None and (
+        has_backlog = self._max_deferred_bytes is not None and (
             bool(self._deferred.runs)
             or self._cursor < self._state.next_offset
             or self._has_transport_backlog
         )
-        joined: dict[StreamId, _JoinedRun] = {}
+        batches: dict[StreamId, _JoinedRun] = {}
         send_limits: dict[StreamId, float] = {}
-        control_only, control_lane = reading.control_only, int(Lane.CONTROL)
+        control_only, control_lane = read_request.control_only, int(Lane.CONTROL)
         for commit in commits:
             for run in commit.runs:
                 if control_only and run.stream.lane != control_lane:
                     continue
                 stream = stream_from_message(run.stream)
-                last = send_limits.get(stream)
-                if last is None:
-                    last = send_limits[stream] = self._send_limit(stream)
-                self._join(stream, run, last, joined, overtaking)
-        for stream in list(joined):
-            self._flush(joined, stream, overtaking)
+                send_limit = send_limits.get(stream)
+                if send_limit is None:
+                    send_limit = send_limits[stream] = self._send_limit(stream)
+                self._join(stream, run, send_limit, batches, has_backlog)
+        for stream in list(batches):
+            self._flush(batches, stream, has_backlog)
         is_behind = bool(self._deferred.runs) or self._cursor < self._state.next_offset
         return is_behind and bool(self._ready.runs) and next_offset > self._live_from
 
@@ -341,13 +341,13 @@ class Outbox:
     def _control_position(self) -> int:
         """Returns the offset of the next commit with control runs, or the end of the log."""
         offsets = self._state.control_offsets
-        at = bisect_left(offsets, self._control_cursor)
-        return offsets[at] if at < len(offsets) else self._state.next_offset
+        index = bisect_left(offsets, self._control_cursor)
+        return offsets[index] if index < len(offsets) else self._state.next_offset
 
     def _send_limit(self, stream: StreamId) -> float:
         """Returns the highest sequence number that may be sent from a stream, or 0 if nothing may be sent.
 
-        Events beyond a stream's limit are invalid, and a peer that knows the limit would reject them.
+        Revoked events are not sent, because the peer would reject them.
         """
         if stream.lane in self.paused_lanes or not self._is_selected(stream):
             return 0
@@ -358,24 +358,25 @@ class Outbox:
         self,
         stream: StreamId,
         run: event_pb2.Run,
-        last: float,
-        joined: dict[StreamId, _JoinedRun],
-        overtaking: bool,
+        send_limit: float,
+        batches: dict[StreamId, _JoinedRun],
+        has_backlog: bool,
     ) -> None:
-        sent, seal, first = self.sent.get(stream, 0), run.seal, run.first_sequence
+        """Appends the unsent events of `run` to the stream's current batch, starting a new batch if necessary."""
+        sent_sequence, seal, first_sequence = self.sent.get(stream, 0), run.seal, run.first_sequence
         sequence = seal.sequence
-        if sequence <= sent or sent >= last:
+        if sequence <= sent_sequence or sent_sequence >= send_limit:
             return
-        if first > sent + 1:
+        if first_sequence > sent_sequence + 1:
             # The stream was only just selected. `reposition` will rewind to its first missing event.
             return
         events = run.events[:]
-        if first <= sent:
-            events = events[sent + 1 - first :]
-            first = sent + 1
+        if first_sequence <= sent_sequence:
+            events = events[sent_sequence + 1 - first_sequence :]
+            first_sequence = sent_sequence + 1
         size = sum(map(len, events))
         is_pruned = REMOVED in events
-        batch = joined.get(stream)
+        batch = batches.get(stream)
         if batch is not None and (
             batch.seal.key_id != seal.key_id
             or batch.is_pruned != is_pruned
@@ -383,22 +384,30 @@ class Outbox:
             or len(batch.events) + len(events) > (self.batch_events or DEFAULT_BATCH_EVENTS)
         ):
             # Flush earlier control runs first. The peer needs a domain's declaration to detect ID collisions.
-            earlier_streams = takewhile(stream.__ne__, joined)
-            for flushed_stream in [*(s for s in earlier_streams if s.lane is Lane.CONTROL), stream]:
-                self._flush(joined, flushed_stream, overtaking)
+            earlier_streams = takewhile(stream.__ne__, batches)
+            for flushed_stream in [
+                *(
+                    other_stream
+                    for other_stream in earlier_streams
+                    if other_stream.lane is Lane.CONTROL
+                ),
+                stream,
+            ]:
+                self._flush(batches, flushed_stream, has_backlog)
             batch = None
         if batch is None:
-            batch = joined[stream] = _JoinedRun(stream, first, seal, is_pruned=is_pruned)
+            batch = batches[stream] = _JoinedRun(stream, first_sequence, seal, is_pruned=is_pruned)
         batch.append(events, size, run)
         self.sent[stream] = sequence
 
     def _flush(
-        self, joined: dict[StreamId, _JoinedRun], stream: StreamId, overtaking: bool
+        self, batches: dict[StreamId, _JoinedRun], stream: StreamId, has_backlog: bool
     ) -> None:
-        run = joined.pop(stream)
+        """Moves the stream's current batch to the ready queue, or defers it so that control events go first."""
+        run = batches.pop(stream)
         is_large = self._transport is not None and self._ready.size + run.size > SHARED_BYTES
         must_defer = stream.lane is not Lane.CONTROL and (
-            overtaking or is_large or self._deferred.runs
+            has_backlog or is_large or self._deferred.runs
         )
         (self._deferred if must_defer else self._ready).put(run)
 

@@ -185,10 +185,10 @@ class SyncSession:
 
     def on_log_read(self, commits: Sequence[event_pb2.Commit], now_ms: int) -> list[Effect]:
         """Handles the commits that a `ReadLog` effect requested."""
-        reading, self._pending_read = self._pending_read, None
-        if reading is None or self.phase is not SyncPhase.SYNCING:
+        read_request, self._pending_read = self._pending_read, None
+        if read_request is None or self.phase is not SyncPhase.SYNCING:
             return []
-        if self._outbox.add_commits(reading, commits):
+        if self._outbox.add_commits(read_request, commits):
             self._control_live_until_ms = now_ms + CONTROL_LIVE_MS
         return self._pump(now_ms)
 
@@ -233,7 +233,9 @@ class SyncSession:
         return send_effects([*self._acknowledgements.build_ack_frames(streams), credit])
 
     def await_key(self, key_id: str) -> None:
-        """Restarts the session once the log has this controller's key `key_id`, so the peer resends its events."""
+        """Restarts the session once the signing key `key_id` is in the local log, so that the peer resends its
+        events.
+        """
         self._divergence.awaited_keys.add(key_id)
 
     def withhold(self, streams: Iterable[StreamId]) -> None:
@@ -317,7 +319,7 @@ class SyncSession:
 
     @property
     def is_idle(self) -> bool:
-        """Like `is_in_sync`, but ignores commits that the pacer is delaying."""
+        """Like `is_in_sync`, but ignores commits that are being held back for batching."""
         is_busy = self._pending_read or self._outbox.has_backlog or not self._credit.can_send
         return self._is_live and not is_busy and self._acknowledgements.all_acknowledged
 
@@ -489,10 +491,10 @@ class SyncSession:
             self._announced_in_sync = False
             effects.append(Send(outgoing.frame, outgoing.is_backlog))
         if self._pending_read is None and credit.can_send:
-            reading = self._outbox.next_read()
-            if reading is not None and self._pacer.may_read(reading.first_offset):
-                self._pending_read = reading
-                effects.append(reading)
+            read_request = self._outbox.next_read()
+            if read_request is not None and self._pacer.may_read(read_request.first_offset):
+                self._pending_read = read_request
+                effects.append(read_request)
         return effects
 
     def _close_if_in_sync(self, now_ms: int) -> list[Effect]:

@@ -17,7 +17,7 @@ from souverix.internal.v1 import aspect_pb2, facts_pb2
 
 
 def pending_lost_changes(state: FederationState, controller: str) -> list[tuple[str, str]]:
-    """Returns the (domain, subject) pairs whose lost updates `controller` must turn into conflicts."""
+    """Returns the resources that were concurrently updated and deleted, and whose conflict `controller` must record."""
     return [
         (domain, subject)
         for domain, subject in state.lost_changes
@@ -26,7 +26,7 @@ def pending_lost_changes(state: FederationState, controller: str) -> list[tuple[
 
 
 def write_deletion_conflicts(proposal: Proposal) -> None:
-    """Creates a conflict for each lost update, until the proposal is full."""
+    """Creates a conflict for each update that was concurrent with a deletion, until the proposal is full."""
     for domain, subject in pending_lost_changes(proposal.state, proposal.identity.controller):
         if proposal.is_full:
             return
@@ -34,6 +34,7 @@ def write_deletion_conflicts(proposal: Proposal) -> None:
 
 
 def _write_deletion_conflict(proposal: Proposal, domain: str, subject: str) -> None:
+    """Writes an existence record on behalf of the lost update, so that it conflicts with the deletion."""
     existence_key = Key(domain, subject, EXISTENCE)
     deletions = proposal.siblings(existence_key)
     lost_writes = find_lost_values(proposal.state.table.peek(domain, subject))

@@ -90,9 +90,10 @@ class MembershipCopies:
         self._orphans: dict[Key, MembershipDecision] = {}
 
     def on_commit(self, applied: AppliedCommit) -> None:
-        """Queues the decisions and copies that a commit has changed.
+        """Queues the membership records and backup copies that a commit has changed.
 
-        Key distribution waits for the queue, so the writes of a downstream controller must not be able to fill it.
+        Writes from downstream controllers are ignored. Key distribution waits until the queue is empty, so they could
+        otherwise block it.
         """
         if not self._is_loaded:
             return
@@ -104,16 +105,18 @@ class MembershipCopies:
             if is_relevant:
                 self._pending[key] = None
         if applied.authority_changed or applied.keys_for(MEMBERSHIP_COPY):
-            for copy, (key, _) in self._orphans.items():
+            for copy_key, (key, _) in self._orphans.items():
                 if key.aspect == RETIREMENT or self._state.authority.path_of(key.domain):
-                    self._pending[copy] = None
+                    self._pending[copy_key] = None
 
     def has_work(self) -> bool:
-        """Returns whether `write_pending` must be called. Until then, the state may trust a revoked controller."""
+        """Returns whether `write_pending` has work to do. If so, a revoked controller may still appear to be
+        trusted.
+        """
         return bool(self._next_batch() or self._pending)
 
     def write_pending(self, proposal: Proposal) -> list[MembershipDecision]:
-        """Writes a batch of copies and lost decisions to `proposal`, and returns the reinstated decisions.
+        """Writes a batch of backup copies and restored membership records. Returns the restored records.
 
         Errors from `Proposal.write` are propagated.
         """
@@ -130,10 +133,17 @@ class MembershipCopies:
         return reinstated
 
     def lost_members(self) -> list[authority_pb2.AuthorityRecord]:
-        """Returns the authority records of domains whose join was lost. Complete once `has_work` is false."""
+        """Returns the authority records of the domains that joined after the restored backup was taken.
+
+        The result is complete only when `has_work` returns False.
+        """
         joins = (write for key, write in self._orphans.values() if key.aspect == AUTHORITY)
         records = {record.domain: record for record in map(Write.body, joins)}
-        return [records[d] for d in sorted(records) if not self._state.authority.record_of(d)]
+        return [
+            records[domain]
+            for domain in sorted(records)
+            if not self._state.authority.record_of(domain)
+        ]
 
     def _next_batch(self) -> dict[Key, list[MembershipDecision]]:
         """Examines a batch of pending keys. A key stays pending until the state shows that its write is committed."""
@@ -157,7 +167,7 @@ class MembershipCopies:
         return self._own_domain in (self._state.authority.path_of(domain) or ())[:-1]
 
     def _copy_keys(self, key: Key, stamp: int = 0) -> Iterator[Key]:
-        """Yields the keys that a decision's copy can have. All authority records of a domain share one copy."""
+        """Yields the possible keys of a record's backup copy. All authority records of a domain share one copy."""
         name = f"{key.domain} {key.subject} {key.aspect} {0 if key.aspect == AUTHORITY else stamp}"
         for digest in self._cipher.digests(name.encode()):
             yield Key(self._own_domain, f"{_COPIES}/{digest}", MEMBERSHIP_COPY)
@@ -165,9 +175,9 @@ class MembershipCopies:
     # Copying.
 
     def _find_uncopied(self, key: Key) -> list[MembershipDecision]:
-        """Returns the values of `key` that need a copy.
+        """Returns the values of `key` that do not have a backup copy yet.
 
-        Downstream controllers copy their own decisions. Copying them here would let one zone flood its siblings.
+        Writes from downstream controllers are skipped, because copying them would let one zone flood its siblings.
         """
         if not self._is_descendant(key.domain):
             return []
@@ -177,11 +187,12 @@ class MembershipCopies:
             for write in state.siblings(key)
             if write.origin.controller in state.authority.controllers_on_path(self._own_domain)
             and len(write.raw) <= MAX_DECISION_BYTES
-            and _is_decision(write)
+            and _needs_backup_copy(write)
             and not any(map(state.siblings, self._copy_keys(key, write.stamp)))
         ]
 
     def _copy(self, proposal: Proposal, decision: MembershipDecision) -> None:
+        """Writes an encrypted backup copy of a membership record to this controller's own domain."""
         key, write = decision
         content = event_pb2.MembershipCopy.Content(
             domain=key.domain, dot=dot_to_message(write.dot), event=write.raw
@@ -194,10 +205,10 @@ class MembershipCopies:
 
     # Reinstating.
 
-    def _find_lost(self, copy: Key) -> list[MembershipDecision]:
-        """Returns the lost decisions that must be reinstated from `copy`."""
-        self._orphans.pop(copy, None)
-        decision = self._read(copy)
+    def _find_lost(self, copy_key: Key) -> list[MembershipDecision]:
+        """Returns the membership records that were lost in a restore and must be rewritten from this backup copy."""
+        self._orphans.pop(copy_key, None)
+        decision = self._read(copy_key)
         if decision is None or _is_invalidated(self._state, decision):
             return []
         domain, _, aspect = decision.key
@@ -208,24 +219,26 @@ class MembershipCopies:
                 if can_reinstate and _is_lost(self._state, self._own_domain, decision)
                 else []
             )
-        self._orphans[copy] = decision
-        # A domain that joined and was retired after the backup returns as retired. This keeps its ID reserved, and
-        # keeps the domain keys that it knew out of use.
+        self._orphans[copy_key] = decision
+        # If a domain both joined and was retired after the backup, restore both records. This keeps its ID reserved,
+        # and prevents reuse of the encryption keys that it had access to.
         if aspect == RETIREMENT and (join_decision := self._lost_join(domain)):
             return [join_decision, decision]
         return []
 
     def _lost_join(self, domain: str) -> MembershipDecision | None:
-        """Returns the copied authority record of an unknown domain, provided that its parent is known."""
+        """Returns the backed-up authority record of a lost domain, or None if there is none or its parent is
+        unknown.
+        """
         tree = self._state.authority
         for decision in filter(None, map(self._read, self._copy_keys(authority_key(domain)))):
             if self._own_domain in (tree.path_of(decision.write.body().parent) or ()):
                 return decision
         return None
 
-    def _read(self, copy: Key) -> MembershipDecision | None:
-        """Decrypts a copy. Returns None if there is none, or if this controller did not create it."""
-        body = copy.read(self._state) if copy.domain == self._own_domain else None
+    def _read(self, copy_key: Key) -> MembershipDecision | None:
+        """Decrypts a backup copy. Returns None if it does not exist or was not created by this controller."""
+        body = copy_key.read(self._state) if copy_key.domain == self._own_domain else None
         plaintext = None if body is None else self._cipher.decrypt(body.ciphertext)
         if plaintext is None:
             return None
@@ -235,29 +248,31 @@ class MembershipCopies:
         return write and MembershipDecision(Key(content.domain, write.subject, write.aspect), write)
 
 
-def _is_decision(write: Write) -> bool:
-    """Returns whether a write of a copied aspect adds a controller or withdraws trust."""
+def _needs_backup_copy(write: Write) -> bool:
+    """Returns whether a write adds a controller or withdraws trust, and therefore needs a backup copy."""
     if write.aspect == AUTHORITY:
         return bool(write.body().controller)
     return write.aspect != CERTIFICATE_AUTHORITY or bool(write.body().withdrawn)
 
 
 def _is_invalidated(state: FederationState, decision: MembershipDecision) -> bool:
-    """Returns whether a decision was invalidated by the revocation of its writer."""
+    """Returns whether a membership record is invalid because its writer's stream was revoked."""
     key, write = decision
     limit = state.limit(StreamId(key.domain, write.origin, Lane.CONTROL))
     return limit is not None and write.sequence > limit.last
 
 
 def _is_lost(state: FederationState, own_domain: str, decision: MembershipDecision) -> bool:
-    """Returns whether the state has neither a decision nor a write that supersedes it."""
+    """Returns whether a backed-up membership record is missing from the state and has not been superseded."""
     key, write = decision
     values = state.siblings(key)
     if key.aspect.grow_only:
         # A downstream controller can forge a value with the same timestamp.
-        trusted = state.authority.controllers_on_path(own_domain)
+        trusted_controllers = state.authority.controllers_on_path(own_domain)
         return all(
-            value.stamp != write.stamp for value in values if value.origin.controller in trusted
+            value.stamp != write.stamp
+            for value in values
+            if value.origin.controller in trusted_controllers
         )
     if any(value.stamp == write.stamp or covers(value.context, write.dot) for value in values):
         return False
@@ -265,7 +280,7 @@ def _is_lost(state: FederationState, own_domain: str, decision: MembershipDecisi
 
 
 def _reinstate(proposal: Proposal, decision: MembershipDecision) -> None:
-    """Rewrites a decision with its original author and timestamp, so that it does not override a later one."""
+    """Rewrites a lost record with its original author and timestamp, so that newer records still take precedence."""
     key, write = decision
     context = join([(write.context, write.dot)])
     proposal.write(

@@ -90,7 +90,7 @@ MAX_NODE_BATCH_BYTES: Final = 128 * 1024
 
 
 def nodes_to_move(reader: ValueReader, move: DomainMove, subjects: Iterable[str]) -> list[str]:
-    """Returns the `subjects` that are still in the source, including deleted nodes, whose IDs must stay reserved."""
+    """Returns the nodes that are still in the source domain. Deleted nodes are included to keep their IDs reserved."""
     placements = (
         (subject, reader.winner(Key(move.source, subject, PLACEMENT))) for subject in subjects
     )
@@ -132,7 +132,7 @@ def move_nodes(
 
 
 def _mark_disconnected(proposal: Proposal, move: DomainMove, subject: str) -> None:
-    """Marks a node that was connected to the source as disconnected in the successor."""
+    """Marks a moved node as disconnected in the new domain if it was connected in the old domain."""
     key = Key(move.successor, subject, LINK_STATE)
     link = key.read(proposal)
     if link is None or link.mode not in _CONNECTED_MODES:
@@ -155,7 +155,7 @@ def _mark_disconnected(proposal: Proposal, move: DomainMove, subject: str) -> No
 
 
 def declarations_to_copy(state: FederationState, move: DomainMove) -> list[tuple[Key, Write]]:
-    """Returns the source's values that have not been copied yet, in stream order."""
+    """Returns the source domain's policies and other resources that have not been copied yet, in stream order."""
     source_existence = Key(move.source, f"domains/{move.source}", EXISTENCE)
     uncopied = [
         (key, write)
@@ -171,7 +171,10 @@ def declarations_to_copy(state: FederationState, move: DomainMove) -> list[tuple
 
 
 def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
-    """Copies as many declarations as fit, records the progress in `move.copied`, and returns the number copied."""
+    """Copies as many of the source domain's resources as fit in the proposal, and returns the number copied.
+
+    Progress is recorded in `move.copied`.
+    """
     state, count = proposal.state, 0
     for key, write in declarations_to_copy(state, move):
         if count and proposal.is_full:
@@ -206,7 +209,7 @@ def copy_declarations(proposal: Proposal, move: DomainMove) -> int:
 
 
 def rewrite_for_successor(value: M, move: DomainMove) -> M:
-    """Returns a copy of `value` with references to the source and its parent updated for the successor."""
+    """Returns a copy of `value` in which the old domain and parent are replaced by the new domain and parent."""
     copy = type(value)()
     copy.CopyFrom(value)
     if isinstance(copy, domain_pb2.DomainSpec):

@@ -139,7 +139,7 @@ def next_trigger(state: FederationState, move: DomainMove) -> MoveTrigger | None
     match move.phase:
         case _P.ORDERED if read_reply(state, move, move.parent).HasField("offer"):
             return _T.PARENT_OFFERS
-        case _P.OFFERED if is_source_drained(state, move) and can_declare(state, move):
+        case _P.OFFERED if is_source_drained(state, move) and can_create_successor(state, move):
             return _T.SOURCE_CLOSED
         case _P.COPYING if not declarations_to_copy(state, move):
             return _T.ALL_COPIED
@@ -163,8 +163,8 @@ def is_source_drained(state: FederationState, move: DomainMove) -> bool:
     )
 
 
-def can_declare(state: FederationState, move: DomainMove) -> bool:
-    """Returns whether the successor's IDs are still unused, and neither the source nor the new parent is retired."""
+def can_create_successor(state: FederationState, move: DomainMove) -> bool:
+    """Returns whether the new domain can be created: its IDs are unused, and the source and new parent still exist."""
     records = state.authority.records
     return (
         is_id_available(state, move.successor) and move.source in records and move.parent in records
@@ -209,7 +209,7 @@ def has_pending_work(state: FederationState, move: DomainMove) -> bool:
 
 
 def finished_writers(state: FederationState, move: DomainMove) -> list[str]:
-    """Returns the open writers from which no more events are expected."""
+    """Returns the former ancestor controllers that have finished writing to the moved domain."""
     return [writer for writer in move.open_writers if _is_writer_finished(state, move, writer)]
 
 
@@ -231,16 +231,17 @@ def _is_writer_finished(state: FederationState, move: DomainMove, writer: str) -
 
 
 def close_writers(proposal: Proposal, move: DomainMove, writers: Collection[str]) -> None:
-    """Sets the cutoff for `writers` at their locally applied positions, and writes the updated `move`."""
+    """Records the final stream positions of `writers` in `move`, so that their later writes are not copied."""
     move.open_writers[:] = [writer for writer in move.open_writers if writer not in writers]
     _record_cutoffs(proposal.state, move, writers)
     _write_move(proposal, move, move.source, move.successor)
 
 
 def _classify_writers(proposal: Proposal, move: DomainMove) -> None:
+    """Records which of the old ancestors remain ancestors after the move, and stops copying from non-ancestors."""
     state = proposal.state
     old_ancestors, new_ancestors = (
-        state.authority.controllers_on_path(d)[1:] for d in (move.source, move.successor)
+        state.authority.controllers_on_path(domain)[1:] for domain in (move.source, move.successor)
     )
     move.end_time.FromMilliseconds(proposal.wall_ms)
     move.open_writers[:] = [writer for writer in old_ancestors if writer not in new_ancestors]
@@ -250,20 +251,23 @@ def _classify_writers(proposal: Proposal, move: DomainMove) -> None:
 
 
 def _record_cutoffs(state: FederationState, move: DomainMove, writers: Collection[str]) -> None:
+    """Records in `move` the last sequence number to copy from each of the writers' streams."""
     streams = [
-        s
-        for s in state.streams
-        if s.domain == move.source and s.origin.controller in writers and s.lane is not Lane.AUDIT
+        stream_id
+        for stream_id in state.streams
+        if stream_id.domain == move.source
+        and stream_id.origin.controller in writers
+        and stream_id.lane is not Lane.AUDIT
     ]
     for stream in sorted(streams)[-MAX_ENDED_STREAMS:]:
         move.source_ends[stream_name(stream.origin, stream.lane)] = state.streams[stream].applied
 
 
 def coordinate(proposal: Proposal, move: DomainMove) -> DomainMove | None:
-    """Performs the coordinator's next action, once no nodes remain to be moved.
+    """Performs the next step of a domain move. Call this only after all nodes have been moved.
 
-    In order of priority, it copies declarations, advances the phase, or closes finished writers. Returns the updated
-    move in the last two cases, and None otherwise.
+    Copies any remaining resources first. Otherwise, advances the phase or records which former ancestors have finished
+    writing. Returns the updated move, or None if the step only copied resources or there was nothing to do.
     """
     move = reload_move(proposal.state, move)
     if MovePhase(move.phase) in COPYING_PHASES and copy_declarations(proposal, move):
@@ -288,13 +292,16 @@ def write_reply(proposal: Proposal, move: DomainMove, answer: MoveReply) -> None
 
 
 def close_source(proposal: Proposal, move: DomainMove, public_key: bytes) -> None:
-    """Writes the source controller's final event, which contains its stream ends and the successor's public key."""
+    """Writes the last event of a moving domain's controller, with its final stream positions and new public key."""
     closed = SourceClosed(public_key=public_key, ends=_local_stream_ends(proposal))
     write_reply(proposal, move, MoveReply(closed=closed))
 
 
 def must_report_cutoff(state: FederationState, move: DomainMove, domain: str) -> bool:
-    """Returns whether this controller, which serves `domain`, is an open writer that must report its cutoff."""
+    """Returns whether this controller must still report its final stream positions in the moved domain.
+
+    `domain` is the domain that this controller serves.
+    """
     return (
         state.controller in move.open_writers
         and move.source in state.authority.retired
@@ -303,7 +310,7 @@ def must_report_cutoff(state: FederationState, move: DomainMove, domain: str) ->
 
 
 def report_cutoff(proposal: Proposal, move: DomainMove) -> None:
-    """Reports where this controller's streams in the retired source end, unless it has already done so."""
+    """Reports this controller's final stream positions in the moved domain, unless they are already reported."""
     if must_report_cutoff(proposal.state, move, proposal.identity.domain):
         ends = _local_stream_ends(proposal, move.source)
         write_reply(proposal, move, MoveReply(ended=WriterEnded(ends=ends)))
@@ -319,7 +326,9 @@ def _local_stream_ends(proposal: Proposal, domain: str = "") -> list[StreamEnd]:
         for stream, stream_state in proposal.state.streams.items()
         if stream.origin.controller == proposal.identity.controller and stream_state.applied
     }
-    last_sequences |= {s: write.sequence for s, write in proposal.drafts_since(PROPOSAL_START)}
+    last_sequences |= {
+        stream_id: write.sequence for stream_id, write in proposal.drafts_since(PROPOSAL_START)
+    }
     return [
         StreamEnd(
             domain=stream.domain,
@@ -339,12 +348,13 @@ def _write_move(proposal: Proposal, move: DomainMove, *domains: str) -> None:
             continue  # The coordinator is also the new parent, and reads the source's copy.
         move.domain, key = domain, move_key(domain, move)
         own_writes = tuple(
-            w for w in proposal.siblings(key) if w.origin.controller == move.coordinator
+            write for write in proposal.siblings(key) if write.origin.controller == move.coordinator
         )
         proposal.write(*key, move, principal=move.principal, context=context_after(own_writes))
 
 
 def _declare_successor(proposal: Proposal, move: DomainMove) -> None:
+    """Creates the domain that replaces the moved domain under its new parent."""
     table = proposal.state.authority
     source, controller = table.records[move.source], controller_id_for_domain(move.successor)
     master_of_record = source.master_of_record

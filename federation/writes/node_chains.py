@@ -69,9 +69,10 @@ def find_placement_chains(
     domains: Sequence[str],
     within: str = "",
 ) -> list[PlacementChain]:
-    """Returns one chain for each distinct node named `subject` that has placements in `domains`.
+    """Returns the placement history of each distinct node named `subject` in `domains`.
 
-    The first chain is the node that the ID refers to on this controller, or in the subtree `within` if given.
+    There are several results only if node IDs collide. The first result is the node that owns the ID on this
+    controller, or in the subtree of `within` if given.
     """
     placements = {
         domain: write
@@ -98,10 +99,10 @@ def _decode_placement(raw: bytes) -> _PlacementFields:
 
 
 def _is_valid_reference(state: FederationState, write: Write, domain: str) -> bool:
-    """Returns whether a placement's reference to `domain` means the domain that has this ID locally.
+    """Returns whether a placement record's reference to `domain` can be trusted.
 
-    Only a controller with both domains in its subtree can move a node. A reference by any other controller is either
-    forged or means a domain that lost an ID collision.
+    Only a controller with both domains in its subtree can move a node. A reference written by any other controller is
+    either forged or refers to a different domain with the same ID.
     """
     writer = write.origin.controller
     if writer == state.controller:
@@ -141,12 +142,12 @@ def _group_connected_domains(
 def _build_chain(
     state: FederationState, placements: dict[str, Write], domains: tuple[str, ...]
 ) -> PlacementChain:
-    """Builds a chain from its placements. The highest epoch wins, and the older placement breaks a tie."""
-    claims, candidates = 0, []
+    """Determines a node's current domain from its placements. The highest epoch wins, then the older placement."""
+    claim_count, candidates = 0, []
     for domain in domains:
         write = placements[domain]
         epoch, target, *_ = _decode_placement(write.raw)
-        claims += target == domain
+        claim_count += target == domain
         candidates.append(
             (
                 epoch,
@@ -156,7 +157,7 @@ def _build_chain(
             )
         )
     epoch, _, home, is_valid = max(candidates)
-    return PlacementChain(home if is_valid else None, epoch, domains, claims)
+    return PlacementChain(home if is_valid else None, epoch, domains, claim_count)
 
 
 def _ownership_sort_key(
@@ -202,7 +203,9 @@ def has_lost_collision(state: FederationState, subject: str, chain: PlacementCha
         )
         for domain in domains_with_collision(state, subject)
         if domain in chain.domains
-        for writer in (w.origin.controller for w in state.siblings(collision_key(domain, subject)))
+        for writer in (
+            write.origin.controller for write in state.siblings(collision_key(domain, subject))
+        )
     )
 
 
@@ -217,14 +220,21 @@ def pending_collisions(state: FederationState, subject: str) -> list[Key]:
     ]
     if len(claimants) < 2:
         return []
-    (owner_domain, owner), *others = claimants
+    (owner_domain, owner), *other_claimants = claimants
     if has_lost_collision(state, subject, owner):
         return []
     owner_controllers = table.controllers_on_path(owner_domain)
     return [
         collision_key(home, subject)
-        for home, chain in others
-        if next((c for c in table.controllers_on_path(home) if c in owner_controllers), "")
+        for home, chain in other_claimants
+        if next(
+            (
+                ancestor
+                for ancestor in table.controllers_on_path(home)
+                if ancestor in owner_controllers
+            ),
+            "",
+        )
         == controller
         and not has_lost_collision(state, subject, chain)
         # Equal chain IDs mean the same node, with a move that has not replicated yet.
@@ -233,12 +243,15 @@ def pending_collisions(state: FederationState, subject: str) -> list[Key]:
 
 
 def _chain_ids(state: FederationState, subject: str, chain: PlacementChain) -> set[str]:
-    writes = ((d, state.winner(Key(d, subject, PLACEMENT))) for d in chain.domains)
+    writes = (
+        (chain_domain, state.winner(Key(chain_domain, subject, PLACEMENT)))
+        for chain_domain in chain.domains
+    )
     return {placement_chain_id(domain, write) for domain, write in writes if write is not None}
 
 
 def placement_chain_id(domain: str, placement: Write) -> str:
-    """Returns the ID of the chain that a placement in `domain` belongs to."""
+    """Returns the ID that identifies a node across all of its moves, given its placement in `domain`."""
     fields = _decode_placement(placement.raw)
     return fields.chain_id if fields.moved_from else f"{domain}/{placement.stamp}"
 

@@ -57,7 +57,11 @@ def common_ancestor(table: AuthorityTable, first: str, second: str) -> str:
                 domain=domain,
             )
         paths.append(path)
-    common_path = [a for a, b in zip(*paths, strict=False) if a == b]
+    common_path = [
+        first_ancestor
+        for first_ancestor, second_ancestor in zip(*paths, strict=False)
+        if first_ancestor == second_ancestor
+    ]
     if not common_path:
         raise NotFound(f"domains {first} and {second} have no common ancestor", domain=second)
     nearest: str = common_path[-1]
@@ -95,10 +99,12 @@ def move_node(
             domain=old_domain,
         )
     _require_no_id_collision(proposal, subject, old_domain, new_domain)
-    site_move = find_completed_move(proposal.state, old_domain)
+    domain_move = find_completed_move(proposal.state, old_domain)
     for aspect in MOVED_ASPECTS:
         old_key = Key(old_domain, subject, aspect)
-        siblings = tuple(w for w in proposal.siblings(old_key) if is_before_cutoff(site_move, w))
+        siblings = tuple(
+            write for write in proposal.siblings(old_key) if is_before_cutoff(domain_move, write)
+        )
         if aspect == NODE_ASSIGNMENT and assignment is not None:
             proposal.write(
                 new_domain,
@@ -123,7 +129,9 @@ def move_node(
         reason=reason,
     )
     assignments = proposal.siblings(Key(new_domain, subject, NODE_ASSIGNMENT))
-    placement.assignment_generation = max((e.body().generation for e in assignments), default=0)
+    placement.assignment_generation = max(
+        (assignment_write.body().generation for assignment_write in assignments), default=0
+    )
     placement.time.FromMilliseconds(proposal.wall_ms)
     for domain in (new_domain, old_domain):
         proposal.write(
@@ -191,15 +199,15 @@ def find_late_writes(
 
 
 def copy_late_writes(proposal: Proposal, subject: str) -> int:
-    """Copies a node's late writes to its new domain, and returns the number copied.
+    """Copies writes that reached a node's old domain after the move to its new domain. Returns the number copied.
 
-    Domains with pending events are skipped, so the caller must retry later.
+    Domains with unapplied events are skipped, so the caller must retry later.
     """
     state, controller = proposal.state, proposal.identity.controller
     placements = {
-        d: w
-        for d, w in former_placements(state, controller, subject)
-        if is_fully_processed(state, d)
+        old_domain: placement_write
+        for old_domain, placement_write in former_placements(state, controller, subject)
+        if is_fully_processed(state, old_domain)
     }
     uncopied = [
         (key, write)
@@ -327,7 +335,7 @@ def copy_write(
         moved_from=event_pb2.MovedFrom(
             domain=old_key.domain,
             dot=dot_to_message(write.dot),
-            context=[dot_to_message(d) for d in write.context],
+            context=[dot_to_message(dot) for dot in write.context],
         ),
         context=context,
     )
@@ -336,12 +344,12 @@ def copy_write(
 def translate_context(
     proposal: Proposal, old_key: Key, write: Write, new_key: Key
 ) -> CausalContext:
-    """Returns the causal context for the copy of a late write: the copies of the events that its writer had seen.
+    """Translates a write's causal context from the old domain to the corresponding copies in the new domain.
 
     Args:
         proposal: Provides the current values of `new_key`.
         old_key: The key in the old domain.
-        write: The late write to `old_key`.
+        write: The write to `old_key` that is being copied.
         new_key: The corresponding key in the new domain.
     """
     seen_copies = []

@@ -71,9 +71,9 @@ AUDIT_STAMP_BYTES = 9
 
 
 def is_preempted(state: FederationState, key: Key, origin: Origin) -> bool:
-    """Returns whether a value of `key` has a forged context that supersedes the next write of `origin` in advance.
+    """Returns whether the next write to `key` by `origin` would be ignored because of a forged causal context.
 
-    That write would have no effect, so a reconciler would repeat it forever.
+    A forged context can claim to supersede writes that do not exist yet. A reconciler would retry such a write forever.
     """
     sequence = state.received(own_stream(key.domain, origin, key.aspect)) + 1
     return any(has_seen(sibling.context, origin, sequence) for sibling in state.siblings(key))
@@ -175,8 +175,8 @@ class Proposal:
     def is_full(self) -> bool:
         """Whether further requests must wait for the next commit.
 
-        This is the case if the commit is large, or contains a grant or a truncation. Later decisions depend on the
-        effects of those, which are not visible through the overlay.
+        This is the case if the commit is large, or if it contains a grant or a truncation, whose effects are not
+        visible until the commit is applied.
         """
         return self.size >= FULL_BYTES or self._closed or bool(self.repair.truncations)
 
@@ -387,7 +387,7 @@ class Proposal:
     def _write_succession(
         self, public_key: bytes, principal: str, *, restated: bool = False, remaining: int = 0
     ) -> Write:
-        """Stages a key succession. `remaining` is the number of successions that follow it in this commit."""
+        """Stages a key rotation event. `remaining` is the number of rotations that follow it in this commit."""
         origin, domain = self._origin, self.identity.domain
         control_stream = own_stream(domain, origin, KEY_SUCCESSION)
         succession = facts_pb2.KeySuccession(
@@ -401,9 +401,9 @@ class Proposal:
             restated=restated,
         )
         last_sequences = {
-            s: stream_state.received
-            for s, stream_state in self.state.streams.items()
-            if s.origin == origin
+            stream_id: stream_state.received
+            for stream_id, stream_state in self.state.streams.items()
+            if stream_id.origin == origin
         }
         last_sequences |= {
             stream: next_sequence - 1 for stream, next_sequence in self._next_sequences.items()
@@ -421,10 +421,15 @@ class Proposal:
         return self.write(domain, subject, KEY_SUCCESSION, succession, principal=principal)
 
     def _resolved_dots(self, key: Key, siblings: Siblings, context: CausalContext) -> CausalContext:
-        """Returns the dots of the conflict that a write resolves, or none unless `context` covers all siblings."""
+        """Returns the IDs of the conflicting writes that a new write resolves.
+
+        The result is empty unless `context` covers all of the key's concurrent values.
+        """
         if not all(covers(context, sibling.dot) for sibling in siblings):
             return ()
-        return tuple(sorted(w.dot for w in conflicting_writes(key, siblings, self.state.rank)))
+        return tuple(
+            sorted(write.dot for write in conflicting_writes(key, siblings, self.state.rank))
+        )
 
     # Fork repair.
 
@@ -434,47 +439,58 @@ class Proposal:
         return head or StreamHead(self.state.received(stream), self.state.chain_hash(stream))
 
     def reappend(
-        self, stream: StreamId, lost: Write, common: int, *, supersedes_reappended: bool
+        self,
+        stream: StreamId,
+        dropped_write: Write,
+        common_sequence: int,
+        *,
+        supersedes_reappended: bool,
     ) -> None:
         """Stages a copy of a local event that was dropped by a truncation, keeping its timestamp, term and request.
 
         Args:
             stream: The truncated stream.
-            lost: The dropped write.
-            common: The last event that the truncation kept. Later events are removed from the causal context.
-            supersedes_reappended: Whether to add the key's previously reappended events to the context instead. This
-                requires all events to be reappended before anything else is written.
+            dropped_write: The write to append again.
+            common_sequence: The last sequence number that the truncation kept. Later events are removed from the causal
+                context.
+            supersedes_reappended: Whether the copy supersedes the key's previously reappended events. This requires all
+                events to be reappended before anything else is written.
 
         Raises:
             SigningKeyNotActive: If this controller cannot currently sign events.
         """
         if self.signing_blocked:
             raise signing_blocked_error(self.signing_blocked)
-        key = as_key((stream.domain, lost.subject, lost.aspect))
-        new_stream = own_stream(stream.domain, self._origin, lost.aspect)
-        siblings = self.siblings(key) if lost.aspect != AUDIT else ()
-        seen_sequences = {d.origin: d.sequence for d in lost.context}
-        if seen_sequences.get(lost.origin, 0) > common:
-            seen_sequences[lost.origin] = common
+        key = as_key((stream.domain, dropped_write.subject, dropped_write.aspect))
+        new_stream = own_stream(stream.domain, self._origin, dropped_write.aspect)
+        siblings = self.siblings(key) if dropped_write.aspect != AUDIT else ()
+        seen_sequences = {dot.origin: dot.sequence for dot in dropped_write.context}
+        if seen_sequences.get(dropped_write.origin, 0) > common_sequence:
+            seen_sequences[dropped_write.origin] = common_sequence
             last_reappended = max(
-                (s.sequence for s in siblings if s.origin == self._origin), default=0
+                (sibling.sequence for sibling in siblings if sibling.origin == self._origin),
+                default=0,
             )
             if last_reappended and supersedes_reappended:
                 seen_sequences[self._origin] = last_reappended
         context = tuple(
-            sorted(Dot(origin, last) for origin, last in seen_sequences.items() if last)
+            sorted(
+                Dot(origin, last_sequence)
+                for origin, last_sequence in seen_sequences.items()
+                if last_sequence
+            )
         )
         sequence = self._next_sequences.get(new_stream) or self.state.received(new_stream) + 1
         resolves = self._resolved_dots(key, siblings, context) if len(siblings) > 1 else ()
-        raw = with_context(lost.raw, self._origin, context, resolves)
-        write = lost._replace(
+        raw = with_context(dropped_write.raw, self._origin, context, resolves)
+        write = dropped_write._replace(
             origin=self._origin, sequence=sequence, context=context, resolves=resolves, raw=raw
         )
         self._add_draft(
             _Draft(new_stream, write, key, self._overlay.get(key), self._is_first(write))
         )
         self._overlay[key] = merge(siblings, write) if siblings else (write,)
-        self._closed = self._closed or lost.aspect in CLOSING_ASPECTS
+        self._closed = self._closed or dropped_write.aspect in CLOSING_ASPECTS
 
     def mark(self) -> Savepoint:
         """Returns a savepoint, so that a rejected request's changes can be reverted."""
@@ -489,16 +505,18 @@ class Proposal:
 
     def revert(self, mark: Savepoint) -> None:
         """Discards everything written or received since the savepoint `mark`."""
-        for stream, write, key, before, is_first, _ in reversed(self._drafts[mark.drafts :]):
+        for stream, write, key, previous_values, is_first, _ in reversed(
+            self._drafts[mark.drafts :]
+        ):
             self._next_sequences[stream] = write.sequence
             if write.aspect in (AUTHORITY, GENESIS):
                 self._terms.pop(key.domain, None)
             if is_first:
                 del self._requests[(write.principal, write.request_id)]
-            if before is None:
+            if previous_values is None:
                 del self._overlay[key]
             else:
-                self._overlay[key] = before
+                self._overlay[key] = previous_values
         for stream, run, head in reversed(self._received[mark.received :]):
             del self._prepared[(stream, run.first_sequence)]
             if head is None:
@@ -550,7 +568,7 @@ class Proposal:
         self, stream: StreamId, run: event_pb2.Run, writes: Sequence[Write | None]
     ) -> None:
         """Advances the clock to a run's timestamps, or caps them if a downstream writer dated them in the future."""
-        max_stamp = max([w.stamp for w in writes if w is not None], default=0)
+        max_stamp = max([write.stamp for write in writes if write is not None], default=0)
         if not self._clock.is_from_future(max_stamp, self._clock_ms):
             self._clock.observe(max_stamp, self._clock_ms)
             return
@@ -559,9 +577,9 @@ class Proposal:
         if not can_cap or self.signing_blocked or self._is_rotating_key:
             return
         future_sequences = [
-            w.sequence
-            for w in writes
-            if w is not None and self._clock.is_from_future(w.stamp, self._clock_ms)
+            write.sequence
+            for write in writes
+            if write is not None and self._clock.is_from_future(write.stamp, self._clock_ms)
         ]
         record = build_cap(
             stream, future_sequences, run.seal.chain_hash, self._clock.tick(self._clock_ms)
@@ -576,7 +594,10 @@ class Proposal:
     # Building the commit.
 
     def _with_audit_stamps(self) -> Iterator[tuple[StreamId, Write]]:
-        """Yields the staged writes, each linked to its request's last audit entry, preferably in the same domain."""
+        """Yields the staged writes, each linked to the audit entry of its request.
+
+        If a request has several audit entries, the entry in the write's own domain is preferred.
+        """
         entries: dict[Savepoint | None, dict[str, int]] = {}
         for draft in self._drafts:
             if draft.stream.lane is Lane.AUDIT and draft.request is not None:

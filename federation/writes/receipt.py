@@ -110,7 +110,7 @@ def check_received_run(
     is_own_stream = stream.origin.controller == writer.controller
     keys = state.keys
     if is_own_stream and stream.origin.incarnation >= writer.incarnation:
-        return _check_other_version(peer, stream, run, state, OWN_STREAM_AHEAD)
+        return _classify_mismatched_run(peer, stream, run, state, OWN_STREAM_AHEAD)
     run = trim_run(run, head.received)
     if (
         verification is None
@@ -125,7 +125,7 @@ def check_received_run(
             Receipt.QUARANTINED if is_domain_known else Receipt.GAP, run, EVENTS_REMOVED
         )
     if not verification.is_chain_valid:
-        return _check_other_version(peer, stream, run, state, CHAIN_MISMATCH)
+        return _classify_mismatched_run(peer, stream, run, state, CHAIN_MISMATCH)
     verified = keys.has_key(stream.origin.controller, run.seal.key_id)
     if verified and not verification.is_seal_valid and not keys.is_seal_valid(stream, run.seal):
         return RunDecision(Receipt.QUARANTINED, run, "SEAL_INVALID")
@@ -147,7 +147,10 @@ def check_received_run(
 
 
 def _can_add_stream(stream: StreamId, state: FederationState, *, verified: bool) -> bool:
-    """Returns whether a new stream can be stored. Other writers' blocked streams cannot lock out a known writer."""
+    """Returns whether a new stream can be stored without exceeding the limit on blocked streams.
+
+    A verified writer is always allowed one blocked stream, so that other writers cannot lock it out.
+    """
     if len(state.blocked) < MAX_BLOCKED_STREAMS:
         return True
     writer = stream.origin.controller
@@ -165,13 +168,14 @@ def _check_duplicate(
         return RunDecision(Receipt.GAP, run)
     if (
         is_last
-        and _check_other_version(peer, stream, run, state, CHAIN_MISMATCH).receipt is Receipt.GAP
+        and _classify_mismatched_run(peer, stream, run, state, CHAIN_MISMATCH).receipt
+        is Receipt.GAP
     ):
         return RunDecision(Receipt.GAP, run)
     return RunDecision(Receipt.DUPLICATE, run)
 
 
-def _check_other_version(
+def _classify_mismatched_run(
     peer: str, stream: StreamId, run: event_pb2.Run, state: FederationState, reason: str
 ) -> RunDecision:
     """Classifies a run that does not continue the local stream as a fork (GAP) or a forgery (QUARANTINED).
@@ -192,7 +196,7 @@ def _check_other_version(
         # A controller that has lost its entire log does not even know its own domain.
         is_genuine = not own_domains or is_upstream or writer in (state.controller, peer)
     if is_genuine and writer not in (state.controller, peer) and state.limit(stream) is not None:
-        # It is possible that neither side has the version in the revocation, so reconnecting could loop forever.
+        # Neither side may have the fork that the revocation refers to, in which case reconnecting would loop forever.
         return RunDecision(
             Receipt.QUARANTINED, run, _permanent_rejection_reason(stream, run, state) or reason
         )
@@ -214,15 +218,15 @@ def _may_send_pruned(peer: str, stream: StreamId, state: FederationState) -> boo
 
 
 def _is_outside_peer_subtree(
-    peer: str, controller: str, writer: Origin, state: FederationState
+    peer: str, controller: str, local_origin: Origin, state: FederationState
 ) -> bool:
     """Returns whether a downstream peer is sending events from a controller outside the peer's subtree.
 
-    Such a run must be signed with a known key. Otherwise, a forged run could occupy the sequence numbers of the genuine
-    one, which arrives over another link.
+    Such events must be signed with a known key. Otherwise, forged events could take the sequence numbers of the genuine
+    events, which arrive over another link.
     """
     keys, is_within = state.keys, state.authority.is_within
-    own_domains, peer_domains = keys.domains_of(writer.controller), keys.domains_of(peer)
+    own_domains, peer_domains = keys.domains_of(local_origin.controller), keys.domains_of(peer)
     origin_domains = keys.domains_of(controller)
     is_downstream = any(
         is_within(domain, own_domain)
@@ -256,7 +260,11 @@ def _permanent_rejection_reason(
     if reason not in (KEY_SUPERSEDED, KEY_NOT_VALID):
         return ""
     decisions = state.validity.restrictions.decisions(stream)
-    return "" if any(d.first <= first and last <= d.last for d in decisions) else reason
+    return (
+        ""
+        if any(decision.first <= first and last <= decision.last for decision in decisions)
+        else reason
+    )
 
 
 def validate_run(stream: StreamId, run: event_pb2.Run) -> None:
@@ -275,14 +283,14 @@ def validate_run(stream: StreamId, run: event_pb2.Run) -> None:
         )
 
 
-def trim_run(run: event_pb2.Run, received: int) -> event_pb2.Run:
-    """Returns the part of a run after sequence number `received`."""
-    if run.first_sequence > received:
+def trim_run(run: event_pb2.Run, after_sequence: int) -> event_pb2.Run:
+    """Returns the part of a run after sequence number `after_sequence`."""
+    if run.first_sequence > after_sequence:
         return run
     return event_pb2.Run(
         stream=run.stream,
-        first_sequence=received + 1,
-        events=run.events[received + 1 - run.first_sequence :],
+        first_sequence=after_sequence + 1,
+        events=run.events[after_sequence + 1 - run.first_sequence :],
         seal=run.seal,
         removed_stamp=run.removed_stamp,
     )

@@ -17,7 +17,10 @@ from souverix.internal.v1 import event_pb2
 
 
 def adopt(proposal: Proposal, run: event_pb2.Run, peer: str) -> int:
-    """Stores a run from the peer's version, to take effect at the truncation. Returns the commit's offset."""
+    """Stores an event run from the peer's fork, and returns the offset of the commit.
+
+    The run takes effect when the local stream is truncated.
+    """
     proposal.repair.adopted.add(run=run, peer=peer)
     proposal.size += run.ByteSize() + EVENT_OVERHEAD_BYTES
     return proposal.state.next_offset
@@ -29,18 +32,18 @@ def truncate(
     peer: str,
     adopted_offset: int | None = None,
 ) -> None:
-    """Truncates streams so that they can continue with the version from `peer`.
+    """Truncates local streams so that they can continue with the fork from `peer`.
 
-    `streams` maps each stream to the last event to keep. `adopted_offset` is the first commit that contains part of the
-    peer's version, or None if none is stored yet.
+    `streams` maps each stream to the last sequence number to keep. `adopted_offset` is the first commit that contains
+    part of the peer's fork, or None if none is stored yet.
     """
     repair = proposal.repair
     repair.incarnation, repair.peer = proposal.identity.incarnation, peer
-    for stream, last in sorted(streams.items()):
+    for stream, last_sequence in sorted(streams.items()):
         head = proposal.stream_head(stream)
         repair.truncations.add(
             stream=stream_to_message(stream),
-            last_sequence=last,
+            last_sequence=last_sequence,
             dropped_sequence=head.received,
             dropped_hash=head.chain_hash,
             adopted_offset=adopted_offset,
@@ -67,20 +70,20 @@ def _record_progress(proposal: Proposal, offset: int, events: int) -> None:
 
 
 def reappend_masked(proposal: Proposal) -> None:
-    """Reappends masked writes, making them concurrent with the writes that wrongly superseded them.
+    """Reappends local writes that were wrongly treated as superseded because their sequence numbers were reused.
 
     Raises `SigningKeyNotActive` if this controller cannot sign.
     """
-    for stream, write, common in list(proposal.state.reappend_queue.masked.values()):
+    for stream, write, common_sequence in list(proposal.state.reappend_queue.masked.values()):
         if proposal.is_full:
             return
-        proposal.reappend(stream, write, common, supersedes_reappended=False)
+        proposal.reappend(stream, write, common_sequence, supersedes_reappended=False)
 
 
 def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None:
     """Reappends one commit's dropped events. Returns None when finished, or the count so far if out of space."""
     state = proposal.state
-    truncation_offset, done_before = (
+    truncation_offset, already_reappended = (
         state.reappend_queue.truncation_offset,
         state.reappend_queue.events_done(commit.offset),
     )
@@ -89,15 +92,16 @@ def _reappend_commit(proposal: Proposal, commit: event_pb2.Commit) -> int | None
         stream = stream_from_message(run.stream)
         if dropped_by != truncation_offset or stream.origin.controller != state.controller:
             continue
-        common = truncations.last_in_common(stream, truncation_offset)
+        common_sequence = truncations.last_in_common(stream, truncation_offset)
         for sequence, raw in enumerate(run.events, run.first_sequence):
             event_count += 1
-            if event_count <= done_before:
+            if event_count <= already_reappended:
                 continue
             if proposal.is_full:
                 return event_count - 1
             write = state.decoder.decode(stream, sequence, raw)
-            # A key succession refers to sequence numbers in the truncated streams, so the leader restates it instead.
+            # A key rotation refers to sequence numbers in the truncated streams, so the leader writes a new one
+            # instead.
             if write is not None and write.aspect != KEY_SUCCESSION:
-                proposal.reappend(stream, write, common, supersedes_reappended=True)
+                proposal.reappend(stream, write, common_sequence, supersedes_reappended=True)
     return None

@@ -47,9 +47,9 @@ def blocked_reason(state: FederationState, origin: Origin, domain: str, key_id: 
 
 
 def check_signing_key(state: FederationState, origin: Origin, domain: str, key_id: str) -> str:
-    """Returns the reason code if `origin`, which serves `domain`, may not sign with a key, or an empty string.
+    """Checks that `origin` may sign with `key_id` in `domain`. Returns a reason code if not, or an empty string.
 
-    Until the controller's first grant arrives, it may sign with any key that it has not rotated away from.
+    Until its first key grant arrives, a controller may sign with any key that has not been rotated out.
     """
     if state.validity.restrictions.revoked_incarnation(origin.controller) >= origin.incarnation:
         return STREAM_SEALED

@@ -54,12 +54,17 @@ def require_downstream_domain(state: FederationState, own_domain: str, controlle
 
 
 def last_incarnation(state: FederationState, controller: str) -> int:
-    """Returns the last incarnation in the highest block that a controller has used or has been granted a key for."""
+    """Returns the highest incarnation that a revocation of `controller` must cover.
+
+    This is the controller's highest known incarnation, rounded up to a multiple of `INCARNATIONS_PER_BLOCK`.
+    """
     granted_incarnations = (
         grant.first_incarnation for grant in state.keys.grants() if grant.controller == controller
     )
     used_incarnations = (
-        s.origin.incarnation for s in state.streams if s.origin.controller == controller
+        stream.origin.incarnation
+        for stream in state.streams
+        if stream.origin.controller == controller
     )
     highest = max(
         1,
@@ -81,9 +86,9 @@ def streams_in_subtree(state: FederationState, controller: str, domain: str) -> 
 
 
 def last_valid_position(stream_state: StreamState) -> Position:
-    """Returns a stream's last valid position: its end, the start of its first waiting run, or its revoked end.
+    """Returns the sequence number and chain hash up to which a stream is known to be valid.
 
-    For a revoked end the chain hash is empty, and `build_revocation` copies it from the earlier revocation.
+    If the stream is already revoked, the hash is empty, and `build_revocation` copies it from the earlier revocation.
     """
     if stream_state.waiting:
         first_run = stream_state.waiting[0]
@@ -120,15 +125,15 @@ def build_revocation(
         incarnation=last_incarnation(state, controller),
         reason=reason,
     )
-    for stream, (last, chain_hash) in sorted(positions.items()):
-        if last > 0:
+    for stream, (last_sequence, chain_hash) in sorted(positions.items()):
+        if last_sequence > 0:
             limit = state.limit(stream)
-            earlier_hash = limit.chain_hash if limit and limit.last == last else b""
+            earlier_hash = limit.chain_hash if limit and limit.last == last_sequence else b""
             revocation.streams.add(
                 domain=stream.domain,
                 incarnation=stream.origin.incarnation,
                 lane=int(stream.lane),
-                last_sequence=last,
+                last_sequence=last_sequence,
                 chain_hash=chain_hash or earlier_hash,
             )
     return revocation

@@ -124,7 +124,7 @@ def plan_transfer(
 
 
 def pending_releases(state: FederationState, controller: str) -> list[facts_pb2.AuthorityRelease]:
-    """Returns the releases that `controller` must write as the outgoing master-of-record of pending transfers."""
+    """Returns the records that `controller` must write to release the domains that are being transferred from it."""
     return [
         facts_pb2.AuthorityRelease(domain=record.domain, term=record.term, controller=controller)
         for record in state.authority.records.values()
@@ -138,7 +138,10 @@ def pending_releases(state: FederationState, controller: str) -> list[facts_pb2.
 def pending_completions(
     state: FederationState, controller: str
 ) -> list[authority_pb2.AuthorityRecord]:
-    """Returns the records with which `controller`, as the parent's master-of-record, completes released transfers."""
+    """Returns the authority records that `controller` must write to complete pending transfers of child domains.
+
+    A transfer can be completed once the outgoing master-of-record has released the domain.
+    """
     return [
         next_authority_record(
             record,
@@ -155,7 +158,7 @@ def pending_completions(
 
 
 def is_released(state: FederationState, record: authority_pb2.AuthorityRecord) -> bool:
-    """Returns whether the record's master-of-record has released the domain for the record's term."""
+    """Returns whether the outgoing master-of-record has released the domain in the record's authority term."""
     return any(
         write.origin.controller == record.master_of_record and write.body().term == record.term
         for write in state.siblings(release_key(record.domain))

@@ -13,7 +13,7 @@ from federation.events.aspects import ENROLLMENT, TPM_BINDING, TRUST_CHAIN
 from federation.events.identifiers import Key, controller_id_for_domain
 from federation.state.moves import read_reply
 from federation.state.state import FederationState
-from federation.writes.moves import MovePhase, can_declare
+from federation.writes.moves import MovePhase, can_create_successor
 from souverix.internal.v1.moves_pb2 import DomainMove
 from souverix.v1 import enrollment_pb2, move_pb2
 
@@ -75,7 +75,7 @@ def _describe_wait(state: FederationState, move: DomainMove) -> str:
     """Describes what a domain move is waiting for, as a phrase that follows "waiting for"."""
     match move.phase:
         case MovePhase.ORDERED | MovePhase.OFFERED if (
-            move.coordinator == state.controller and not can_declare(state, move)
+            move.coordinator == state.controller and not can_create_successor(state, move)
         ):
             return (
                 f"a user to cancel the move: the ID {move.successor} is in use, or a domain involved "

@@ -41,7 +41,7 @@ from federation.events.clock import hlc_to_ms
 from federation.events.codec import stream_from_message, stream_to_message
 from federation.events.identifiers import StreamId
 from federation.rules.root_succession import RootChainMismatch
-from federation.sync.bundle_forks import ChildVersions
+from federation.sync.bundle_forks import ChildForkDetector
 from federation.sync.bundles import (
     BundleChecker,
     RunStatus,
@@ -184,7 +184,7 @@ class BundleImporter:
                 if not self._replica.state.keys.is_retired(peer.controller, reader.key_id):
                     await drop_rejected_forks(self._replica, manifest)
             elif not check_only:
-                child_forks = ChildVersions(scope, self._replica.incarnation)
+                child_forks = ChildForkDetector(scope, self._replica.incarnation)
                 previously_rejected = self._ledger.rejected_versions(peer.controller)
                 await search_log(
                     self._replica, child_forks.start(manifest.held, previously_rejected)
@@ -287,7 +287,7 @@ class BundleImporter:
         peer: BundlePeer,
         checker: BundleChecker,
         own_stream_checker: OwnStreamChecker | None,
-        child_forks: ChildVersions | None,
+        child_forks: ChildForkDetector | None,
     ) -> controller_pb2.ImportResult:
         """Reads the whole volume and checks it against the log, without applying its events."""
         manifest = reader.manifest

@@ -27,7 +27,7 @@ from federation.errors import PeerError
 from federation.events.chain import REMOVED, extend_chain, matches_seal
 from federation.events.codec import stream_from_message
 from federation.events.identifiers import StreamId
-from federation.sync.bundle_forks import ChildVersions, plan_bundle_truncations
+from federation.sync.bundle_forks import ChildForkDetector, plan_bundle_truncations
 from federation.sync.fork_search import (
     ForkResult,
     PeerPosition,
@@ -112,7 +112,7 @@ class OwnStreamChecker:
             raise full_bundle_required_error(self._peer)
 
 
-async def repair_from_child(replica: Replica, child_forks: ChildVersions, child: str) -> None:
+async def repair_from_child(replica: Replica, child_forks: ChildForkDetector, child: str) -> None:
     """Repairs any forks between the local log and a child's bundle.
 
     Raises `ServiceError` if the child's events cannot be verified, or if the bundle must be imported again.

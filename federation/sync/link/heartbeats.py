@@ -102,9 +102,9 @@ class Heartbeats:
         self._clock.add_sample(heartbeat.clock, now_ms, round_trip_ms)
 
     def check_timeout(self, now_ms: int) -> int | None:
-        """Returns how long the peer has been silent, in milliseconds, if it has timed out, or None otherwise.
+        """Returns the milliseconds since the peer's last activity if it has timed out, or None otherwise.
 
-        A timeout also increases the timeout of the next session.
+        After a timeout, the next session with this peer uses a longer timeout.
         """
         path, silent_ms = self._transport.path, now_ms - self._last_activity_ms
         if silent_ms / 1000 < path.silence_limit_s(self._silence_ms / 1000):
@@ -113,7 +113,7 @@ class Heartbeats:
         return silent_ms
 
     def is_due(self, now_ms: int) -> bool:
-        """Returns whether a heartbeat is due. Other frames are no substitute, because they carry no timestamp."""
+        """Returns whether a heartbeat is due. Heartbeats are sent even on a busy link, because they carry the clock."""
         return now_ms - self._sent_ms >= self._interval_ms
 
     def build_frame(

@@ -6,7 +6,7 @@ from collections.abc import Generator
 from functools import partial
 from typing import Any
 
-from federation.sync.bundle_forks import ChildVersions, plan_bundle_truncations
+from federation.sync.bundle_forks import ChildForkDetector, plan_bundle_truncations
 from federation.sync.bundles import (
     BundleChecker,
     BundleSelection,
@@ -41,7 +41,7 @@ def _repair(parent: Replica, child: Replica) -> bool:
     if parent.is_busy or child.is_busy:
         return True
     versions, peer = (
-        ChildVersions(_scope(parent, child), parent.identity.incarnation),
+        ChildForkDetector(_scope(parent, child), parent.identity.incarnation),
         child.controller.name,
     )
     _search(
