@@ -80,7 +80,10 @@ class FaultProfile:
     """How long the node takes to apply a desired version, or None if it never upgrades."""
 
     def outage_end_s(self, elapsed_s: float) -> float | None:
-        """Returns when the outage at `elapsed_s` ends, or None if there is none. Times are relative to the fleet start."""
+        """Returns when the current outage ends, or None if there is no outage.
+
+        `elapsed_s` and the result are seconds since the fleet started.
+        """
         if not self.outage_period_s:
             return None
         start_s = elapsed_s - (elapsed_s - self.outage_offset_s) % self.outage_period_s
@@ -88,7 +91,10 @@ class FaultProfile:
         return end_s if start_s >= 0 and elapsed_s < end_s else None
 
     def next_outage_s(self, elapsed_s: float) -> float | None:
-        """Returns when the next outage after `elapsed_s` starts, or None for never. Must not be called during an outage."""
+        """Returns when the next outage starts, or None if the node never has outages.
+
+        `elapsed_s` and the result are seconds since the fleet started. Must not be called during an outage.
+        """
         if not self.outage_period_s:
             return None
         if elapsed_s < self.outage_offset_s:

@@ -41,7 +41,7 @@ from souverix.trust.errors import TrustError
 from souverix.trust.identity import Kind
 from souverix.v1 import node_pb2, replica_pb2
 
-CHANCE = SystemRandom().random
+RANDOM_SOURCE = SystemRandom().random
 
 #: The certificate kinds that an agent can run with.
 AGENT_KINDS = (Kind.NODE, Kind.RELAY)
@@ -73,7 +73,7 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
         if settings.tls is not None:
             certificate = load_agent_certificate(settings.tls, node, AGENT_KINDS)
         address_book = AddressBook(replace(settings, node=node))
-        plan = DialPlan(address_book.controllers, CHANCE)
+        plan = DialPlan(address_book.controllers, RANDOM_SOURCE)
         telemetry = start_telemetry(settings.telemetry, node, state.path)
         try:
             agent = create_host_agent(
@@ -100,14 +100,14 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                 ):
                     tasks.create_task(supervise_updater(settings_file, state.path, stop))
                 if certificate is not None:
-                    to_server, addresses = certificate.agent_tls, address_book.controllers
+                    get_tls, addresses = certificate.agent_tls, address_book.controllers
                     sign = AgentIdentity(state.database, node).sign
                     renewer = Renewer(
                         certificate,
-                        to_server,
+                        get_tls,
                         addresses,
                         address_book.enrollment,
-                        CHANCE,
+                        RANDOM_SOURCE,
                         rejected.set,
                         sign,
                     )
@@ -125,8 +125,8 @@ async def run_node(settings: Settings, settings_file: Path | None = None) -> Non
                         settings, address_book.enrollment, certificate, rejected, stop
                     )
                     # These can block on a TPM.
-                    for work in (renewer.run(stop), wipe_watch, tpm_watch.run()):
-                        tasks.create_task(first_done(work, stop.wait()))
+                    for coroutine in (renewer.run(stop), wipe_watch, tpm_watch.run()):
+                        tasks.create_task(first_done(coroutine, stop.wait()))
                 tasks.create_task(agent.run(stop, renew))
         finally:
             await asyncio.to_thread(telemetry.stop)
@@ -198,7 +198,7 @@ def create_host_agent(
         state.path / "config",
         LinuxHost(),
         Clock(),
-        CHANCE,
+        RANDOM_SOURCE,
         describe_all,
         new_dialler(certificate),
         telemetry,
@@ -228,6 +228,6 @@ def stop_on_signals() -> StopEvent:
     """Returns an event that is set on SIGTERM or SIGINT."""
     stop = StopEvent()
     loop = asyncio.get_running_loop()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stop.set)
     return stop

@@ -20,7 +20,7 @@ from souverix.payloads.limited_link import read_usage
 from souverix.trust.files import TrustFiles
 from souverix.v1 import command_pb2
 
-NEWEST_COMMANDS = 5
+MAX_COMMANDS_SHOWN = 5
 """Number of recent commands to show for each node."""
 
 _NOT_RUNNING = "no agent is running with this state directory"
@@ -147,7 +147,7 @@ def _newest_commands(database: Database, node: str) -> list[str]:
     rows = database.rows(
         "SELECT command_id, state, result FROM command WHERE node = ? ORDER BY entry DESC LIMIT ?",
         node,
-        NEWEST_COMMANDS,
+        MAX_COMMANDS_SHOWN,
     )
     text_lines = []
     for row in rows:

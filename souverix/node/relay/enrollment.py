@@ -34,10 +34,10 @@ MAX_PROXIED = 8
 MAX_PROXIED_PER_HOST = 2
 """Maximum number of proxied connections per client host, so that one host cannot occupy all slots."""
 
-MAX_OPEN = 1024
+MAX_OPEN_CONNECTIONS = 1024
 """Maximum number of open connections. At the limit, a new connection evicts the oldest waiting connection."""
 
-MAX_BYTES = 128 * 1024
+MAX_CONNECTION_BYTES = 128 * 1024
 """Maximum bytes per connection and direction: several times the size of a handshake plus the largest request."""
 
 MAX_HELLO_BYTES = 17 * 1024
@@ -78,6 +78,7 @@ class ProxySlots:
                 self._grant()
 
     def _grant(self) -> None:
+        """Assigns free slots to waiting clients, newest first, within the per-host limit."""
         for granted, host in reversed(list(self._waiting.items())):
             if self._slots_by_host.total() == MAX_PROXIED:
                 return
@@ -117,7 +118,7 @@ class EnrollmentTunnel:
             await asyncio.gather(*self._open, return_exceptions=True)
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._open) >= MAX_OPEN:
+        if len(self._open) >= MAX_OPEN_CONNECTIONS:
             oldest = next(task for task, is_proxied in self._open.items() if not is_proxied)
             del self._open[oldest]
             oldest.cancel()
@@ -197,7 +198,7 @@ async def _read_until_closed(reader: asyncio.StreamReader, received: bytearray) 
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    remaining_bytes = MAX_BYTES
+    remaining_bytes = MAX_CONNECTION_BYTES
     while data := await reader.read(remaining_bytes):
         remaining_bytes -= len(data)
         writer.write(data)

@@ -25,7 +25,7 @@ from souverix.node.link.renewing import Renewer
 from souverix.node.link.status_socket import serve_status
 from souverix.node.link.uplink import Uplink
 from souverix.node.logs import EventLog
-from souverix.node.process import CHANCE, StopEvent, create_host_agent, run_with_state_dir
+from souverix.node.process import RANDOM_SOURCE, StopEvent, create_host_agent, run_with_state_dir
 from souverix.node.relay.enrollment import EnrollmentTunnel
 from souverix.node.relay.payloads import RelayPayloads
 from souverix.node.relay.server import RelayRenewal, RelayServer, who_am_i_handler
@@ -92,7 +92,7 @@ async def _run_services(
 ) -> None:
     node, address_book, certificate = settings.node, AddressBook(settings), None
     controllers = address_book.controllers
-    plan = DialPlan(controllers, CHANCE)
+    plan = DialPlan(controllers, RANDOM_SOURCE)
     if settings.tls is not None:
         certificate = load_agent_certificate(settings.tls, node, (Kind.RELAY,))
     relay = RelayServer(node, plan, store, Clock(), certificate)
@@ -128,7 +128,7 @@ async def _run_services(
         certificate,
         telemetry,
         stop.restart,
-        DialPlan(agent_settings.controllers, CHANCE),
+        DialPlan(agent_settings.controllers, RANDOM_SOURCE),
         # The relay learns replica addresses from its own node's link, evaluated against the relay's upstream route.
         lambda advertised: address_book.learn(advertised, plan.route),
         describe,
@@ -149,10 +149,10 @@ async def _run_services(
             tasks.create_task(relay.upstream.run(stop))
             tasks.create_task(agent.run(stop))
             if certificate is not None:
-                to_server, enrollment = certificate.controller_tls, address_book.enrollment
+                get_tls, enrollment = certificate.controller_tls, address_book.enrollment
                 sign = AgentIdentity(state.database, node).sign
                 renewer = Renewer(
-                    certificate, to_server, controllers, enrollment, CHANCE, sign_as_agent=sign
+                    certificate, get_tls, controllers, enrollment, RANDOM_SOURCE, sign_as_agent=sign
                 )
                 tasks.create_task(renewer.run(stop))
     finally:
@@ -163,12 +163,12 @@ async def _run_services(
 
 
 def _enrollment_proxy(
-    settings: Settings, book: AddressBook, certificate: AgentCertificate | None
+    settings: Settings, address_book: AddressBook, certificate: AgentCertificate | None
 ) -> AbstractAsyncContextManager[None]:
     """Returns a context manager that runs the enrollment proxy, if it is configured."""
     if certificate is None or not settings.enrollment_listen:
         return nullcontext()
-    tunnel = EnrollmentTunnel(settings.node, book.enrollment, certificate.controller_tls)
+    tunnel = EnrollmentTunnel(settings.node, address_book.enrollment, certificate.controller_tls)
     return tunnel.listen(settings.enrollment_listen)
 
 

@@ -131,14 +131,14 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 if problem:
                     self._log.warning("agent_rejected", agent=node, cause=problem)
                     reason = nodelink_pb2.LINK_END_IDENTITY
-                    yield _goodbye(problem, REJECTED_RETRY_S, reason)
+                    yield _build_goodbye(problem, REJECTED_RETRY_S, reason)
                     return
                 await self._wait_for_deposit(node, first_frame.hello.source)
         except (TimeoutError, StopAsyncIteration):
-            yield _goodbye("the handshake timed out")
+            yield _build_goodbye("the handshake timed out")
             return
         if not first_frame.HasField("hello"):
-            yield _goodbye("the first frame must be a handshake")
+            yield _build_goodbye("the first frame must be a handshake")
             return
         session = self.upstream.session
         frames = self._store_reports(first_frame.hello, request_iterator, context)
@@ -152,11 +152,12 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
     async def _proxy(
         self, session: RelaySession, hello: Request, requests: AsyncIterator[Request]
     ) -> AsyncGenerator[Response, None]:
+        """Forwards an agent's requests to the controller and yields the controller's responses."""
         stream = AgentStream()
         try:
             index = session.open(stream, hello)
         except RelaySessionFull as error:
-            yield _goodbye(str(error))
+            yield _build_goodbye(str(error))
             return
         reader = spawn(
             self._forward(session, index, stream, requests), on_failure=lambda _: stream.close()
@@ -199,7 +200,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         """Stores an agent's reports. No acknowledgement is sent, so the agent disconnects at its idle timeout."""
         reconnected = self._reconnected
         if not self._can_store_for(hello):
-            yield _goodbye(
+            yield _build_goodbye(
                 "the relay is not connected to its controller and cannot store reports for this node",
                 self._next_pause_s(),
             )
@@ -209,7 +210,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         key_hash = caller_key_hash(context) if self._certificate else b""
         await first_done(self._receive_batches(hello, requests, key_hash), reconnected.wait())
         full_message = "the relay cannot store more reports for this node"
-        yield _goodbye(
+        yield _build_goodbye(
             "the relay has reconnected to its controller" if reconnected.is_set() else full_message,
             retry_after_s=0,
         )
@@ -219,13 +220,16 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
         agents.
         """
         now_s = self._clock.monotonic_s()
-        turn_s = max(self._last_turn_s, now_s) + 1 / MAX_REDIALS_PER_S
-        self._last_turn_s = min(turn_s, now_s + MAX_SPREAD_S)
+        retry_slot_s = max(self._last_turn_s, now_s) + 1 / MAX_REDIALS_PER_S
+        self._last_turn_s = min(retry_slot_s, now_s + MAX_SPREAD_S)
         outage_delay_s = min(OUTAGE_DELAY_FRACTION * (now_s - self._changed_s), MAX_BACKOFF_S)
         return max(UNAVAILABLE_RETRY_S, outage_delay_s, self._last_turn_s - now_s)
 
     def _can_store_for(self, hello: nodelink_pb2.AgentHello) -> bool:
-        """Returns whether the agent has reports to store and has seen no new leader since its last relayed welcome."""
+        """Returns whether the relay can buffer this agent's reports while the controller is unreachable.
+
+        The agent's source ID and fencing token must match its last successful handshake through this relay.
+        """
         try:
             welcome = self._welcomes.get(hello.node) or self._store.get_welcome(hello.node)
         except StateUnavailable:
@@ -237,6 +241,7 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
     async def _receive_batches(
         self, hello: nodelink_pb2.AgentHello, requests: AsyncIterator[Request], key_hash: bytes
     ) -> None:
+        """Queues an agent's signed report batches for storage, until the stream ends or the store is full."""
         async for request in requests:
             batch = request.replay_chunk
             batch.tls_key_hash = key_hash
@@ -253,8 +258,10 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
             )
 
     def flush(self) -> None:
-        """Writes received batches and welcomes to disk. On failure they are dropped; the agents still have the
-        reports.
+        """Writes pending report batches and handshake records to disk.
+
+        If the write fails, the data is dropped. No reports are lost, because agents keep them until they are
+        acknowledged.
         """
         batches, self._unwritten = self._unwritten, []
         welcomes, self._welcomes = self._welcomes, {}
@@ -302,7 +309,9 @@ class RelayServer(nodelink_pb2_grpc.NodeLinkServiceServicer):
                 self._blocked.pop(node).set()
 
     def _drop_if_durable(self, key: tuple[str, str], frame: Response) -> None:
-        """Deletes a skipped batch once the controller has acknowledged the same reports directly to the node."""
+        """Deletes a buffered batch once the controller has acknowledged receiving the same reports from the node
+        itself.
+        """
         sequence = min(
             frame.report_ack.sequence or frame.welcome.reports_acknowledged, MAX_SEQUENCE
         )
@@ -395,7 +404,7 @@ class RelayRenewal(renewal_pb2_grpc.RenewalServiceServicer):
         return response
 
 
-def _goodbye(
+def _build_goodbye(
     message: str,
     retry_after_s: float = UNAVAILABLE_RETRY_S,
     reason: nodelink_pb2.LinkEnd = nodelink_pb2.LINK_END_UNSPECIFIED,

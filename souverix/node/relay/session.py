@@ -73,7 +73,7 @@ class RelaySessionFull(Exception):
 
 
 def unwrap_frame(frame: nodelink_pb2.ConnectResponse) -> nodelink_pb2.ConnectResponse:
-    """Returns a controller frame's content without verifying the seal, which only the node can do."""
+    """Returns the content of a controller frame without authenticating it. Only the node has the key to do so."""
     if frame.HasField("sealed"):
         return nodelink_pb2.ConnectResponse.FromString(frame.sealed.frame)
     return frame
@@ -237,7 +237,7 @@ class RelaySession:
         self._wake()
 
     def deposit(self, deposit: relay_pb2.Deposit) -> None:
-        """Queues a stored batch. The caller must limit the number of queued batches."""
+        """Queues a batch of buffered reports for the controller. The caller must limit the number of queued batches."""
         self._deposits.append(deposit)
         self._wake()
 
@@ -256,12 +256,12 @@ class RelaySession:
 
     def heartbeat_due_s(self, now_s: float) -> float:
         """Returns when the next heartbeat batch is due. A batch is sent even if it is empty."""
-        is_gathering = self._heartbeats and now_s < self._batching_until_s
-        gathered_s = self._batching_until_s if is_gathering else math.inf
-        return min(gathered_s, self._batch_at_s + self.heartbeat_s)
+        is_batching = self._heartbeats and now_s < self._batching_until_s
+        batch_deadline_s = self._batching_until_s if is_batching else math.inf
+        return min(batch_deadline_s, self._batch_at_s + self.heartbeat_s)
 
     def _next_message(self, now_s: float) -> Request | None:
-        """Starts sending the next batch of frames or stored batch, alternating between the two."""
+        """Returns the next message to send, alternating between live node frames and buffered report batches."""
         flow = self._flow
         if not flow.has_capacity:
             return None

@@ -98,7 +98,7 @@ class RelayStore:
         return row[0] if row is not None else None
 
     def store_welcomes(self, welcomes: Iterable[tuple[str, StoredWelcome]]) -> None:
-        """Stores each node's latest welcome, replacing the previous one."""
+        """Stores the latest welcome message (the controller's handshake reply) for each node."""
         with self._database.transaction():
             for node, welcome in welcomes:
                 self._database.write(
@@ -115,7 +115,7 @@ class RelayStore:
                 )
 
     def get_welcome(self, node: str) -> StoredWelcome | None:
-        """Returns a node's last welcome, or None."""
+        """Returns the last welcome message (the controller's handshake reply) relayed to a node, or None."""
         row = self._database.row("SELECT source, welcome FROM welcome WHERE node = ?", node)
         if row is None:
             return None

@@ -157,18 +157,18 @@ class Upstream:
         async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
             await call.write(relay_pb2.RelayLinkServiceConnectRequest(hello=hello))
             sent_s = self._now_s()
-            first = await first_done(call.read(), stop.wait())
+            first_frame = await first_done(call.read(), stop.wait())
         if stop.is_set():
             return "the relay is shutting down", None
-        if first is grpc.aio.EOF:
+        if first_frame is grpc.aio.EOF:
             return "the controller closed the stream", None
-        if first.HasField("goodbye"):
-            return parse_goodbye(first.goodbye)
-        if not first.HasField("welcome"):
+        if first_frame.HasField("goodbye"):
+            return parse_goodbye(first_frame.goodbye)
+        if not first_frame.HasField("welcome"):
             raise RelaySessionBroken("the first frame was not a welcome message")
         now_s = self._now_s()
         flow.path.record_round_trip(now_s - sent_s, now_s)
-        session = RelaySession(first.welcome, now_s, self._wake.set, flow)
+        session = RelaySession(first_frame.welcome, now_s, self._wake.set, flow)
         self.session, self._was_linked = session, True
         self._log.info("upstream_linked", controller=route.address)
         self.on_session_change()

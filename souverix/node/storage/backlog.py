@@ -168,6 +168,7 @@ class Backlog:
         )
 
     def _number_batch(self) -> bool:
+        """Assigns sequence numbers to the next batch of reports. Returns False if no report needs one."""
         with self._database.transaction():
             rows = self._database.rows(
                 "SELECT entry FROM report WHERE node = ? AND sequence IS NULL ORDER BY entry LIMIT ?",

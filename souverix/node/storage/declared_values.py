@@ -43,21 +43,23 @@ class DeclaredValues:
     def record(
         self,
         targets: Mapping[str, Declaration],
-        existing: Collection[str],
-        config_hash_of: Callable[[str], str],
+        existing_components: Collection[str],
+        get_config_hash: Callable[[str], str],
     ) -> bool:
         """Durably records the targets of a desired state, and returns whether anything changed.
 
-        Other components are forgotten unless they are in `existing`. `config_hash_of` returns the hash of the
+        Other components are forgotten unless they are in `existing_components`. `get_config_hash` returns the hash of the
         configuration that a component uses now, which is never evicted.
         """
         components = {
-            name: declared for name, declared in self._components.items() if name in existing
+            name: declared
+            for name, declared in self._components.items()
+            if name in existing_components
         }
         for name, target in targets.items():
             has_version, hashes = components.pop(name, _Declared(False, []))
             if target.config_hash and target.config_hash not in hashes:
-                in_use_first = sorted(hashes, key=config_hash_of(name).__ne__)
+                in_use_first = sorted(hashes, key=get_config_hash(name).__ne__)
                 hashes = [target.config_hash, *in_use_first][:MAX_CONFIG_HASHES]
             if not target.is_removal:
                 components[name] = _Declared(has_version or target.has_version, hashes)
@@ -68,7 +70,7 @@ class DeclaredValues:
         return True
 
     def describe(self, state: node_pb2.ActualState) -> None:
-        """Marks the declared values in a report."""
+        """Marks the component versions and configurations in `state` that came from the desired state."""
         for component in state.components:
             if declared := self._components.get(component.name):
                 component.version_was_declared = declared.has_version

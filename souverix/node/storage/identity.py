@@ -40,7 +40,7 @@ class AgentIdentity:
     def __init__(self, database: Database, node: str) -> None:
         self.node = node
         self._database = database
-        if not database.query_int("SELECT count(*) FROM node WHERE node = ?", node):
+        if not database.query_int("KEEP", node):
             database.write(
                 "INSERT INTO node (node, source, private_key) VALUES (?, ?, ?)",
                 node,
@@ -59,7 +59,7 @@ class AgentIdentity:
         return self._key.sign(message)
 
     def store_fence(self, fence: Fence) -> None:
-        """Stores the highest fence seen."""
+        """Stores the highest leader fencing token that the node has seen."""
         self._database.update_node(self.node, fence=fence.SerializeToString())
         self.fence = fence
 
@@ -75,7 +75,7 @@ class AgentIdentity:
             self._database.update_node(self.node, linked_program=program)
 
     def count_rejected_frame(self) -> None:
-        """Counts a frame that was rejected because of a stale fence or failed authentication."""
+        """Increments the count of frames rejected because of a stale fencing token or failed authentication."""
         rejected_count = self._database.node(self.node)["frames_refused"]
         self._database.update_node(self.node, frames_refused=rejected_count + 1)
 
@@ -103,15 +103,15 @@ class AgentIdentity:
         stored = self._database.node(self.node)["known_good"]
         return KnownGoodState.FromString(stored) if stored else None
 
-    def store_reported_state(self, fingerprint: str, good: KnownGoodState | None) -> None:
+    def store_reported_state(self, fingerprint: str, known_good: KnownGoodState | None) -> None:
         """Stores the fingerprint of a state that was added to the backlog, and the last known-good state."""
-        stored = None if good is None else good.SerializeToString()
-        self._database.update_node(self.node, reported_state=fingerprint, known_good=stored)
+        serialized = None if known_good is None else known_good.SerializeToString()
+        self._database.update_node(self.node, reported_state=fingerprint, known_good=serialized)
 
     def renew_source(self) -> None:
-        """Generates a new source ID because the report numbering is restarting.
+        """Generates a new source ID, which tells the controller that report sequence numbers restart at 1.
 
-        The controller may have lost earlier reports, so the next check reports the full state and inventory.
+        The controller may have lost earlier reports, so the full state and inventory are reported again.
         """
         source = secrets.token_hex(SOURCE_BYTES)
         self._database.update_node(

@@ -23,7 +23,7 @@ PURGE_SKEW_S = 3600
 MAX_ENTRIES = 10_000
 """Maximum number of entries. A finished entry takes about 1 KB."""
 
-MAX_OPEN = 64
+MAX_UNFINISHED_COMMANDS = 64
 """Maximum number of pending or running commands. Each stores its action, which can be 256 KiB."""
 
 INTERRUPTED = "interrupted: the agent stopped while the command was running, and at-most-once commands are not retried"
@@ -115,7 +115,7 @@ class Ledger:
 
     def list_running(self) -> list[LedgerEntry]:
         """Returns the commands recorded as running. After a restart, these are the interrupted commands."""
-        return self._entries(EntryState.RUNNING, MAX_OPEN)
+        return self._entries(EntryState.RUNNING, MAX_UNFINISHED_COMMANDS)
 
     def _entries(self, state: EntryState, limit: int) -> list[LedgerEntry]:
         rows = self._database.rows(
@@ -143,24 +143,24 @@ class Ledger:
         """Returns an interrupted command to the pending state."""
         return self._transition(command_id, EntryState.RUNNING, LedgerTrigger.REQUEUE)
 
-    def finish(self, before: EntryState, result: nodelink_pb2.CommandResult) -> bool:
-        """Durably records a command's result. Returns False if the command is not in the state `before`."""
+    def finish(self, from_state: EntryState, result: nodelink_pb2.CommandResult) -> bool:
+        """Durably records a command's result. Returns False if the command is not in the state `from_state`."""
         columns = {"result": result.SerializeToString(), "action": None}
-        return self._transition(result.command_id, before, LedgerTrigger.FINISH, **columns)
+        return self._transition(result.command_id, from_state, LedgerTrigger.FINISH, **columns)
 
     def _transition(
-        self, command_id: str, before: EntryState, trigger: LedgerTrigger, **columns: object
+        self, command_id: str, from_state: EntryState, trigger: LedgerTrigger, **columns: object
     ) -> bool:
-        if (before, trigger) not in TRANSITIONS:
-            raise ValueError(f"no transition from {before} on {trigger.name}")
+        if (from_state, trigger) not in TRANSITIONS:
+            raise ValueError(f"no transition from {from_state} on {trigger.name}")
         changes = "".join(f", {column} = ?" for column in columns)
         changed = self._database.write(
             f"UPDATE command SET state = ?{changes} WHERE node = ? AND command_id = ? AND state = ?",  # noqa: S608
-            TRANSITIONS[before, trigger].to,
+            TRANSITIONS[from_state, trigger].to,
             *columns.values(),
             self._node,
             command_id,
-            before,
+            from_state,
         )
         return changed == 1
 
@@ -184,7 +184,7 @@ class Ledger:
         rows = self._database.rows(
             "SELECT command_id FROM command WHERE node = ? AND acknowledged = 0 ORDER BY entry DESC LIMIT ?",
             self._node,
-            MAX_OPEN,
+            MAX_UNFINISHED_COMMANDS,
         )
         return [row["command_id"] for row in rows]
 

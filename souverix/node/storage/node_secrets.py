@@ -20,7 +20,7 @@ from urllib.parse import quote
 import rfc8785
 
 from souverix.node.storage.agent_files import AgentFiles
-from souverix.node.storage.tmpfs import directory_in
+from souverix.node.storage.tmpfs import tmpfs_subdirectory
 from souverix.settings.declaration import from_table
 from souverix.trust import secret_values
 from souverix.trust.errors import SecretNotDelivered, SecretUnreadable, TrustError
@@ -75,7 +75,9 @@ class WrappedKeys:
 
     def tmpfs_file(self, state_dir: Path) -> Path:
         """Returns the tmpfs path of the plaintext keys."""
-        return directory_in(Path(self.root), state_dir) / Path(f"{self.local_key_id}.keys").name
+        return (
+            tmpfs_subdirectory(Path(self.root), state_dir) / Path(f"{self.local_key_id}.keys").name
+        )
 
     def parse_keys(self, raw: bytes) -> tuple[EncryptionKey, ...]:
         """Parses the plaintext keys.
@@ -252,19 +254,21 @@ class NodeSecrets:
 
     def create_masker(self) -> Callable[[str], str]:
         """Returns a reusable masking function for the current secrets, which are decrypted only once."""
-        forms: set[str] = set()
+        secret_strings: set[str] = set()
         stored = self._read_stored()
         try:
             keys = self.keys() if stored else ()
         except SecretUnreadable:
             return (lambda _: WITHHELD) if self.is_in_tpm else str
-        for names, text in stored.values():
+        for field_path, text in stored.values():
             with suppress(SecretUnreadable):
-                forms.update(_printed_forms(secret_values.decrypt_secrets(text, keys, names)))
+                secret_strings.update(
+                    _printed_forms(secret_values.decrypt_secrets(text, keys, field_path))
+                )
 
         def mask(text: str) -> str:
-            for form in sorted(filter(None, forms), key=len, reverse=True):
-                text = MASK.join(part.replace(form, MASK) for part in text.split(MASK))
+            for secret_string in sorted(filter(None, secret_strings), key=len, reverse=True):
+                text = MASK.join(part.replace(secret_string, MASK) for part in text.split(MASK))
             return text
 
         return mask
@@ -274,7 +278,8 @@ class NodeSecrets:
         try:
             entries = json.loads(self._files.read(SECRETS_FILE))
             return {
-                key: (tuple(map(str, names)), str(text)) for key, (names, text) in entries.items()
+                key: (tuple(map(str, field_path)), str(text))
+                for key, (field_path, text) in entries.items()
             }
         except (OSError, ValueError, TypeError, AttributeError):
             return {}

@@ -9,12 +9,14 @@ import os
 from pathlib import Path
 
 
-def root_for(directory: Path, setting: str) -> Path:
-    """Returns the tmpfs root for an on-disk directory. `setting` is the `secrets_directory` setting."""
-    return Path(setting or f"/run/{directory.absolute().name}-secrets")
+def resolve_tmpfs_root(directory: Path, configured_root: str) -> Path:
+    """Returns the tmpfs directory for secrets: `configured_root` if set, otherwise a default named after
+    `directory`.
+    """
+    return Path(configured_root or f"/run/{directory.absolute().name}-secrets")
 
 
-def directory_in(root: Path, directory: Path) -> Path:
+def tmpfs_subdirectory(root: Path, directory: Path) -> Path:
     """Returns the subdirectory of `root` for an on-disk directory, so that several agents can share a root."""
     return root / hashlib.sha256(bytes(directory.resolve())).hexdigest()[:16]
 
@@ -39,7 +41,7 @@ def is_owned_exclusively(directory: Path) -> bool:
 
 
 def create_directory(directory: Path) -> None:
-    """Creates a directory returned by `directory_in`, with mode 0711.
+    """Creates a directory returned by `tmpfs_subdirectory`, with mode 0711.
 
     Raises OSError with a suggested fix if creation fails, the directory is not on tmpfs, or other users can write to
     it.

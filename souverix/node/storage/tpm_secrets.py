@@ -74,7 +74,7 @@ class TpmSecrets:
     def __init__(self, state_dir: Path, setting: str, key: TpmKey) -> None:
         self._state_dir, self._key = state_dir, key
         self.device = key.tpm
-        self._root = tmpfs.root_for(state_dir, setting)
+        self._root = tmpfs.resolve_tmpfs_root(state_dir, setting)
         self._secrets = NodeSecrets(state_dir)
 
     def prepare(self, *, is_needed: bool) -> None:
@@ -88,7 +88,7 @@ class TpmSecrets:
     def _prepare(self, *, is_needed: bool) -> None:
         if is_needed:
             # Do this first, so that a node without tmpfs fails before it loses access to its existing secrets.
-            tmpfs.create_directory(tmpfs.directory_in(self._root, self._state_dir))
+            tmpfs.create_directory(tmpfs.tmpfs_subdirectory(self._root, self._state_dir))
         wrapped, key_file = self._secrets.read_wrapped_keys(), self._state_dir / KEY_FILE
         has_key_file = key_file.exists()
         if wrapped is None or has_key_file or not self._can_unwrap(wrapped):
@@ -124,23 +124,25 @@ class TpmSecrets:
         }
         errors: dict[str, Exception] = {}
         for secret_id in delivered.keys() - results.keys():
-            names, text = delivered[secret_id]
+            field_path, ciphertext = delivered[secret_id]
             try:
-                results[secret_id] = names, self._reencrypt(text, names)
+                results[secret_id] = field_path, self._reencrypt(ciphertext, field_path)
             except SecretNotDelivered as error:
                 return results, dict.fromkeys(delivered.keys() - results.keys(), error)
             except SecretUnreadable as error:
                 errors[secret_id] = error
         return results, errors
 
-    def _reencrypt(self, text: str, names: SecretPath) -> str:
+    def _reencrypt(self, ciphertext: str, field_path: SecretPath) -> str:
         local_keys = self._secrets.keys()
         try:
             with _detect_tpm_failure(self._key) as key:
-                value = decrypt_secrets(text, (key, *local_keys), names)
-            return encrypt_secret(value, local_keys[0].public_key(), names)
+                value = decrypt_secrets(ciphertext, (key, *local_keys), field_path)
+            return encrypt_secret(value, local_keys[0].public_key(), field_path)
         except ValueError as error:
-            raise SecretUnreadable(f"secret {'.'.join(names)} is not a valid JSON value") from error
+            raise SecretUnreadable(
+                f"secret {'.'.join(field_path)} is not a valid JSON value"
+            ) from error
 
     def _can_unwrap(self, wrapped: WrappedKeys) -> bool:
         return wrapped.tpm_key_id == encryption_key_id(self._key.public_key())
@@ -152,11 +154,12 @@ class TpmSecrets:
             file_key = self._secrets.keys()[0]
             older_keys = [
                 file_key,
-                *(k for k in older_keys if k.public_key() != file_key.public_key()),
+                *(key for key in older_keys if key.public_key() != file_key.public_key()),
             ]
         return (current_key, *older_keys)[:MAX_LOCAL_KEYS]
 
     def _local_keys(self, previous: WrappedKeys | None) -> tuple[X25519PrivateKey, ...]:
+        """Returns the existing local keys from tmpfs or the TPM, or generates a new key if they are unavailable."""
         if previous is not None:
             with contextlib.suppress(SecretUnreadable):
                 return self._secrets.keys_on_tmpfs()  # Available until the next reboot.
@@ -170,6 +173,7 @@ class TpmSecrets:
         return (X25519PrivateKey.generate(),)
 
     def _wrap(self, keys: tuple[X25519PrivateKey, ...], *, is_needed: bool) -> WrappedKeys:
+        """Encrypts the local keys with the TPM key and writes them to disk."""
         public_key, raw = self._key.public_key(), b"".join(key.private_bytes_raw() for key in keys)
         wrapped = WrappedKeys(
             root=str(self._root),

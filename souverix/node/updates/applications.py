@@ -61,7 +61,7 @@ class ApplicationRunner(UpdaterRunner):
         return measured and replace(measured, updater=current.updater)
 
     def change(self, verb: str, desired: Target, update: Update) -> CallResult:
-        """Runs a verb. Raises `ReleaseRejected` if the release manifest is for another application."""
+        """Runs an updater command. Raises `ReleaseRejected` if the release manifest is for another application."""
         if desired.is_removal and (desired.version or desired.config):
             return CallResult(EXIT_REJECTED, "a removal cannot specify a version or configuration")
         try:
@@ -115,7 +115,9 @@ class ApplicationRunner(UpdaterRunner):
         return replace(result, output=self._secrets.mask(result.output))
 
     def _select_setup(self, update: Update, desired: Target) -> ReleaseSetup:
-        """Returns the release setup for an update's next verb, and records the active setup. Raises ValueError."""
+        """Returns the release's updater settings for the next update step, and persists any change. Raises
+        ValueError.
+        """
         setups = self._installation.read()
         state, current, staged = update.state, setups.current, setups.staged
         if state is UpdateState.STAGING and desired.version:

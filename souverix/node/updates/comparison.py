@@ -9,7 +9,7 @@ from souverix.node.updates.states import TRANSITIONS, StateOutcome, UpdateState
 from souverix.settings.applications import REMOVALS, REMOVED, is_updater_satisfied
 from souverix.versions import explain_irreversible
 
-MAX_REPEATS = 5
+MAX_HOURLY_REPEATS = 5
 """Maximum number of updates to the same target per hour. Prevents a restart loop when another tool keeps reverting the
 change.
 """
@@ -47,7 +47,7 @@ def is_update_needed(
 
 
 def is_reverted_repeatedly(target: Target, record: ComponentRecord, now_us: int) -> bool:
-    """Returns whether the target was applied `MAX_REPEATS` times in the last hour, so something keeps reverting it."""
+    """Returns whether the target was reapplied so often in the last hour that another tool must be reverting it."""
     recent_successes = (
         update.target.key == target.key
         and update.has_come_up
@@ -56,7 +56,7 @@ def is_reverted_repeatedly(target: Target, record: ComponentRecord, now_us: int)
         and now_us - HOUR_US < update.start_us <= now_us
         for update in record.history
     )
-    return sum(recent_successes) >= MAX_REPEATS
+    return sum(recent_successes) >= MAX_HOURLY_REPEATS
 
 
 def new_update(target: Target, record: ComponentRecord, now_us: int) -> Update:
@@ -162,9 +162,9 @@ def find_rollback_blocker(update: Update) -> str:
 
 
 def find_downgrade_blocker(target: Target, record: ComponentRecord) -> str:
-    """Returns why the update in progress, to `target`, would cross an irreversible release, or an empty string.
+    """Returns an error message if updating to `target` would downgrade past an irreversible release, or "" otherwise.
 
-    The controller checks this too, but only against the last report, which may be missing or stale.
+    The controller performs the same check, but only against the last report, which may be missing or stale.
     """
     version_changes = [
         (update.previous.version, update.target.version) for update in record.updates

@@ -138,7 +138,7 @@ class Component:
             self._clean_up()
 
     def _clean_up(self) -> None:
-        """Kills the leftover processes of an interrupted verb, and counts the interruption."""
+        """Kills the processes left behind by an interrupted updater command, and records the interruption."""
         kill_orphans(self._agent_files.read(RUNNING_FILE).decode(errors="replace"))
         update = self.record.update
         if update is not None:
@@ -147,7 +147,7 @@ class Component:
         self._agent_files.remove(RUNNING_FILE)
 
     def step(self) -> float:
-        """Runs at most one verb and any inspections that are due. Returns the seconds until the next step is due.
+        """Runs at most one updater command and any due inspections. Returns the seconds until the next step is due.
 
         After a disk error, the step is retried with a delay.
         """
@@ -312,7 +312,10 @@ class Component:
     # Running verbs.
 
     def _call_verb(self, update: Update, verb: str) -> float:
-        """Runs the current state's verb, and leaves the state if the result is conclusive."""
+        """Runs the updater command (`verb`) for the current state, and advances the state if the result is conclusive.
+
+        Returns the seconds until the next step is due.
+        """
         if update.interruptions > MAX_INTERRUPTIONS:
             summary = f"{verb} was interrupted {update.interruptions} times"
             message = f"{summary}; check whether it restarts the updater service"
@@ -393,7 +396,9 @@ class Component:
         return self._end_state(rejected_update, StateOutcome.FAILED)
 
     def _retry_later(self, update: Update, desired: Target, reason: str) -> float:
-        """Records why a verb is postponed and inspects the component. Returns the retry delay in seconds."""
+        """Records why an updater command was postponed and inspects the component. Returns the retry delay in
+        seconds.
+        """
         waiting = replace(update, reason=reason)
         self._write(replace(self.record, measured=self._measure(desired), update=waiting))
         return TEMPFAIL_RETRY_S
@@ -468,7 +473,9 @@ class Component:
     # Persistence.
 
     def _read(self, kind: type[T]) -> T | None:
-        """Reads the target or record. A corrupt file is set aside, and its content is measured or sent again."""
+        """Reads the target file or the component record. Returns None if it is missing, or renames it if it is
+        corrupt.
+        """
         name = TARGET_FILE if kind is Target else RECORD_FILE
         try:
             return parse_record(self._agent_files.read(name), kind, self._agent_files.path / name)
@@ -529,7 +536,7 @@ class Component:
 
 
 def _without_staging(record: ComponentRecord) -> ComponentRecord:
-    """Drops an update that is still staging. It does not count as an attempt, so its target can be requested again."""
+    """Returns the record without its staging update, so that the same target can be requested again."""
     if record.update is None:
         return record
     return replace(record, update=None, compared_with="", compared_attempt="")

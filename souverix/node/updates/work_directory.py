@@ -56,9 +56,9 @@ class WorkDirectory:
         self.config_file = path / "config.json"
         #: Exists once the component has had templates or a manifest (`config_files`).
         self.generations = path / "generations"
-        root = tmpfs.root_for(shared.state_dir, secrets_directory)
+        root = tmpfs.resolve_tmpfs_root(shared.state_dir, secrets_directory)
         root = Path(f"{root}-updates") if self._is_separate else root
-        self._on_tmpfs = tmpfs.directory_in(root, shared.state_dir) / f"{path.name}.component"
+        self._on_tmpfs = tmpfs.tmpfs_subdirectory(root, shared.state_dir) / f"{path.name}.component"
         #: The encrypted copy of the secret files. Exists once the component has had secrets on a TPM-backed node.
         self.secrets_copy = path / "secret-files.json"
         #: Set by `open_secrets`.

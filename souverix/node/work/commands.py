@@ -22,7 +22,7 @@ from souverix.node.errors import (
 from souverix.node.logs import EventLog
 from souverix.node.storage.ledger import (
     INTERRUPTED,
-    MAX_OPEN,
+    MAX_UNFINISHED_COMMANDS,
     EntryState,
     Ledger,
     LedgerEntry,
@@ -123,10 +123,10 @@ class Commands:
         self._wake.set()
         if cause := self._record_arrivals():
             self._log.error("command_write_failed", command=command_id, cause=cause)
-        if len(self._unrecorded) > MAX_OPEN:
+        if len(self._unrecorded) > MAX_UNFINISHED_COMMANDS:
             self._unrecorded.popitem()
             raise StateUnavailable(
-                f"too many commands are waiting to be written to disk (limit {MAX_OPEN}): {cause}"
+                f"too many commands are waiting to be written to disk (limit {MAX_UNFINISHED_COMMANDS}): {cause}"
             )
 
     def cancel(self, command_id: str) -> None:
@@ -259,15 +259,15 @@ class Commands:
         self.ledger.purge(now_us)
         if not self.ledger.has_capacity(now_us):
             raise DiskUnwritable("the command ledger is full of unexpired commands")
-        if frame.traceparent and len(self._traces) < MAX_OPEN:
+        if frame.traceparent and len(self._traces) < MAX_UNFINISHED_COMMANDS:
             self._traces[frame.command_id] = parse(frame.traceparent)
         if arrival.expire_us is None:
             self._reject(frame, now_us, "a command requires a valid send_time and expire_time")
-        elif self.ledger.count_open() >= MAX_OPEN:
+        elif self.ledger.count_open() >= MAX_UNFINISHED_COMMANDS:
             self._reject(
                 frame,
                 now_us,
-                f"too many pending commands on the node (limit {MAX_OPEN}); retry later",
+                f"too many pending commands on the node (limit {MAX_UNFINISHED_COMMANDS}); retry later",
             )
         else:
             self.ledger.record(frame, arrival.receive_us, arrival.expire_us)

@@ -13,7 +13,7 @@ from souverix.agent.v1 import action_pb2, nodelink_pb2
 from souverix.diagnosis.logs import MAX_LOG_BYTES
 from souverix.node.errors import CommandRejected, DiskUnwritable, StateUnavailable
 from souverix.node.storage.configuration import MAX_DOCUMENT_BYTES
-from souverix.node.storage.ledger import MAX_OPEN
+from souverix.node.storage.ledger import MAX_UNFINISHED_COMMANDS
 from souverix.node.work import commands as commands_module
 from souverix.node.work.actions import MAX_PING_BYTES
 from souverix.node.work.collected_logs import CollectedLogs
@@ -147,10 +147,10 @@ def test_duplicate_of_a_queued_command_is_ignored(desk: Desk) -> None:
 
 
 def test_too_many_concurrent_commands_are_rejected(desk: Desk) -> None:
-    for number in range(MAX_OPEN + 1):
+    for number in range(MAX_UNFINISHED_COMMANDS + 1):
         desk.commands.receive(command(f"c{number}"))
-    assert desk.finished == [f"c{MAX_OPEN}"]
-    result = desk.ledger.result(f"c{MAX_OPEN}")
+    assert desk.finished == [f"c{MAX_UNFINISHED_COMMANDS}"]
+    result = desk.ledger.result(f"c{MAX_UNFINISHED_COMMANDS}")
     assert result is not None
     assert result.state == REJECTED
 
@@ -269,7 +269,7 @@ async def test_commands_that_cannot_be_recorded_are_kept_in_order_with_their_can
 def test_too_many_unrecorded_commands_close_the_stream(desk: Desk) -> None:
     with patch.object(desk.ledger, "record", side_effect=DiskUnwritable("full")):
         desk.commands.receive(command("expired", left_us=0))
-        for number in range(MAX_OPEN):
+        for number in range(MAX_UNFINISHED_COMMANDS):
             desk.commands.receive(command(str(number)))
         with pytest.raises(StateUnavailable, match=r"waiting to be written to disk .*: full"):
             desk.commands.receive(command("one more"))

@@ -51,7 +51,9 @@ class Directory:
             # Without O_NONBLOCK, opening a named pipe would block forever.
             flags = os.O_NOFOLLOW | os.O_NONBLOCK
             with open(
-                name, "rb", opener=lambda n, f: os.open(n, f | flags, dir_fd=parent_fd)
+                name,
+                "rb",
+                opener=lambda n, open_flags: os.open(n, open_flags | flags, dir_fd=parent_fd),
             ) as file:
                 status = os.fstat(file.fileno())
                 if not stat.S_ISREG(status.st_mode):
@@ -80,7 +82,11 @@ class Directory:
             for path, file in changed_files.items():
                 if file is not None:
                     self._write_temporary(path, file)
-            secret_files = {p: f for p, f in changed_files.items() if isinstance(f, SecretFile)}
+            secret_files = {
+                file_path: entry
+                for file_path, entry in changed_files.items()
+                if isinstance(entry, SecretFile)
+            }
             if self.on_tmpfs:
                 Directory(self.on_tmpfs).write(
                     {path: secret_files.get(path) for path in changed_files}

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from souverix.node.storage.node_secrets import NodeSecrets
-from souverix.node.updates.comparison import MAX_REPEATS
+from souverix.node.updates.comparison import MAX_HOURLY_REPEATS
 from souverix.node.updates.component import (
     MAX_INTERRUPTIONS,
     SHORT_TEMPFAIL_S,
@@ -241,7 +241,7 @@ def test_rejection_before_any_change_is_final(program: Program) -> None:
 def test_drift_is_corrected_until_it_recurs_too_often(program: Program) -> None:
     target = Target(version="1", config="{}")
     program.set_target(target)
-    for _ in range(MAX_REPEATS - 1):
+    for _ in range(MAX_HOURLY_REPEATS - 1):
         program.write("config.json", '{"by": "hand"}')
         assert program.set_target(target) == [UpdateState.SUCCEEDED]
         assert program.read("config.json") == "{}"
@@ -340,7 +340,7 @@ def test_updates_with_future_timestamps_are_not_counted(program: Program) -> Non
     ahead_us = 10**15
     program.ahead_us = ahead_us
     program.set_target(target)
-    for _ in range(MAX_REPEATS):
+    for _ in range(MAX_HOURLY_REPEATS):
         program.write("config.json", '{"by": "hand"}')
         program.set_target(target)
     assert program.set_target(target) == []
