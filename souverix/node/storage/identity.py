@@ -40,7 +40,7 @@ class AgentIdentity:
     def __init__(self, database: Database, node: str) -> None:
         self.node = node
         self._database = database
-        if not database.query_int("KEEP", node):
+        if not database.query_int("SELECT count(*) FROM node WHERE node = ?", node):
             database.write(
                 "INSERT INTO node (node, source, private_key) VALUES (?, ?, ?)",
                 node,
