@@ -143,7 +143,7 @@ class ReportIntake:
         """Queues the next report. Batching delays its commit by at most `max_delay_s`.
 
         Raises:
-            ProtocolBroken: If the report is invalid or out of sequence, or too many reports are in flight.
+            LinkProtocolError: If the report is invalid or out of sequence, or too many reports are in flight.
         """
         if report.sequence != self._last_sequence + 1:
             raise LinkProtocolError(
@@ -183,7 +183,7 @@ class ReportIntake:
         """Queues a backlog and waits until it is committed. `run` must be active.
 
         Raises:
-            ProtocolBroken: If a report is invalid or out of sequence.
+            LinkProtocolError: If a report is invalid or out of sequence.
         """
         for raw in reports:
             if len(self._pending) >= MAX_REPORTS_IN_FLIGHT:

@@ -57,7 +57,7 @@ class Changes:
 
     def __init__(self) -> None:
         self._subscriptions: set[Subscription] = set()
-        self._view_subscriptions: set[Subscription] = set()
+        self._computed_subscriptions: set[Subscription] = set()
         #: Listeners run in registration order, so a listener may depend on earlier listeners.
         self._listeners: dict[Callable[[AppliedCommit], None], None] = {}
 
@@ -70,7 +70,7 @@ class Changes:
 
     def publish_recomputed(self, applied: AppliedCommit) -> None:
         """Publishes keys whose computed value changed without a commit, to the subscriptions that opted in."""
-        for subscription in self._view_subscriptions:
+        for subscription in self._computed_subscriptions:
             subscription.offer(applied)
 
     @contextmanager
@@ -86,17 +86,17 @@ class Changes:
             self._listeners.pop(listener, None)
 
     @contextmanager
-    def subscribe(self, *, views: bool = False) -> Iterator[Subscription]:
+    def subscribe(self, *, include_computed: bool = False) -> Iterator[Subscription]:
         """Subscribes to all commits until the block exits.
 
-        If `views` is set, the subscription also receives changes to computed values, such as drift.
+        If `include_computed` is set, the subscription also receives changes to computed values, such as drift.
         """
         subscription = Subscription()
         self._subscriptions.add(subscription)
-        if views:
-            self._view_subscriptions.add(subscription)
+        if include_computed:
+            self._computed_subscriptions.add(subscription)
         try:
             yield subscription
         finally:
             self._subscriptions.discard(subscription)
-            self._view_subscriptions.discard(subscription)
+            self._computed_subscriptions.discard(subscription)

@@ -83,7 +83,7 @@ class Field:
     unset_as: int | None = None
     #: The field's index in a tuple column or, for a set of tuples, in each member.
     part: int | None = None
-    #: If True, the value is a `ByComponent`, and a query may append a component name, as in "version.sip".
+    #: If True, the value is a `ComponentVersions`, and a query may append a component name ("version.sip").
     per_component: bool = False
     #: The component that the query selects.
     component: str = VIEW

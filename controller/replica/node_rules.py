@@ -59,7 +59,7 @@ def current_freshness(replica: Replica) -> Freshness:
         time.time_ns() // 1_000_000,
         live_view,
         log_age_ms=int(log_freshness.age_s * 1000),
-        is_old=log_freshness.is_stale,
+        is_log_stale=log_freshness.is_stale,
     )
 
 

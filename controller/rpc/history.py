@@ -552,7 +552,9 @@ def freshness_at(replica: Replica, facts: HistoricalView, time_ms: int) -> Fresh
     """Returns the data freshness as it was at `time_ms`, computed from the historical view."""
     own_domain = replica.config.controller.domain
     log_lag_ms = max(0, time_ms - current_freshness(replica).known_ms)
-    return Freshness(replica.state, own_domain, time_ms, past=facts, log_age_ms=log_lag_ms)
+    return Freshness(
+        replica.state, own_domain, time_ms, historical_state=facts, log_age_ms=log_lag_ms
+    )
 
 
 async def columns_at(

@@ -112,7 +112,7 @@ class Watch(Generic[R]):
         self, resume_token: str, max_age_s: float = MAX_WATCH_AGE_S
     ) -> AsyncGenerator[WatchEvent[R], None]:
         """Yields watch events for up to `max_age_s`. Raises `InvalidWrite`, `ServiceError` or `SlowWatcher`."""
-        with self._changes.subscribe(views=True) as subscription:
+        with self._changes.subscribe(include_computed=True) as subscription:
             resume_offset = self._tokens.decode(resume_token) if resume_token else None
             token = self._tokens.safe_token()
             if resume_offset is None:

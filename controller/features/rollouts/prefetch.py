@@ -70,7 +70,7 @@ class _PrefetchPlan:
     """The releases that one rollout will deliver to the nodes of one domain."""
 
     nodes: RolloutNodes
-    #: Results of `DesiredStates.upcoming`.
+    #: Results of `DesiredStates.serialize_upcoming_releases`.
     contents: Interner[bytes] = field(default_factory=lambda: Interner(b""))
     #: For each row, its code in `contents`, or `_UNKNOWN`.
     codes: Rows = field(default_factory=lambda: np.empty(0, np.int64))

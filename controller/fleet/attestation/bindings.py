@@ -25,20 +25,20 @@ def binding_if_active(binding: TpmBinding | None) -> TpmBinding | None:
     return binding if binding is not None and binding.endorsement_key else None
 
 
-def read_binding_record(facts: Facts, node: str, candidate_domain: str) -> TpmBinding | None:
+def read_binding_record(facts: Facts, node: str, preferred_domain: str) -> TpmBinding | None:
     """Returns the TPM binding record from the domain that owns the node, even if the binding was released.
 
-    `candidate_domain` is searched in addition to the domains in which the node has committed records.
+    If several nodes share the ID, the node in the subtree of `preferred_domain` is used.
     """
     subject = f"nodes/{node}"
     domains = committed_state(facts).domains_of_subject.get(subject, ())
     # This runs on every node RPC, so skip the domain lookup for nodes that have no TPM.
     if all(
         facts.winner(Key(domain, subject, TPM_BINDING)) is None
-        for domain in (candidate_domain, *domains)
+        for domain in (preferred_domain, *domains)
     ):
         return None
-    home = find_node_home(facts, subject, candidate_domain)
+    home = find_node_home(facts, subject, preferred_domain)
     return None if home is None else TPM_BINDING.read(facts, home.domain, subject)
 
 
@@ -55,7 +55,7 @@ def former_keys(binding: TpmBinding | None) -> list[str]:
 
 
 def build_released_binding(binding: TpmBinding, release_time_ms: int) -> TpmBinding:
-    """Builds the record that releases a TPM binding. Node certificates issued before `release_time_ms` remain invalid."""
+    """Builds the record that releases a TPM binding. Certificates issued before `release_time_ms` remain invalid."""
     return TpmBinding(
         time=timestamp(release_time_ms),
         former_endorsement_keys=former_keys(binding),

@@ -132,14 +132,14 @@ class _Peer:
     state: PeerLinkState
     #: The time of last contact, or None if the peer has never connected. Such a link is never reported as lost.
     heard_s: float | None
-    #: The value of `heard_s` when the latest transition was recorded.
+    #: The time of last contact when the latest transition was recorded.
     reported_s: float | None
     rate: TokenBucket
     absent_from_s: float | None = None
     linked_from_s: float | None = None
     #: The next sync as last recorded.
     next_sync: NextSync | None = None
-    #: True if the peer has reconnected but its backlog has not arrived yet. `heard_s` does not advance in the meantime.
+    #: True if the peer has reconnected but its backlog has not arrived yet. The contact time is frozen until then.
     is_behind: bool = False
 
 

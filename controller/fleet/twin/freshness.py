@@ -88,9 +88,9 @@ class Freshness:
         own_domain: This controller's domain.
         now_ms: The time to evaluate freshness at.
         live_view: The replica's live connections, if available.
-        past: The historical state, for a point-in-time query. Only recorded link states are then used.
+        historical_state: The state for a point-in-time query. Only recorded link states are then used.
         log_age_ms: The time since this replica last confirmed that it had the complete log.
-        is_old: Whether `log_age_ms` is so large that every domain must be treated as unreachable.
+        is_log_stale: Whether `log_age_ms` is so large that every domain must be treated as unreachable.
     """
 
     def __init__(
@@ -100,12 +100,12 @@ class Freshness:
         now_ms: int,
         live_view: LiveView | None = None,
         *,
-        past: Facts | None = None,
+        historical_state: Facts | None = None,
         log_age_ms: int = 0,
-        is_old: bool = False,
+        is_log_stale: bool = False,
     ) -> None:
-        self._past = past
-        self._is_old = is_old
+        self._past = historical_state
+        self._is_old = is_log_stale
         #: The time up to which this replica's copy of the log is known to be complete.
         self.known_ms = now_ms - log_age_ms
         self._live_view = live_view

@@ -70,7 +70,7 @@ class RelayHeartbeats:
         """Applies a heartbeat batch. If a node appears twice, the last entry wins.
 
         Raises:
-            ProtocolBroken: If the array lengths differ or a node index is unknown.
+            LinkProtocolError: If the array lengths differ or a node index is unknown.
         """
         count = len(batch.nodes)
         for name, length in (("rtts_us", len(batch.rtts_us)), ("backlogs", len(batch.backlogs))):

@@ -30,7 +30,7 @@ class SignedFrameVerifier:
         """Verifies a frame and returns its content, or None if the frame is a duplicate.
 
         Raises:
-            ProtocolBroken: If the signature is missing or invalid, or an earlier frame is missing.
+            LinkProtocolError: If the signature is missing or invalid, or an earlier frame is missing.
         """
         kind = request.WhichOneof("kind")
         if kind in SIGNED_KINDS:

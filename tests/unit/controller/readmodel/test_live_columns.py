@@ -77,7 +77,7 @@ def test_policy_change_rereads_its_subtree_and_reports_changed_nodes() -> None:
         followed.step()
     followed.settle()
     told: list[AppliedCommit] = []
-    with followed.changes.subscribe(views=True) as subscription:
+    with followed.changes.subscribe(include_computed=True) as subscription:
         subscription.offer = told.append  # type: ignore[method-assign,assignment]
         before = contents(followed.live.columns)
         followed.fleet.change_policy()

@@ -272,7 +272,9 @@ def test_replica_disconnected_from_its_log_reports_no_domain_as_current(
     three: Three,
 ) -> None:
     region, cut_ms = three.region, three.region.now_ms - MINUTE_MS
-    old = Freshness(region.state, "region-a", region.now_ms, log_age_ms=MINUTE_MS, is_old=True)
+    old = Freshness(
+        region.state, "region-a", region.now_ms, log_age_ms=MINUTE_MS, is_log_stale=True
+    )
     assert old.as_of_ms("region-a") == old.known_ms == cut_ms
     assert old.oldest_as_of(["region-a"]).ToMilliseconds() == cut_ms  # type: ignore[union-attr]
     assert old.unreachable_domains(["region-a", "edge-a1"]) == {
