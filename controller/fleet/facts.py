@@ -36,7 +36,7 @@ EXISTENCE_CACHE_SIZE = 20_000
 
 
 class Facts(Protocol):
-    """Read access to the replicated state. Implemented by `State`, `Proposal` and `Scan`."""
+    """Read access to the replicated state. Implemented by `FederationState`, `Proposal` and `StateScan`."""
 
     def siblings(self, key: Key[B]) -> Siblings[B]:
         """Returns the concurrent values of a key: the writes that no other write supersedes."""

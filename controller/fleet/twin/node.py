@@ -369,7 +369,7 @@ class _CachedNode(NamedTuple):
 
 
 class NodeCache:
-    """An LRU cache of node twins for one `State`."""
+    """An LRU cache of node twins for one `FederationState`."""
 
     def __init__(self) -> None:
         self._nodes: OrderedDict[str, _CachedNode] = OrderedDict()
